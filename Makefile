@@ -25,7 +25,7 @@ setup: $(ready) ## Install the Debian packages that are missing (as root) and ma
 	@echo "setup: done; the commands are in $(bin)"
 
 $(ready): pyproject.toml scripts/setup scripts/install-binding scripts/pyfuse3.patch \
-		$(wildcard scoutfs/client/volume/changed_items.p* scoutfs/metadata/item_columns.p* format/*.p*x* mount/fastpath/*.p*x* mount/fuse/*.p*x*)
+		$(wildcard scoutfs/client/volume/*.p*x* scoutfs/metadata/item_columns.p* format/*.p*x* mount/fastpath/*.p*x* mount/fuse/*.p*x*)
 	@PYTHON="$(PYTHON)" scripts/setup
 
 demo: $(ready) ## Mount a cluster of three on this host, kill its leader, watch the failover (root)

@@ -3,10 +3,10 @@
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_CheckExact, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint16_t, uint32_t, uint64_t
-from libc.string cimport memcmp, memcpy, memset
+from libc.string cimport memcpy, memset
 from posix.mman cimport MAP_ANONYMOUS, MAP_FAILED, MAP_PRIVATE, PROT_READ, PROT_WRITE, mmap, munmap
 
-from scoutfs.format.layout cimport KeyBytes, be64toh, htobe64
+from scoutfs.format.layout cimport Key, KeyBytes, compare, parse_key, sort_form
 
 import sys
 
@@ -30,28 +30,6 @@ cdef packed struct Header:
     uint16_t mid_free_len
     uint8_t level
     uint8_t padding[7]
-
-cdef packed struct ItemKey:
-    uint64_t first
-    uint64_t second
-    uint64_t third
-    uint8_t fourth
-    uint8_t zone
-    uint8_t type
-    uint8_t padding[5]
-
-cdef packed struct Item:
-    uint16_t parent
-    uint16_t left
-    uint16_t right
-    uint8_t height
-    uint8_t node_padding
-    ItemKey key
-    uint64_t seq
-    uint16_t val_off
-    uint16_t val_len
-    uint8_t flags
-    uint8_t padding[3]
 
 cdef enum:
     BLOCK = 65536
@@ -111,7 +89,7 @@ def encode_leaf(uint64_t fsid, uint64_t blkno, uint64_t block_seq, list keys, li
         if not 0 <= flag < 256:
             return None
         item = &items[index]
-        _set_key(item, key)
+        parse_key(key, &item.key)
         item.seq, item.flags, item.val_len = seq, <uint8_t>flag, <uint16_t>size
         if size:
             end -= (size + VALUE_ALIGN - 1) // VALUE_ALIGN * VALUE_ALIGN
@@ -155,7 +133,7 @@ def encode_parent(uint64_t fsid, uint64_t blkno, uint64_t block_seq, int level, 
         except OverflowError:
             return None
         item = &items[index]
-        _set_key(item, key)
+        parse_key(key, &item.key)
         item.val_off, item.val_len = <uint16_t>(BLOCK - (index + 1) * sizeof(Ref)), sizeof(Ref)
         memcpy(data + item.val_off, &ref, sizeof(Ref))
     header.magic, header.fsid, header.seq, header.blkno = BTREE, fsid, block_seq, blkno
@@ -163,13 +141,6 @@ def encode_parent(uint64_t fsid, uint64_t blkno, uint64_t block_seq, int level, 
     _complete(data, count, end, BLOCK)
     header.crc = checksum(memoryview(block)[4:])
     return block
-
-
-cdef enum Kind:
-    KEYS
-    SEQS
-    FLAGS
-    VALUES
 
 
 cdef enum:
@@ -185,8 +156,6 @@ cdef class Memory:
 
     Pages of free space take no memory.
     """
-
-    cdef char* block
 
     def __cinit__(self):
         global _spare_count
@@ -211,11 +180,6 @@ cdef class Memory:
 
 cdef class Column:
     """Keys, seqs, flags or values of a leaf, read from the encoded block whenever they are used."""
-
-    cdef Memory _memory
-    cdef const Item* _items
-    cdef Py_ssize_t _count
-    cdef Kind _kind
 
     def __len__(self):
         return self._count
@@ -243,25 +207,10 @@ cdef class Column:
     def __eq__(self, other):
         return self[:] == list(other)
 
-    def bisect(self, bytes key):
-        """Return the index of the first key that is not below `key`; only for the column of keys."""
-        cdef Py_ssize_t low = 0, high = self._count, middle
-        cdef KeyBytes found
-        while low < high:
-            middle = (low + high) >> 1
-            _get_key(&self._items[middle], &found)
-            if memcmp(&found, PyBytes_AS_STRING(key), sizeof(KeyBytes)) < 0:
-                low = middle + 1
-            else:
-                high = middle
-        return low
-
     cdef object _at(self, Py_ssize_t index):
         cdef const Item* item = &self._items[index]
-        cdef KeyBytes key
         if self._kind == KEYS:
-            _get_key(item, &key)
-            return PyBytes_FromStringAndSize(<char*>&key, sizeof(KeyBytes))
+            return sort_form(&item.key)
         if self._kind == VALUES:
             return PyBytes_FromStringAndSize(self._memory.block + item.val_off, item.val_len)
         return item.seq if self._kind == SEQS else item.flags
@@ -284,7 +233,6 @@ def decode_leaf(bytes data):
     cdef const Item* items = <const Item*>(block + sizeof(Header))
     cdef const Item* item
     cdef Py_ssize_t count, index, total, items_end, size, values = VALUES_END
-    cdef KeyBytes key, before
     cdef Memory memory
     if PyBytes_GET_SIZE(data) != BLOCK:
         return None
@@ -298,10 +246,8 @@ def decode_leaf(bytes data):
         size = item.val_len
         if size > VALUE_MAX or size and not items_end <= item.val_off <= VALUES_END - size:
             return None
-        _get_key(item, &key)
-        if index and memcmp(&before, &key, sizeof(KeyBytes)) >= 0:
+        if index and compare(&items[index - 1].key, &item.key) >= 0:
             return None
-        before = key
         total += (size + VALUE_ALIGN - 1) // VALUE_ALIGN * VALUE_ALIGN
         if size and item.val_off < values:
             values = item.val_off
@@ -309,20 +255,6 @@ def decode_leaf(bytes data):
     memcpy(memory.block, block, items_end)
     memcpy(memory.block + values, block + values, VALUES_END - values)
     return (*[_column(memory, count, kind) for kind in (KEYS, SEQS, FLAGS, VALUES)], total)
-
-
-cdef void _get_key(const Item* item, KeyBytes* key) noexcept:
-    """Write the sort form of the key of an item to `key`."""
-    key.zone, key.type, key.fourth = item.key.zone, item.key.type, item.key.fourth
-    key.first, key.second = htobe64(item.key.first), htobe64(item.key.second)
-    key.third = htobe64(item.key.third)
-
-
-cdef void _set_key(Item* item, bytes key) noexcept:
-    cdef KeyBytes* fields = <KeyBytes*>PyBytes_AS_STRING(key)
-    item.key.zone, item.key.type, item.key.fourth = fields.zone, fields.type, fields.fourth
-    item.key.first, item.key.second = be64toh(fields.first), be64toh(fields.second)
-    item.key.third = be64toh(fields.third)
 
 
 cdef void _complete(char* data, Py_ssize_t count, Py_ssize_t values, Py_ssize_t values_end) noexcept:
@@ -352,7 +284,7 @@ cdef uint16_t _link(Item* items, Py_ssize_t start, Py_ssize_t end, uint16_t pare
     return own
 
 
-cdef uint32_t _hash(ItemKey* key) noexcept:
+cdef uint32_t _hash(Key* key) noexcept:
     """Return the hash of a key as `hashes.hash32` does."""
     cdef uint32_t value = 0x811C9DC5
     value = _hash_number(value, key.first)

@@ -1,4 +1,4 @@
-# cython: language_level=3, boundscheck=False, wraparound=False, initializedcheck=False, cdivision=True
+# cython: language_level=3, boundscheck=False, wraparound=False, initializedcheck=False, cdivision=True, auto_pickle=False
 """Frequent FUSE requests, each answered from memory by one compiled function.
 
 The package's docstring has the rules.  The methods have the names and arguments of the handlers in
@@ -11,8 +11,9 @@ from cpython.object cimport PyObject
 from libc.stdint cimport UINT64_MAX, uint32_t, uint64_t
 from libc.string cimport memset
 
-from scoutfs.format.layout cimport LOCK_BITS, NO_SEQ, EntryHeader, InodeItem, Time, key_of
-from scoutfs.mount.fastpath.items cimport Entry, Extent, Held, Items
+from scoutfs.client.volume.item_map cimport IS_DELETION
+from scoutfs.format.layout cimport LOCK_BITS, NO_SEQ, EntryHeader, InodeItem, Time, key_of, sort_form
+from scoutfs.mount.fastpath.items cimport Change, Entry, Extent, Held, Items
 
 import errno
 from time import perf_counter
@@ -22,13 +23,13 @@ import pyfuse3
 from scoutfs.files.data.extents import BLOCK_MAX
 from scoutfs.files.inode import Inode
 from scoutfs.files.namespace.rename import RenameFlag
-from scoutfs.files.store import ORPHAN_LOCK, ChangeKind
+from scoutfs.files.store import ChangeKind
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME
 from scoutfs.format.dirent import DirentType
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.hashes import xattr_name_hash
 from scoutfs.format.inode import FIRST_READDIR_POS, InodeFlag
-from scoutfs.format.keys import ORPHAN_TYPE, FsType, InodeIndexType, Zone
+from scoutfs.format.keys import FsType, InodeIndexType, Zone
 from scoutfs.format.payloads import LockMode
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.control import tree
@@ -63,9 +64,9 @@ cdef enum:
     S_IXGRP = 0o010
     PERMISSIONS = 0o7777
 
-cdef int FS = Zone.FS, ORPHANS = Zone.ORPHAN, ORPHAN = ORPHAN_TYPE
+cdef int FS = Zone.FS
 cdef int INODE = FsType.INODE, DIRENT = FsType.DIRENT, READDIR = FsType.READDIR, LINK_BACKREF = FsType.LINK_BACKREF
-cdef int DATA_EXTENT = FsType.DATA_EXTENT, XATTR = FsType.XATTR
+cdef int DATA_EXTENT = FsType.DATA_EXTENT
 cdef int META_SEQ = InodeIndexType.META_SEQ, DATA_SEQ = InodeIndexType.DATA_SEQ
 cdef int REGULAR = DirentType.REG, DIRECTORY = DirentType.DIR, NOREPLACE = RenameFlag.NOREPLACE
 cdef uint64_t UNWRITTEN = ExtentFlag.UNWRITTEN
@@ -73,8 +74,7 @@ cdef uint32_t RETENTION = InodeFlag.RETENTION
 cdef uint64_t ROOT = ROOT_INO, FIRST_CONTROL_INO = tree.FIRST_INO, FIRST_POS = FIRST_READDIR_POS
 cdef uint64_t POS_END = 0x8000000000000000, LAST_BLOCK = BLOCK_MAX
 cdef double KEPT_FOR = KEPT, CONTENDED_FOR = CONTENDED, NEVER_AT = NEVER
-cdef object READ = LockMode.READ, WRITE = LockMode.WRITE, WRITE_ONLY = LockMode.WRITE_ONLY
-cdef object CREATE_FORCE = ChangeKind.CREATE_FORCE, DELETE_FORCE = ChangeKind.DELETE_FORCE
+cdef object READ = LockMode.READ, WRITE = LockMode.WRITE
 cdef object CONTROL_NAME = tree.NAME, ACL_NAMES = (ACCESS_NAME, DEFAULT_NAME)
 cdef uint64_t ACCESS_HASH = xattr_name_hash(ACCESS_NAME), DEFAULT_HASH = xattr_name_hash(DEFAULT_NAME)
 cdef uint64_t CAPABILITY_HASH = xattr_name_hash(b"security.capability")
@@ -173,7 +173,7 @@ cdef class FastPath:
             return None
         try:
             items.begin()
-            if not items.inode_lock(ino, READ).state.refresh_gen or not items.read_inode(ino, &inode):
+            if not items.inode_lock(ino, READ).generation or not items.read_inode(ino, &inode):
                 return None
             attributes = self._attributes(ino, &inode)
         except GENERAL:
@@ -196,7 +196,7 @@ cdef class FastPath:
         try:
             items.begin()
             items.inode_lock(ino, READ)
-            if not items.read_inode(ino, &inode) or self._has_xattr(ino, &inode, xattr_name_hash(name)):
+            if not items.read_inode(ino, &inode) or items.has_xattr(ino, &inode, xattr_name_hash(name)):
                 return None
         except GENERAL:
             return None
@@ -253,8 +253,7 @@ cdef class FastPath:
                 return None
             if inode.nlink <= 1:
                 inode.nlink = 0
-                orphans = items.lock(ORPHAN_LOCK.start, WRITE_ONLY)
-                items.force(CREATE_FORCE, orphans, own, key_of(ORPHANS, 0, ORPHAN, entry.ino, 0), True)
+                items.set_orphan(own, entry.ino, True)
             else:
                 inode.nlink -= 1
             self._remove_entry(dir_ino, name, &entry, lock, own, &directory)
@@ -299,29 +298,25 @@ cdef class FastPath:
         """
         cdef Items items = self._items
         cdef InodeItem inode
-        cdef Held own, orphans
+        cdef Held own
         cdef Extent extent
         cdef uint64_t end = 0, total
-        cdef bytes key
         freed = []
         try:
             context = items.begin_change()
             own = items.inode_lock(ino, WRITE)
-            if not items.read_inode(ino, &inode) or inode.nlink or items.has_others(ino):
+            if not items.read_inode(ino, &inode) or inode.nlink or items.has_any(ino, INODE + 1, DATA_EXTENT - 1):
                 return False
             total = context.space.total_blocks
-            key = items.find_extent(ino, end, &extent)
-            while key is not None:
+            while items.find_extent(ino, end, &extent):
                 if not end <= extent.start <= LAST_BLOCK or not 0 < extent.length <= total or len(freed) == EXTENTS:
                     return False
                 if not 0 < extent.item.blkno <= total - extent.length or extent.item.flags & ~UNWRITTEN:
                     return False
-                items.delete(own, key, True)
+                items.delete_extent(own, ino, &extent)
                 freed.append((extent.item.blkno, extent.length))
                 end = extent.start + extent.length
-                key = items.find_extent(ino, end, &extent)
-            orphans = items.lock(ORPHAN_LOCK.start, WRITE_ONLY)
-            items.force(DELETE_FORCE, orphans, own, key_of(ORPHANS, 0, ORPHAN, ino, 0), True)
+            items.set_orphan(own, ino, False)
             items.delete(own, key_of(FS, ino, INODE, 0, 0), True)
             items.index(META_SEQ, own, ino, inode.meta_seq, NO_SEQ)
             if inode.mode & S_IFMT == S_IFREG:
@@ -355,7 +350,7 @@ cdef class FastPath:
             if not items.read_inode(ino, &inode) or inode.flags & RETENTION or ctx.uid and ctx.uid != inode.uid:
                 return None
             if changes_mode:
-                if inode.mode & S_IFMT == S_IFLNK or self._has_xattr(ino, &inode, ACCESS_HASH):
+                if inode.mode & S_IFMT == S_IFLNK or items.has_xattr(ino, &inode, ACCESS_HASH):
                     return None
                 inode.mode = inode.mode & S_IFMT | attr.st_mode & PERMISSIONS
             elif changes_owner and inode.mode & S_IFMT != S_IFDIR:
@@ -404,7 +399,7 @@ cdef class FastPath:
                 return None
             if inode.size != offset or inode.online_blocks != old or inode.offline_blocks or inode.flags:
                 return None
-            if not context.quotas.no_rules or context.transaction.low or self._has_xattr(ino, &inode, CAPABILITY_HASH):
+            if not context.quotas.no_rules or context.transaction.low or items.has_xattr(ino, &inode, CAPABILITY_HASH):
                 return None
             if inode.data_seq != items.seq:
                 items.index(DATA_SEQ, lock, ino, inode.data_seq, items.seq)
@@ -440,7 +435,7 @@ cdef class FastPath:
         file._appends, file._syncs, file._changes = appends, bool(flags & O_DSYNC), changes
         file._writer = opener(ctx, inode.mode)
         file.direct_io, file.may_be_mapped = direct_io, is_mapped
-        file.keep_cache = not is_mapped and own.state.refresh_gen != 0 and not flags & O_TRUNC
+        file.keep_cache = not is_mapped and own.generation != 0 and not flags & O_TRUNC
         info = pyfuse3.FileInfo(direct_io=direct_io, keep_cache=file.keep_cache)
         info.noflush = not is_mapped
         return file, info
@@ -463,7 +458,7 @@ cdef class FastPath:
         number = self._client.ino_pools.peek(directory=is_directory)
         if entry.ino or number is None or context.transaction.low or not context.quotas.no_rules:
             raise Unusual
-        if self._has_xattr(dir_ino, &directory, DEFAULT_HASH):
+        if items.has_xattr(dir_ino, &directory, DEFAULT_HASH):
             raise Unusual
         entry.ino, entry.type = number, DIRECTORY if is_directory else REGULAR
         own = items.inode_lock(entry.ino, WRITE)
@@ -505,10 +500,6 @@ cdef class FastPath:
         if directory.mode & S_ISVTX and uid and uid != inode.uid and uid != directory.uid:
             raise Unusual
         return 0
-
-    cdef bint _has_xattr(self, uint64_t ino, InodeItem* inode, uint64_t hash) except -1:
-        """Return True if an inode may have an extended attribute whose name has this hash."""
-        return inode.next_xattr_id and self._items.has_any(ino, XATTR, hash, hash)
 
     cdef int _add_entry(
         self, uint64_t dir_ino, bytes name, Entry* entry, Held lock, Held own, InodeItem* directory, bint is_new
@@ -554,9 +545,18 @@ cdef class FastPath:
         directory.version += 1
 
     cdef int _apply(self) except -1:
+        cdef Change change
         self._items.apply()
-        if self._cached_directories:
-            self._directories.changed(self._items.changes)
+        if not self._cached_directories:
+            return 0
+        for change in self._items.changes[: self._items.change_count]:
+            if change.key.zone != FS:
+                continue
+            if change.key.type == INODE:
+                self._directories.outdate(change.key.first)
+            elif change.key.first in self._cached_directories:
+                kind = ChangeKind.DELETE if change.flags & IS_DELETION else ChangeKind.CREATE
+                self._directories.changed([(kind, sort_form(&change.key), change.value)])
         return 0
 
     cdef list _append(
@@ -570,10 +570,9 @@ cdef class FastPath:
         cdef Items items = self._items
         cdef uint64_t ino = file.ino, end = 0, blkno
         cdef Extent before, added, rest
-        cdef bytes last_key = None, rest_key
+        cdef bint has_rest
         if old:
-            last_key = items.find_extent(ino, old - 1, &before)
-            if last_key is None or before.start + before.length != old or before.item.flags:
+            if not items.find_extent(ino, old - 1, &before) or before.start + before.length != old or before.item.flags:
                 raise Unusual
             end = before.item.blkno + before.length
         writes = []
@@ -586,8 +585,8 @@ cdef class FastPath:
             data = data[BLOCK - kept :]
         if not new:
             return writes
-        rest_key = items.find_extent(ino, old, &rest)
-        if rest_key is None:
+        has_rest = items.find_extent(ino, old, &rest)
+        if not has_rest:
             if old > 1 and old > new or old and not file._preallocation().contig_only:
                 # the general code preallocates more
                 raise Unusual
@@ -604,19 +603,19 @@ cdef class FastPath:
         writes.append((blkno, data + bytes(new * BLOCK - len(data)) if len(data) % BLOCK else data))
         added.start, added.length, added.item.blkno, added.item.flags = old, new, blkno, 0
         try:
-            if rest_key is not None:
-                items.delete(lock, rest_key, True)
+            if has_rest:
+                items.delete_extent(lock, ino, &rest)
                 rest.start += new
                 rest.length -= new
                 rest.item.blkno += new
                 items.create_extent(lock, ino, &rest)
-            if blkno == end:
+            if old and blkno == end:
                 # one extent with the blocks before
-                items.delete(lock, last_key, True)
+                items.delete_extent(lock, ino, &before)
                 added.start, added.length, added.item.blkno = before.start, before.length + new, before.item.blkno
             items.create_extent(lock, ino, &added)
         except GENERAL:
-            if rest_key is None:
+            if not has_rest:
                 space.give_back(blkno, new)
             raise
         return writes
@@ -639,7 +638,7 @@ cdef class FastPath:
             self._shared_dir_ino = dir_ino
         known.listed_in = self._shared_dir_ino  # one object for all files of a directory
         self._replied(known, inode)
-        if own.state.refresh_gen and (known.proved or not self._is_contended(self._groups[ino >> LOCK_BITS].lost_at)):
+        if own.generation and (known.proved or not self._is_contended(self._groups[ino >> LOCK_BITS].lost_at)):
             known.kept = True
             attributes.attr_timeout = KEPT_FOR
             if name_timeout > 0 and self._cached_directories:
@@ -649,7 +648,7 @@ cdef class FastPath:
     cdef double _name_timeout(self, uint64_t dir_ino, bytes name, Held lock, bint is_directory) except -1:
         """Return the timeout of a dentry, as `KernelInodeCache.name_timeout` does."""
         cdef double now
-        if not lock.state.refresh_gen or not self._notifications.supports_epochs:
+        if not lock.generation or not self._notifications.supports_epochs:
             return 0
         group = self._groups[dir_ino >> LOCK_BITS]
         if self._is_contended(max(group.lost_at, group.names_lost_at)):

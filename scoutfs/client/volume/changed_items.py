@@ -1,63 +1,206 @@
-"""Changed items of a mount, and functions for thousands of them at once.
+"""Ordered map of the items that a mount has changed (spec 04 §8).
 
-Cython compiles this module with the types in `changed_items.pxd`: changes wait while a commit collects all items.
+This is the reference for `item_map.pyx`, which mounts use if it was compiled.  Keys are sort forms of 27 bytes.  A lock
+is named by the first key of its range, and the ranges do not overlap.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Container, Iterable
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Container, Iterator
+from dataclasses import dataclass
+from itertools import islice, takewhile
 
-from scoutfs.format.btree_columns import Leaf
+from scoutfs.format.keys import FsType
+from scoutfs.metadata.item_columns import Columns
 
+ITEM_OVERHEAD = 88
+"""Bytes that spec 04 §9.1 counts for each item in addition to its value."""
+INODE_END = 9
+"""Offset of the type in a key of zone FS, behind the inode number."""
 CHUNK_MAX = 512
 """Maximum number of keys in a chunk."""
 
+_INODE_SUFFIX = bytes([FsType.INODE]) + bytes(17)
 
+
+@dataclass(slots=True)
 class Item:
     """Changed item.
 
+    lock: name of the lock that covers the key
     value: current value, empty for a deletion
     seq: version of the item
     is_deletion, is_delta: kind of the item
     persistent: a tree may hold an item with the key, so that removing it takes a deletion item
     only_in: number of the mount's log tree that alone may hold the item, which can be removed there; 0 for any tree
     dirty: the item is not committed
+    is_complete: the item is an inode, and the map has all items of this inode
     """
 
-    # without a constructor, which would be a call for each item of each operation
-    __slots__ = ("dirty", "is_deletion", "is_delta", "only_in", "persistent", "seq", "value")
+    lock: bytes
+    value: bytes = b""
+    seq: int = 0
+    is_deletion: bool = False
+    is_delta: bool = False
+    persistent: bool = False
+    only_in: int = 0
+    dirty: bool = False
+    is_complete: bool = False
 
-    value: bytes
-    seq: int
-    is_deletion: bool
-    is_delta: bool
-    persistent: bool
-    only_in: int
-    dirty: bool
+
+class ChangedItems:
+    """Changed items by key: dirty ones, and committed ones until they are dropped.
+
+    Not thread-safe, except that `is_dirty` and `is_inode_dirty` may be called while another thread changes the map.
+    """
+
+    def __init__(self) -> None:
+        self.dirty_count = 0
+        """Number of dirty items."""
+        self.dirty_bytes = 0
+        """Estimated size of the dirty items in a tree."""
+        self._items: dict[bytes, Item] = {}
+        self._keys = _SortedKeys([])
+        self._dirty = defaultdict[bytes, set[bytes]](set)
+        """Keys of the dirty items by lock."""
+        self._dirty_of_inodes = defaultdict[bytes, int](int)
+        """Numbers of dirty items by the first `INODE_END` bytes of their keys."""
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def get(self, key: bytes) -> Item | None:
+        """Return the item with a key, None if there is none.  It is read-only, and valid until the next change."""
+        return self._items.get(key)
+
+    def between(self, first: bytes, last: bytes, limit: int) -> list[bytes]:
+        """Return the first `limit` keys from `first` to `last`, both included."""
+        return list(islice(takewhile(last.__ge__, self._keys.ascending(first)), limit))
+
+    def is_complete(self, key: bytes) -> bool:
+        """Return True if the map has all items of the inode that a key belongs to, so that no tree need be read."""
+        inode = self._items.get(key[:INODE_END] + _INODE_SUFFIX)
+        return inode is not None and inode.is_complete
+
+    def put(
+        self,
+        lock: bytes,
+        key: bytes,
+        value: bytes,
+        seq: int,
+        *,
+        persistent: bool = True,
+        is_deletion: bool = False,
+        is_delta: bool = False,
+        is_new_inode: bool = False,
+    ) -> None:
+        """Add or replace an item, which is dirty then; see `Item` for the arguments.
+
+        is_new_inode: the item creates an inode.  Inode numbers are used once, so no tree has any item of it.
+        """
+        item = self._items.get(key)
+        if item is None:
+            item = self._items[key] = Item(lock)
+            self._keys.add(key)
+        if item.dirty:
+            self.dirty_bytes += len(value) - len(item.value)
+        else:
+            item.dirty = True
+            self.dirty_count += 1
+            self.dirty_bytes += ITEM_OVERHEAD + len(value)
+            self._dirty[lock].add(key)
+            self._dirty_of_inodes[key[:INODE_END]] += 1
+        item.value, item.seq, item.persistent = value, seq, persistent
+        item.is_deletion, item.is_delta = is_deletion, is_delta
+        item.is_complete |= is_new_inode
+
+    def drop(self, key: bytes) -> None:
+        """Drop an item without a deletion item.  Raises KeyError if there is none."""
+        item = self._items.pop(key)
+        self._keys.remove(key)
+        if item.dirty:
+            self.dirty_count -= 1
+            self.dirty_bytes -= ITEM_OVERHEAD + len(item.value)
+            self._dirty[item.lock].remove(key)
+            self._dirty_of_inodes[key[:INODE_END]] -= 1
+
+    def is_dirty(self, lock: bytes) -> bool:
+        """Return True if there are dirty items under a lock."""
+        return bool(self._dirty.get(lock))
+
+    def is_inode_dirty(self, key: bytes) -> bool:
+        """Return True if the inode that a key belongs to has dirty items."""
+        return bool(self._dirty_of_inodes.get(key[:INODE_END]))
+
+    def dirty_locks(self) -> list[bytes]:
+        """Return the names of the locks with dirty items, sorted."""
+        return sorted(lock for lock, keys in self._dirty.items() if keys)
+
+    def dirty_items(self, log: int) -> tuple[Columns, Columns]:
+        """Return the dirty items, sorted, for a commit to the mount's log tree with the number `log`.
+
+        First those to insert, including deletions, then the deletions of items that only this log tree holds.
+        """
+        changed: Columns = ([], [], [], [])
+        erased: Columns = ([], [], [], [])
+        for lock in self.dirty_locks():
+            for key in sorted(self._dirty[lock]):
+                item = self._items[key]
+                keys, seqs, flags, values = erased if item.is_deletion and item.only_in == log else changed
+                keys.append(key)
+                seqs.append(item.seq)
+                flags.append(int(item.is_deletion))
+                values.append(item.value)
+        return changed, erased
+
+    def mark_committed(self, log: int, revived: Container[bytes]) -> None:
+        """Mark all items as committed, and drop the deltas; see `ItemCache.committed` for the arguments."""
+        for keys in self._dirty.values():
+            for key in keys:
+                item = self._items[key]
+                if not item.persistent and key not in revived:
+                    item.only_in = log
+                item.dirty, item.persistent = False, True
+                if item.is_delta:
+                    self.drop(key)
+        self._dirty.clear()
+        self._dirty_of_inodes.clear()
+        self.dirty_count = self.dirty_bytes = 0
+
+    def drop_committed(self) -> None:
+        """Drop all items that are not dirty."""
+        if len(self) == self.dirty_count:
+            return
+        self._items = {key: item for key, item in self._items.items() if item.dirty}
+        self._keys = _SortedKeys(sorted(self._items))
+        for item in self._items.values():
+            # an inode that was never committed has only dirty items
+            item.is_complete &= not item.persistent
+
+    def drop_under(self, lock: bytes) -> None:
+        """Drop all items under a lock."""
+        for key in list(takewhile(lambda key: self._items[key].lock == lock, self._keys.ascending(lock))):
+            self.drop(key)
 
 
-class SortedKeys:
+class _SortedKeys:
     """Different keys in ascending order.  They are in chunks, because an insertion into one list moves half of it.
 
     keys: keys to begin with, sorted
     """
 
-    __slots__ = ("chunks", "count", "lasts")
+    __slots__ = ("chunks", "lasts")
 
     def __init__(self, keys: list[bytes]) -> None:
         self.chunks = [keys[start : start + CHUNK_MAX] for start in range(0, len(keys), CHUNK_MAX)]
         self.lasts = [chunk[-1] for chunk in self.chunks]
         """Last key of each chunk."""
-        self.count = len(keys)
-
-    def __len__(self) -> int:
-        return self.count
 
     def add(self, key: bytes) -> None:
         """Add a key, which must not be there yet."""
         chunks, lasts = self.chunks, self.lasts
-        self.count += 1
         if not lasts:
             chunks.append([key])
             lasts.append(key)
@@ -82,93 +225,14 @@ class SortedKeys:
         at = bisect_left(self.lasts, key)
         chunk = self.chunks[at]
         del chunk[bisect_left(chunk, key)]
-        self.count -= 1
         if chunk:
-            self.lasts[at] = chunk[len(chunk) - 1]
+            self.lasts[at] = chunk[-1]
         else:
             del self.chunks[at], self.lasts[at]
 
-    def first_from(self, key: bytes) -> bytes | None:
-        """Return the first key that is not below `key`, None if there is none."""
-        lasts = self.lasts
-        if not lasts or key > lasts[len(lasts) - 1]:
-            return None
-        chunk = self.chunks[bisect_left(lasts, key)]
-        return chunk[bisect_left(chunk, key)]
-
-    def between(self, first: bytes, last: bytes) -> list[bytes]:
-        """Return the keys from `first` to `last`, both included."""
-        found: list[bytes] = []
+    def ascending(self, first: bytes) -> Iterator[bytes]:
+        """Yield the keys from `first` on; none may be added or removed meanwhile."""
         for at in range(bisect_left(self.lasts, first), len(self.lasts)):
             chunk = self.chunks[at]
-            if self.lasts[at] > last:
-                return found + chunk[bisect_left(chunk, first) : bisect_right(chunk, last)]
-            found += chunk[bisect_left(chunk, first) :]
-        return found
-
-    def all(self) -> list[bytes]:
-        """Return all keys."""
-        return [key for chunk in self.chunks for key in chunk]
-
-
-class Columns:
-    """Items as columns, to which further ones are added at the end."""
-
-    __slots__ = ("flags", "keys", "seqs", "values")
-
-    def __init__(self) -> None:
-        self.keys: list[bytes] = []
-        self.seqs: list[int] = []
-        self.flags: list[int] = []
-        self.values: list[bytes] = []
-
-    def leaf(self) -> Leaf:
-        """Return the columns in the form that trees use."""
-        return Leaf(self.keys, self.seqs, self.flags, self.values)
-
-
-def add_dirty(items: dict[bytes, Item], keys: list[bytes], log: int, changed: Columns, erased: Columns) -> None:
-    """Add the dirty items among those with the given keys to columns, in the order of `keys`.
-
-    log: number of the mount's log tree
-    changed: receives the items to insert into the log tree, including deletions
-    erased: receives the deletions of items that only the log tree holds
-    """
-    for key in keys:
-        item: Item = items[key]
-        if item.dirty:
-            target: Columns = erased if item.is_deletion and item.only_in == log else changed
-            target.keys.append(key)
-            target.seqs.append(item.seq)
-            target.flags.append(1 if item.is_deletion else 0)
-            target.values.append(item.value)
-
-
-def mark_committed(items: dict[bytes, Item], keys: Iterable[bytes], log: int, revived: Container[bytes]) -> set[bytes]:
-    """Mark items as committed, and drop the deltas among them; return the keys of these.
-
-    log, revived: see `ItemCache.committed`
-    """
-    deltas = set()
-    for key in keys:
-        item: Item = items[key]
-        if item.is_delta:
-            deltas.add(key)
-            del items[key]
-        else:
-            if not item.persistent and key not in revived:
-                item.only_in = log
-            item.dirty, item.persistent = False, True
-    return deltas
-
-
-def drop_clean(items: dict[bytes, Item], keys: list[bytes]) -> list[bytes]:
-    """Drop the items that are not dirty; return the keys of the others."""
-    kept: list[bytes] = []
-    for key in keys:
-        item: Item = items[key]
-        if item.dirty:
-            kept.append(key)
-        else:
-            del items[key]
-    return kept
+            for index in range(bisect_left(chunk, first), len(chunk)):
+                yield chunk[index]

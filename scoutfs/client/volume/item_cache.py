@@ -12,11 +12,10 @@ import errno
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
-from dataclasses import dataclass, field
 from itertools import chain
 from typing import NamedTuple
 
-from scoutfs.client.volume.changed_items import Columns, Item, SortedKeys, add_dirty, drop_clean, mark_committed
+from scoutfs.client.volume.changed_items import INODE_END, Item
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.items import key_of
 from scoutfs.files.store import ChangeKind, ItemChange, ItemConflict
@@ -27,11 +26,14 @@ from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, after
 from scoutfs.metadata.snapshot import Batch, Roots, Snapshot
 
+try:
+    from scoutfs.client.volume.item_map import ChangedItems
+except ImportError:
+    from scoutfs.client.volume.changed_items import ChangedItems
+
 _TOTL = struct.Struct("<QQ")
 _DELETIONS = (ChangeKind.DELETE, ChangeKind.DELETE_FORCE)
 _FORCED = (ChangeKind.CREATE_FORCE, ChangeKind.DELETE_FORCE)
-_INODE_END = 9
-"""Offset of the type in the sort form of a key of zone FS, behind the inode number."""
 _INDEXED_SEQ = slice(10, 18)
 """Position of the transaction seq in the sort form of a key of an inode index."""
 _HASH_END = 18
@@ -45,8 +47,6 @@ MISSING_MAX = 10_000
 _FEW = 16
 """Number of changed items in the first merged batch of a range query."""
 _NOTHING = Batch((), (), ())
-_ITEM_OVERHEAD = 88
-"""Bytes that spec 04 §9.1 counts for each item in addition to its value."""
 
 
 class RootsNeeded(ScoutfsError):
@@ -63,22 +63,6 @@ class DirtyItems(NamedTuple):
     """Items to insert into the log tree, including deletion items."""
     erased: Leaf
     """Deletions of items that only the log tree holds: the commit removes them without a deletion item."""
-
-
-@dataclass(slots=True)
-class _Range:
-    """Changed items under one lock: all keys in order, and the keys of the uncommitted items."""
-
-    keys: SortedKeys = field(default_factory=lambda: SortedKeys([]))
-    dirty: set[bytes] = field(default_factory=set)
-    created: set[bytes] = field(default_factory=set)
-    """Key prefixes of inodes that this mount has created: the installed roots have no items of them."""
-    gap: tuple[bytes, bytes] = (b"", b"")
-    """Half-open key range that is known to be empty."""
-
-    def dirty_keys(self) -> list[bytes]:
-        """Return the keys of all uncommitted items, and perhaps those of others, sorted."""
-        return sorted(self.dirty) if 2 * len(self.dirty) < len(self.keys) else self.keys.all()
 
 
 class ItemCache:
@@ -100,21 +84,15 @@ class ItemCache:
         """Number of committed transactions; sampled before roots are fetched."""
         self.known_gen = -1
         """Generation of the last lock grant before the roots were fetched."""
-        self.dirty_count = 0
-        """Number of uncommitted items."""
-        self.dirty_bytes = 0
-        """Estimated size of the uncommitted items in a tree."""
         self.report_changes: Callable[[Collection[ItemChange]], None] = lambda changes: None
         """Called with all changes after they were applied."""
         self._write_seq = write_seq
         self._snapshot: Snapshot | None = None
-        self._items: dict[bytes, Item] = {}
-        self._ranges: dict[bytes, _Range] = {}
-        self._created: set[bytes] = set()
-        self._dirty_prefixes: set[bytes] = set()
-        """Zones and first fields of the keys of dirty items; for items of inodes that is the inode number."""
+        self._items = ChangedItems()
+        self._deleted: dict[bytes, tuple[bytes, bytes]] = {}
+        """Half-open key range with many deletion items and no other item, by lock."""
         self._absent: set[bytes] = set()
-        """Negative cache of key prefixes of 18 bytes, for example the hashes of missing names."""
+        """Key prefixes of 18 bytes without an item in the trees, for example the hashes of missing names."""
         self._gaps: dict[bytes, tuple[bytes, bytes]] = {}
         """Half-open key ranges without an item in the trees, by key prefix."""
 
@@ -141,8 +119,8 @@ class ItemCache:
             self._forget_missing()
         self.known_gen = gen
         if barrier == self.barrier:
-            for start in list(self._ranges):
-                self._forget_clean(start)
+            self._items.drop_committed()
+            self._deleted.clear()
 
     def outdated(self) -> None:
         """Drop roots that are too old: reads raise RootsNeeded until new roots are installed."""
@@ -170,9 +148,9 @@ class ItemCache:
     def items(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[tuple[bytes, bytes]]:
         """Yield (key, value) of the items from `first` to `last`, all under one lock, ascending."""
         prefix = first[:_HASH_END]
-        if prefix in self._absent and last.startswith(prefix):
+        is_empty = last.startswith(prefix) and not self._items.between(first, last, 1)
+        if is_empty and prefix in self._absent:
             return
-        is_empty = True
         for batch in self.batches(first, last):
             is_empty = False
             yield from zip(batch.keys, batch.values)
@@ -184,42 +162,44 @@ class ItemCache:
 
     def batches(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[Batch]:
         """Yield the items from `first` to `last`, all under one lock, in batches, none of them empty, ascending."""
-        under = self._ranges.get(_range_of(first))
-        if under is None:
-            yield from self._batches(first, last, [])
-            return
-        begin, gap = first, under.gap
+        begin, gap = first, self._deleted.get(_range_of(first), _NO_GAP) if self._deleted else _NO_GAP
         if gap[0] <= first <= gap[1]:
             begin, first = gap
             if first > last:
                 return
-        changed = under.keys.between(first, last)
+        changed = self._items.between(first, last, _FEW + 1)
         batches = self._batches(first, last, changed)
         found = next(batches, None)
         # a caller that deletes many items one by one queries the rest of the range each time
         if begin < first or len(changed) > _FEW:
             end = after(last) if found is None else found.keys[0]
             if begin < first or end > changed[_FEW]:
-                under.gap = (begin, end)
+                self._deleted[_range_of(begin)] = (begin, end)
         if found is not None:
             yield found
             yield from batches
 
     def _batches(self, first: bytes, last: bytes, changed: Sequence[bytes]) -> Iterator[Batch]:
-        """Yield the items from `first` to `last`: stored items merged with the changed ones, whose keys are given."""
-        at, size = 0, _FEW
-        is_created = first[:_INODE_END] in self._created and last[:_INODE_END] == first[:_INODE_END]
-        for stored in chain(() if is_created else self._stored.batches(first, last), (_NOTHING,)):
-            rest = stored
-            stop = bisect_right(changed, rest.keys[-1], at) if rest.keys else len(changed)
-            while at < stop:
-                # small batches first: a caller that wants one item must not merge thousands
-                end = min(at + size, stop)
-                cut = bisect_right(rest.keys, changed[end - 1])
+        """Yield the items from `first` to `last`: stored items merged with the changed ones.
+
+        changed: keys of the first `_FEW` + 1 changed items, or of all if there are fewer
+        """
+        size = _FEW + 1
+        has_more = len(changed) == size
+        is_complete = last[:INODE_END] == first[:INODE_END] and self._items.is_complete(first)
+        for stored in chain(() if is_complete else self._stored.batches(first, last), (_NOTHING,)):
+            rest, end = stored, stored.keys[-1] if stored.keys else last
+            while count := bisect_right(changed, end):
+                used, changed = changed[:count], changed[count:]
+                cut = bisect_right(rest.keys, used[-1])
                 keys, seqs, values = rest
-                merged = self._merged(Batch(keys[:cut], seqs[:cut], values[:cut]), changed[at:end])
+                merged = self._merged(Batch(keys[:cut], seqs[:cut], values[:cut]), used)
                 rest = Batch(keys[cut:], seqs[cut:], values[cut:])
-                at, size = end, 4 * size
+                if has_more and not changed:
+                    # small batches first: a caller that wants one item must not merge thousands
+                    size *= 4
+                    changed = self._items.between(after(used[-1]), last, size)
+                    has_more = len(changed) == size
                 if merged.keys:
                     yield merged
             if rest.keys:
@@ -232,9 +212,9 @@ class ItemCache:
         return self._snapshot
 
     def _stored_value(self, key: bytes) -> bytes | None:
-        if key[:_INODE_END] in self._created or key[:_HASH_END] in self._absent:
+        if self._items.is_complete(key) or key[:_HASH_END] in self._absent:
             return None
-        prefix = key[: _GAP_PREFIXES.get(key[_INODE_END], 0)]
+        prefix = key[: _GAP_PREFIXES.get(key[INODE_END], 0)]
         first, end = self._gaps.get(prefix, _NO_GAP)
         if first <= key < end:
             return None
@@ -252,7 +232,8 @@ class ItemCache:
         if not batch.keys:
             keys, seqs, values = list[bytes](), list[int](), list[bytes]()
             for key in changed:
-                item = self._items[key]
+                item = self._items.get(key)
+                assert item is not None
                 if not item.is_deletion:
                     keys.append(key)
                     seqs.append(item.seq)
@@ -260,7 +241,8 @@ class ItemCache:
             return Batch(keys, seqs, values)
         rows = {row[0]: row for row in zip(*batch)}
         for key in changed:
-            item = self._items[key]
+            item = self._items.get(key)
+            assert item is not None
             if item.is_deletion:
                 rows.pop(key, None)
             else:
@@ -279,8 +261,8 @@ class ItemCache:
         """
         items, created = self._items, set[bytes]()
         for kind, key, *_ in changes:
-            if kind is ChangeKind.CREATE and key[_INODE_END] == FsType.INODE and key[0] == Zone.FS:
-                created.add(key[:_INODE_END])
+            if kind is ChangeKind.CREATE and key[INODE_END] == FsType.INODE and key[0] == Zone.FS:
+                created.add(key[:INODE_END])
         persistent, seqs = [], dict[bytes | None, int]()
         for kind, key, _, lock, primary in changes:
             known = items.get(key)
@@ -289,7 +271,7 @@ class ItemCache:
             elif known is None and key[0] == Zone.INODE_INDEX and kind is ChangeKind.CREATE_FORCE:
                 # a seq is used for one transaction: no tree has index items with the seq of the open one
                 persistent.append(int.from_bytes(key[_INDEXED_SEQ], "big") != self.transaction_seq)
-            elif known is None and key[:_INODE_END] in created and key[_INODE_END] != FsType.INODE:
+            elif known is None and key[:INODE_END] in created and key[INODE_END] != FsType.INODE:
                 if kind is not ChangeKind.CREATE:
                     raise _conflict(kind, key, exists=False)
                 persistent.append(False)
@@ -304,14 +286,15 @@ class ItemCache:
             seq = seqs[lock] if primary is None else max(seqs[lock], seqs[primary])
             if kind is ChangeKind.DELTA:
                 self._add(change, seq)
-            elif was_persistent or kind not in _DELETIONS:
-                self._put(lock, key, value, seq, persistent=was_persistent, is_deletion=kind in _DELETIONS)
+            elif kind not in _DELETIONS:
+                is_new = kind is ChangeKind.CREATE and key[INODE_END] == FsType.INODE and key[0] == Zone.FS
+                items.put(lock, key, value, seq, persistent=was_persistent, is_new_inode=is_new)
+            elif was_persistent:
+                items.put(lock, key, value, seq, is_deletion=True)
             else:
-                self._drop(lock, key)
-        # inode numbers are used once, so no tree has any item of these
-        for prefix in created:
-            self._ranges[_range_of(prefix)].created.add(prefix)
-        self._created |= created
+                items.drop(key)
+            if self._deleted and kind not in _DELETIONS:
+                self._shorten_deleted(lock, key)
         self.report_changes(changes)
 
     def _check(self, kind: ChangeKind, key: bytes, known: Item | None) -> bool:
@@ -336,78 +319,44 @@ class ItemCache:
                 *((a + b) % (1 << 64) for a, b in zip(_TOTL.unpack(known.value), _TOTL.unpack(change.value)))
             )
         if any(value):
-            self._put(change.lock, change.key, value, seq, is_delta=True)
+            self._items.put(change.lock, change.key, value, seq, is_delta=True)
         elif known is not None:
-            self._drop(change.lock, change.key)
+            self._items.drop(change.key)
 
-    def _put(
-        self,
-        start: bytes,
-        key: bytes,
-        value: bytes,
-        seq: int,
-        *,
-        persistent: bool = True,
-        is_deletion: bool = False,
-        is_delta: bool = False,
-    ) -> None:
-        """Cache a changed item under the lock with the name `start`."""
-        under = self._ranges.get(start)
-        if under is None:
-            under = self._ranges[start] = _Range()
-        item = self._items.get(key)
-        if item is None:
-            item = self._items[key] = Item()
-            item.only_in, item.dirty = 0, False
-            under.keys.add(key)
-        if item.dirty:
-            self.dirty_bytes += len(value) - len(item.value)
-        else:
-            item.dirty = True
-            self.dirty_count += 1
-            self.dirty_bytes += _ITEM_OVERHEAD + len(value)
-            under.dirty.add(key)
-            self._dirty_prefixes.add(key[:_INODE_END])
-        item.value, item.seq, item.persistent = value, seq, persistent
-        item.is_deletion, item.is_delta = is_deletion, is_delta
-        if not is_deletion:
-            self._absent.discard(key[:_HASH_END])
-            if under.gap[0] <= key < under.gap[1]:
-                under.gap = (after(key), under.gap[1])
-
-    def _drop(self, start: bytes, key: bytes) -> None:
-        """Drop an item that no tree has."""
-        under = self._ranges[start]
-        known = self._items.pop(key)
-        if known.dirty:
-            self.dirty_count -= 1
-            self.dirty_bytes -= _ITEM_OVERHEAD + len(known.value)
-        under.dirty.discard(key)
-        under.keys.remove(key)
-        if not under.keys:
-            self._forget_range(start)
+    def _shorten_deleted(self, lock: bytes, key: bytes) -> None:
+        """Exclude the key of a new item from the range of deletions under its lock."""
+        first, end = self._deleted.get(lock, _NO_GAP)
+        if first <= key < end:
+            self._deleted[lock] = after(key), end
 
     # -- committing --------------------------------------------------------------------------------------------------
 
+    @property
+    def dirty_count(self) -> int:
+        """Number of uncommitted items."""
+        return self._items.dirty_count
+
+    @property
+    def dirty_bytes(self) -> int:
+        """Estimated size of the uncommitted items in a tree."""
+        return self._items.dirty_bytes
+
     def is_inode_dirty(self, ino: int) -> bool:
         """Return True if an inode has uncommitted changes: of its attributes, data, entries, or names."""
-        return key_of(Zone.FS, ino, 0, 0, 0, 0)[:_INODE_END] in self._dirty_prefixes
+        return self._items.is_inode_dirty(key_of(Zone.FS, ino, 0, 0, 0, 0))
 
     def is_dirty(self, start: bytes) -> bool:
         """Return True if uncommitted items exist under the lock with the name `start`."""
-        found = self._ranges.get(start)
-        return found is not None and bool(found.dirty)
+        return self._items.is_dirty(start)
 
     def dirty_locks(self) -> list[bytes]:
         """Return the names of the locks with uncommitted items, sorted."""
-        return sorted(start for start, under in self._ranges.items() if under.dirty)
+        return self._items.dirty_locks()
 
     def dirty_items(self, log: int) -> DirtyItems:
         """Return the uncommitted items for a commit to the mount's log tree with the number `log`."""
-        changed, erased = Columns(), Columns()
-        for start in self.dirty_locks():
-            add_dirty(self._items, self._ranges[start].dirty_keys(), log, changed, erased)
-        return DirtyItems(changed.leaf(), erased.leaf())
+        changed, erased = self._items.dirty_items(log)
+        return DirtyItems(Leaf(*changed), Leaf(*erased))
 
     def committed(self, log: int, revived: Container[bytes]) -> None:
         """Mark all items as committed; none may have changed since `dirty_items`.
@@ -416,38 +365,15 @@ class ItemCache:
         revived: keys of items that replaced deletion items in the log tree: older trees may have items with these keys
         """
         self.barrier += 1
-        for start in self.dirty_locks():
-            under = self._ranges[start]
-            if deltas := mark_committed(self._items, under.dirty, log, revived):
-                under.keys = SortedKeys([key for key in under.keys.all() if key not in deltas])
-            under.dirty.clear()
-            if not under.keys:
-                self._forget_range(start)
-        self.dirty_count = self.dirty_bytes = 0
-        self._dirty_prefixes.clear()
+        self._items.mark_committed(log, revived)
 
     def forget(self, start: bytes) -> None:
         """Drop the cached items under a revoked lock; all must be committed."""
         self._forget_missing()
-        under = self._ranges.get(start)
-        if under is None:
-            return
-        if under.dirty:
-            raise ScoutfsError(f"{len(under.dirty)} items under a revoked lock are not committed", errno.EIO)
-        self._forget_clean(start)
-
-    def _forget_range(self, start: bytes) -> None:
-        self._created -= self._ranges.pop(start).created
-
-    def _forget_clean(self, start: bytes) -> None:
-        under = self._ranges[start]
-        if len(under.dirty) < len(under.keys):
-            under.keys = SortedKeys(drop_clean(self._items, under.keys.all()))
-        if not under.keys:
-            self._forget_range(start)
-            return
-        self._created -= under.created
-        under.created.clear()
+        if self._items.is_dirty(start):
+            raise ScoutfsError("items under a revoked lock are not committed", errno.EIO)
+        self._deleted.pop(start, None)
+        self._items.drop_under(start)
 
 
 def _conflict(kind: ChangeKind, key: bytes, *, exists: bool) -> ItemConflict:

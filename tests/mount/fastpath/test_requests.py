@@ -39,6 +39,7 @@ from scoutfs.mount.session.dispatch import Operations, RequestErrors
 from scoutfs.mount.session.latencies import BOUNDS, RequestLatencies
 from tests.budget import SEED, budget, soak
 from tests.client.memory_cluster import MemoryMount, cluster_on, new_images
+from tests.client.volume.test_changed_items import contents
 from tests.memory import MemoryIO
 from tests.mount.fakes import FakeMount
 
@@ -113,10 +114,7 @@ class Side:
         items, kernel, names = self.client._cache, self.cache, self.cache._names
         transaction = self.client.transactions.current
         return {
-            "items": {key: _slots(item) for key, item in items._items.items()},
-            "ranges": {start: (under.keys.all(), under.dirty, under.created) for start, under in items._ranges.items()},
-            "created": items._created,
-            "prefixes": items._dirty_prefixes,
+            "items": contents(items._items),
             "counts": (items.dirty_count, items.dirty_bytes, transaction.inodes, transaction.space.available),
             "inodes": {ino: _slots(known) for ino, known in kernel._inodes.items()},
             "names": (names._recent, names._count),

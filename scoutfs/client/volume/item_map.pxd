@@ -1,0 +1,57 @@
+"""Declarations of `item_map.pyx` for other compiled modules."""
+
+cimport cython
+from cpython.object cimport PyObject
+from libc.stdint cimport uint8_t, uint64_t
+
+from scoutfs.format.layout cimport Key
+
+
+cdef enum Flag:
+    # see `changed_items.Item`
+    IS_DELETION = 1
+    IS_DELTA = 2
+    PERSISTENT = 4
+    DIRTY = 8
+    IS_COMPLETE = 16
+
+
+cdef struct Slot:
+    # item in the map, which owns references to both byte strings
+    Key key
+    PyObject* lock
+    PyObject* value
+    uint64_t seq
+    uint64_t only_in
+    uint8_t flags
+
+
+cdef struct Chunk:
+    # consecutive items, at least one
+    Key last
+    Slot* slots
+    int count
+    int dirty_count
+
+
+cdef struct Position:
+    Py_ssize_t chunk
+    int index
+
+
+@cython.final
+cdef class ChangedItems:
+    cdef readonly Py_ssize_t dirty_count, dirty_bytes
+    cdef Chunk* _chunks
+    cdef Py_ssize_t _count, _chunk_count, _capacity
+
+    cdef Slot* seek(self, const Key* key, Position* at) noexcept
+    cdef Slot* step(self, Position* at) noexcept
+    cdef Slot* find(self, const Key* key) noexcept
+    cdef bint has_all_of(self, const Key* key) noexcept
+    cdef int store(self, bytes lock, const Key* key, bytes value, uint64_t seq, int flags) except -1
+    cdef int remove(self, const Key* key) except -1
+
+    cdef Slot* _insert(self, Position* at, const Key* key) except NULL
+    cdef int _add_chunk(self, Py_ssize_t at) except -1
+    cdef void _remove(self, Py_ssize_t at, int start, int stop) noexcept

@@ -1,0 +1,359 @@
+# cython: language_level=3, boundscheck=False, wraparound=False, initializedcheck=False, cdivision=True, auto_pickle=False
+"""Compiled map of changed items.  `changed_items.py` is its reference, and documents the methods that Python calls.
+
+Items are C structures in sorted chunks.  Those of one inode are adjacent in memory, and a commit reads all of them in
+order.  With hash tables of objects, most of the time passed in cache misses.
+
+A pointer to a `Slot`, and a `Position`, are valid until the next change.  No method lets another thread run while the
+map is inconsistent.
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_GET_SIZE
+from cpython.mem cimport PyMem_Free, PyMem_Malloc, PyMem_Realloc
+from cpython.ref cimport Py_INCREF, Py_XDECREF
+from libc.string cimport memcpy, memmove
+
+from scoutfs.format.layout cimport compare, key_of, parse_key, sort_form
+
+from scoutfs.client.volume.changed_items import ITEM_OVERHEAD
+from scoutfs.format.keys import FsType
+
+cdef enum:
+    SLOTS = 64  # in a chunk
+
+cdef Py_ssize_t OVERHEAD = ITEM_OVERHEAD
+cdef int INODE = FsType.INODE
+
+
+@cython.final
+@cython.freelist(8)
+cdef class Item:
+    """Copy of a changed item."""
+
+    cdef readonly bytes lock, value
+    cdef readonly uint64_t seq, only_in
+    cdef readonly bint is_deletion, is_delta, persistent, dirty, is_complete
+
+
+@cython.final
+cdef class ChangedItems:
+    """Changed items by key.  Methods raise ValueError for keys of a wrong length."""
+
+    def __dealloc__(self):
+        while self._chunk_count:
+            self._remove(self._chunk_count - 1, 0, self._chunks[self._chunk_count - 1].count)
+        PyMem_Free(self._chunks)
+
+    def __len__(self):
+        return self._count
+
+    def get(self, bytes key):
+        cdef Key wanted
+        parse_key(key, &wanted)
+        cdef Slot* slot = self.find(&wanted)
+        if slot is NULL:
+            return None
+        cdef Item item = Item.__new__(Item)
+        item.lock, item.value, item.seq, item.only_in = <bytes>slot.lock, <bytes>slot.value, slot.seq, slot.only_in
+        item.is_deletion, item.is_delta = slot.flags & IS_DELETION, slot.flags & IS_DELTA
+        item.persistent, item.dirty = slot.flags & PERSISTENT, slot.flags & DIRTY
+        item.is_complete = slot.flags & IS_COMPLETE
+        return item
+
+    def between(self, bytes first, bytes last, Py_ssize_t limit):
+        cdef Key low, high
+        cdef Position at
+        parse_key(first, &low)
+        parse_key(last, &high)
+        keys = []
+        cdef Slot* slot = self.seek(&low, &at)
+        while slot is not NULL and len(keys) < limit and compare(&slot.key, &high) <= 0:
+            keys.append(sort_form(&slot.key))
+            slot = self.step(&at)
+        return keys
+
+    def is_complete(self, bytes key):
+        cdef Key parsed
+        parse_key(key, &parsed)
+        return self.has_all_of(&parsed)
+
+    def put(
+        self, bytes lock not None, bytes key, bytes value not None, uint64_t seq, *,
+        bint persistent=True, bint is_deletion=False, bint is_delta=False, bint is_new_inode=False,
+    ):
+        cdef Key parsed
+        cdef int kind = IS_DELETION * is_deletion | IS_DELTA * is_delta
+        parse_key(key, &parsed)
+        self.store(lock, &parsed, value, seq, kind | PERSISTENT * persistent | IS_COMPLETE * is_new_inode)
+
+    def drop(self, bytes key):
+        cdef Key parsed
+        parse_key(key, &parsed)
+        self.remove(&parsed)
+
+    def is_dirty(self, bytes lock):
+        cdef Key first
+        parse_key(lock, &first)
+        cdef Slot* slot = _first_dirty(self, &first)
+        return slot is not NULL and <bytes>slot.lock == lock
+
+    def is_inode_dirty(self, bytes key):
+        cdef Key first
+        parse_key(key, &first)
+        first = key_of(first.zone, first.first, 0, 0, 0)
+        cdef Slot* slot = _first_dirty(self, &first)
+        return slot is not NULL and slot.key.zone == first.zone and slot.key.first == first.first
+
+    def dirty_locks(self):
+        cdef Position at = Position(0, -1)
+        cdef Slot* slot
+        cdef bytes lock = None
+        locks = []
+        while (slot := _next_dirty(self, &at)) is not NULL:
+            if <bytes>slot.lock != lock:
+                lock = <bytes>slot.lock
+                locks.append(lock)
+        return locks
+
+    def dirty_items(self, uint64_t log):
+        cdef Position at = Position(0, -1)
+        cdef Slot* slot
+        cdef tuple changed = ([], [], [], []), erased = ([], [], [], [])
+        cdef list keys, seqs, flags, values
+        cdef uint64_t last_seq = 0
+        cdef object seq = 0  # shared by consecutive items
+        while (slot := _next_dirty(self, &at)) is not NULL:
+            keys, seqs, flags, values = erased if slot.flags & IS_DELETION and slot.only_in == log else changed
+            if slot.seq != last_seq:
+                seq = last_seq = slot.seq
+            keys.append(sort_form(&slot.key))
+            seqs.append(seq)
+            flags.append(1 if slot.flags & IS_DELETION else 0)
+            values.append(<bytes>slot.value)
+        return changed, erased
+
+    def mark_committed(self, uint64_t log, revived):
+        cdef Position at = Position(0, -1)
+        cdef Slot* slot
+        cdef bint has_revived = bool(revived)
+        deltas = []
+        while (slot := _next_dirty(self, &at)) is not NULL:
+            if not slot.flags & PERSISTENT and not (has_revived and sort_form(&slot.key) in revived):
+                slot.only_in = log
+            slot.flags = slot.flags & ~DIRTY | PERSISTENT
+            self._chunks[at.chunk].dirty_count -= 1
+            if slot.flags & IS_DELTA:
+                deltas.append(sort_form(&slot.key))
+        self.dirty_count = self.dirty_bytes = 0
+        for key in deltas:
+            self.drop(key)
+
+    def drop_committed(self):
+        cdef Py_ssize_t at, kept = 0
+        cdef Chunk* chunk
+        cdef Slot* slot
+        cdef int index, count
+        if self._count == self.dirty_count:
+            return
+        for at in range(self._chunk_count):
+            chunk, count = &self._chunks[at], 0
+            for index in range(chunk.count):
+                slot = &chunk.slots[index]
+                if slot.flags & DIRTY:
+                    if slot.flags & PERSISTENT:
+                        slot.flags &= ~IS_COMPLETE
+                    chunk.slots[count] = slot[0]
+                    count += 1
+                else:
+                    _release(slot)
+            if count:
+                chunk.count, chunk.last = count, chunk.slots[count - 1].key
+                self._chunks[kept] = chunk[0]
+                kept += 1
+            else:
+                PyMem_Free(chunk.slots)
+        self._chunk_count, self._count = kept, self.dirty_count
+
+    def drop_under(self, bytes lock):
+        cdef Key first
+        cdef Position at
+        cdef Slot* slot
+        cdef Chunk* chunk
+        cdef int stop
+        parse_key(lock, &first)
+        while (slot := self.seek(&first, &at)) is not NULL and <bytes>slot.lock == lock:
+            chunk, stop = &self._chunks[at.chunk], at.index + 1
+            while stop < chunk.count and <bytes>chunk.slots[stop].lock == lock:
+                stop += 1
+            self._remove(at.chunk, at.index, stop)
+
+    # -- for compiled callers ------------------------------------------------------------------------------------------
+
+    cdef Slot* seek(self, const Key* key, Position* at) noexcept:
+        """Return the first item that is not below a key, NULL if there is none; set `at` to its position."""
+        cdef Py_ssize_t low = 0, high = self._chunk_count, middle
+        while low < high:
+            middle = (low + high) >> 1
+            if compare(&self._chunks[middle].last, key) < 0:
+                low = middle + 1
+            else:
+                high = middle
+        at.chunk, at.index = low, 0
+        if low == self._chunk_count:
+            return NULL
+        cdef Slot* slots = self._chunks[at.chunk].slots
+        low, high = 0, self._chunks[at.chunk].count - 1
+        while low < high:
+            middle = (low + high) >> 1
+            if compare(&slots[middle].key, key) < 0:
+                low = middle + 1
+            else:
+                high = middle
+        at.index = <int>low
+        return &slots[low]
+
+    cdef Slot* step(self, Position* at) noexcept:
+        """Advance from the item at a position, and return the next one; NULL if there is none."""
+        at.index += 1
+        if at.index == self._chunks[at.chunk].count:
+            at.chunk, at.index = at.chunk + 1, 0
+        return &self._chunks[at.chunk].slots[at.index] if at.chunk < self._chunk_count else NULL
+
+    cdef Slot* find(self, const Key* key) noexcept:
+        """Return the item with a key, NULL if there is none."""
+        cdef Position at
+        cdef Slot* slot = self.seek(key, &at)
+        return slot if slot is not NULL and compare(&slot.key, key) == 0 else NULL
+
+    cdef bint has_all_of(self, const Key* key) noexcept:
+        """Return True if the map has all items of the inode that a key belongs to."""
+        cdef Key inode = key_of(key.zone, key.first, INODE, 0, 0)
+        cdef Slot* slot = self.find(&inode)
+        return slot is not NULL and slot.flags & IS_COMPLETE != 0
+
+    cdef int store(self, bytes lock, const Key* key, bytes value, uint64_t seq, int flags) except -1:
+        """Add or replace an item as `put` does; `flags` are those of `Flag`."""
+        cdef Position at
+        cdef Slot* slot = self.seek(key, &at)
+        if slot is NULL or compare(&slot.key, key) != 0:
+            slot = self._insert(&at, key)
+            Py_INCREF(lock)
+            slot.lock = <PyObject*>lock
+        if slot.flags & DIRTY:
+            self.dirty_bytes += PyBytes_GET_SIZE(value) - PyBytes_GET_SIZE(<bytes>slot.value)
+        else:
+            self._chunks[at.chunk].dirty_count += 1
+            self.dirty_count += 1
+            self.dirty_bytes += OVERHEAD + PyBytes_GET_SIZE(value)
+        Py_INCREF(value)
+        Py_XDECREF(slot.value)
+        slot.value, slot.seq, slot.flags = <PyObject*>value, seq, slot.flags & IS_COMPLETE | flags | DIRTY
+        return 0
+
+    cdef int remove(self, const Key* key) except -1:
+        """Drop an item as `drop` does."""
+        cdef Position at
+        cdef Slot* slot = self.seek(key, &at)
+        if slot is NULL or compare(&slot.key, key) != 0:
+            raise KeyError(sort_form(key))
+        self._remove(at.chunk, at.index, at.index + 1)
+        return 0
+
+    # -- chunks --------------------------------------------------------------------------------------------------------
+
+    cdef Slot* _insert(self, Position* at, const Key* key) except NULL:
+        """Return a new item without lock and value, at the position that `seek` has found; update the position."""
+        cdef Chunk* chunk
+        if not self._chunk_count:
+            self._add_chunk(0)
+        elif at.chunk == self._chunk_count:
+            at.chunk -= 1
+            at.index = self._chunks[at.chunk].count
+        if self._chunks[at.chunk].count == SLOTS:
+            self._add_chunk(at.chunk + 1)
+            _split(&self._chunks[at.chunk], &self._chunks[at.chunk + 1])
+            if at.index >= SLOTS // 2:
+                at.chunk, at.index = at.chunk + 1, at.index - SLOTS // 2
+        chunk = &self._chunks[at.chunk]
+        cdef Slot* slot = &chunk.slots[at.index]
+        memmove(slot + 1, slot, (chunk.count - at.index) * sizeof(Slot))
+        slot[0] = Slot(key[0], NULL, NULL, 0, 0, 0)
+        chunk.last = chunk.slots[chunk.count].key
+        chunk.count += 1
+        self._count += 1
+        return slot
+
+    cdef int _add_chunk(self, Py_ssize_t at) except -1:
+        """Insert an empty chunk, which the caller has to fill."""
+        cdef void* memory
+        if self._chunk_count == self._capacity:
+            memory = PyMem_Realloc(self._chunks, 2 * (self._capacity + 1) * sizeof(Chunk))
+            if memory is NULL:
+                raise MemoryError
+            self._chunks, self._capacity = <Chunk*>memory, 2 * (self._capacity + 1)
+        memory = PyMem_Malloc(SLOTS * sizeof(Slot))
+        if memory is NULL:
+            raise MemoryError
+        cdef Chunk* chunk = &self._chunks[at]
+        memmove(chunk + 1, chunk, (self._chunk_count - at) * sizeof(Chunk))
+        chunk.slots, chunk.count, chunk.dirty_count = <Slot*>memory, 0, 0
+        self._chunk_count += 1
+        return 0
+
+    cdef void _remove(self, Py_ssize_t at, int start, int stop) noexcept:
+        """Remove the items of a chunk from index `start` up to `stop`, not included; and the chunk if that is all."""
+        cdef Chunk* chunk = &self._chunks[at]
+        cdef int index
+        for index in range(start, stop):
+            if chunk.slots[index].flags & DIRTY:
+                chunk.dirty_count -= 1
+                self.dirty_count -= 1
+                self.dirty_bytes -= OVERHEAD + PyBytes_GET_SIZE(<bytes>chunk.slots[index].value)
+            _release(&chunk.slots[index])
+        memmove(&chunk.slots[start], &chunk.slots[stop], (chunk.count - stop) * sizeof(Slot))
+        chunk.count -= stop - start
+        self._count -= stop - start
+        if chunk.count:
+            chunk.last = chunk.slots[chunk.count - 1].key
+        else:
+            PyMem_Free(chunk.slots)
+            self._chunk_count -= 1
+            memmove(chunk, chunk + 1, (self._chunk_count - at) * sizeof(Chunk))
+
+
+cdef Slot* _first_dirty(ChangedItems items, const Key* key) noexcept:
+    """Return the first dirty item that is not below a key, NULL if there is none."""
+    cdef Position at
+    items.seek(key, &at)
+    at.index -= 1
+    return _next_dirty(items, &at)
+
+
+cdef Slot* _next_dirty(ChangedItems items, Position* at) noexcept:
+    """Advance to the next dirty item behind a position, and return it; NULL if there is none."""
+    cdef Chunk* chunk
+    while at.chunk < items._chunk_count:
+        chunk = &items._chunks[at.chunk]
+        at.index += 1
+        if not chunk.dirty_count or at.index >= chunk.count:
+            at.chunk, at.index = at.chunk + 1, -1
+        elif chunk.slots[at.index].flags & DIRTY:
+            return &chunk.slots[at.index]
+    return NULL
+
+
+cdef void _split(Chunk* full, Chunk* empty) noexcept:
+    """Move the second half of a chunk to another one."""
+    cdef int index, half = SLOTS // 2
+    memcpy(empty.slots, &full.slots[half], half * sizeof(Slot))
+    for index in range(half):
+        empty.dirty_count += empty.slots[index].flags & DIRTY != 0
+    full.dirty_count -= empty.dirty_count
+    full.count = empty.count = half
+    empty.last, full.last = full.last, full.slots[half - 1].key
+
+
+cdef inline void _release(Slot* slot) noexcept:
+    Py_XDECREF(slot.lock)
+    Py_XDECREF(slot.value)
