@@ -17,6 +17,9 @@ export PYTHONDONTWRITEBYTECODE :=
 bin := .venv/bin
 ready := .venv/.setup-done
 sources := format scoutfs mount tests $(wildcard scripts/bench/*)
+cython := $(shell find format scoutfs mount -name '*.pyx' -o -name '*.pxd')
+# Python modules with a .pxd file are compiled too.
+compiled := $(cython) $(wildcard $(cython:.pxd=.py))
 
 help: ## Show this list
 	@sed -nE 's/^([a-z-]+):.*## (.*)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -24,8 +27,7 @@ help: ## Show this list
 setup: $(ready) ## Install the Debian packages that are missing (as root) and make .venv
 	@echo "setup: done; the commands are in $(bin)"
 
-$(ready): pyproject.toml scripts/setup scripts/install-binding scripts/pyfuse3.patch \
-		$(wildcard scoutfs/client/volume/*.p*x* scoutfs/metadata/item_columns.p* format/*.p*x* mount/fastpath/*.p*x* mount/fuse/*.p*x*)
+$(ready): pyproject.toml scripts/setup scripts/install-binding scripts/pyfuse3.patch $(compiled)
 	@PYTHON="$(PYTHON)" scripts/setup
 
 demo: $(ready) ## Mount a cluster of three on this host, kill its leader, watch the failover (root)

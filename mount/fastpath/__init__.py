@@ -11,8 +11,9 @@ but more slowly.
 * It uses the objects of the general code, private attributes included.  A change of their classes that it does not
   follow fails the comparison.
 
-`format/layout.pxd` has the structures of keys and items, `items.pyx` reads and changes items under cluster locks, and
-`requests.pyx` has the handlers.
+`format/layout.pxd` has the structures of keys and items.  `trees.pyx` reads cached btrees, `items.pyx` reads and
+changes items under cluster locks, `replies.pyx` builds replies and records what the kernel caches, and `requests.pyx`
+has the handlers.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ if TYPE_CHECKING:
     from scoutfs.mount.fastpath.requests import FastPath
 
 REQUESTS = frozenset(
-    {"create", "getattr", "getxattr", "lookup", "mkdir", "release", "rename", "setattr", "unlink", "write_with_flags"}
+    {"lookup", "getattr", "getxattr", "release", "forget"}
+    | {"create", "mkdir", "unlink", "rmdir", "rename", "setattr", "write_with_flags"}
 )
 """Names of the requests that have a compiled handler."""
 

@@ -5,15 +5,16 @@ The package's docstring has the rules.  The methods have the names and arguments
 `scoutfs.mount.session.dispatch`.
 """
 
+cimport cython
 from cpython.bytes cimport PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from cpython.dict cimport PyDict_GetItem
-from cpython.object cimport PyObject
-from libc.stdint cimport UINT64_MAX, uint32_t, uint64_t
+from libc.stdint cimport uint32_t, uint64_t
 from libc.string cimport memset
 
 from scoutfs.client.volume.item_map cimport IS_DELETION
 from scoutfs.format.layout cimport LOCK_BITS, NO_SEQ, EntryHeader, InodeItem, Time, key_of, sort_form
 from scoutfs.mount.fastpath.items cimport Change, Entry, Extent, Held, Items
+from scoutfs.mount.fastpath.replies cimport Replies, check_usual, inode_of
+from scoutfs.mount.kernel_cache.inode_state cimport CachedInode
 
 import errno
 from time import perf_counter
@@ -21,7 +22,6 @@ from time import perf_counter
 import pyfuse3
 
 from scoutfs.files.data.extents import BLOCK_MAX
-from scoutfs.files.inode import Inode
 from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.files.store import ChangeKind
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME
@@ -35,9 +35,7 @@ from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.control import tree
 from scoutfs.mount.fastpath import REQUESTS
 from scoutfs.mount.fastpath.items import GENERAL, Unusual
-from scoutfs.mount.host.credentials import opener
-from scoutfs.mount.kernel_cache.inode_state import FileState
-from scoutfs.mount.kernel_cache.inodes import CONTENDED, KEPT, NEVER
+from scoutfs.mount.kernel_cache.inodes import KEPT, NEVER
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from scoutfs.mount.session.latencies import BOUNDS
 
@@ -45,14 +43,13 @@ if len(BOUNDS) > BOUNDS_MAX:
     raise ImportError("there are more bounds of latencies than expected")
 
 cdef extern from "<fcntl.h>":
-    int O_ACCMODE, O_RDONLY, O_WRONLY, O_RDWR, O_APPEND, O_DSYNC, O_TRUNC, O_DIRECT
+    int O_APPEND, O_DSYNC, O_DIRECT
 
 cdef enum:
     BOUNDS_MAX = 32  # of latencies
     BLOCK = 4096
     SMALL_WRITE = 131072  # maximum number of bytes that are written at once
     EXTENTS = 8  # maximum number of extents of a file that is deleted at once
-    SECTORS = 8  # units of st_blocks in a block
     NANOSECONDS = 1000000000
     S_IFMT = 0o170000
     S_IFDIR = 0o040000
@@ -73,13 +70,14 @@ cdef uint64_t UNWRITTEN = ExtentFlag.UNWRITTEN
 cdef uint32_t RETENTION = InodeFlag.RETENTION
 cdef uint64_t ROOT = ROOT_INO, FIRST_CONTROL_INO = tree.FIRST_INO, FIRST_POS = FIRST_READDIR_POS
 cdef uint64_t POS_END = 0x8000000000000000, LAST_BLOCK = BLOCK_MAX
-cdef double KEPT_FOR = KEPT, CONTENDED_FOR = CONTENDED, NEVER_AT = NEVER
+cdef double KEPT_FOR = KEPT, NEVER_AT = NEVER
 cdef object READ = LockMode.READ, WRITE = LockMode.WRITE
 cdef object CONTROL_NAME = tree.NAME, ACL_NAMES = (ACCESS_NAME, DEFAULT_NAME)
 cdef uint64_t ACCESS_HASH = xattr_name_hash(ACCESS_NAME), DEFAULT_HASH = xattr_name_hash(DEFAULT_NAME)
 cdef uint64_t CAPABILITY_HASH = xattr_name_hash(b"security.capability")
 
 
+@cython.final
 cdef class FastPath:
     """Function that replies to frequent requests, as the binding calls it: see `immediate` in its patch.
 
@@ -92,20 +90,18 @@ cdef class FastPath:
     """
 
     cdef Items _items
-    cdef object _operations, _files, _client, _cache, _groups, _names, _sizes, _directories, _notifications, _clock
-    cdef object _histograms, _shared_dir_ino
-    cdef dict _inodes, _cached_directories, _handlers
+    cdef Replies _replies
+    cdef object _operations, _files, _client, _cache, _groups, _sizes, _directories, _histograms
+    cdef dict _inodes, _cached_directories, _handlers, _open
     cdef double[BOUNDS_MAX] _bounds
 
     def __init__(self, operations, files, now, clock):
         cache = files._cache
-        self._operations, self._files, self._client, self._clock = operations, files, files._client, clock
-        self._items = Items(files._client, now)
-        self._cache, self._inodes, self._groups, self._names = cache, cache._inodes, cache._groups, cache._names
-        self._sizes, self._notifications = cache.sizes, cache._notifications
+        self._operations, self._open, self._files, self._client = operations, operations._open, files, files._client
+        self._items, self._replies = Items(files._client, now), Replies(files, clock)
+        self._cache, self._inodes, self._groups, self._sizes = cache, cache._inodes, cache._groups, cache.sizes
         self._directories, self._cached_directories = cache.directories, cache.directories._cached
         self._histograms = operations.latencies._histograms
-        self._shared_dir_ino = 0
         for bucket, bound in enumerate(BOUNDS):
             self._bounds[bucket] = bound
         self._handlers = {name: getattr(self, name) for name in REQUESTS}
@@ -149,24 +145,21 @@ cdef class FastPath:
             lock = items.inode_lock(dir_ino, READ)
             entry = items.find_entry(dir_ino, name)
             if not entry.ino:
-                missing = pyfuse3.EntryAttributes()
-                missing.st_ino = 0
-                missing.entry_timeout = self._name_timeout(dir_ino, name, lock, False)
-                return missing
+                return self._replies.negative_entry(dir_ino, name, lock)
             own = items.inode_lock(entry.ino, READ)
             if not items.read_inode(entry.ino, &inode) or self._groups[dir_ino >> LOCK_BITS].taken_at != NEVER_AT:
                 return None
-            return self._introduced(dir_ino, name, lock, entry.ino, &inode, own)
+            check_usual(entry.ino, &inode)
+            return self._replies.entry(dir_ino, name, lock, entry.ino, &inode, own)
         except GENERAL:
             return None
 
     def getattr(self, uint64_t ino, ctx):
         cdef Items items = self._items
         cdef InodeItem inode
-        cdef PyObject* found = PyDict_GetItem(self._inodes, ino)
-        if found is NULL:
+        cdef CachedInode known = self._inodes.get(ino)
+        if known is None:
             return None
-        known = <object>found
         file = known._file
         if file is not None and (file.outdated is not None or self._sizes._asking_threads):
             # the kernel may need another size
@@ -175,17 +168,15 @@ cdef class FastPath:
             items.begin()
             if not items.inode_lock(ino, READ).generation or not items.read_inode(ino, &inode):
                 return None
-            attributes = self._attributes(ino, &inode)
+            check_usual(ino, &inode)
         except GENERAL:
             return None
         if ino == ROOT:
-            self._files._root = _inode_of(ino, &inode)
+            self._files._root = inode_of(ino, &inode)
         if file is not None:
             self._cache.answered(ino, ctx.pid)
-        self._replied(known, &inode)
         known.proved = known.kept = True
-        attributes.attr_timeout = KEPT_FOR
-        return attributes
+        return self._replies.attributes(known, ino, &inode, KEPT_FOR)
 
     def getxattr(self, uint64_t ino, bytes name, ctx):
         """Report a missing attribute.  The kernel requests many that files do not have."""
@@ -204,9 +195,17 @@ cdef class FastPath:
         raise pyfuse3.FUSEError(errno.ENODATA)
 
     def release(self, fh):
-        file = self._operations._open.pop(fh, None)
+        file = self._open.pop(fh, None)
         if file is not None:
-            file.close()
+            self._replies.close(file)
+        return True
+
+    def forget(self, list inode_list):
+        for ino, count in inode_list:
+            if <uint64_t>ino >= FIRST_CONTROL_INO:
+                self._operations._control.forget(ino, count)
+            else:
+                self._replies.forget(ino, count)
         return True
 
     # -- changes -------------------------------------------------------------------------------------------------------
@@ -217,12 +216,10 @@ cdef class FastPath:
             ino, lock, own = self._create(dir_ino, name, S_IFREG | mode & PERMISSIONS, ctx, &inode)
         except GENERAL:
             return None
-        attributes = self._introduced(dir_ino, name, lock, ino, &inode, own)
-        if self._is_contended(self._groups[ino >> LOCK_BITS].lost_at):
-            file, info = self._files._opened(_inode_of(ino, &inode), flags, ctx)
-        else:
-            file, info = self._opened(ino, &inode, flags, ctx, own)
-        info.fh = self._operations._handle(file, self._operations._open)
+        attributes = self._replies.entry(dir_ino, name, lock, ino, &inode, own)
+        file, info = self._replies.opened(ino, &inode, flags, ctx, own)
+        info.fh = handle = self._operations._next_handle
+        self._operations._next_handle, self._open[handle] = handle + 1, file
         return info, attributes
 
     def mkdir(self, uint64_t dir_ino, bytes name, uint32_t mode, ctx):
@@ -231,39 +228,13 @@ cdef class FastPath:
             ino, lock, own = self._create(dir_ino, name, S_IFDIR | mode & PERMISSIONS, ctx, &inode)
         except GENERAL:
             return None
-        return self._introduced(dir_ino, name, lock, ino, &inode, own)
+        return self._replies.entry(dir_ino, name, lock, ino, &inode, own)
 
     def unlink(self, uint64_t dir_ino, bytes name, ctx):
-        cdef Items items = self._items
-        cdef InodeItem directory, inode
-        cdef Entry entry
-        cdef Held lock, own
-        if _is_control(dir_ino, name):
-            return None
-        try:
-            items.begin_change()
-            lock = items.inode_lock(dir_ino, WRITE)
-            self._read_directory(dir_ino, &directory)
-            entry = items.find_entry(dir_ino, name)
-            if not entry.ino:
-                return None
-            own = items.inode_lock(entry.ino, WRITE)
-            self._read_entry(&directory, entry.ino, &inode, ctx)
-            if inode.mode & S_IFMT == S_IFDIR:
-                return None
-            if inode.nlink <= 1:
-                inode.nlink = 0
-                items.set_orphan(own, entry.ino, True)
-            else:
-                inode.nlink -= 1
-            self._remove_entry(dir_ino, name, &entry, lock, own, &directory)
-            self._update(dir_ino, &directory, lock, entry.ino, &inode, own)
-        except GENERAL:
-            return None
-        self._apply()
-        if not inode.nlink:
-            self._cache.lost_a_name(entry.ino)
-        return True
+        return self._remove(dir_ino, name, False, ctx)
+
+    def rmdir(self, uint64_t dir_ino, bytes name, ctx):
+        return self._remove(dir_ino, name, True, ctx)
 
     def rename(self, uint64_t dir_ino, bytes name, uint64_t new_dir, bytes new_name, flags, ctx):
         """Rename within a directory, to a name that is free."""
@@ -368,13 +339,11 @@ cdef class FastPath:
             inode.ctime = items.now
             inode.version += 1
             items.update_inode(lock, ino, &inode)
-            attributes = self._attributes(ino, &inode)
+            check_usual(ino, &inode)
         except GENERAL:
             return None
         self._apply()
-        self._replied(known, &inode)
-        attributes.attr_timeout = self._cache.attribute_timeout(ino, named=True)
-        return attributes
+        return self._replies.attributes(known, ino, &inode, self._cache.attribute_timeout(ino, named=True))
 
     def write_with_flags(self, fh, uint64_t offset, bytes data, int flags):
         """Write at the end of a file that has no holes, perhaps to preallocated blocks."""
@@ -385,7 +354,7 @@ cdef class FastPath:
         cdef uint64_t old = (offset + BLOCK - 1) // BLOCK, new = (end + BLOCK - 1) // BLOCK - old  # numbers of blocks
         if not size or size > SMALL_WRITE or flags & (O_APPEND | O_DSYNC | O_DIRECT):
             return None
-        file = self._operations._open.get(fh)
+        file = self._open.get(fh)
         if type(file) is not ReadWriteOpenFile or not self._client.has_room() or self._cache.pages.past._newer:
             return None
         ino = file.ino
@@ -418,27 +387,6 @@ cdef class FastPath:
         if not file.direct_io:
             pages.add_pages(offset // BLOCK * BLOCK, (old + new) * BLOCK)
         return size
-
-    cdef tuple _opened(self, uint64_t ino, InodeItem* inode, int flags, object ctx, Held own):
-        """Open a file that was just created, as `ReadWriteFiles._opened` does."""
-        cdef int access = flags & O_ACCMODE
-        cdef bint appends = flags & O_APPEND, changes = access != O_RDONLY
-        cdef bint direct_io = appends or access == O_WRONLY, is_mapped = access == O_RDWR and not direct_io
-        known = self._inodes[ino]
-        known.proved = True
-        state = known._file = FileState()
-        state.opens, state.writers, state.changers, state.appenders = 1, int(is_mapped), int(changes), int(appends)
-        file = ReadWriteOpenFile.__new__(ReadWriteOpenFile)
-        file.ino, file.pid, file._inode, file._known = ino, ctx.pid, _inode_of(ino, inode), None
-        file._runner, file._buffers = self._files.runner, self._files._buffers
-        file._preallocation = self._files._preallocation
-        file._appends, file._syncs, file._changes = appends, bool(flags & O_DSYNC), changes
-        file._writer = opener(ctx, inode.mode)
-        file.direct_io, file.may_be_mapped = direct_io, is_mapped
-        file.keep_cache = not is_mapped and own.generation != 0 and not flags & O_TRUNC
-        info = pyfuse3.FileInfo(direct_io=direct_io, keep_cache=file.keep_cache)
-        info.noflush = not is_mapped
-        return file, info
 
     # -- parts of changes, see `scoutfs.files.namespace` ---------------------------------------------------------------
 
@@ -485,6 +433,43 @@ cdef class FastPath:
         self._apply()
         context.transaction.inodes += 1
         return number, lock, own
+
+    cdef object _remove(self, uint64_t dir_ino, bytes name, bint is_directory, ctx):
+        """Remove an empty directory, or a name of another inode; return the reply."""
+        cdef Items items = self._items
+        cdef InodeItem directory, inode
+        cdef Entry entry
+        cdef Held lock, own
+        if _is_control(dir_ino, name):
+            return None
+        try:
+            items.begin_change()
+            lock = items.inode_lock(dir_ino, WRITE)
+            self._read_directory(dir_ino, &directory)
+            entry = items.find_entry(dir_ino, name)
+            if not entry.ino:
+                return None
+            own = items.inode_lock(entry.ino, WRITE)
+            self._read_entry(&directory, entry.ino, &inode, ctx)
+            if (inode.mode & S_IFMT == S_IFDIR) != is_directory:
+                return None
+            if is_directory:
+                if items.has_any(entry.ino, DIRENT, READDIR):
+                    return None
+                directory.nlink = max(directory.nlink - 1, 2)
+            if is_directory or inode.nlink <= 1:
+                inode.nlink = 0
+                items.set_orphan(own, entry.ino, True)
+            else:
+                inode.nlink -= 1
+            self._remove_entry(dir_ino, name, &entry, lock, own, &directory)
+            self._update(dir_ino, &directory, lock, entry.ino, &inode, own)
+        except GENERAL:
+            return None
+        self._apply()
+        if not inode.nlink:
+            self._replies.lost_a_name(entry.ino)
+        return True
 
     cdef int _read_directory(self, uint64_t ino, InodeItem* directory) except -1:
         """Read a directory whose entries are to change."""
@@ -620,64 +605,6 @@ cdef class FastPath:
             raise
         return writes
 
-    # -- replies, see `FileLookup` and `KernelInodeCache` --------------------------------------------------------------
-
-    cdef object _introduced(self, uint64_t dir_ino, bytes name, Held lock, uint64_t ino, InodeItem* inode, Held own):
-        """Return the reply that introduces an inode to the kernel, and count it."""
-        cdef double name_timeout
-        cdef PyObject* found
-        if ino >= FIRST_CONTROL_INO:
-            raise Unusual
-        attributes = self._attributes(ino, inode)
-        name_timeout = self._name_timeout(dir_ino, name, lock, inode.mode & S_IFMT == S_IFDIR)
-        attributes.entry_timeout = name_timeout
-        found = PyDict_GetItem(self._inodes, ino)
-        known = self._cache.known(ino) if found is NULL else <object>found
-        known.lookups += 1
-        if self._shared_dir_ino != dir_ino:
-            self._shared_dir_ino = dir_ino
-        known.listed_in = self._shared_dir_ino  # one object for all files of a directory
-        self._replied(known, inode)
-        if own.generation and (known.proved or not self._is_contended(self._groups[ino >> LOCK_BITS].lost_at)):
-            known.kept = True
-            attributes.attr_timeout = KEPT_FOR
-            if name_timeout > 0 and self._cached_directories:
-                self._directories.settle(dir_ino, ino)
-        return attributes
-
-    cdef double _name_timeout(self, uint64_t dir_ino, bytes name, Held lock, bint is_directory) except -1:
-        """Return the timeout of a dentry, as `KernelInodeCache.name_timeout` does."""
-        cdef double now
-        if not lock.generation or not self._notifications.supports_epochs:
-            return 0
-        group = self._groups[dir_ino >> LOCK_BITS]
-        if self._is_contended(max(group.lost_at, group.names_lost_at)):
-            return 0
-        group.named_at = now = self._clock()
-        return KEPT_FOR if self._names.hand_out(dir_ino, name, now, is_directory=is_directory) else 0
-
-    cdef bint _is_contended(self, double lost_at) except -1:
-        return lost_at != NEVER_AT and <double>self._clock() - lost_at < CONTENDED_FOR
-
-    cdef int _replied(self, known, InodeItem* inode) except -1:
-        known.unlinked = inode.nlink == 0
-        known.set_ids = inode.mode & S_IFMT == S_IFREG and inode.mode & (S_ISUID | S_ISGID) != 0
-        return 0
-
-    cdef object _attributes(self, uint64_t ino, InodeItem* inode):
-        """Return the attributes of an inode, with timeouts of 0."""
-        if inode.rdev or inode.size >= POS_END:
-            raise Unusual
-        attributes = pyfuse3.EntryAttributes()
-        attributes.entry_timeout = attributes.attr_timeout = 0
-        attributes.st_ino, attributes.st_mode, attributes.st_nlink = ino, inode.mode, inode.nlink
-        attributes.st_uid, attributes.st_gid, attributes.st_rdev = inode.uid, inode.gid, 0
-        attributes.st_size, attributes.st_blksize = inode.size, BLOCK
-        attributes.st_blocks = (inode.online_blocks + inode.offline_blocks) * SECTORS
-        attributes.st_atime_ns, attributes.st_mtime_ns = _nanoseconds(&inode.atime), _nanoseconds(&inode.mtime)
-        attributes.st_ctime_ns = _nanoseconds(&inode.ctime)
-        return attributes
-
 
 cdef bint _is_control(uint64_t dir_ino, bytes name) except -1:
     """Return True for the name of a control file, and for that of their directory."""
@@ -689,17 +616,3 @@ cdef Time _time_of(object nanoseconds) except *:
     time.seconds, time.nanoseconds = divmod(nanoseconds, <object>NANOSECONDS)
     time.padding = 0
     return time
-
-
-cdef object _nanoseconds(Time* time):
-    return time.seconds * <object>NANOSECONDS + time.nanoseconds
-
-
-cdef object _inode_of(uint64_t ino, InodeItem* inode):
-    """Return an inode as the general code has it."""
-    return Inode(
-        ino, inode.size, inode.meta_seq, inode.data_seq, inode.data_version, inode.online_blocks, inode.offline_blocks,
-        inode.next_readdir_pos, inode.next_xattr_id, inode.version, inode.nlink, inode.uid, inode.gid, inode.mode,
-        inode.rdev, inode.flags, _nanoseconds(&inode.atime), _nanoseconds(&inode.ctime), _nanoseconds(&inode.mtime),
-        _nanoseconds(&inode.crtime), inode.proj,
-    )

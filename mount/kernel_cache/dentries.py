@@ -1,4 +1,8 @@
-"""Dentries that the kernel may have cached, by directory."""
+# cython: annotation_typing=False, auto_pickle=False
+"""Dentries that the kernel may have cached, by directory.
+
+Cython compiles this module with the types in `dentries.pxd`: the fast path calls it for each name.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ class CachedDentries:
         self._count = self._older_count = 0
         self._is_expiring = False
 
-    def hand_out(self, dir_ino: int, name: bytes, now: float, *, is_directory: bool = False) -> bool:
+    def hand_out(self, dir_ino: int, name: bytes, now: float, is_directory: bool = False) -> bool:
         """Record that the kernel may cache a dentry; return False if there are too many and it must not.
 
         is_directory: the dentry is that of a directory
@@ -46,7 +50,7 @@ class CachedDentries:
         if not self.has_room(now) and not (is_directory and self._count + self._older_count < 2 * NAMES_MAX):
             return False
         names, added = self._recent[dir_ino], name + b"\0"
-        if names.find(b"\0" + added, -_LATEST) < 0:
+        if names.rfind(b"\0" + added, -_LATEST) < 0:
             names += added
             self._count += 1
         return True
@@ -63,6 +67,10 @@ class CachedDentries:
                 self._expire_surplus()
         return self._count + self._older_count < NAMES_MAX
 
+    def has(self, dir_ino: int) -> bool:
+        """Return True if the kernel may have dentries in a directory."""
+        return dir_ino in self._recent or dir_ino in self._older or dir_ino in self._surplus
+
     def has_any(self, dir_inos: Sequence[int]) -> bool:
         """Return True if the kernel may have dentries in any of these directories."""
         return any(not names.keys().isdisjoint(dir_inos) for names in (self._recent, self._older, self._surplus))
@@ -71,7 +79,7 @@ class CachedDentries:
         """Remove the dentries in these directories and return them, each with its directory."""
         taken = []
         for ino in dir_inos:
-            if not self.has_any((ino,)):
+            if not self.has(ino):
                 continue
             recent, older, surplus = (names.pop(ino, b"\0") for names in (self._recent, self._older, self._surplus))
             self._count -= recent.count(0) - 1

@@ -1,8 +1,13 @@
-"""State of one inode in the kernel's cache, kept small because there are hundreds of thousands."""
+# cython: annotation_typing=False, auto_pickle=False
+"""State of one inode in the kernel's cache, kept small because there are hundreds of thousands.
+
+Cython compiles this module with the types in `inode_state.pxd`, so that the fast path can use the fields directly.
+"""
 
 from __future__ import annotations
 
 import stat
+from math import inf
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -94,15 +99,16 @@ class FileState:
     outdated, shortened: set while the kernel's size may be wrong, see `file_size`
     """
 
-    # defaults of the class: most files keep most of them, and each create makes an object
-    opens = writers = changers = appenders = moves = page_start = page_end = 0
-    truncated = float("-inf")
-    reading: tuple[tuple[int, int], ...] = ()
-    writing: tuple[tuple[int, int], ...] = ()
-    staging: tuple[tuple[int, int], ...] = ()
-    unwritten: tuple[tuple[int, int], ...] = ()
-    outdated: Outdated | None = None
-    shortened: Shortened | None = None
+    def __init__(self) -> None:
+        self.opens = self.writers = self.changers = self.appenders = 0
+        self.moves = self.page_start = self.page_end = 0
+        self.truncated = -inf
+        self.reading: tuple[tuple[int, int], ...] = ()
+        self.writing: tuple[tuple[int, int], ...] = ()
+        self.staging: tuple[tuple[int, int], ...] = ()
+        self.unwritten: tuple[tuple[int, int], ...] = ()
+        self.outdated: Outdated | None = None
+        self.shortened: Shortened | None = None
 
     def add_pages(self, start: int, end: int) -> None:
         """Record that the kernel may have cached these bytes."""

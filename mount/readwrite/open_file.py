@@ -53,6 +53,11 @@ class ReadWriteOpenFile:
     mapped or read later, the kernel must invalidate pages that are older than the direct writes (`StaleRanges`).
     """
 
+    __slots__ = (
+        *("ino", "pid", "direct_io", "may_be_mapped", "keep_cache", "_appends", "_syncs", "_changes", "_writer"),
+        *("_runner", "_buffers", "_preallocation", "_known", "_inode", "_extents"),
+    )
+
     def __init__(
         self,
         runner: OperationRunner,
@@ -79,8 +84,9 @@ class ReadWriteOpenFile:
         )
         self.keep_cache = may_stay and not flags & os.O_TRUNC
         self._known: tuple[bytes, int] | None = None
-        self._inode = inode
-        self._extents: KnownExtents  # set with the first read
+        # both are set with the first read
+        self._inode: Inode
+        self._extents: KnownExtents
 
     def close(self) -> None:
         """Release the file in the kernel cache state."""

@@ -1,4 +1,8 @@
-"""Inodes in use, unlinked inodes to delete, and free inode numbers of a mount (spec 05 §6)."""
+# cython: annotation_typing=False, auto_pickle=False
+"""Inodes in use, unlinked inodes to delete, and free inode numbers of a mount (spec 05 §6).
+
+Cython compiles this module with the types in `inodes.pxd`: the fast path calls it for each inode.
+"""
 
 from __future__ import annotations
 
@@ -7,33 +11,38 @@ import trio
 from scoutfs.format.payloads import OpenInoMap
 from scoutfs.locks.ranges import LOCK_GROUP
 
+_GROUP = LOCK_GROUP  # a C variable if compiled
+_UNUSED = bytes(LOCK_GROUP // 8)
+"""Bitmap of a group without an inode in use."""
+
 
 class OpenInodes:
     """Bitmap of the inodes in use, by lock group."""
 
     def __init__(self) -> None:
-        self._groups: dict[int, int] = {}
+        self._groups: dict[int, bytearray] = {}
 
     def __contains__(self, ino: int) -> bool:
-        return bool(self._groups.get(ino // LOCK_GROUP, 0) >> ino % LOCK_GROUP & 1)
+        return bool(self._groups.get(ino // _GROUP, _UNUSED)[ino % _GROUP // 8] >> ino % 8 & 1)
 
     def add(self, ino: int) -> None:
         """Mark an inode as in use; the caller holds its lock."""
-        group = ino // LOCK_GROUP
-        self._groups[group] = self._groups.get(group, 0) | 1 << ino % LOCK_GROUP
+        bits = self._groups.get(ino // _GROUP)
+        if bits is None:
+            bits = self._groups[ino // _GROUP] = bytearray(_UNUSED)
+        bits[ino % _GROUP // 8] |= 1 << ino % 8
 
     def discard(self, ino: int) -> None:
         """Mark an inode as unused."""
-        group = ino // LOCK_GROUP
-        bits = self._groups.get(group, 0) & ~(1 << ino % LOCK_GROUP)
-        if bits:
-            self._groups[group] = bits
-        else:
-            self._groups.pop(group, None)
+        bits = self._groups.get(ino // _GROUP)
+        if bits is not None:
+            bits[ino % _GROUP // 8] &= ~(1 << ino % 8)
+            if bits == _UNUSED:
+                del self._groups[ino // _GROUP]
 
     def answer(self, group: int, req_id: int) -> bytes:
         """Return the payload of the response to OPEN_INO_MAP for a group."""
-        bits = self._groups.get(group, 0)
+        bits = int.from_bytes(self._groups.get(group, _UNUSED), "little")
         words = [bits >> 64 * index & (1 << 64) - 1 for index in range(16)]
         return OpenInoMap.build({"args": {"group_nr": group, "req_id": req_id}, "bits": words})
 
@@ -67,8 +76,9 @@ class DroppedInodes:
 
     def add(self, ino: int) -> None:
         """Queue an inode."""
+        if not self.inos:
+            self._some.set()
         self.inos.add(ino)
-        self._some.set()
 
     def take(self) -> set[int]:
         """Remove and return all queued inode numbers."""

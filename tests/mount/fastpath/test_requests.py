@@ -117,6 +117,9 @@ class Side:
             "items": contents(items._items),
             "counts": (items.dirty_count, items.dirty_bytes, transaction.inodes, transaction.space.available),
             "inodes": {ino: _slots(known) for ino, known in kernel._inodes.items()},
+            "in use": [self.client.open_inodes.answer(group, 0) for group in (0, 1 << 10, 1 << 11)],
+            "dropped": self.client.dropped_inodes.inos,
+            "listings": (list(kernel._listings._handed_out), kernel._listings._useless),
             "names": (names._recent, names._count),
             "directories": {
                 ino: (list(found.positions), list(found.inos), found.encoded, found.outdated)
@@ -128,7 +131,7 @@ class Side:
                 for blkno in range(run.start, run.end)
             },
             "open": {
-                handle: {name: value for name, value in vars(file).items() if name not in SHARED}
+                handle: {name: getattr(file, name, "unset") for name in file.__slots__ if name not in SHARED}
                 for handle, file in self.operations._open.items()
             },
         }
@@ -183,9 +186,7 @@ class Clock:
 def _slots(value: Any) -> Any:
     """Return the attributes of an object, except times and counts of uses."""
     if isinstance(value, FileState):
-        names = [
-            name for name, default in vars(FileState).items() if not name.startswith("_") and not callable(default)
-        ]
+        names = [name for name in dir(value) if not name.startswith("_") and not callable(getattr(value, name))]
     elif hasattr(value, "__slots__"):
         names = value.__slots__
     else:
@@ -354,11 +355,26 @@ class Player:
             if ino in inos:
                 inos.remove(ino)
 
-        def delete(side: Side) -> Awaitable[int]:
-            side.cache.forget(ino, lookups)
-            return side.deletions.delete(ino)
+        async def delete(side: Side) -> int:
+            await side.operations.forget([(ino, lookups)])
+            return await side.deletions.delete(ino)
 
         return delete
+
+    def forget(self, caller: Any, name: bytes) -> Call | None:
+        ino = self.ino()
+        if (known := self.sides[1].cache._inodes.get(ino)) is None or not known.lookups:
+            return None
+        count = self.random.choice((1, known.lookups))
+        return lambda side: side.operations.forget([(ino, count)])
+
+    def list_directory(self, caller: Any, name: bytes) -> Call:
+        directory = self.directory()
+
+        async def listed(side: Side) -> None:
+            side.cache.listed(directory, side.client.generation(directory))
+
+        return listed
 
     def sync(self, caller: Any, name: bytes) -> Call:
         return lambda side: side.client.sync()
@@ -386,7 +402,7 @@ SELDOM = (
     Player.delete,
     Player.symlink,
     Player.link,
-    Player.rmdir,
+    Player.list_directory,
     Player.setxattr,
     Player.sync,
     Player.renew,
@@ -395,6 +411,7 @@ SELDOM = (
 ACTIONS = (
     *(OFTEN * 3),
     *((Player.mkdir, Player.getxattr, Player.write, Player.write, Player.release, Player.open) * 2),
+    *((Player.rmdir, Player.forget) * 2),
     *SELDOM,
 )
 APPENDS = (Player.create, Player.sync, Player.renew, Player.setattr, Player.move_blocks, *((Player.append,) * 20))
@@ -479,7 +496,8 @@ async def test_each_frequent_request_takes_the_fast_path() -> None:
             await handle.setattr(entry.st_ino, entry, fields, None, caller)
             await handle.rename(1, name + b"!", 1, b"other", 0, caller)
             await handle.unlink(1, b"other", caller)
-            side.cache.forget(entry.st_ino, side.cache._inodes[entry.st_ino].lookups)
+            await handle.rmdir(1, name, caller)
+            await handle.forget([(entry.st_ino, side.cache._inodes[entry.st_ino].lookups)])
             assert await side.deletions.delete(entry.st_ino)
         assert side.handled == Counter((*fastpath.REQUESTS, "deletion"))
 

@@ -1,0 +1,20 @@
+"""Types of `inodes.py` for Cython."""
+
+import cython
+
+cdef unsigned long long _GROUP
+
+
+cdef class OpenInodes:
+    cdef dict _groups
+
+    @cython.locals(bits=bytearray)
+    cpdef add(self, unsigned long long ino)
+
+    @cython.locals(bits=bytearray)
+    cpdef discard(self, unsigned long long ino)
+
+
+cdef class InoPools:
+    cdef object _per_lock
+    cdef dict _pools
