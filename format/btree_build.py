@@ -24,6 +24,7 @@ from scoutfs.format.btree import (
     VALUE_ALIGN,
     item_bytes,
 )
+from scoutfs.format.btree_columns import as_list
 from scoutfs.format.hashes import LEAF_BUCKETS, hash32_of_columns
 from scoutfs.format.keys import KEY_SIZE, SORT_SIZE
 
@@ -62,7 +63,8 @@ def build_leaf(
     Raises FormatError if the items do not fit, or for a field out of range.
     """
     if _compiled is not None:
-        block = _compiled.encode_leaf(fsid, ref.blkno, ref.seq, list(keys), list(seqs), list(flags), list(values))
+        columns = as_list(keys), as_list(seqs), as_list(flags), as_list(values)
+        block = _compiled.encode_leaf(fsid, ref.blkno, ref.seq, *columns)
         if block is not None:
             return block
     return build_leaf_in_python(fsid, ref, keys, seqs, flags, values)

@@ -11,6 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import add, itemgetter
+from typing import TypeVar
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, BlockError, Ref
 from scoutfs.format.btree import (
@@ -28,6 +29,8 @@ try:
     from scoutfs.format import block_codec as _compiled
 except ImportError:
     _compiled = None  # type: ignore[assignment]
+
+_T = TypeVar("_T")
 
 _BLOCK = _struct.Struct("<HHHHB")
 _ITEM = _struct.Struct("<8xQQQBBB5xQHHB3x")
@@ -68,6 +71,11 @@ class Parent:
 
 
 NO_ITEMS = Leaf((), (), (), ())
+
+
+def as_list(column: Sequence[_T]) -> list[_T]:
+    """Return a column as a list, without a copy if it is one: a copy writes to the reference count of each element."""
+    return column if isinstance(column, list) else list(column)
 
 
 def decode_block(data: Buffer, what: str) -> Leaf | Parent:

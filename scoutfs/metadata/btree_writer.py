@@ -12,17 +12,16 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import Ref
 from scoutfs.format.btree import ITEM_SIZE, MAX_HEIGHT, MAX_VALUE_SIZE, item_bytes
 from scoutfs.format.btree_build import PARENT_ITEM_SIZE
-from scoutfs.format.btree_columns import Leaf, Parent
+from scoutfs.format.btree_columns import Leaf, Parent, as_list
 from scoutfs.format.keys import Key
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, NO_ROOT, Btree, Root, after
-from scoutfs.metadata.item_columns import Columns, fitting, is_ascending
+from scoutfs.metadata.item_columns import Columns, fitting, is_ascending, longest, shares
 from scoutfs.metadata.nodes import LeafNode, Node, ParentNode
 from scoutfs.metadata.totals import add_deltas
 from scoutfs.metadata.writer import BlockAllocator, BlockWriter
@@ -236,8 +235,8 @@ class BtreeWriter(Btree):
             leaf.assign(self._changed(leaf, items, start, stop, revived))
         else:
             place = self._walk(keys[start], split=True, keeps_root=keeps_root)
-            if place.parent is not None and place.parent.room < pieces_max - 1:
-                stop = _limit(items, start, stop, place.parent.room)
+            if place.parent is not None and (fewer := _limit(items, start, stop, place.parent.room)) < stop:
+                stop = fewer
                 changed = self._changed(leaf, items, start, stop, revived)
             self._split_leaf(place, changed)
         return stop
@@ -418,13 +417,13 @@ class BtreeWriter(Btree):
 
 def _checked(items: Leaf) -> Columns:
     """Return items as lists; raises ScoutfsError for oversized values and unsorted keys."""
-    size = max(map(len, items.values), default=0)
+    keys, values = as_list(items.keys), as_list(items.values)
+    size = longest(values)
     if size > MAX_VALUE_SIZE:
         raise ScoutfsError(f"value of {size} bytes, the maximum is {MAX_VALUE_SIZE}")
-    keys = list(items.keys)
     if not is_ascending(keys):
         raise ScoutfsError("items are not sorted by key")
-    return keys, list(items.seqs), list(items.flags), list(items.values)
+    return keys, as_list(items.seqs), as_list(items.flags), values
 
 
 def _limit(items: Columns, start: int, stop: int, room: int) -> int:
@@ -433,6 +432,8 @@ def _limit(items: Columns, start: int, stop: int, room: int) -> int:
     Each new leaf counts as half full: then the leaves suffice for items of any size.
     """
     size = room * LeafNode.space // 2
+    if (stop - start) * item_bytes(MAX_VALUE_SIZE) <= size:
+        return max(stop, start + 1)
     values = items[3][start : min(stop, start + size // ITEM_SIZE + 1)]
     return start + max(fitting(values, size), 1)
 
@@ -441,14 +442,10 @@ def _pieces(leaf: LeafNode) -> list[LeafNode]:
     """Split the items of an overfull node into leaves of about equal size."""
     if leaf.total <= leaf.space:
         return [leaf]
-    sizes = leaf.sizes(0, len(leaf.keys))
-    count = -(-leaf.total // (leaf.space - max(sizes)))
-    ends = list(accumulate(sizes))
+    count = -(-leaf.total // (leaf.space - item_bytes(longest(leaf.values))))
     pieces: list[LeafNode] = []
-    start = before = 0
-    while start < len(ends):
-        # up to the first item with which this piece and all before it have their share
-        stop = bisect_left(ends, -(-leaf.total * (len(pieces) + 1) // count), start) + 1
-        pieces.append(leaf.part(start, stop, ends[stop - 1] - before))
-        start, before = stop, ends[stop - 1]
+    start = 0
+    for stop, total in shares(leaf.values, leaf.total, count):
+        pieces.append(leaf.part(start, stop, total))
+        start = stop
     return pieces

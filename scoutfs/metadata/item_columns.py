@@ -39,7 +39,7 @@ def merge_columns(
     new_keys, new_seqs, new_flags, new_values = new
     keys, seqs, flags, values = list[bytes](), list[int](), list[int](), list[bytes]()
     revived: list[bytes] = []
-    item_size, deletion, short = ITEM_SIZE, _DELETION, _SHORT
+    item_size, deletion, deltas, short = ITEM_SIZE, _DELETION, _DELTAS, _SHORT
     at, count = 0, len(old_keys)
     for index in range(len(new_keys)):
         key, flag, value = new_keys[index], new_flags[index], new_values[index]
@@ -63,7 +63,7 @@ def merge_columns(
             before, old_flag = old_values[at], old_flags[at]
             at += 1
             total -= item_size + (len(before) + 7) // 8 * 8
-            if key[0] == _DELTAS and not (flag | old_flag) & deletion:
+            if key[0] == deltas and not (flag | old_flag) & deletion:
                 value = add(key, before, value)
                 if applies and value == _NO_DIFFERENCE:
                     continue
@@ -126,6 +126,31 @@ def fitting(values: list[bytes], room: int) -> int:
         if size > room:
             return index
     return len(values)
+
+
+def shares(values: list[bytes], total: int, count: int) -> list[tuple[int, int]]:
+    """Divide items of `total` bytes, given their values, into at most `count` runs of about equal size.
+
+    Return the end index and the size in bytes of each run.  A run ends with the first item with which this run and all
+    before it have their share.
+    """
+    found: list[tuple[int, int]] = []
+    item_size, size, before = ITEM_SIZE, 0, 0
+    for index in range(len(values)):
+        value = values[index]
+        size += item_size + (len(value) + 7) // 8 * 8
+        if size * count >= total * (len(found) + 1) or index + 1 == len(values):
+            found.append((index + 1, size - before))
+            before = size
+    return found
+
+
+def longest(values: list[bytes]) -> int:
+    """Return the greatest length of the values, 0 if there are none."""
+    most = 0
+    for value in values:
+        most = max(most, len(value))
+    return most
 
 
 def is_ascending(keys: list[bytes]) -> bool:

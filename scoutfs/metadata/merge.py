@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from scoutfs.format.btree_columns import Leaf, Parent
+from scoutfs.format.btree_columns import Leaf, Parent, as_list
 from scoutfs.metadata.btree import LAST_KEY, Btree, LeafRange, after
 from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.item_columns import Columns, newest_items
@@ -72,7 +72,7 @@ def merged_items(inputs: Sequence[Btree], first: bytes, last: bytes, path: str) 
 
 def _columns(leaf: Leaf, start: int, stop: int) -> Columns:
     keys, seqs, flags, values = (leaf.keys, leaf.seqs, leaf.flags, leaf.values)
-    return list(keys[start:stop]), list(seqs[start:stop]), list(flags[start:stop]), list(values[start:stop])
+    return as_list(keys[start:stop]), as_list(seqs[start:stop]), as_list(flags[start:stop]), as_list(values[start:stop])
 
 
 def _is_at_a_limit(tree: BtreeWriter) -> bool:

@@ -9,7 +9,7 @@ from typing import Any, Self
 from scoutfs.format.block import Magic, Ref
 from scoutfs.format.btree import ITEM_SIZE, MAX_VALUE_SIZE, item_bytes
 from scoutfs.format.btree_build import LEAF_SPACE, PARENT_ITEM_SIZE, PARENT_SPACE, build_leaf, build_parent
-from scoutfs.format.btree_columns import NO_ITEMS, Leaf, Parent
+from scoutfs.format.btree_columns import NO_ITEMS, Leaf, Parent, as_list
 from scoutfs.metadata.blocks import btree_cost
 from scoutfs.metadata.item_columns import Columns, merge_columns
 
@@ -69,7 +69,7 @@ class LeafNode(Node):
     space = LEAF_SPACE
 
     def __init__(self, leaf: Leaf = NO_ITEMS) -> None:
-        columns: Columns = (list(leaf.keys), list(leaf.seqs), list(leaf.flags), list(leaf.values))
+        columns: Columns = as_list(leaf.keys[:]), as_list(leaf.seqs[:]), as_list(leaf.flags[:]), as_list(leaf.values[:])
         self._take(columns, sum(map(ITEM_BYTES, map(len, columns[3]))) if leaf.total is None else leaf.total)
 
     def _take(self, columns: Columns, total: int) -> None:

@@ -93,3 +93,11 @@ def test_order_and_sizes(module: ModuleType) -> None:
     for count in range(4):
         assert module.fitting(values, sum(sizes[:count])) == count
     assert module.fitting(values, sizes[0] - 1) == 0
+    assert (module.longest([]), module.longest(values)) == (0, 30)
+
+
+@MODULES
+def test_runs_end_with_the_item_that_completes_their_share(module: ModuleType) -> None:
+    size = item_bytes(8)
+    assert module.shares([bytes(8)] * 10, 10 * size, 3) == [(4, 4 * size), (7, 3 * size), (10, 3 * size)]
+    assert module.shares([bytes(8)] * 10, 10 * size, 2) == [(5, 5 * size), (10, 5 * size)]

@@ -249,7 +249,7 @@ class MountTransaction:
         )
         # a damaged count may be at its limit: it wraps, as in the original
         parsed.inode_count_delta = (parsed.inode_count_delta + self.inodes + 2**63) % 2**64 - 2**63
-        parsed.max_item_seq = max([parsed.max_item_seq, *items.changed.seqs])
+        parsed.max_item_seq = max([parsed.max_item_seq, *set(items.changed.seqs)])
         return LogTrees.build(parsed)
 
     def _set_bloom_bits(self, starts: list[bytes]) -> None:
@@ -272,8 +272,9 @@ class MountTransaction:
         self._tree.merge_list(items.erased)
         changed = items.changed
         start, stop = changed.span(DELTA_FIRST, DELTA_LAST)
-        self._tree.insert_list(_part(changed, 0, start), self.revived)
-        self._tree.insert_list(_part(changed, stop, len(changed.keys)), self.revived)
+        others = [changed] if start == stop else [_part(changed, 0, start), _part(changed, stop, len(changed.keys))]
+        for part in others:
+            self._tree.insert_list(part, self.revived)
         for index in range(start + self._deltas_done, stop):
             self._tree.insert_list(_part(changed, index, index + 1))
             self._deltas_done += 1
