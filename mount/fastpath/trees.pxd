@@ -17,7 +17,7 @@ cdef struct Found:
 
 @cython.final
 cdef class Trees:
-    cdef object _cache, _snapshot
+    cdef object _cache, _snapshot, _reads
     cdef dict _by_group, _by_root
 
     cdef bint first(self, const Key* low, bint is_included, const Key* high, Found* found) except -1

@@ -1,5 +1,5 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, initializedcheck=False, cdivision=True, auto_pickle=False
-"""Reads of the trees for the fast path, from cached blocks only: the second implementation of `Snapshot` (spec 04 §7.2).
+"""Reads of the trees for the fast path: the second implementation of `Snapshot` (spec 04 §7.2).
 
 Consecutive requests mostly read the same few leaves, so each tree remembers its last ones with their key ranges.  The
 blocks below a root never change.
@@ -14,17 +14,15 @@ from scoutfs.format.layout cimport LOCK_BITS, compare, key_of, last_key_of, pars
 
 from bisect import bisect_left, bisect_right
 
-from scoutfs.format.block import Magic
-from scoutfs.format.btree import ItemFlag
-from scoutfs.format.btree_columns import Leaf, Parent
+from scoutfs.format.btree import MAX_HEIGHT, ItemFlag
 from scoutfs.metadata.blocks import NotCached
+from scoutfs.mount.fastpath.quick_reads import QuickReads
 
 cdef enum:
     GROUPS_MAX = 4096  # number of lock groups whose trees are remembered
     LEAVES_MAX = 8  # number of leaves that a tree remembers
 
 cdef int DELETION = ItemFlag.DELETION
-cdef object BTREE = Magic.BTREE
 
 
 @cython.final
@@ -32,7 +30,7 @@ cdef class Trees:
     """Trees under the roots that are installed in an `ItemCache`."""
 
     def __init__(self, cache):
-        self._cache, self._by_group, self._by_root = cache, {}, {}
+        self._cache, self._reads, self._by_group, self._by_root = cache, QuickReads(cache.blocks), {}, {}
 
     cdef bint first(self, const Key* low, bint is_included, const Key* high, Found* found) except -1:
         """Read the newest version of the first item in a range, perhaps a deletion; return False if there is none.
@@ -43,10 +41,16 @@ cdef class Trees:
         is_included: `low` belongs to the range, as `high` always does
         """
         cdef Found other
-        cdef bint exists = False
+        cdef bint has_other, exists = False
         cdef int order
         for tree in self._trees(low):
-            if (<Tree>tree).first(low, is_included, high, &other):
+            try:
+                has_other = (<Tree>tree).first(low, is_included, high, &other)
+            except NotCached:
+                # otherwise the general code may not need the block, and the next request would miss it again
+                self._cache._forget_missing()
+                raise
+            if has_other:
                 order = compare(&other.key, &found.key) if exists else -1
                 if order < 0 or order == 0 and other.seq > found.seq:
                     found[0], exists = other, True
@@ -64,7 +68,7 @@ cdef class Trees:
         if trees is None:
             with snapshot.blocks.only_cached():
                 roots = [btree.root for _, btree in snapshot._trees_with(sort_form(key), sort_form(key))]
-            trees = [self._by_root.setdefault(root, Tree(self._cache, root)) for root in roots if root.ref.blkno]
+            trees = [self._by_root.setdefault(root, Tree(self._reads, root)) for root in roots if root.ref.blkno]
             self._by_group[group] = trees
         return trees
 
@@ -73,11 +77,11 @@ cdef class Trees:
 cdef class Tree:
     """Tree with its recently used leaves, the latest first."""
 
-    cdef object _cache, _root
+    cdef object _reads, _root
     cdef list _leaves
 
-    def __init__(self, cache, root):
-        self._cache, self._root, self._leaves = cache, root, []
+    def __init__(self, reads, root):
+        self._reads, self._root, self._leaves = reads, root, []
 
     cdef bint first(self, const Key* low, bint is_included, const Key* high, Found* found) except -1:
         """Read the first item in a range, see `Trees.first`."""
@@ -116,12 +120,12 @@ cdef class Tree:
         cdef Key bound
         leaf.before, leaf.last = key_of(0, 0, 0, 0, 0), last_key_of(255, UINT64_MAX, 255, UINT64_MAX)
         ref, height = self._root
-        if height < 1:
+        if not 0 < height <= MAX_HEIGHT:
             raise NotCached
         for level in range(height - 1, 0, -1):
-            parent = self._block(ref, Parent)
+            parent = self._reads.btree_block(ref, level)
             at = bisect(parent.keys, key)
-            if parent.level != level or at == len(parent.keys):
+            if at == len(parent.keys):
                 raise NotCached
             parse_key(parent.keys[at], &bound)
             if compare(&bound, &leaf.last) < 0:
@@ -131,19 +135,9 @@ cdef class Tree:
                 if compare(&bound, &leaf.before) > 0:
                     leaf.before = bound
             ref = parent.refs[at]
-        leaf.items = self._block(ref, Leaf)
+        leaf.items = self._reads.btree_block(ref, 0)
         leaf.keys = leaf.items.keys
         return leaf
-
-    cdef object _block(self, ref, kind):
-        blocks = self._cache.blocks._cache
-        cached = blocks.get(ref.blkno)
-        if cached is None or cached.seq != ref.seq or cached.magic is not BTREE or type(cached.content) is not kind:
-            # otherwise the general code may not need the block, and the next request would miss it again
-            self._cache._forget_missing()
-            raise NotCached
-        blocks.move_to_end(ref.blkno)
-        return cached.content
 
 
 @cython.final
