@@ -39,3 +39,4 @@ def test_a_wheel_has_every_module_and_its_types(wheel: list[str]) -> None:
     assert modules
     assert {f"scoutfs/{name}" for name in modules} <= set(wheel)
     assert "scoutfs/py.typed" in wheel
+    assert {"scoutfs/format/layout.pxd", "scoutfs/format/block_codec.pyi"} <= set(wheel)

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from scoutfs.client.volume.volume_client import KERNEL_CLOCK
 from scoutfs.log import Log
+from scoutfs.mount.fuse.binding import KNOWS_IMMEDIATE
 from scoutfs.mount.readwrite.files import ReadWriteFiles
 
 if TYPE_CHECKING:
@@ -38,13 +39,17 @@ REQUESTS = frozenset(
 
 
 def fast_path(operations: Any, files: ReadWriteFiles, log: Log) -> FastPath | None:
-    """Return the compiled handlers for a mount, None if they were not built.
+    """Return the compiled handlers for a mount, None if they were not built or the binding cannot call them.
 
     operations: the general handlers, `scoutfs.mount.session.dispatch.Operations`
     """
+    if not KNOWS_IMMEDIATE:
+        log(logging.INFO, "requests take longer than necessary: pyfuse3 lacks the current patch of this project")
+        return None
     try:
         from scoutfs.mount.fastpath.requests import FastPath
-    except ImportError as error:
+    except (ImportError, AttributeError, KeyError, ValueError) as error:
+        # Cython raises the last three if it finds a Python class in place of a compiled one
         log(logging.INFO, f"requests take longer than necessary: the compiled modules are missing: {error}")
         return None
     return FastPath(operations, files, partial(time.clock_gettime_ns, KERNEL_CLOCK), time.monotonic)

@@ -18,6 +18,7 @@ import sys
 import trio
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.data.extents import BLOCK_MAX
 from scoutfs.format.keys import ORPHAN_TYPE, FsType, InodeIndexType, Zone
 from scoutfs.format.payloads import LockMode
 from scoutfs.metadata.blocks import NotCached
@@ -35,6 +36,7 @@ cdef enum:
 cdef int FS = Zone.FS, INODE_INDEX = Zone.INODE_INDEX, ORPHANS = Zone.ORPHAN, ORPHAN = ORPHAN_TYPE
 cdef int INODE = FsType.INODE, XATTR = FsType.XATTR, DIRENT = FsType.DIRENT, DATA_EXTENT = FsType.DATA_EXTENT
 cdef int META_SEQ = InodeIndexType.META_SEQ
+cdef uint64_t LAST_BLOCK = BLOCK_MAX
 cdef object READ = LockMode.READ, WRITE = LockMode.WRITE, WRITE_ONLY = LockMode.WRITE_ONLY
 
 
@@ -88,7 +90,7 @@ cdef class Items:
             raise Unusual
         self._known_gen = self._cache.known_gen
         self._request += 1
-        return 0
+        return self._trees.begin()
 
     cdef object begin_change(self):
         """Begin a request that changes items; return the context of operations."""
@@ -197,6 +199,12 @@ cdef class Items:
             raise Unusual
         memcpy(&extent.item, found.value, sizeof(ExtentItem))
         extent.start, extent.length = found.key.second + 1 - found.key.third, found.key.third
+        if found.key.second > LAST_BLOCK or not 0 < extent.length <= found.key.second + 1:
+            raise Unusual
+        cdef Key longer = key_of(FS, ino, DATA_EXTENT, found.key.second, extent.length + 1)
+        if self._first(longer, last_key_of(FS, ino, DATA_EXTENT, longer.second), &found):
+            # damage: two extents end with the same block
+            raise Unusual
         return True
 
     cdef bytes read_block(self, object space, uint64_t blkno):

@@ -20,7 +20,7 @@ from scoutfs.format.btree_columns import Leaf, Parent
 from scoutfs.metadata.blocks import BlockReader, NotCached
 
 PATIENCE = 0.003
-"""Seconds for which the event loop waits for a block."""
+"""Seconds for which the event loop waits for a block.  A request that has waited this long begins no further read."""
 BACKOFF = 0.1
 """Seconds without another attempt after a timeout: on a slow device, each attempt is wasted."""
 
@@ -33,6 +33,8 @@ class QuickReads:
 
     def __init__(self, reader: BlockReader, clock: Callable[[], float] = time.monotonic) -> None:
         self._reader, self._clock = reader, clock
+        self.waited = 0.0
+        """Seconds for which the current request has waited; the caller resets this."""
         self._in_flight = threading.Lock()
         """Held during a read, also after the wait for it has timed out."""
         self._outcome: Any = None
@@ -44,15 +46,21 @@ class QuickReads:
             with self._reader.only_cached():
                 return self._reader.btree_block(ref, level)
         except NotCached:
-            if self._clock() < self._resume_at or not self._in_flight.acquire(blocking=False):
+            begun = self._clock()
+            if begun < self._resume_at or self.waited >= PATIENCE or not self._in_flight.acquire(blocking=False):
                 raise
         # the thread may outlive this call, so it must not use the shared cache
         own = BlockReader(self._reader.device, self._reader.fsid)
-        trio.lowlevel.start_thread_soon(partial(own.btree_block, ref, level), self._deliver)
+        try:
+            trio.lowlevel.start_thread_soon(partial(own.btree_block, ref, level), self._deliver)
+        except RuntimeError as error:  # limit of threads
+            self._in_flight.release()
+            raise NotCached from error
         if not self._in_flight.acquire(timeout=PATIENCE):
             self._resume_at = self._clock() + BACKOFF
             raise NotCached
         self._in_flight.release()
+        self.waited += self._clock() - begun
         block = self._outcome.unwrap()
         self._reader.keep(ref, Magic.BTREE, block, own.used_bytes)
         return block

@@ -21,7 +21,6 @@ from time import perf_counter
 
 import pyfuse3
 
-from scoutfs.files.data.extents import BLOCK_MAX
 from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.files.store import ChangeKind
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME
@@ -69,7 +68,7 @@ cdef int REGULAR = DirentType.REG, DIRECTORY = DirentType.DIR, NOREPLACE = Renam
 cdef uint64_t UNWRITTEN = ExtentFlag.UNWRITTEN
 cdef uint32_t RETENTION = InodeFlag.RETENTION
 cdef uint64_t ROOT = ROOT_INO, FIRST_CONTROL_INO = tree.FIRST_INO, FIRST_POS = FIRST_READDIR_POS
-cdef uint64_t POS_END = 0x8000000000000000, LAST_BLOCK = BLOCK_MAX
+cdef uint64_t POS_END = 0x8000000000000000
 cdef double KEPT_FOR = KEPT, NEVER_AT = NEVER
 cdef object READ = LockMode.READ, WRITE = LockMode.WRITE
 cdef object CONTROL_NAME = tree.NAME, ACL_NAMES = (ACCESS_NAME, DEFAULT_NAME)
@@ -280,7 +279,7 @@ cdef class FastPath:
                 return False
             total = context.space.total_blocks
             while items.find_extent(ino, end, &extent):
-                if not end <= extent.start <= LAST_BLOCK or not 0 < extent.length <= total or len(freed) == EXTENTS:
+                if extent.start < end or extent.length > total or len(freed) == EXTENTS:
                     return False
                 if not 0 < extent.item.blkno <= total - extent.length or extent.item.flags & ~UNWRITTEN:
                     return False

@@ -20,5 +20,6 @@ cdef class Trees:
     cdef object _cache, _snapshot, _reads
     cdef dict _by_group, _by_root
 
+    cdef int begin(self) except -1
     cdef bint first(self, const Key* low, bint is_included, const Key* high, Found* found) except -1
     cdef list _trees(self, const Key* key)

@@ -32,6 +32,11 @@ cdef class Trees:
     def __init__(self, cache):
         self._cache, self._reads, self._by_group, self._by_root = cache, QuickReads(cache.blocks), {}, {}
 
+    cdef int begin(self) except -1:
+        """Begin a request."""
+        self._reads.waited = 0.0
+        return 0
+
     cdef bint first(self, const Key* low, bint is_included, const Key* high, Found* found) except -1:
         """Read the newest version of the first item in a range, perhaps a deletion; return False if there is none.
 

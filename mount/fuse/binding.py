@@ -18,3 +18,6 @@ KNOWS_NOFLUSH = hasattr(pyfuse3.FileInfo, "noflush")
 
 KNOWS_NAMES = hasattr(pyfuse3, "readdir_reply_names")
 """True if a listing may leave out attributes."""
+
+KNOWS_IMMEDIATE = hasattr(pyfuse3, "attributes_from_stat")
+"""True if the binding calls the fast path, and has everything that it needs."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import threading
+from unittest.mock import Mock
 
 import pytest
+import trio
 
 from scoutfs.format.keys import Key
 from scoutfs.metadata.blocks import NotCached, StaleBlockError
@@ -61,3 +63,25 @@ def test_a_read_that_hangs_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None
     assert device.reads == 1, "no read begins while one hangs, or soon after a timeout"
     now = BACKOFF
     assert list(reads.btree_block(other, 0).values) == [b"other"], "the late result is not taken for another block"
+
+
+def test_the_waits_of_a_request_add_up() -> None:
+    device = Blocks()
+    refs = [device.add_btree(0, [Given(Key(16, 1), b"value")]) for _ in range(3)]
+    reads = QuickReads(device.reader(), lambda: device.reads * 0.6 * DEADLINE)
+    for ref in refs[:2]:
+        reads.btree_block(ref, 0)
+    with pytest.raises(NotCached):
+        reads.btree_block(refs[2], 0)
+    reads.waited = 0.0
+    assert reads.btree_block(refs[2], 0).keys
+
+
+def test_without_a_thread_a_block_counts_as_not_cached(monkeypatch: pytest.MonkeyPatch) -> None:
+    device = Blocks()
+    ref, reads = device.add_btree(0, [Given(Key(16, 1), b"value")]), QuickReads(device.reader())
+    with monkeypatch.context() as patch:
+        patch.setattr(trio.lowlevel, "start_thread_soon", Mock(side_effect=RuntimeError))
+        with pytest.raises(NotCached):
+            reads.btree_block(ref, 0)
+    assert reads.btree_block(ref, 0).keys

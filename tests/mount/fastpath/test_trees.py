@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import random
 import stat
+import struct
 
 import pyfuse3
 import pytest
@@ -12,8 +13,13 @@ import pytest
 from scoutfs.client.volume.item_cache import RootsNeeded
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.caller import ROOT
+from scoutfs.files.data.extents import BLOCK_MAX
+from scoutfs.files.items import fs_key
 from scoutfs.files.namespace.create import create
 from scoutfs.files.namespace.linking import unlink
+from scoutfs.files.store import inode_request
+from scoutfs.format.keys import FsType
+from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fastpath import quick_reads
 from tests.budget import SEED, budget, soak
 from tests.client.memory_cluster import cluster_on, new_images
@@ -73,3 +79,18 @@ async def test_rmdir_finds_the_last_entry_behind_deleted_ones(count: int) -> Non
             with pytest.raises(pyfuse3.FUSEError) as raised:
                 await side.operations.rmdir(1, b"directory", CALLERS[0])
             assert raised.value.errno == errno.ENOTEMPTY
+
+
+@pytest.mark.parametrize(
+    ("extents", "is_valid"), [([(9, 2), (19, 10)], True), ([(9, 2), (9, 10)], False), ([(BLOCK_MAX + 1, 2)], False)]
+)
+async def test_files_with_invalid_extents_are_not_deleted(extents: list[tuple[int, int]], is_valid: bool) -> None:
+    async with cluster_on(MemoryIO(new_images())) as cluster:
+        side, inos = Side(await cluster.mount(1, works=False), fast=True), dict[bytes, int]()
+        await toggle(side.client, 1, [b"file"], inos)
+        ino = inos[b"file"]
+        await toggle(side.client, 1, [b"file"], inos)
+        for last, length in extents:
+            key, value = fs_key(ino, FsType.DATA_EXTENT, last, length), struct.pack("<QQ", 1000 * length, 0)
+            side.client._cache._items.put(inode_request(ino // LOCK_GROUP).start, key, value, 1)
+        assert side.client.delete_at_once(ino) == is_valid
