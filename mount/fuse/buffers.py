@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import mmap
-
 import trio
 
 from scoutfs.storage.device import AlignedBuffers
@@ -28,15 +26,15 @@ class ReplyBuffers:
 
     def __init__(self) -> None:
         self._buffers = AlignedBuffers(kept_size_max=LARGEST_KEPT, kept_per_size=MOST_KEPT)
-        self._handed_out: list[mmap.mmap] = []
+        self._handed_out: list[memoryview] = []
         self.few = trio.Semaphore(AT_ONCE)
 
-    def take(self, length: int) -> mmap.mmap:
+    def take(self, length: int) -> memoryview:
         """Return a buffer of at least `length` bytes."""
         while self._handed_out:
             self._buffers.give(self._handed_out.pop())
         return self._buffers.take(length)
 
-    def hand_out(self, buffer: mmap.mmap) -> None:
+    def hand_out(self, buffer: memoryview) -> None:
         """Record that `buffer` is part of a reply.  The handler must return it without any further await."""
         self._handed_out.append(buffer)

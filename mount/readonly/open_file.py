@@ -83,7 +83,7 @@ class OpenFile:
         device = self._reader.files.volume.data
         async with self._buffers.few:
             buffer = self._buffers.take(length)
-            contents = memoryview(buffer)[:length]
+            contents = buffer[:length]
             # an abandoned thread continues to write into the buffer, which is not reused then
             await trio.to_thread.run_sync(
                 read_pieces, device, pieces, contents, limiter=self._reader.data_threads, abandon_on_cancel=True

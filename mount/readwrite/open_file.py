@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import mmap
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
@@ -316,7 +315,7 @@ class ReadWriteOpenFile:
             self._buffers.hand_out(buffer)
         return answer
 
-    async def _read(self, held: HeldLock, offset: int, size: int, *, anyway: bool) -> tuple[Buffer, mmap.mmap | None]:
+    async def _read(self, held: HeldLock, offset: int, size: int, *, anyway: bool) -> tuple[Buffer, memoryview | None]:
         """Return the data, and the buffer that contains it if the buffer must be kept until the reply is sent."""
         while True:
             try:
@@ -332,7 +331,7 @@ class ReadWriteOpenFile:
             total = sum(piece.length for piece in pieces) * BLOCK_SIZE
             async with self._buffers.few:
                 buffer = self._buffers.take(total)
-                contents = memoryview(buffer)[:total]
+                contents = buffer[:total]
                 if await held.read_blocks(pieces, contents):
                     skipped = offset % BLOCK_SIZE
                     return contents[skipped : skipped + length], buffer

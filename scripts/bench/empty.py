@@ -1,5 +1,7 @@
 """Empty filesystem of the binding: files exist only as attributes in a dictionary.  Its speed is the limit for ours.
 
+The file `large` has 1 GiB, and every read of it returns the same bytes from memory.
+
 Usage: empty.py DIR
 """
 
@@ -14,6 +16,8 @@ import pyfuse3
 import trio
 
 _CACHED = 3600.0
+_LARGE_INO, _LARGE_SIZE = pyfuse3.ROOT_INODE + 1, 1 << 30
+_CONTENTS = memoryview(b"x" * (1 << 20))
 
 
 class Operations(pyfuse3.Operations):  # type: ignore[misc]
@@ -23,7 +27,8 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
         super().__init__()
         self._names: dict[tuple[int, bytes], int] = {}
         self._modes = {pyfuse3.ROOT_INODE: stat.S_IFDIR | 0o755}
-        self._next = pyfuse3.ROOT_INODE + 1
+        self._next = _LARGE_INO
+        self._add(pyfuse3.ROOT_INODE, b"large", stat.S_IFREG | 0o444)
 
     async def lookup(self, parent_inode: int, name: bytes, ctx: Any = None) -> pyfuse3.EntryAttributes:
         ino = self._names.get((parent_inode, name))
@@ -55,6 +60,12 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
     ) -> None:
         self._names[parent_inode_new, name_new] = self._names.pop((parent_inode_old, name_old))
 
+    async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
+        return pyfuse3.FileInfo(fh=1, keep_cache=False)
+
+    async def read(self, fh: int, off: int, size: int) -> memoryview:
+        return _CONTENTS[:size]
+
     async def forget(self, inode_list: list[tuple[int, int]]) -> None:
         pass
 
@@ -74,6 +85,8 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
         entry = pyfuse3.EntryAttributes()
         entry.st_ino, entry.st_mode = ino, self._modes[ino]
         entry.entry_timeout = entry.attr_timeout = _CACHED
+        if ino == _LARGE_INO:
+            entry.st_size = _LARGE_SIZE
         return entry
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO
-from scoutfs.storage.device import _Borrowed
+from scoutfs.storage.device import AlignedBuffers, _Borrowed
 from tests.faults import BadSectors, NthFails, Recorder
 from tests.loops import loop_device, needs_loop_devices
 from tests.storage.locks import can_lock
@@ -378,3 +378,14 @@ def test_direct_reads_into_any_memory(file):
     device.read_into(0, memoryview(memory)[1:])
     assert memory[1:] == bytes(range(256)) * 16
     assert device.is_direct == was_direct
+
+
+def test_buffers_that_are_in_use_do_not_overlap() -> None:
+    pool, lengths = AlignedBuffers(), [1, 4096, 65536, 65537, 1 << 20, (1 << 20) + 1, 3 << 20] * 3
+    for _ in ("new", "reused"):
+        buffers = [pool.take(length) for length in lengths]
+        for number, buffer in enumerate(buffers):
+            buffer[:] = bytes([number]) * len(buffer)
+        for number, (length, buffer) in enumerate(zip(lengths, buffers)):
+            assert bytes(buffer[:length]).count(number) == length
+            pool.give(buffer)
