@@ -62,7 +62,7 @@ cdef class Items:
     cdef Entry find_entry(self, uint64_t dir_ino, bytes name) except *
     cdef bint has_xattr(self, uint64_t ino, InodeItem* inode, uint64_t hash) except -1
     cdef bint has_any(self, uint64_t ino, int first_type, int last_type) except -1
-    cdef bint find_extent(self, uint64_t ino, uint64_t block, Extent* extent) except -1
+    cdef bint find_extent(self, uint64_t ino, uint64_t block, uint64_t total, Extent* extent) except -1
     cdef bytes read_block(self, object space, uint64_t blkno)
     cdef bint _first(self, Key low, Key high, Found* found) except -1
     cdef bint _stored(self, const Key* key, Found* found) except -1

@@ -19,6 +19,7 @@ import trio
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extents import BLOCK_MAX
+from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.keys import ORPHAN_TYPE, FsType, InodeIndexType, Zone
 from scoutfs.format.payloads import LockMode
 from scoutfs.metadata.blocks import NotCached
@@ -36,7 +37,7 @@ cdef enum:
 cdef int FS = Zone.FS, INODE_INDEX = Zone.INODE_INDEX, ORPHANS = Zone.ORPHAN, ORPHAN = ORPHAN_TYPE
 cdef int INODE = FsType.INODE, XATTR = FsType.XATTR, DIRENT = FsType.DIRENT, DATA_EXTENT = FsType.DATA_EXTENT
 cdef int META_SEQ = InodeIndexType.META_SEQ
-cdef uint64_t LAST_BLOCK = BLOCK_MAX
+cdef uint64_t LAST_BLOCK = BLOCK_MAX, UNWRITTEN = ExtentFlag.UNWRITTEN
 cdef object READ = LockMode.READ, WRITE = LockMode.WRITE, WRITE_ONLY = LockMode.WRITE_ONLY
 
 
@@ -189,8 +190,11 @@ cdef class Items:
         cdef Found found
         return self._first(key_of(FS, ino, first_type, 0, 0), last_key_of(FS, ino, last_type, UINT64_MAX), &found)
 
-    cdef bint find_extent(self, uint64_t ino, uint64_t block, Extent* extent) except -1:
-        """Read the first extent of a file that ends at or behind a block; return False if there is none."""
+    cdef bint find_extent(self, uint64_t ino, uint64_t block, uint64_t total, Extent* extent) except -1:
+        """Read the first extent of a file that ends at or behind a block; return False if there is none.
+
+        The extent must be online, and within the `total` blocks of the data device.
+        """
         cdef Key last = last_key_of(FS, ino, DATA_EXTENT, UINT64_MAX)
         cdef Found found
         if not self._first(key_of(FS, ino, DATA_EXTENT, block, 0), last, &found):
@@ -200,6 +204,10 @@ cdef class Items:
         memcpy(&extent.item, found.value, sizeof(ExtentItem))
         extent.start, extent.length = found.key.second + 1 - found.key.third, found.key.third
         if found.key.second > LAST_BLOCK or not 0 < extent.length <= found.key.second + 1:
+            raise Unusual
+        if extent.length > total or not 0 < extent.item.blkno <= total - extent.length:
+            raise Unusual
+        if extent.item.flags & ~UNWRITTEN:
             raise Unusual
         cdef Key longer = key_of(FS, ino, DATA_EXTENT, found.key.second, extent.length + 1)
         if self._first(longer, last_key_of(FS, ino, DATA_EXTENT, longer.second), &found):

@@ -7,7 +7,7 @@ The package's docstring has the rules.  The methods have the names and arguments
 
 cimport cython
 from cpython.bytes cimport PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from libc.stdint cimport uint32_t, uint64_t
+from libc.stdint cimport UINT32_MAX, uint32_t, uint64_t
 from libc.string cimport memset
 
 from scoutfs.client.volume.item_map cimport IS_DELETION
@@ -270,18 +270,15 @@ cdef class FastPath:
         cdef InodeItem inode
         cdef Held own
         cdef Extent extent
-        cdef uint64_t end = 0, total
+        cdef uint64_t end = 0
         freed = []
         try:
             context = items.begin_change()
             own = items.inode_lock(ino, WRITE)
             if not items.read_inode(ino, &inode) or inode.nlink or items.has_any(ino, INODE + 1, DATA_EXTENT - 1):
                 return False
-            total = context.space.total_blocks
-            while items.find_extent(ino, end, &extent):
-                if extent.start < end or extent.length > total or len(freed) == EXTENTS:
-                    return False
-                if not 0 < extent.item.blkno <= total - extent.length or extent.item.flags & ~UNWRITTEN:
+            while items.find_extent(ino, end, context.space.total_blocks, &extent):
+                if extent.start < end or len(freed) == EXTENTS:
                     return False
                 items.delete_extent(own, ino, &extent)
                 freed.append((extent.item.blkno, extent.length))
@@ -405,7 +402,7 @@ cdef class FastPath:
         number = self._client.ino_pools.peek(directory=is_directory)
         if entry.ino or number is None or context.transaction.low or not context.quotas.no_rules:
             raise Unusual
-        if items.has_xattr(dir_ino, &directory, DEFAULT_HASH):
+        if directory.nlink == UINT32_MAX or items.has_xattr(dir_ino, &directory, DEFAULT_HASH):
             raise Unusual
         entry.ino, entry.type = number, DIRECTORY if is_directory else REGULAR
         own = items.inode_lock(entry.ino, WRITE)
@@ -552,11 +549,13 @@ cdef class FastPath:
         old, new: number of blocks that the file has, and of those to add
         """
         cdef Items items = self._items
-        cdef uint64_t ino = file.ino, end = 0, blkno
+        cdef uint64_t ino = file.ino, end = 0, total = space.total_blocks, blkno
         cdef Extent before, added, rest
         cdef bint has_rest
         if old:
-            if not items.find_extent(ino, old - 1, &before) or before.start + before.length != old or before.item.flags:
+            if not items.find_extent(ino, old - 1, total, &before):
+                raise Unusual
+            if before.start + before.length != old or before.item.flags:
                 raise Unusual
             end = before.item.blkno + before.length
         writes = []
@@ -569,7 +568,7 @@ cdef class FastPath:
             data = data[BLOCK - kept :]
         if not new:
             return writes
-        has_rest = items.find_extent(ino, old, &rest)
+        has_rest = items.find_extent(ino, old, total, &rest)
         if not has_rest:
             if old > 1 and old > new or old and not file._preallocation().contig_only:
                 # the general code preallocates more

@@ -19,12 +19,15 @@ import trio
 from scoutfs.client.background.deletion import Deletions
 from scoutfs.client.volume import volume_client
 from scoutfs.client.volume.item_cache import RootsNeeded
+from scoutfs.files.change import WriteBatch
+from scoutfs.files.data.extent_changes import set_extent
 from scoutfs.files.data.extents import DataExtent, read_extents
 from scoutfs.files.inode import read_inode
 from scoutfs.files.items import Items
 from scoutfs.files.namespace.directory import DirectoryEntry, list_directory
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME
 from scoutfs.format.dirent import FIRST_POS
+from scoutfs.format.extent import ExtentFlag
 from scoutfs.mount import fastpath
 from scoutfs.mount.control.tree import ControlTree, control_directory
 from scoutfs.mount.fastpath.requests import FastPath
@@ -42,6 +45,7 @@ from tests.client.memory_cluster import MemoryMount, cluster_on, new_images
 from tests.client.volume.test_changed_items import contents
 from tests.memory import MemoryIO
 from tests.mount.fakes import FakeMount
+from tests.mount.mounted_in_memory import refused
 
 CALLERS = [SimpleNamespace(pid=0, uid=uid, gid=uid, umask=0o022) for uid in (0, 0, 0, 1000, 1001)]
 NAMES = [
@@ -500,6 +504,32 @@ async def test_each_frequent_request_takes_the_fast_path() -> None:
             await handle.forget([(entry.st_ino, side.cache._inodes[entry.st_ino].lookups)])
             assert await side.deletions.delete(entry.st_ino)
         assert side.handled == Counter((*fastpath.REQUESTS, "deletion"))
+
+
+def _put(batch: WriteBatch, ino: int, extent: DataExtent | None = None, **fields: int) -> None:
+    """Damage an inode: give it an extent, or other fields."""
+    (inode,) = batch.open(ino)
+    batch.set(inode._replace(**fields) if extent is None else set_extent(batch, inode, extent))
+
+
+@pytest.mark.parametrize("blkno", [0, 1 << 40, (1 << 64) - 1])
+async def test_an_append_to_invalid_preallocated_blocks_writes_nothing(blkno: int) -> None:
+    async with both() as sides:
+        for side in sides:
+            flags = os.O_CREAT | os.O_WRONLY
+            info, entry = await side.operations.create(1, b"file", stat.S_IFREG | 0o644, flags, CALLERS[0])
+            await side.client.run(_put, entry.st_ino, DataExtent(0, 8, blkno, ExtentFlag.UNWRITTEN))
+            await refused(errno.EIO, side.operations.write_with_flags(info.fh, 0, bytes(8192), os.O_WRONLY))
+            assert side.client.dirty_data.count == 0
+
+
+async def test_the_link_count_of_a_directory_does_not_wrap() -> None:
+    async with both() as sides:
+        for side in sides:
+            await side.operations.mkdir(1, b"takes the locks", 0o755, CALLERS[0])
+            side.client.ino_pools.step()
+            await side.client.run(_put, 1, nlink=(1 << 32) - 1)
+            await refused(errno.EIO, side.operations.mkdir(1, b"one too many", 0o755, CALLERS[0]))
 
 
 async def test_latencies_are_counted_like_those_of_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
