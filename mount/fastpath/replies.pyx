@@ -102,7 +102,7 @@ cdef class Replies:
         file = ReadWriteOpenFile.__new__(ReadWriteOpenFile)
         file.ino, file.pid, file._known, file._writer = ino, ctx.pid, None, opener(ctx, inode.mode)
         file._runner, file._buffers = self._files.runner, self._files._buffers
-        file._preallocation = self._files._preallocation
+        file._prefetcher, file._preallocation = self._files._prefetcher, self._files._preallocation
         file._appends, file._syncs, file._changes = appends, syncs, changes
         file.direct_io, file.may_be_mapped, file.keep_cache = direct_io, is_mapped, keep_cache
         # handle, direct_io, keep_cache, nonseekable, noflush: keywords take three times as long
@@ -111,7 +111,7 @@ cdef class Replies:
     cdef int close(self, object file) except -1:
         """Close any open file, see `KernelInodeCache.closed`."""
         cdef CachedInode known = self._inodes.get(file.ino) if type(file) is ReadWriteOpenFile else None
-        if known is None or known.lookups <= 0 or known._file is None:
+        if known is None or known.lookups <= 0 or known._file is None or file._known is not None:
             file.close()
             return 0
         known._file.opens -= 1

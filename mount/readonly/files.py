@@ -7,12 +7,14 @@ import os
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Any
 
 import pyfuse3
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.data.extent_map import read_pieces
 from scoutfs.files.errors import DamagedItem, NoAttribute, NotFound
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
@@ -25,6 +27,7 @@ from scoutfs.mount.control import tree
 from scoutfs.mount.fuse.attributes import attributes_of, dirent_attributes, negative_dentry
 from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.handlers import Report
+from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.fuse.root import RootDirectory, root_directory
 from scoutfs.mount.readonly.erofs import RefusingChanges
 from scoutfs.mount.readonly.open_file import OpenFile
@@ -61,6 +64,7 @@ class ReadOnlyFiles(RefusingChanges):
         super().__init__(log)
         self._reader, self._root, self._log, self._report, self._acl = reader, root, log, report, acl
         self._buffers = ReplyBuffers()
+        self._prefetcher = Prefetcher(self._buffers, partial(read_pieces, reader.files.volume.data))
         self._versions: dict[int, tuple[int, int, int]] = {}
 
     @property
@@ -108,7 +112,7 @@ class ReadOnlyFiles(RefusingChanges):
             raise OSError(errno.EISDIR if inode.is_directory else errno.ENXIO, "not a regular file")
         # with the page cache, a read could block on offline data that the caller has not asked for (spec 06 §11.2)
         direct_io = inode.offline_blocks > 0
-        file = OpenFile(self._reader, self._buffers, inode, ctx.pid, self._log)
+        file = OpenFile(self._reader, self._buffers, self._prefetcher, inode, ctx.pid, self._log)
         return file, pyfuse3.FileInfo(direct_io=direct_io, keep_cache=not direct_io and self._is_unchanged(inode))
 
     async def find_data(self, ino: int, offset: int, ctx: Any) -> int | None:

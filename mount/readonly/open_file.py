@@ -14,6 +14,7 @@ from scoutfs.files.errors import NotFound, OfflineError
 from scoutfs.files.inode import BLOCK_SIZE, Inode
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
+from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
 from scoutfs.mount.readonly.volume_reader import VolumeReader
 
 
@@ -27,12 +28,13 @@ class OpenFile:
         self,
         reader: VolumeReader,
         buffers: ReplyBuffers,
+        prefetcher: Prefetcher,
         inode: Inode,
         pid: int,
         log: Callable[[int, str], None],
     ) -> None:
         self._reader, self._buffers, self._inode, self.pid, self._log = reader, buffers, inode, pid, log
-        self.ino = inode.ino
+        self.ino, self._prefetcher = inode.ino, prefetcher
         self._generation = reader.generation
         self._extents = KnownExtents()
 
@@ -62,23 +64,29 @@ class OpenFile:
             except OfflineError as error:
                 await self._wait_for_staging(error, generation)
                 continue
-            return await self._read_pieces(pieces, offset - first * BLOCK_SIZE, stop - offset)
+            skipped, length = offset - first * BLOCK_SIZE, stop - offset
+            if len(pieces) == 1 and not pieces[0].blkno and length <= len(ZEROS):
+                return ZEROS[:length]
+            view = FileView(generation, known, self._inode.size)
+            buffer = await self._prefetcher.take(self, view, first, pieces) or await self._read_pieces(pieces)
+            self._buffers.hand_out(buffer)
+            return buffer[skipped : skipped + length]
 
     async def write(self, offset: int, data: Buffer, *, pages: bool = False, flags: int | None = None) -> int:
         """Raise OSError (EBADF): the file is open for reading."""
         raise OSError(errno.EBADF, os.strerror(errno.EBADF))
 
     def close(self) -> None:
-        """Do nothing: open files are not counted."""
+        """Drop prefetched data."""
+        self._prefetcher.forget(self)
 
     def _read_map(self, first: int, last: int, ahead: int) -> ExtentMap:
         files = self._reader.files
         blocks = files.volume.data.size // BLOCK_SIZE
         return files.forest.run(lambda items: read_map(items, self._inode.ino, blocks, first, last, ahead))
 
-    async def _read_pieces(self, pieces: list[Piece], skipped: int, size: int) -> Buffer:
-        if len(pieces) == 1 and not pieces[0].blkno and size <= len(ZEROS):
-            return ZEROS[:size]
+    async def _read_pieces(self, pieces: list[Piece]) -> memoryview:
+        """Return a buffer that begins with the blocks of the pieces."""
         length = sum(piece.length for piece in pieces) * BLOCK_SIZE
         device = self._reader.files.volume.data
         async with self._buffers.few:
@@ -88,8 +96,7 @@ class OpenFile:
             await trio.to_thread.run_sync(
                 read_pieces, device, pieces, contents, limiter=self._reader.data_threads, abandon_on_cancel=True
             )
-        self._buffers.hand_out(buffer)
-        return contents[skipped : skipped + size]
+        return buffer
 
     async def _reload(self, generation: int) -> None:
         try:

@@ -27,6 +27,7 @@ from scoutfs.mount.control import tree
 from scoutfs.mount.fuse.binding import KNOWS_NOFLUSH
 from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.handlers import Report
+from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.host.credentials import changer, creator, known_caller, may_override, may_write, opener
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
@@ -64,6 +65,7 @@ class ReadWriteFiles(FileLookup):
         self.runner = OperationRunner(client, cache, log, preallocation)
         self._preallocation = preallocation
         self._buffers = ReplyBuffers()
+        self._prefetcher = Prefetcher(self._buffers, client.dirty_data.read_into)
 
     async def setattr(self, ino: int, attr: Any, fields: Any, ctx: Any) -> pyfuse3.EntryAttributes:
         new = _new_attributes(attr, fields)
@@ -202,7 +204,9 @@ class ReadWriteFiles(FileLookup):
         if not stat.S_ISREG(inode.mode):
             raise IsADirectory(f"inode {inode.ino} is a directory") if inode.is_directory else WrongType("not regular")
         writer = opener(ctx, inode.mode)
-        file = ReadWriteOpenFile(self.runner, self._buffers, inode, flags, ctx.pid, writer, self._preallocation)
+        file = ReadWriteOpenFile(
+            self.runner, self._buffers, self._prefetcher, inode, flags, ctx.pid, writer, self._preallocation
+        )
         info = pyfuse3.FileInfo(direct_io=file.direct_io, keep_cache=file.keep_cache)
         if KNOWS_NOFLUSH and not file.may_be_mapped:
             # with Linux 6.1, close(2) and the end of the process would otherwise block on writes in progress

@@ -26,6 +26,7 @@ from scoutfs.format.keys import FsType
 from scoutfs.mount.fuse.binding import KNOWS_PAGES
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.notify import SIZE_UNKNOWN
+from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
 from scoutfs.mount.host.signals import PendingSignal, interruptible, pending_signal
 from scoutfs.mount.kernel_cache.file_size import PATIENCE, READAHEAD_PATIENCE, FileSizeCoherency, OutdatedSize
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
@@ -54,13 +55,14 @@ class ReadWriteOpenFile:
 
     __slots__ = (
         *("ino", "pid", "direct_io", "may_be_mapped", "keep_cache", "_appends", "_syncs", "_changes", "_writer"),
-        *("_runner", "_buffers", "_preallocation", "_known", "_inode", "_extents"),
+        *("_runner", "_buffers", "_prefetcher", "_preallocation", "_known", "_inode", "_extents"),
     )
 
     def __init__(
         self,
         runner: OperationRunner,
         buffers: ReplyBuffers,
+        prefetcher: Prefetcher,
         inode: Inode,
         flags: int,
         pid: int,
@@ -68,7 +70,7 @@ class ReadWriteOpenFile:
         preallocation: Callable[[], Preallocation],
     ) -> None:
         self.ino, self.pid = inode.ino, pid
-        self._runner, self._buffers, self._preallocation = runner, buffers, preallocation
+        self._runner, self._buffers, self._prefetcher, self._preallocation = runner, buffers, prefetcher, preallocation
         access = flags & os.O_ACCMODE
         self._appends = bool(flags & os.O_APPEND)
         self._syncs = bool(flags & os.O_DSYNC)
@@ -88,7 +90,8 @@ class ReadWriteOpenFile:
         self._extents: KnownExtents
 
     def close(self) -> None:
-        """Release the file in the kernel cache state."""
+        """Release the file in the kernel cache state, and drop prefetched data."""
+        self._prefetcher.forget(self)
         self._runner.cache.closed(self.ino, writes=self.may_be_mapped, changes=self._changes, appends=self._appends)
 
     async def read(self, offset: int, size: int) -> Buffer:
@@ -319,29 +322,34 @@ class ReadWriteOpenFile:
         """Return the data, and the buffer that contains it if the buffer must be kept until the reply is sent."""
         while True:
             try:
-                pieces, length = await held.ask(self._pieces, offset, size, anyway)
+                pieces, length, view = await held.ask(self._pieces, offset, size, anyway)
             except OutdatedSize as outdated:
                 if await self._runner.cache.sizes.look(self._inode, outdated):
                     continue
                 raise
-            if not length:
+            if view is None:
                 return b"", None
             if len(pieces) == 1 and not pieces[0].blkno and length <= len(ZEROS):
                 return ZEROS[:length], None
-            total = sum(piece.length for piece in pieces) * BLOCK_SIZE
-            async with self._buffers.few:
-                buffer = self._buffers.take(total)
-                contents = buffer[:total]
-                if await held.read_blocks(pieces, contents):
-                    skipped = offset % BLOCK_SIZE
-                    return contents[skipped : skipped + length], buffer
-            # a concurrent truncation on this mount has freed some of the blocks: look up the extents again
+            first, skipped = divmod(offset, BLOCK_SIZE)
+            buffer = await self._prefetcher.take(self, view, first, pieces)
+            if buffer is not None:
+                is_current = held.are_current(pieces)
+            else:
+                total = sum(piece.length for piece in pieces) * BLOCK_SIZE
+                async with self._buffers.few:
+                    buffer = self._buffers.take(total)
+                    is_current = await held.read_blocks(pieces, buffer[:total])
+            if is_current:
+                return buffer[skipped : skipped + length], buffer
+            # a concurrent truncation or move on this mount has taken some of the blocks: look up the extents again
 
-    def _pieces(self, items: Items, offset: int, size: int, anyway: bool) -> tuple[list[Piece], int]:
-        """Return the pieces with the blocks of a byte range, and the number of bytes that the file has in the range.
+    def _pieces(self, items: Items, offset: int, size: int, anyway: bool) -> tuple[list[Piece], int, FileView | None]:
+        """Return the pieces of a byte range, the number of bytes that the file has in it, and a view if there are any.
 
         The cached extents are valid while the inode item is unchanged and this mount has moved no blocks.  A move may
-        leave the item unchanged, but only within one transaction of this mount.
+        leave the item unchanged, but only within one transaction of this mount.  Prefetched data also needs the same
+        grant of the lock: another mount may have overwritten blocks and died before its commit.
         """
         if not self.direct_io:
             self._runner.cache.pages.past.in_pages(self.ino, offset, offset + size)
@@ -358,13 +366,15 @@ class ReadWriteOpenFile:
         if stop < offset + size and not anyway:
             FileSizeCoherency.check(file, self._inode.size)
         if stop <= offset:
-            return [], 0
+            return [], 0, None
         first, last = offset // BLOCK_SIZE, (stop - 1) // BLOCK_SIZE
         extents = self._extents.find(first, last)
         if extents is None:
             extents = read_map(items, self.ino, client.total_data_blocks, first, last, self._extents.ahead(first))
             self._extents.add(extents)
-        return extents.pieces(first, last), stop - offset
+        # a lock that is being revoked has no generation
+        version = known, client.generation(self.ino) or object()
+        return extents.pieces(first, last), stop - offset, FileView(version, extents, self._inode.size)
 
 
 def _is_ending(pid: int) -> bool:

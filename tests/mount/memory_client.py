@@ -38,6 +38,7 @@ class MemoryClient:
         self.world = world or World()
         self.world.strict = False
         self.total_meta_blocks, self.total_data_blocks = 2000, self.world.space.total_blocks
+        self.dirty_data = Data(self.world)
         self.waiting_for = ""
         self.gate = BlockingGate()
         self.commits = 0
@@ -258,12 +259,27 @@ class Held:
     async def read_blocks(self, pieces: Sequence[Piece], buffer: memoryview) -> bool:
         """Run a read in another thread, as for a device."""
         await trio.lowlevel.checkpoint()
+        self._client.dirty_data.read_into(pieces, buffer)
+        return True
+
+    def are_current(self, pieces: Sequence[Piece]) -> bool:
+        """Return True: freed blocks keep their contents."""
+        return True
+
+
+class Data:
+    """Data device of a world."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+
+    def read_into(self, pieces: Sequence[Piece], buffer: memoryview) -> None:
+        """Fill `buffer` with consecutive pieces of a file."""
         at = 0
         for blkno, length in pieces:
             size = length * BLOCK
-            buffer[at : at + size] = self._client.world.space.read(blkno, length) if blkno else bytes(size)
+            buffer[at : at + size] = self._world.space.read(blkno, length) if blkno else bytes(size)
             at += size
-        return True
 
 
 class Losing:

@@ -119,6 +119,7 @@ class MountSpace:
 
     def move(self, blkno: int, count: int) -> None:
         """Record that blocks now belong to another file."""
+        self._data.moved(blkno, count)
         self._moved.append(Extent(blkno, count))
 
     def is_moved(self, blkno: int, count: int) -> bool:

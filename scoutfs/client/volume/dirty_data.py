@@ -46,7 +46,7 @@ class DirtyData:
         """Blocks that the device has received before the flush that is in progress."""
         self._freed = deque[Piece](maxlen=FREED_MAX)
         self.times_freed = 0
-        """Number of calls of `forget`."""
+        """Number of calls of `forget` and `moved`."""
         self._is_committing = False
         self._changing = threading.Lock()
         self._writing = threading.Lock()
@@ -82,8 +82,14 @@ class DirtyData:
             for runs in (self._dirty, self._taken, self._settling):
                 runs.cut(blkno, blkno + count)
 
+    def moved(self, blkno: int, count: int) -> None:
+        """Record that blocks belong to another file now.  For pending reads of the old file, they count as freed."""
+        with self._changing:
+            self._freed.append(Piece(blkno, count))
+            self.times_freed += 1
+
     def may_be_freed(self, pieces: Sequence[Piece], since: int) -> bool:
-        """Return True if some of these blocks may have been freed since `times_freed` was `since`."""
+        """Return True if some of these blocks may have been freed or moved since `times_freed` was `since`."""
         with self._changing:
             times = self.times_freed - since
             return times > len(self._freed) or any(

@@ -102,14 +102,18 @@ class HeldLock:
     async def read_blocks(self, pieces: Sequence[Piece], buffer: memoryview) -> bool:
         """Fill `buffer` with the latest contents of consecutive pieces of a file, which must have the same total size.
 
-        Returns False if some blocks may have been freed since the last `ask`: their contents may be lost, and the
-        caller must look up the extents again.
+        Returns False unless the pieces `are_current`: their contents may be lost, and the caller must look up the
+        extents again.
         """
         data = self._client.dirty_data
         if not data.read_from_memory(pieces, buffer):
             with self._client.reads.begun():
                 await trio.to_thread.run_sync(data.read_into, pieces, buffer)
-        return not data.may_be_freed(pieces, self._times_freed)
+        return self.are_current(pieces)
+
+    def are_current(self, pieces: Sequence[Piece]) -> bool:
+        """Return False if some of these blocks may have been freed, or moved to another file, since the last `ask`."""
+        return not self._client.dirty_data.may_be_freed(pieces, self._times_freed)
 
 
 class RevokedLock:

@@ -17,6 +17,7 @@ from scoutfs.files.acl import remove_attribute, set_attribute
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
 from scoutfs.files.data.extent_map import read_map
+from scoutfs.files.data.move_blocks import Move, move_blocks
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.inode import read_inode
 from scoutfs.files.namespace.linking import link, unlink
@@ -195,6 +196,20 @@ async def test_blocks_freed_during_a_read_are_not_returned(tmp_path: Path) -> No
 
         assert await contents(other, truncated=one) == b"y" * 8192
         assert await contents(other, truncated=other) is None
+        await cluster.leave()
+        assert cluster.errors() == []
+
+
+async def test_blocks_moved_during_a_read_are_not_returned(tmp_path: Path) -> None:
+    """The other file may have overwritten them by the time that the device is read."""
+    async with mounted(tmp_path) as cluster:
+        mount = cluster.mounts[0]
+        files = mount.files
+        source, target = await mount.make(b"source", b"x" * 4096), await mount.make(b"target", b"")
+        async with files.locked(inode_request(source >> 10, LockMode.READ)) as held:
+            found = await held.ask(read_map, source, files.total_data_blocks, 0, 0)
+            await files.run(move_blocks, Move(source, 0, 4096, target, 0))
+            assert not await held.read_blocks(found.pieces(0, 0), memoryview(mmap.mmap(-1, 4096)))
         await cluster.leave()
         assert cluster.errors() == []
 

@@ -64,7 +64,7 @@ ATTRIBUTES = (b"security.capability", b"user.a", ACCESS_NAME, DEFAULT_NAME)
 LIST = bytes.fromhex("02000000 01000700ffffffff 04000500ffffffff 20000500ffffffff")
 """Access control list with the permissions of mode 755, as the kernel passes it."""
 STATS = [name for name in dir(pyfuse3.EntryAttributes) if name.startswith("st_")] + ["attr_timeout", "entry_timeout"]
-SHARED = ("_runner", "_buffers", "_preallocation")
+SHARED = ("_runner", "_buffers", "_prefetcher", "_preallocation")
 """Attributes that open files share."""
 FIELDS = ("mode", "uid", "gid", "atime", "mtime", "size")
 STEPS = 400

@@ -17,6 +17,7 @@ from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.writing import write
 from scoutfs.files.namespace.create import create
 from scoutfs.mount.fuse.buffers import ReplyBuffers
+from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from tests.mount.ioctl.programs import Program, Served, connects_as, served
 
@@ -42,7 +43,9 @@ def version(mount: Served, ino: int) -> int:
 
 def opened(mount: Served, ino: int, flags: int = os.O_RDONLY) -> ReadWriteOpenFile:
     inode = mount.client.world.inode(ino)
-    return ReadWriteOpenFile(mount.runner, ReplyBuffers(), inode, flags, 0, ROOT, Preallocation)
+    buffers = ReplyBuffers()
+    prefetcher = Prefetcher(buffers, mount.client.dirty_data.read_into)
+    return ReadWriteOpenFile(mount.runner, buffers, prefetcher, inode, flags, 0, ROOT, Preallocation)
 
 
 async def until(condition: Callable[[], object]) -> None:

@@ -1,0 +1,77 @@
+"""A sequential reader sees changes of data that its mount has prefetched.
+
+Direct I/O keeps the kernel's own readahead out of the way.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from scoutfs.mount.fuse.prefetch import AHEAD, BATCH, WARM_UP
+from tests.mounted.cluster import Cluster, wait_until
+
+PIECE = 128 << 10
+PIECES = WARM_UP + 2 * AHEAD
+OLD = random.Random(1).randbytes(PIECES * PIECE)
+STOP = WARM_UP + 1
+"""Number of pieces after which the reader pauses.  It has waited for the first batch, which has further pieces."""
+CHANGED = (WARM_UP + BATCH - 1) * PIECE
+
+
+def read(fd: int, pieces: int) -> bytes:
+    with mmap.mmap(-1, PIECE) as buffer:
+        return b"".join(buffer[: os.readv(fd, [buffer])] for _ in range(pieces))
+
+
+@contextmanager
+def paused_reader(path: Path) -> Iterator[int]:
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECT)
+    try:
+        assert read(fd, STOP) == OLD[: STOP * PIECE]
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def write(path: Path, offset: int, data: bytes) -> None:
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT)
+    try:
+        assert os.pwrite(fd, data, offset) == len(data)
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def test_changes_by_the_same_mount_and_by_another(cluster: Cluster) -> None:
+    volume = cluster.volume(1, loop=False)
+    mounts = [cluster.mount(volume, 0, "wait=20"), cluster.mount(volume, None, "wait=20")]
+    for number, writer in enumerate(mounts):
+        changed, path = (mount.directory / f"file{number}" for mount in (writer, mounts[0]))
+        write(changed, 0, OLD)
+        with paused_reader(path) as fd:
+            write(changed, CHANGED, b"new")
+            assert read(fd, PIECES) == OLD[STOP * PIECE : CHANGED] + b"new" + OLD[CHANGED + 3 :]
+        write(changed, 0, OLD)
+        with paused_reader(path) as fd:
+            os.truncate(changed, CHANGED + 3)
+            os.truncate(changed, len(OLD))
+            assert read(fd, PIECES) == OLD[STOP * PIECE : CHANGED + 3] + bytes(len(OLD) - CHANGED - 3)
+    cluster.umount_all(mounts)
+
+
+def test_a_read_only_mount_sees_data_together_with_its_commit(cluster: Cluster) -> None:
+    volume = cluster.volume(1, loop=False)
+    writer = cluster.mount(volume, 0, "wait=20")
+    write(writer.directory / "file", 0, OLD)
+    reader = cluster.mount(volume, None, "ro", "wait=20")
+    with paused_reader(reader.directory / "file") as fd:
+        write(writer.directory / "file", CHANGED, b"new")
+        changed_at = (writer.directory / "file").stat().st_mtime_ns
+        wait_until(lambda: os.fstat(fd).st_mtime_ns == changed_at, "the new time of the file")
+        assert read(fd, PIECES) == OLD[STOP * PIECE : CHANGED] + b"new" + OLD[CHANGED + 3 :]
+    cluster.umount_all([reader, writer])
