@@ -1,19 +1,24 @@
-"""Results of benchmarks, and the pass-through filesystem of the binding for comparison."""
+"""Shared parts of the benchmarks: results, workloads, and the pass-through filesystem of the binding."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import statistics
 import subprocess
 import sys
 import tarfile
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from importlib.metadata import version
 from pathlib import Path
 
-from tests.mounted.cluster import Mount, wait_until
+from tests.mounted.cluster import Cluster, Mount, Volume, wait_until
+
+_DATA, _PIECE = 4 << 30, 1 << 20
+"""Sizes in bytes of an allocated data device, and of the writes that fill it."""
 
 
 @dataclass
@@ -40,7 +45,7 @@ class Ratio:
 
     def __str__(self) -> str:
         ours, others = statistics.median(self.ours), statistics.median(self.others)
-        target = "" if self.target is None else f">= {self.target:g}  {'ok' if self.ok else 'MISS'}"
+        target = "" if self.target is None else f">= {self.target:.2g}  {'ok' if self.ok else 'MISS'}"
         return f"{self.what:56} {ours:9.0f} : {others:9.0f} {self.unit:9} {self.value:5.2f} {target}"
 
 
@@ -64,6 +69,60 @@ class Figure:
         if self.target is not None:
             text += f" <= {self.target:>5g}  {'ok' if self.ok else 'MISS':4}"
         return f"{text}  {self.remark}".rstrip()
+
+
+def rate(count: int, work: Callable[[int], object]) -> float:
+    """Return calls of `work` per second, with the arguments 0, 1 and so on."""
+    begun = time.perf_counter()
+    for number in range(count):
+        work(number)
+    return count / (time.perf_counter() - begun)
+
+
+def allocated_volume(cluster: Cluster) -> Volume:
+    """Return a volume whose data device has blocks for all its contents, like a disk.
+
+    Writes to the holes of a sparse image would include the time to allocate them, and on a virtual machine often the
+    first use of blocks of its disk.  The files of the directory reuse blocks instead.
+    """
+    meta, data = cluster.image("meta.img", 160 << 30), cluster.image("data.img", _DATA)
+    piece = os.urandom(_PIECE)
+    with data.open("r+b", buffering=0) as file:
+        for _ in range(_DATA // _PIECE):
+            file.write(piece)
+        os.fsync(file.fileno())
+    addresses = cluster.slot_addresses(1)
+    cluster.run("mkfs.scoutfs", "--allow-small-size", "-Q", f"0,{addresses[0]}", str(meta), str(data))
+    return Volume(str(data), addresses, str(meta))
+
+
+def make_tree(directory: Path, files: int) -> Path:
+    """Return an archive of small files, 100 in each directory."""
+    source = directory / "source"
+    for number in range(files):
+        path = source / f"d{number // 100}" / f"file-{number}"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(b"%d\n" % number * (number % 500))
+    archive = directory / "tree.tar"
+    with tarfile.open(archive, "w") as tar:
+        tar.add(source, "tree")
+    shutil.rmtree(source)
+    return archive
+
+
+def synced_appends(path: Path, count: int) -> float:
+    """Return the appends of 4 KiB per second to a new file, each with an fsync."""
+    fd = os.open(path, os.O_CREAT | os.O_RDWR)
+    block = os.urandom(4096)
+
+    def append(number: int) -> None:
+        os.pwrite(fd, block, number * len(block))
+        os.fsync(fd)
+
+    try:
+        return rate(count, append)
+    finally:
+        os.close(fd)
 
 
 def cpu_seconds(mount: Mount) -> float:

@@ -1,15 +1,19 @@
 """Empty filesystem of the binding: files exist only as attributes in a dictionary.  Its speed is the limit for ours.
 
-The file `large` has 1 GiB, and every read of it returns the same bytes from memory.
+The file `large` has 1 GiB.  Reads of it return the same bytes from memory.  With FILE, they return its bytes, which
+threads read ahead with direct I/O; reads must be sequential then.
 
-Usage: empty.py DIR
+Usage: empty.py [FILE] DIR
 """
 
 from __future__ import annotations
 
 import errno
+import mmap
+import os
 import stat
 import sys
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import pyfuse3
@@ -18,13 +22,42 @@ import trio
 _CACHED = 3600.0
 _LARGE_INO, _LARGE_SIZE = pyfuse3.ROOT_INODE + 1, 1 << 30
 _CONTENTS = memoryview(b"x" * (1 << 20))
+_WINDOW, _WINDOWS, _AHEAD = 4 << 20, 7, 3
+
+
+class SequentialFile:
+    """File that is read from its start on with the least possible work: no locks, no checks, no switch of tasks."""
+
+    def __init__(self, path: str) -> None:
+        self._fd = os.open(path, os.O_RDONLY | os.O_DIRECT)
+        # a ring, and a spare window that repeats the first one for the read that wraps around
+        memory = mmap.mmap(-1, (_WINDOWS + 1) * _WINDOW, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        memory.madvise(mmap.MADV_HUGEPAGE)
+        self._memory = memoryview(memory)
+        self._threads = ThreadPoolExecutor(_AHEAD)
+        self._windows: dict[int, Future[int]] = {}
+
+    def read(self, offset: int, size: int) -> memoryview:
+        if not offset:
+            self._windows.clear()
+        first, start = offset // _WINDOW, offset % (_WINDOWS * _WINDOW)
+        for number in range(first, first + _AHEAD + 1):
+            if number not in self._windows:
+                window = self._memory[number % _WINDOWS * _WINDOW :][:_WINDOW]
+                self._windows[number] = self._threads.submit(os.preadv, self._fd, [window], number * _WINDOW)
+        for number in (first, (offset + size - 1) // _WINDOW):
+            self._windows[number].result()
+        if (wrapped := start + size - _WINDOWS * _WINDOW) > 0:
+            self._memory[_WINDOWS * _WINDOW :][:wrapped] = self._memory[:wrapped]
+        return self._memory[start : start + size]
 
 
 class Operations(pyfuse3.Operations):  # type: ignore[misc]
     """Handlers that do nothing but remember names and attributes."""
 
-    def __init__(self) -> None:
+    def __init__(self, large: SequentialFile | None) -> None:
         super().__init__()
+        self._large = large
         self._names: dict[tuple[int, bytes], int] = {}
         self._modes = {pyfuse3.ROOT_INODE: stat.S_IFDIR | 0o755}
         self._next = _LARGE_INO
@@ -64,7 +97,7 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
         return pyfuse3.FileInfo(fh=1, keep_cache=False)
 
     async def read(self, fh: int, off: int, size: int) -> memoryview:
-        return _CONTENTS[:size]
+        return _CONTENTS[:size] if self._large is None else self._large.read(off, size)
 
     async def forget(self, inode_list: list[tuple[int, int]]) -> None:
         pass
@@ -92,7 +125,8 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
 
 def main() -> None:
     options = {*pyfuse3.default_options, "fsname=empty", "default_permissions"}
-    pyfuse3.init(Operations(), sys.argv[1], options)
+    *file, directory = sys.argv[1:]
+    pyfuse3.init(Operations(SequentialFile(*file) if file else None), directory, options)
     try:
         trio.run(pyfuse3.main)
     finally:
