@@ -308,8 +308,8 @@ cdef class FastPath:
             return None
         if not (changes_mode or changes_owner or fields.update_atime or fields.update_mtime):
             return None
-        known = self._cache.known(ino)
-        if fields.update_mtime and known.has_writers:
+        known = self._inodes.get(ino)
+        if known is None or fields.update_mtime and known.has_writers:
             return None
         try:
             items.begin_change()

@@ -467,6 +467,8 @@ async def test_random_requests_have_the_same_effect(
 ) -> None:
     clock = SimpleNamespace(monotonic=volume_client.time.monotonic, clock_gettime_ns=lambda clock: Clock.now)
     monkeypatch.setattr(volume_client, "time", clock)
+    # on a busy machine, only one side might take a slow grant for the sign of another mount
+    monkeypatch.setattr("scoutfs.client.volume.locking.SLOW_GRANT", float("inf"))
     async with both() as sides:
         player = Player(sides, seed, actions)
         for step in range(STEPS):
