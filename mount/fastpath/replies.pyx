@@ -111,6 +111,7 @@ cdef class Replies:
     cdef int close(self, object file) except -1:
         """Close any open file, see `KernelInodeCache.closed`."""
         cdef CachedInode known = self._inodes.get(file.ino) if type(file) is ReadWriteOpenFile else None
+        # a file that was read may have prefetched data
         if known is None or known.lookups <= 0 or known._file is None or file._known is not None:
             file.close()
             return 0

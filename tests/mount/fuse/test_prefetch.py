@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import random
 import threading
+import time
 from collections.abc import Sequence
 
 import pytest
@@ -74,7 +75,8 @@ class Disk:
     async def idle(self) -> None:
         """Wait until all threads have ended."""
         while self.prefetcher._threads:
-            await trio.lowlevel.checkpoint()
+            # real time, also with a mock clock; a busy loop would keep the interpreter from the threads
+            await trio.to_thread.run_sync(time.sleep, 0.001)
 
 
 async def test_each_block_of_a_sequential_reader_is_read_once() -> None:
