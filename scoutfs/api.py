@@ -11,6 +11,7 @@ from scoutfs.files.data.extents import DataExtent
 from scoutfs.files.errors import (
     DamagedItem,
     FileError,
+    IsADirectory,
     NameTooLong,
     NoAttribute,
     NotADirectory,
@@ -51,6 +52,7 @@ __all__ = [
     "IndxEntry",
     "Inode",
     "InodeIndexType",
+    "IsADirectory",
     "Link",
     "NameTooLong",
     "NoAttribute",

@@ -15,57 +15,80 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.tools.arguments import CommandParser, output_lost, version
 
-COMMANDS: Mapping[str, str] = MappingProxyType(
+GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
     {
-        "mkfs": "make a volume on one device or two",
-        "print": "print the structures on a metadata device",
-        "status": "show who leads, who is missing, what waits, and all problems; also for Nagios and Icinga",
-        "metrics": "print numbers about volumes and mounts for Prometheus, or serve them",
-        "fsck": "check a volume, and repair it",
-        "undo": "take back a repair of fsck",
-        "quorum": "show the quorum slots of a volume, and which members may lead; `quorum watch` follows them live",
-        "change-quorum-config": "replace the quorum slots of a volume that is not mounted",
-        "change-format-version": "upgrade the format version of a volume that is not mounted",
-        "prepare-empty-data-device": "replace the data device of a volume whose files have no data on it",
-        "ls": "list directories of a volume that need not be mounted",
-        "tree": "show directories of a volume as a tree",
-        "stat": "print all attributes of files",
-        "cat": "write the contents of files to standard output",
-        "cp": "copy files and whole trees out of a volume, with all attributes",
-        "find": "find files by name, type, size, time, attributes",
-        "xattr": "print extended attributes of files",
-        "df": "show the free space of a volume",
-        "get-fiemap": "print the extents of a file",
-        "ino-path": "print the paths of an inode",
-        "walk-inodes": "list inodes sorted by their last change",
-        "search-xattrs": "list inodes that have an attribute with the tag srch",
-        "read-xattr-totals": "print the totals of attributes with the tag totl",
-        "read-xattr-index": "list inodes by attributes with the tag indx",
-        "get-attr-x": "print the attributes of a mounted file that stat(2) does not return",
-        "set-attr-x": "change project, retention and other attributes of a mounted file",
-        "quota-add": "add a quota rule",
-        "quota-del": "delete a quota rule",
-        "quota-list": "list all quota rules",
-        "quota-wipe": "delete all quota rules",
-        "quota-restore": "add quota rules from the output of quota-list",
-        "release": "free the blocks of a mounted file whose data is archived",
-        "stage": "write archived data back to a mounted file",
-        "punch-offline": "turn offline extents of a mounted file into holes",
-        "setattr": "set size, times and offline data of a new file on a mount",
-        "data-waiting": "list tasks on a mount that wait for offline data",
-        "data-wait-err": "fail tasks that wait for offline data with an error",
-        "move-blocks": "move extents between mounted files without copying data",
-        "list-hidden-xattrs": "print the hidden extended attributes of a mounted file",
-        "get-referring-entries": "print the directory entries of an inode",
-        "get-allocated-inos": "print the inode numbers in use",
-        "statfs": "print information about a mounted volume",
-        "fallocate": "preallocate blocks for a range of a mounted file",
-        "counters": "print the statistics counters of a mount",
-        "sync": "write all changes of a mount to stable storage",
-        "resize-devices": "grow a mounted volume",
-        "cluster": "make a throw-away cluster on this host, and break it on purpose",
-        "simulate": "run a simulated cluster from a seed and print what happened",
+        "Make and change volumes": {
+            "mkfs": "make a volume on one device or two",
+            "resize-devices": "grow a mounted volume",
+            "change-quorum-config": "replace the quorum slots of a volume that is not mounted",
+            "change-format-version": "upgrade the format version of a volume that is not mounted",
+            "prepare-empty-data-device": "replace the data device of a volume whose files have no data on it",
+        },
+        "Watch a cluster": {
+            "status": "show the leader, missing members, blocked requests and all problems; also for Nagios",
+            "quorum": "show the quorum slots of a volume, its leader and members; `quorum watch` follows them live",
+            "metrics": "print numbers about volumes and mounts for Prometheus, or serve them",
+            "counters": "print the statistics counters of a mount",
+        },
+        "Check and repair": {
+            "fsck": "check a volume, and repair it",
+            "undo": "take back a repair of fsck",
+            "print": "print the structures on a metadata device",
+        },
+        "Read a volume, which need not be mounted": {
+            "ls": "list directories of a volume that need not be mounted",
+            "tree": "show directories of a volume as a tree",
+            "stat": "print all attributes of files",
+            "cat": "write the contents of files to standard output",
+            "cp": "copy files and whole trees out of a volume, with all attributes",
+            "find": "find files by name, type, size, time, attributes",
+            "xattr": "print extended attributes of files",
+            "df": "show the free space of a volume",
+        },
+        "Search the indexes": {
+            "walk-inodes": "list inodes sorted by their last change",
+            "search-xattrs": "list inodes that have an attribute with the tag srch",
+            "read-xattr-totals": "print the totals of attributes with the tag totl",
+            "read-xattr-index": "list inodes by attributes with the tag indx",
+            "ino-path": "print the paths of an inode",
+            "get-referring-entries": "print the directory entries of an inode",
+            "get-allocated-inos": "print the inode numbers in use",
+        },
+        "Work with mounted files": {
+            "sync": "write all changes of a mount to stable storage",
+            "statfs": "print information about a mounted volume",
+            "get-fiemap": "print the extents of a file",
+            "fallocate": "preallocate blocks for a range of a mounted file",
+            "move-blocks": "move extents between mounted files without copying data",
+            "get-attr-x": "print the attributes of a mounted file that stat(2) does not return",
+            "set-attr-x": "change project, retention and other attributes of a mounted file",
+            "list-hidden-xattrs": "print the hidden extended attributes of a mounted file",
+        },
+        "Archive": {
+            "release": "free the blocks of a mounted file whose data is archived",
+            "stage": "write archived data back to a mounted file",
+            "punch-offline": "turn offline extents of a mounted file into holes",
+            "setattr": "set size, times and offline data of a new file on a mount",
+            "data-waiting": "list tasks on a mount that wait for offline data",
+            "data-wait-err": "fail tasks that wait for offline data with an error",
+        },
+        "Quotas": {
+            "quota-add": "add a quota rule",
+            "quota-del": "delete a quota rule",
+            "quota-list": "list all quota rules",
+            "quota-wipe": "delete all quota rules",
+            "quota-restore": "add quota rules from the output of quota-list",
+        },
+        "Experiment": {
+            "cluster": "make a throw-away cluster on this host, and break it on purpose",
+            "simulate": "run a simulated cluster from a seed and print what happened",
+        },
     }
+)
+"""Commands with one line of help each, under the headings of `scoutfs help`."""
+
+COMMANDS: Mapping[str, str] = MappingProxyType(
+    {name: summary for group in GROUPS.values() for name, summary in group.items()}
 )
 """One line of help for each command."""
 
@@ -88,7 +111,8 @@ _OTHER_WORDS: Mapping[str, str] = MappingProxyType(
 _SIMILARITY = 0.75
 """Minimum ratio of difflib between an unknown command and a suggested one."""
 
-_INFORMATION = ("-h", "--help", "-V", "--version")
+_HELP = ("help", "-h", "--help")
+_INFORMATION = (*_HELP, "version", "-V", "--version")
 
 _EXAMPLES = """\
 examples:
@@ -102,7 +126,7 @@ examples:
   scoutfs fsck /dev/meta /dev/data
   scoutfs change-quorum-config --offline -Q 0,192.168.1.9,6000 /dev/meta
 
-`scoutfs COMMAND --help` describes a command.  Volumes are mounted with `mount -t scoutfs`, see mount.scoutfs(8).
+`scoutfs help COMMAND` describes a command.  Volumes are mounted with `mount -t scoutfs`, see mount.scoutfs(8).
 """
 
 
@@ -112,6 +136,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     argv: arguments without the name of the program, by default those of the process
     """
     arguments = list(sys.argv[1:] if argv is None else argv)
+    if len(arguments) > 1 and arguments[0] == "help":
+        arguments = ["help"] if arguments[1] in _INFORMATION else [*arguments[1:], "--help"]
     command = arguments[0] if arguments else ""
     if command not in COMMANDS and command not in _INFORMATION:
         print(_unknown(command) if command else _help(), file=sys.stderr)
@@ -130,7 +156,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _print_information(option: str) -> int:
-    print(_help() if option in ("-h", "--help") else version())
+    print(_help() if option in _HELP else version())
     return 0
 
 
@@ -139,7 +165,7 @@ def _unknown(command: str) -> str:
     import difflib
 
     word = command.lower().removesuffix(".scoutfs")
-    similar = difflib.get_close_matches(word, {*COMMANDS, *_OTHER_WORDS}, cutoff=_SIMILARITY)
+    similar = difflib.get_close_matches(word, {*COMMANDS, *_OTHER_WORDS, "help", "version"}, cutoff=_SIMILARITY)
     parts = [name for name in COMMANDS if word in name.split("-")]
     found = [word] if word in _OTHER_WORDS else [*parts, *similar]
     meant = dict.fromkeys(_OTHER_WORDS.get(name, f"scoutfs {name}") for name in found)
@@ -170,9 +196,12 @@ def _run(module: ModuleType, command: str, arguments: list[str]) -> int:
 
 def _help() -> str:
     width = max(map(len, COMMANDS)) + 2
-    lines = "\n".join(f"  {name:{width}}{summary}" for name, summary in COMMANDS.items())
-    usage = "usage: scoutfs COMMAND [ARGUMENT...]\n       scoutfs --help | --version"
-    return f"{usage}\n\ncommands:\n{lines}\n\n{_EXAMPLES}".rstrip()
+    usage = "usage: scoutfs COMMAND [ARGUMENT...]\n       scoutfs help [COMMAND]\n       scoutfs version"
+    groups = [
+        "\n".join([f"{heading}:", *(f"  {name:{width}}{summary}" for name, summary in group.items())])
+        for heading, group in GROUPS.items()
+    ]
+    return "\n\n".join([usage, *groups, _EXAMPLES]).rstrip()
 
 
 if __name__ == "__main__":

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import doctest
+import io
+import os
 import re
-from pathlib import Path
+from collections.abc import Iterator
+from pathlib import Path, PurePath
 
 import pytest
 
@@ -38,3 +41,56 @@ def test_every_name_has_a_docstring():
         assert text, name
         # the text that a class without a docstring gets
         assert not text.startswith(f"{name}("), name
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[api.Filesystem]:
+    meta, data = unpack_volume("rich-v2-merged", tmp_path_factory.mktemp("api"))
+    with api.Filesystem.open(data, meta) as opened:
+        yield opened
+
+
+def test_every_name_may_be_given_as_text_or_path(files: api.Filesystem):
+    visits = list(api.walk(files, files.resolve(PurePath("/names")), PurePath("/names")))
+    assert any(not visited.name.isascii() for visited in visits)
+    for visited in visits:
+        assert files.resolve(os.fsdecode(visited.path), follow=False) == visited.inode
+    assert files.lookup(1, "files") == files.lookup(1, b"files")
+    ino = files.resolve("/xattrs/acl").ino
+    assert files.getxattr(ino, "system.posix_acl_access") == files.getxattr(ino, b"system.posix_acl_access")
+
+
+def test_a_file_object_behaves_like_that_of_a_copy(files: api.Filesystem, tmp_path: Path):
+    inode = files.resolve("/files/sparse")
+    with (tmp_path / "copy").open("w+b") as copy, files.open(inode.ino) as file:
+        for offset, data in files.contents(inode.ino):
+            os.pwrite(copy.fileno(), data, offset)
+        copy.truncate(inode.size)
+        for offset, whence in [(0, 0), (-3, 1), (2**20 - 5, 0), (2**30 + 4000, 0), (-7, 2), (9, 2)]:
+            assert file.seek(offset, whence) == copy.seek(offset, whence)
+            assert (file.read(200_000), file.tell()) == (copy.read(200_000), copy.tell())
+        with pytest.raises(OSError, match="Invalid argument"):
+            file.seek(-inode.size - 1, os.SEEK_END)
+        with pytest.raises(io.UnsupportedOperation):
+            file.write(b"x")
+    with pytest.raises(ValueError, match="closed"):
+        file.read()
+
+
+def test_a_file_object_reads_up_to_the_first_offline_byte(files: api.Filesystem):
+    ino = files.resolve("/archive/rel_mid").ino
+    with pytest.raises(api.OfflineError) as offline:
+        files.read(ino, 0, 2**20)
+    with files.open("/archive/rel_mid") as file:
+        assert file.read(offline.value.offset) == files.read(ino, 0, offline.value.offset) != b""
+        with pytest.raises(api.OfflineError):
+            file.read()
+
+
+@pytest.mark.parametrize(
+    ("path", "mode", "error"),
+    [("/files", "rb", api.IsADirectory), ("/nothing", "rb", api.NotFound), ("/files/sz7", "r+b", ValueError)],
+)
+def test_open_refuses(files: api.Filesystem, path: str, mode: str, error: type[Exception]):
+    with pytest.raises(error):
+        files.open(path, mode)

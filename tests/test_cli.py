@@ -30,6 +30,7 @@ def test_a_missing_command_lists_all_and_fails(capsys):
         ("counter", "`scoutfs counters`"),
         ("mount", "`mount -t scoutfs`"),
         ("list", "`scoutfs ls`"),
+        ("verison", "`scoutfs version`"),
         ("wach", "`scoutfs quorum watch`"),
     ],
 )
@@ -44,7 +45,7 @@ def test_an_unknown_command_without_similar_ones(capsys):
     assert capsys.readouterr().err.startswith("scoutfs: there is no command 'blorb'\nTry ")
 
 
-@pytest.mark.parametrize("option", ["-h", "--help"])
+@pytest.mark.parametrize("option", ["help", "-h", "--help"])
 def test_help_shows_examples_and_succeeds(capsys, option):
     assert cli.main([option]) == 0
     out, err = capsys.readouterr()
@@ -52,7 +53,7 @@ def test_help_shows_examples_and_succeeds(capsys, option):
     assert err == ""
 
 
-@pytest.mark.parametrize("option", ["-V", "--version"])
+@pytest.mark.parametrize("option", ["version", "-V", "--version"])
 def test_version(capsys, option):
     assert cli.main([option]) == 0
     assert capsys.readouterr().out.startswith("scoutfs 0.")
@@ -174,6 +175,25 @@ def test_help_of_each_command_has_examples(capsys, name):
     status, out, errors = run_main(capsys, name, "--help")
     assert (status, errors) == (0, "")
     assert "\nexample" in out
+
+
+@pytest.mark.parametrize("words", [["ls"], ["mkfs"], ["fsck"], ["quorum", "watch"], ["cluster", "up"]])
+def test_help_with_a_command_describes_it(capsys, words):
+    status, out, errors = run_main(capsys, "help", *words)
+    assert (status, out, errors) == run_main(capsys, *words, "--help")
+    assert (status, errors) == (0, "")
+    assert words[-1] in out.partition("\n")[0]
+
+
+def test_help_with_an_unknown_command_or_with_itself(capsys):
+    assert run_main(capsys, "help", "mkfz") == run_main(capsys, "mkfz")
+    assert run_main(capsys, "help", "help") == run_main(capsys, "help", "--help") == run_main(capsys, "help")
+
+
+def test_help_lists_each_command_once_in_a_short_group(capsys):
+    groups = [part.splitlines() for part in run_main(capsys, "help")[1].split("\n\n")[1:-2]]
+    assert sorted(line.split()[0] for group in groups for line in group[1:]) == sorted(cli.COMMANDS)
+    assert all(group[0].endswith(":") and len(group) <= 12 for group in groups)
 
 
 @pytest.mark.parametrize("name", sorted(set(cli.COMMANDS) - {"fsck"}))

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator
-from typing import Self
+from typing import IO, Any, Self
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files import quota_rules
 from scoutfs.files.data import extents as data
 from scoutfs.files.errors import DamagedItem, NoAttribute, NotADirectory, NotFound, TooManyLinks
+from scoutfs.files.file_objects import ClassOrInstanceMethod, Name, file_object
 from scoutfs.files.inode import BLOCK_SIZE, Inode, read_inode, read_inodes
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.files.namespace import directory, links
@@ -44,9 +45,10 @@ class Filesystem:
     """Files of an open volume, which other mounts may be writing.
 
     No cluster lock is taken.  A read without a lock sees the volume as of some commit since the last `refresh`; two
-    calls may see different commits.  Names and paths are bytes.  Every method blocks on the devices, and besides the
-    documented errors raises DamagedBlock, DamagedItem, DeviceError or VolumeError if data cannot be read.  Iterators
-    hold a few blocks in memory, however many items they yield.  Not thread-safe.
+    calls may see different commits.  Names and paths are returned as bytes, and may be given as `os.fsencode` takes
+    them.  Every method blocks on the devices, and besides the documented errors raises DamagedBlock, DamagedItem,
+    DeviceError or VolumeError if data cannot be read.  Iterators hold a few blocks in memory, however many items they
+    yield.  Not thread-safe.
     """
 
     def __init__(
@@ -77,7 +79,7 @@ class Filesystem:
         self._fmt_vers = volume.fmt_vers
 
     @classmethod
-    def open(
+    def open_volume(
         cls,
         data_path: str | os.PathLike[str],
         metadata_path: str | os.PathLike[str] | None = None,
@@ -95,6 +97,26 @@ class Filesystem:
         else:
             volume = open_readable(data_path, metadata_path, report=report_damage)
         return cls(volume, cache_bytes=cache_bytes, report_damage=report_damage)
+
+    def open_file(
+        self,
+        file: Name | int,
+        mode: str = "rb",
+        *,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+    ) -> IO[Any]:
+        """Return a seekable file object that reads a regular file, given by its path or its inode number.
+
+        mode: "rb" for bytes; "r" or "rt" for text, with the other arguments as for the built-in `open`
+
+        Raises as `resolve` does, IsADirectory, WrongType, and ValueError for other modes.  Reads raise as `read` does.
+        """
+        inode = self.inode(file) if isinstance(file, int) else self.resolve(file)
+        return file_object(self, inode, file, mode, encoding, errors, newline)
+
+    open = ClassOrInstanceMethod(open_volume, open_file)
 
     def close(self) -> None:
         """Close the volume."""
@@ -127,8 +149,9 @@ class Filesystem:
         """Return the entry called `name` in a directory, None if there is none.  Raises NameTooLong."""
         return self.forest.run(lambda items: directory.find_entry(items, dir_ino, name))
 
-    def lookup(self, dir_ino: int, name: bytes) -> Inode:
+    def lookup(self, dir_ino: int, name: Name) -> Inode:
         """Return the inode called `name` in a directory; `.` and `..` too.  Raises NotFound, NameTooLong."""
+        name = os.fsencode(name)
         if name == b".":
             return self.inode(dir_ino)
         if name == b"..":
@@ -144,12 +167,13 @@ class Filesystem:
             return ino
         return self.forest.run(lambda items: links.parent(items, ino)) or ino
 
-    def resolve(self, path: bytes, *, follow: bool = True) -> Inode:
+    def resolve(self, path: Name, *, follow: bool = True) -> Inode:
         """Return the inode at `path`, relative to the root of the volume, with or without a leading slash.
 
         Symbolic links in the path are followed; absolute targets start at the same root.  The last component is only
         followed with `follow`.  Raises NotFound, NotADirectory, NameTooLong, TooManyLinks.
         """
+        path = os.fsencode(path)
         inode = self.inode(ROOT_INO)
         names = path.split(b"/")[::-1]
         symlinks = 0
@@ -196,9 +220,9 @@ class Filesystem:
         inode = self.inode(ino)
         return self.forest.run(lambda items: read_target(items, inode))
 
-    def getxattr(self, ino: int, name: bytes) -> bytes:
+    def getxattr(self, ino: int, name: str | bytes) -> bytes:
         """Return the value of the attribute called `name`, its prefix included.  Raises NoAttribute."""
-        value = self.forest.run(lambda items: reading.find_xattr(items, ino, name))
+        value = self.forest.run(lambda items: reading.find_xattr(items, ino, os.fsencode(name)))
         if value is None:
             raise NoAttribute(f"inode {ino} has no attribute {name!r}")
         return value
@@ -217,7 +241,7 @@ class Filesystem:
         """Return all attributes of an inode with their values, including hidden ones.  A value has up to 64 KiB."""
         return self.forest.run(lambda items: list(reading.read_xattrs(items, ino)))
 
-    def acl(self, ino: int, name: bytes = ACCESS_NAME) -> tuple[AclEntry, ...] | None:
+    def acl(self, ino: int, name: str | bytes = ACCESS_NAME) -> tuple[AclEntry, ...] | None:
         """Return an access control list of an inode, None if it has none.  Raises DamagedItem if it is invalid."""
         try:
             return parse_acl(self.getxattr(ino, name), f"inode {ino}")
@@ -306,12 +330,12 @@ class Filesystem:
         self._committed.refresh()
         return indexes.read_xattr_index(self._committed, first, last)
 
-    def search_xattrs(self, name: bytes, first_ino: int = 0, last_ino: int = NUMBER_MAX) -> Iterator[int]:
+    def search_xattrs(self, name: str | bytes, first_ino: int = 0, last_ino: int = NUMBER_MAX) -> Iterator[int]:
         """Yield the inodes that probably have the attribute `name`, ascending: some may have lost it since.
 
         Raises BadTag for a name without the tag srch.
         """
-        return search.search_xattrs(self.forest.run, name, first_ino, last_ino)
+        return search.search_xattrs(self.forest.run, os.fsencode(name), first_ino, last_ino)
 
     def quota_rules(self) -> Iterator[quota_rules.Rule]:
         """Yield all quota rules."""

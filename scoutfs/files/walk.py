@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from operator import attrgetter
@@ -9,6 +10,7 @@ from typing import NamedTuple
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import DamagedItem
+from scoutfs.files.file_objects import Name
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
 from scoutfs.files.namespace.directory import Listed
@@ -61,7 +63,7 @@ def raise_error(path: bytes, error: ScoutfsError) -> None:
 def walk(
     files: Filesystem,
     start: Inode,
-    path: bytes,
+    path: Name,
     report: Report = raise_error,
     *,
     descend: Callable[[Visited], bool] = lambda visited: True,
@@ -74,6 +76,7 @@ def walk(
     descend: returns False for directories that are not to be entered
     leaving: True to yield each directory again after its contents
     """
+    path = os.fsencode(path)
     first = Visited(path, path.rstrip(b"/").rpartition(b"/")[2], start, 0)
     yield first
     stack: list[_Frame] = []

@@ -67,7 +67,7 @@ class SlotView:
         if elect is not None:
             mount = "" if elect.rid == self.rid else f"earlier mount {elect.rid:016x} "
             if self.state is SlotState.SERVER:
-                parts.append(f"{mount}leads term {elect.term}, its server may run")
+                parts.append(f"{mount}leads term {elect.term}")
             elif elect.term < self.fenced_below:
                 parts.append(f"{mount}led term {elect.term}, did not stop, was fenced")
             else:
@@ -75,7 +75,7 @@ class SlotView:
         if not self.block.agent_may_run:
             parts.append("has left")
         elif self.agent_may_run and (elect is None or elect.rid != self.rid or self.state is not SlotState.SERVER):
-            parts.append("a member may run")
+            parts.append("member")
         return "; ".join(parts)
 
 
@@ -83,7 +83,7 @@ class SlotView:
 class Overview:
     """Quorum of a volume as recorded on its metadata device.
 
-    to_fence: mounts that a new leader would have to fence, the current server included
+    to_fence: earlier leaders that have not stopped and are not fenced yet; `server` is not among them
     problems: lines of text for people
     """
 
@@ -133,7 +133,7 @@ def overview(super_block: SuperBlock, blocks: Mapping[int, QuorumBlock | str]) -
         greatest_term=greatest_term(readable),
         fenced_below=fenced_below,
         server=server,
-        to_fence=tuple(previous_leaders(readable, _NO_RID, _ANY_TERM)),
+        to_fence=tuple(previous_leaders(readable, server.rid if server else _NO_RID, _ANY_TERM)),
         mounts_recorded=super_block.raw.mounted_clients.ref.blkno != 0,
         problems=tuple(_problems(config, slots, blocks)),
     )

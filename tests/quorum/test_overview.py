@@ -15,6 +15,7 @@ from scoutfs.quorum.leaders import Leader
 from scoutfs.quorum.overview import Overview, SlotState, overview
 from scoutfs.storage.creation import NewVolume
 from scoutfs.tools.quorum.as_json import overview_fields
+from scoutfs.tools.quorum.report import leader_lines
 from tests.budget import examples
 from tests.quorum.machine import FSID, block_with
 
@@ -56,10 +57,10 @@ def test_a_leader_and_its_followers() -> None:
         }
     )
     assert [slot.state for slot in view.slots] == [SlotState.MEMBER, SlotState.SERVER, SlotState.LEFT]
-    assert [slot.text for slot in view.slots] == ["a member may run", "leads term 5, its server may run", "has left"]
+    assert [slot.text for slot in view.slots] == ["member", "leads term 5", "has left"]
     assert view.server == Leader(1, 5, B)
     assert view.members == (0, 1)
-    assert view.to_fence == (Leader(1, 5, B),)
+    assert view.to_fence == ()
     assert view.greatest_term == 5
     assert view.problems == ()
 
@@ -90,7 +91,7 @@ def test_a_killed_leader_that_its_successor_fenced() -> None:
     assert view.slots[0].text == "led term 1, did not stop, was fenced"
     assert view.members == (1,)
     assert view.server == Leader(1, 2, B)
-    assert view.to_fence == (Leader(1, 2, B),)
+    assert view.to_fence == ()
 
 
 def test_a_killed_leader_that_is_not_yet_fenced() -> None:
@@ -100,14 +101,15 @@ def test_a_killed_leader_that_is_not_yet_fenced() -> None:
             1: [(BEGIN, B, 0), (TERM, B, 2), (ELECT, B, 2)],
         }
     )
-    assert view.slots[0].text == "led term 1, did not stop, is not fenced; a member may run"
+    assert view.slots[0].text == "led term 1, did not stop, is not fenced; member"
     assert view.server == Leader(1, 2, B)
-    assert view.to_fence == (Leader(0, 1, A), Leader(1, 2, B))
+    assert view.to_fence == (Leader(0, 1, A),)
+    assert f"To fence: mount {A:016x} of slot 0, which led term 1 and did not stop" in leader_lines(view)
 
 
 def test_a_slot_that_was_mounted_again_after_its_leader_was_killed() -> None:
     view = seen({1: [(ELECT, B, 5), (FENCE, B, 5), (BEGIN, C, 5)]})
-    assert view.slots[1].text == f"earlier mount {B:016x} leads term 5, its server may run; a member may run"
+    assert view.slots[1].text == f"earlier mount {B:016x} leads term 5; member"
     assert view.slots[1].rid == C
 
 
@@ -155,7 +157,7 @@ def test_for_programs() -> None:
     assert json.loads(json.dumps(view)) == view
     leader = {"slot": 1, "term": 5, "rid": f"{B:016x}", "address": "10.0.0.1", "port": 4001}
     assert view["server"] == leader
-    assert view["to_fence"] == [leader]
+    assert view["to_fence"] == []
     assert view["votes_needed"] == 2
     first, second, third = view["slots"]
     assert (first["state"], first["rid"], first["events"], first["write_nr"]) == ("unused", None, {}, 0)
@@ -178,5 +180,4 @@ def test_any_blocks(blocks: dict[int, list[tuple[Event, int, int]] | str]) -> No
         assert slot.text
     servers = [slot.slot for slot in view.slots if slot.state is SlotState.SERVER]
     assert servers == ([view.server.slot] if view.server else [])
-    # every leader that may be serving must be fenced before the next one serves
-    assert view.server is None or view.server.rid in {leader.rid for leader in view.to_fence}
+    assert view.server is None or view.server.rid not in {leader.rid for leader in view.to_fence}

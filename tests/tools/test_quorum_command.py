@@ -20,9 +20,9 @@ ScoutFS volume 8a9e71ae9a3e07db, uuid 87c05cfe-4980-47cd-9f8f-df74ef760ec0, on {
 3 quorum slots, configuration version 1; 2 votes elect a leader
 
 slot  address          mount             recorded
-   0  127.0.0.1:19700  1e97e322913247ef  leads term 1, its server may run
-   1  127.0.0.1:19701  aa2e479194a91480  a member may run
-   2  127.0.0.1:19702  9885e826dd425832  a member may run
+   0  127.0.0.1:19700  1e97e322913247ef  leads term 1
+   1  127.0.0.1:19701  aa2e479194a91480  member
+   2  127.0.0.1:19702  9885e826dd425832  member
 
 Terms of the events in each slot's block [number of the write]:
 slot  begin   term  elect  fence  stop  end
@@ -30,11 +30,11 @@ slot  begin   term  elect  fence  stop  end
    1  0 [1]  1 [2]      -      -     -    -
    2  0 [1]  1 [2]      -      -     -    -
 
-Server:   mount 1e97e322913247ef of slot 0 at 127.0.0.1:19700 may be the server, elected in term 1
-Members:  may be running in slots 0, 1, 2
+Server:   mount 1e97e322913247ef of slot 0 at 127.0.0.1:19700, elected in term 1
+Members:  slots 0, 1, 2
 Terms:    the greatest is 1
-To fence: mount 1e97e322913247ef of slot 0, elected in term 1, once another mount leads
-Mounts:   recorded; the volume is mounted or was not unmounted cleanly
+
+This is what the members have recorded.  `scoutfs status` shows the live state.
 """
 
 
@@ -60,7 +60,7 @@ def test_an_unmounted_volume(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     assert "   0  0 [1]  1 [2]  1 [3]  1 [4]  1 [5]  1 [6]\n" in out
     assert "Server:   none recorded\n" in out
     # Slot 1 was force-unmounted, which writes nothing.
-    assert "Members:  may be running in slot 1: fewer than the 2 that can elect a leader\n" in out
+    assert "Members:  slot 1: fewer than the 2 that can elect a leader\n" in out
 
 
 def test_json_output(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -128,7 +128,7 @@ def test_a_live_volume(metadata: Path, tmp_path: Path, capsys: pytest.CaptureFix
     with loop_device(metadata) as device, Volume.open(data, device) as volume:
         volume.write_quorum_block(volume.read_quorum_block(2).updated(Event.BEGIN, 0xABC, 7, 0))
         assert cli.main(["quorum", device]) == 0
-        assert "   2  127.0.0.1:12347  0000000000000abc  a member may run\n" in capsys.readouterr().out
+        assert "   2  127.0.0.1:12347  0000000000000abc  member\n" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("arguments", [["quorum", "--help"], ["quorum", "watch", "--help"]])

@@ -79,10 +79,9 @@ slot  address          mount             role      term  vote  votes  timeout
    1  127.0.0.1:19701  52f8960000000000  follower    11     0  -        9.9 s
    2  127.0.0.1:19702  24fa060000000000  follower    11     -  -        9.9 s
 
-Server:   mount c9e76d0000000000 of slot 0 at 127.0.0.1:19700 may be the server, elected in term 11
-Members:  may be running in slot 0; unknown for slot 1
+Server:   mount c9e76d0000000000 of slot 0 at 127.0.0.1:19700, elected in term 11
+Members:  slot 0; unknown for slot 1
 Terms:    the greatest is 11
-To fence: mount c9e76d0000000000 of slot 0, elected in term 11, once another mount leads
 
 Mounts on this host
 slot  mount             at                                 client
@@ -92,7 +91,7 @@ slot  mount             at                                 client
 
 Recorded on the device
 slot  state
-   0  leads term 11, its server may run
+   0  leads term 11
    1  unreadable: {unusable}
    2  never used
 

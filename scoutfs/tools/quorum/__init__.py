@@ -16,7 +16,7 @@ from scoutfs.tools.quorum.report import report
 from scoutfs.tools.quorum.volume import read_overview
 
 _DESCRIPTION = """\
-Print the quorum slots of a volume, the last recorded state of each member, which mount may be the server, and problems.
+Print the quorum slots of a volume, the last recorded state of each member, the server, and problems.
 The command only reads the metadata device, and works while the volume is mounted on any host.
 
 The recorded state may be out of date: a member that lost power looks like one that is running.  On a host that has the

@@ -59,6 +59,8 @@ def report(view: Overview, path: str) -> str:
     sections.append(leader_lines(view))
     if view.problems:
         sections.append(["Problems:", *(f"  {problem}" for problem in view.problems)])
+    if view.members:
+        sections.append(["This is what the members have recorded.  `scoutfs status` shows the live state."])
     return "\n\n".join("\n".join(lines) for lines in sections) + "\n"
 
 
@@ -79,7 +81,7 @@ def event_table(view: Overview) -> Table:
 
 
 def leader_lines(view: Overview) -> list[str]:
-    """Return the lines about the possible leader, and about mounts that must be fenced."""
+    """Return the lines about the server, the members, and earlier leaders that must be fenced."""
     lines = [f"Server:   {_server(view)}", f"Members:  {_members(view)}"]
     terms = f"the greatest is {view.greatest_term}"
     if view.fenced_below > 1:
@@ -87,9 +89,9 @@ def leader_lines(view: Overview) -> list[str]:
     lines.append(f"Terms:    {terms}")
     for index, leader in enumerate(view.to_fence):
         label = "To fence:" if index == 0 else " " * 9
-        lines.append(f"{label} {_mount(leader)}, elected in term {leader.term}, once another mount leads")
-    if view.mounts_recorded:
-        lines.append("Mounts:   recorded; the volume is mounted or was not unmounted cleanly")
+        lines.append(f"{label} {_mount(leader)}, which led term {leader.term} and did not stop")
+    if view.mounts_recorded and view.server is None:
+        lines.append("Mounts:   recorded; they wait for a leader, or were not unmounted cleanly")
     return lines
 
 
@@ -114,15 +116,15 @@ def _server(view: Overview) -> str:
     server = view.server
     if server is None:
         return "none recorded" + (" in the slots that can be read" if view.unreadable else "")
-    return f"{_mount(server)} at {view.config.slots[server.slot]} may be the server, elected in term {server.term}"
+    return f"{_mount(server)} at {view.config.slots[server.slot]}, elected in term {server.term}"
 
 
 def _members(view: Overview) -> str:
     members, needed = view.members, view.config.votes_needed
     unreadable = [slot.slot for slot in view.slots if slot.state is SlotState.UNREADABLE]
-    text = f"may be running in {_slots(members)}" if members else "none may be running"
+    text = _slots(members) if members else "none recorded"
     if unreadable:
-        text = f"{text if members else 'none recorded'}; unknown for {_slots(unreadable)}"
+        text = f"{text}; unknown for {_slots(unreadable)}"
     possible = len(members) + len(unreadable)
     return f"{text}: fewer than the {needed} that can elect a leader" if 0 < possible < needed else text
 
