@@ -39,7 +39,11 @@ def mkfs() -> int:
 
 def fsck() -> int:
     """Run `fsck.scoutfs`."""
-    return start("scoutfs.tools.fsck")
+    try:
+        return start("scoutfs.tools.fsck")
+    except Exception:  # noqa: BLE001 (a failed import: Python's status 1 would mean "damage repaired")
+        sys.__excepthook__(*sys.exc_info())
+        return 8
 
 
 def fenced() -> int:

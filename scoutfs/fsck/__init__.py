@@ -6,6 +6,7 @@ kinds, messages_metadata, messages_files, text
                     kinds of findings and their texts
 report              findings of one check
 reconcile           comparison of two multisets in constant memory
+bitmap              sparse set of block numbers
 space               owners of blocks; each block has exactly one
 blocks, tree        verified blocks; tree traversal that survives damage
 superblock, quorum, allocators, logs, srch

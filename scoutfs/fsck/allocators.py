@@ -17,7 +17,8 @@ from scoutfs.fsck.space import DataSpace, MetadataSpace
 from scoutfs.fsck.text import extent_text
 from scoutfs.fsck.tree import Tree, Walker, of_sizes
 
-_FREE_EXTENTS = of_sizes({Zone.FREE_EXTENT_BLKNO: 0, Zone.FREE_EXTENT_ORDER: 0})
+FREE_EXTENTS = of_sizes({Zone.FREE_EXTENT_BLKNO: 0, Zone.FREE_EXTENT_ORDER: 0})
+"""`Tree.problem_of` for trees of free extents."""
 _MAX = 2**64 - 1
 
 
@@ -29,6 +30,8 @@ class FreeSpace:
 
     def __init__(self, blocks: Blocks, walker: Walker, data: DataSpace, data_total: int) -> None:
         self.halves = Reconciliation()
+        self.knows_metadata = True
+        """False if a record of free metadata blocks is unreadable."""
         self._blocks, self._walker = blocks, walker
         self._report: Report = blocks.report
         self._metadata: MetadataSpace = blocks.space
@@ -36,7 +39,9 @@ class FreeSpace:
 
     def metadata_tree(self, root: Any, name: str) -> None:
         """Check a parsed `AllocRoot` of metadata blocks."""
+        lost = self._blocks.lost
         self._tree(root, name, META_START_BLKNO, self._metadata.total, self._claim_metadata)
+        self.knows_metadata &= lost == self._blocks.lost
 
     def data_tree(self, root: Any, name: str) -> None:
         """Check a parsed `AllocRoot` of data blocks."""
@@ -64,6 +69,7 @@ class FreeSpace:
             self._claim_entries(block.blknos, name, softly)
             found += len(block.blknos)
             ref, is_first = block.next, False
+        self.knows_metadata &= lost == self._blocks.lost
         if head.first_nr and not head.ref.blkno:
             self._report.add(Kind.LIST_COUNT, name, field="first_nr", stored=head.first_nr, expected=0)
         if found != head.total_nr and lost == self._blocks.lost:
@@ -103,7 +109,7 @@ class FreeSpace:
         previous: Extent | None = None
         total = 0
         lost = self._blocks.lost
-        for item in self._walker.items(root.root, Tree(name, _FREE_EXTENTS)):
+        for item in self._walker.items(root.root, Tree(name, FREE_EXTENTS)):
             key = item.key
             extent = free_extent(key)
             if key.zone == Zone.FREE_EXTENT_ORDER:

@@ -14,9 +14,10 @@ from scoutfs.format.block import (
     Ref,
     verify_block,
 )
+from scoutfs.fsck.bitmap import Bitmap
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
-from scoutfs.fsck.space import Bitmap, MetadataSpace
+from scoutfs.fsck.space import MetadataSpace
 from scoutfs.storage.device import Device, DeviceError
 
 _KINDS = {

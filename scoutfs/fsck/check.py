@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any
@@ -22,12 +22,13 @@ from scoutfs.format.keys import Key, Zone
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.fsck import forest, logs, quorum, quota, superblock
 from scoutfs.fsck.allocators import FreeSpace
+from scoutfs.fsck.bitmap import Bitmap
 from scoutfs.fsck.blocks import Blocks, VolumeChanged
 from scoutfs.fsck.inodes import InodeItems
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.links import Links
 from scoutfs.fsck.report import Report
-from scoutfs.fsck.space import OWNERS_MAX, Bitmap, DataSpace, MetadataSpace
+from scoutfs.fsck.space import OWNERS_MAX, DataSpace, MetadataSpace
 from scoutfs.fsck.srch import SearchFiles
 from scoutfs.fsck.text import blocks_text
 from scoutfs.fsck.tree import Walker
@@ -36,6 +37,9 @@ from scoutfs.storage.volume import SUPER_OFFSET
 
 ATTEMPTS_MAX = 5
 """Maximum number of attempts if the volume changes during the check."""
+
+_LEAKED_PARENTS_MAX = 4096
+"""Longest run of blocks without an owner that is read to find the parent blocks that the original leaks."""
 
 
 @dataclass(frozen=True)
@@ -60,16 +64,19 @@ class Evidence:
     used: blocks that a structure refers to, including the blocks of lists and trees of free space
     free: blocks that are recorded as free
     lost: number of unreadable blocks, apart from those of free space; the blocks below them are in neither set
+    knows_free: True if all records of free metadata blocks, and of those that are being freed, were read
     """
 
     total: int
     used: Bitmap
     free: Bitmap
     lost: int
+    knows_free: bool
 
-    def is_free(self, blkno: int) -> bool:
-        """Return True if the block is proven to be free."""
-        return blkno not in self.used and (not self.lost or blkno in self.free)
+    def unaccounted(self) -> Iterator[Extent]:
+        """Yield the runs of blocks that are neither used nor recorded as free."""
+        for gap in self.free.gaps(META_START_BLKNO):
+            yield from self.used.gaps(gap.start, gap.last + 1)
 
 
 @dataclass(frozen=True)
@@ -136,7 +143,7 @@ class _Check:
         self._meta, self._data, self._super, self._report = meta, data, super_block, report
         self._progress, self._walk_number = progress, 1
         self._raw = super_block.raw
-        # A damaged super block may give huge sizes: do not allocate bitmaps for blocks that do not exist.
+        # A damaged super block may count blocks that do not exist.
         total = min(super_block.total_meta_blocks, max(meta.size // LARGE_BLOCK_SIZE, META_START_BLKNO))
         self._data_total = super_block.total_data_blocks
         if data is not None:
@@ -158,6 +165,7 @@ class _Check:
         self._free = FreeSpace(self._blocks, self._walker, self._space, self._data_total)
         self._inode: InodeItems | None = None
         self._files_lost = self._used_lost = 0
+        self._knows_merge = True
         self._deltas = 0
         self._expected = self._metadata.total - sum(root.total_len for root in self._raw.meta_alloc)
 
@@ -181,7 +189,8 @@ class _Check:
     def evidence(self) -> Evidence:
         """Use of the metadata blocks."""
         lost = self._used_lost + (self._blocks.gone is not None)
-        return Evidence(self._metadata.total, self._blocks.visited, self._metadata.free, lost)
+        knows_free = self._knows_merge and self._free.knows_metadata and self._blocks.gone is None
+        return Evidence(self._metadata.total, self._blocks.visited, self._metadata.free, lost, knows_free)
 
     def _check_small_blocks(self) -> None:
         report, where = self._report, f"super block of {self._meta.path}"
@@ -207,6 +216,7 @@ class _Check:
         mounted = logs.mounted_clients(walker, raw.mounted_clients, blocks)
         lost = blocks.lost
         merge = logs.merge(walker, raw.log_merge, mounted, raw.seq, blocks)
+        self._knows_merge = blocks.lost == lost
         trees = logs.log_trees(walker, raw.logs_root, mounted, raw.seq, blocks)
         self._deltas = sum(tree.parsed.inode_count_delta for tree in trees)
         self._files_lost = blocks.lost - lost
@@ -379,6 +389,9 @@ class _Check:
             if lost:
                 self._report.add(Kind.SPACE_UNCHECKED, "metadata", device="metadata")
                 return
+            if extent.length > _LEAKED_PARENTS_MAX:
+                leaked.append(extent)
+                continue
             for block in range(extent.start, extent.start + extent.length):
                 if self._blocks.is_old_parent(block):
                     self._report.add(Kind.BLOCK_LEAKED_PARENT, "metadata", what=blocks_text(Extent(block, 1)))

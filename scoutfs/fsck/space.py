@@ -7,65 +7,14 @@ see `reconcile`.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 
 from scoutfs.format.extent import Extent
+from scoutfs.fsck.bitmap import Bitmap
 from scoutfs.fsck.reconcile import Reconciliation
 
 OWNERS_MAX = 200
 """Maximum number of blocks or ranges whose owners are searched; more are only counted."""
-
-_NOT_FULL = re.compile(rb"\0+|[^\xff]")
-"""Empty bytes, or one byte with a clear bit."""
-
-
-class Bitmap:
-    """Bitmap of `size` blocks."""
-
-    def __init__(self, size: int) -> None:
-        self._size = size
-        self._bits = bytearray((size + 7) // 8)
-
-    def add(self, start: int, length: int = 1) -> list[int]:
-        """Set the bits of valid block numbers; return the blocks whose bits were already set."""
-        if length == 1:
-            index, bit = start >> 3, 1 << (start & 7)
-            if self._bits[index] & bit:
-                return [start]
-            self._bits[index] |= bit
-            return []
-        first, end = start >> 3, (start + length + 7) >> 3
-        old = int.from_bytes(self._bits[first:end], "little")
-        new = ((1 << length) - 1) << (start & 7)
-        self._bits[first:end] = (old | new).to_bytes(end - first, "little")
-        if not old & new:
-            return []
-        again = (old & new).to_bytes(end - first, "little")
-        return [
-            (first + place) * 8 + bit for place, byte in enumerate(again) if byte for bit in range(8) if byte >> bit & 1
-        ]
-
-    def __contains__(self, block: int) -> bool:
-        return bool(self._bits[block >> 3] >> (block & 7) & 1)
-
-    def gaps(self, first: int) -> Iterator[Extent]:
-        """Yield the runs of clear bits from block `first` on."""
-        start = end = first
-        for match in _NOT_FULL.finditer(self._bits, first >> 3):
-            lowest, limit = max(first, match.start() << 3), min(match.end() << 3, self._size)
-            if match[0][0]:
-                runs = [(block, block + 1) for block in range(lowest, limit) if block not in self]
-            else:
-                runs = [(lowest, limit)]
-            for run_start, run_end in runs:
-                if run_start != end:
-                    if end > start:
-                        yield Extent(start, end - start)
-                    start = run_start
-                end = run_end
-        if end > start:
-            yield Extent(start, end - start)
 
 
 class MetadataSpace:
@@ -91,10 +40,9 @@ class MetadataSpace:
 
     def claim(self, start: int, length: int, owner: str) -> None:
         """Record `owner` as the owner of the blocks, whose numbers must be valid."""
-        for block in self._claimed.add(start, length):
-            self.shared_count += not self.owners
-            if len(self.shared) < OWNERS_MAX:
-                self.shared.add(block)
+        for again in self._claimed.add(start, length):
+            self.shared_count += 0 if self.owners else again.length
+            self.shared.update(range(again.start, again.last + 1)[: OWNERS_MAX - len(self.shared)])
         if length == 1:
             if start in self.owners:
                 self.owners[start].append(owner)

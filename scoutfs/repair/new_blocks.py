@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, META_START_BLKNO, Ref
+from scoutfs.fsck.bitmap import Bitmap
 from scoutfs.fsck.check import Evidence
-from scoutfs.fsck.space import Bitmap
 from scoutfs.metadata.writer import NoSpace
 from scoutfs.repair.surviving import is_leaf
 from scoutfs.storage.device import Device
@@ -23,8 +23,7 @@ class NewBlocks:
 
     def __init__(self, device: Device, fsid: int, evidence: Evidence) -> None:
         self._device, self._fsid, self._evidence = device, fsid, evidence
-        self._next = META_START_BLKNO
-        self._is_careful = True
+        self._candidates = self._free_blocks()
         self.total = evidence.total
         self.taken = Bitmap(evidence.total)
         """Blocks of the new volume."""
@@ -34,27 +33,25 @@ class NewBlocks:
         """Return `count` free blocks; raises NoSpace.  New blocks are never freed."""
         blknos: list[int] = []
         while len(blknos) < count:
-            if self._next >= self.total and not self._is_careful:
+            blkno = next(self._candidates, None)
+            if blkno is None:
                 text = f"{self.count + count} metadata blocks are needed, but only {self.count} are known to be free"
                 raise NoSpace(f"{self._device.path}: {text}: nothing was changed; enlarge the device and repair again")
-            if self._next >= self.total:
-                # The records of free space are lost as well.
-                self._next, self._is_careful = META_START_BLKNO, False
-            if self._next not in self.taken and self._is_free(self._next):
-                blknos.append(self._next)
-                self.taken.add(self._next)
-                self.count += 1
-            self._next += 1
+            blknos.append(blkno)
+            self.taken.add(blkno)
+            self.count += 1
         return blknos
 
-    def _is_free(self, blkno: int) -> bool:
-        """Return True if the volume as it is, and a later repair, have no use for the contents of the block.
-
-        Only leaves are of use below damaged blocks.
-        """
-        if self._is_careful:
-            return self._evidence.is_free(blkno)
-        return blkno not in self._evidence.used and not is_leaf(self._device, self._fsid, blkno)
+    def _free_blocks(self) -> Iterator[int]:
+        """Yield the blocks whose contents are of no use to the volume as it is, or to a later repair."""
+        evidence = self._evidence
+        proven = evidence.free.runs(META_START_BLKNO) if evidence.lost else evidence.used.gaps(META_START_BLKNO)
+        for run in proven:
+            yield from (blkno for blkno in range(run.start, run.last + 1) if blkno not in evidence.used)
+        # The records of free space may be lost as well.  Only leaves are of use below damaged blocks.
+        for run in evidence.unaccounted() if evidence.lost else ():
+            blknos = range(run.start, run.last + 1)
+            yield from (blkno for blkno in blknos if not is_leaf(self._device, self._fsid, blkno))
 
     def new_ref(self) -> Ref:
         """Return a reference to a new block."""

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
+from collections.abc import Iterable
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scoutfs.format.extent import Extent
+from scoutfs.fsck.bitmap import Bitmap
 from scoutfs.fsck.reconcile import Reconciliation
-from scoutfs.fsck.space import Bitmap, DataSpace, MetadataSpace
+from scoutfs.fsck.space import DataSpace, MetadataSpace
 from tests.budget import examples
 
 MEMBERS = st.lists(st.tuples(st.integers(0, 5), st.binary(max_size=1)), max_size=20)
@@ -69,18 +71,36 @@ def test_too_many_differences_are_incomplete():
     assert not reconciliation.complete
 
 
+def _near_chunks(count: int) -> st.SearchStrategy[int]:
+    """Return numbers near the multiples of 4096, where a bitmap changes its representation."""
+    return st.builds(lambda chunk, offset: max(0, 4096 * chunk + offset), st.integers(0, count), st.integers(-9, 9))
+
+
+def _blocks(extents: Iterable[Extent]) -> list[int]:
+    return [block for extent in extents for block in range(extent.start, extent.last + 1)]
+
+
 @settings(max_examples=examples(50))
-@given(st.lists(st.tuples(st.integers(0, 299), st.integers(1, 120)), max_size=8))
-def test_a_bitmap_behaves_like_a_set(extents):
-    bitmap, expected = Bitmap(300), set()
+@given(st.lists(st.tuples(_near_chunks(6), _near_chunks(2)), max_size=8), _near_chunks(6), _near_chunks(6))
+def test_a_bitmap_behaves_like_a_set(extents, first, end):
+    size = 7 * 4096
+    bitmap, expected = Bitmap(size), set()
     for start, length in extents:
-        blocks = set(range(start, min(start + length, 300)))
-        assert set(bitmap.add(start, len(blocks))) == blocks & expected
+        blocks = set(range(start, min(start + max(length, 1), size)))
+        assert _blocks(bitmap.add(start, len(blocks))) == sorted(blocks & expected)
         expected |= blocks
-    gaps = [block for extent in bitmap.gaps(2) for block in range(extent.start, extent.last + 1)]
-    assert gaps == sorted(set(range(2, 300)) - expected)
-    runs = list(bitmap.gaps(2))
-    assert all(one.last + 1 < other.start for one, other in itertools.pairwise(runs))
+    assert _blocks(bitmap.gaps(2)) == sorted(set(range(2, size)) - expected)
+    assert _blocks(bitmap.runs(first, end)) == sorted(set(range(first, end)) & expected)
+    assert (first in bitmap) == (first in expected)
+    for runs in (bitmap.gaps(2), bitmap.runs(0)):
+        assert all(one.last + 1 < other.start for one, other in itertools.pairwise(runs))
+
+
+def test_a_bitmap_of_any_size_fits_into_memory():
+    bitmap = Bitmap(2**60)
+    assert bitmap.add(5, 2**59) == []
+    assert bitmap.add(2**58, 2**59) == [Extent(2**58, 2**58 + 5)]
+    assert list(bitmap.gaps(2)) == [Extent(2, 3), Extent(3 * 2**58, 2**58)]
 
 
 def test_a_second_walk_finds_owners_of_shared_metadata():
@@ -118,5 +138,5 @@ def test_ranges_with_no_owner_or_several_owners_are_found(extents):
 def test_long_runs_of_bits(start):
     bitmap = Bitmap(1000)
     assert bitmap.add(start, 500) == []
-    assert bitmap.add(start + 499, 2) == [start + 499]
+    assert bitmap.add(start + 499, 2) == [Extent(start + 499, 1)]
     assert list(bitmap.gaps(start)) == [Extent(start + 501, 1000 - start - 501)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 
 import pytest
 
@@ -86,7 +87,8 @@ def test_a_power_cut_between_the_last_writes():
 def test_too_few_free_blocks(monkeypatch):
     c = _damaged("file_nlink")
     before, found = c.meta.read(0, SMALL_BLOCKS_END), files(c.meta, c.data)
-    monkeypatch.setattr(NewBlocks, "_is_free", lambda blocks, blkno: blkno > 80_000 and blocks.count < 3)
+    free_blocks = NewBlocks._free_blocks
+    monkeypatch.setattr(NewBlocks, "_free_blocks", lambda blocks: itertools.islice(free_blocks(blocks), 3))
     with pytest.raises(ScoutfsError, match="nothing was changed; enlarge the device") as caught:
         repair(c)
     assert caught.value.errno == errno.ENOSPC

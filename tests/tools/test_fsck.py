@@ -230,6 +230,17 @@ def test_a_device_without_a_volume(capsys):
     assert "there is no ScoutFS super block" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(("error", "text"), [(MemoryError, "out of memory"), (AssertionError, "internal error")])
+@pytest.mark.parametrize("function", ["check_volume", "repair_volume"])
+def test_an_internal_error_is_an_operational_error(damaged, capsys, monkeypatch, function, error, text):
+    def fail(*_arguments, **_options):
+        raise error
+
+    monkeypatch.setattr(fsck, function, fail)
+    assert fsck.main(["-y", "--offline", "/m", "/d"], io=damaged) == 8
+    assert text in capsys.readouterr().err
+
+
 def test_an_interrupt(clean, capsys, monkeypatch):
     def interrupt(*_arguments, **_options):
         raise KeyboardInterrupt

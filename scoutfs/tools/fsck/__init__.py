@@ -7,6 +7,7 @@ import os
 import re
 import sys
 import time
+import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -120,6 +121,13 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
     except KeyboardInterrupt:
         print(f"{program}: interrupted; the check is incomplete", file=sys.stderr)
         return CANCELLED
+    except MemoryError:
+        print(f"{program}: out of memory: check the volume again on a host with more", file=sys.stderr)
+        return OPERATIONAL
+    except Exception:  # noqa: BLE001 (Python's status 1 would mean "damage repaired")
+        traceback.print_exc()
+        print(f"{program}: internal error: please report it with the lines above", file=sys.stderr)
+        return OPERATIONAL
 
 
 def _parse(arguments: list[str]) -> _Request:
