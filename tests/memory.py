@@ -88,6 +88,14 @@ class MemoryIO(SystemIO):
     def size(self, fd):
         return self.images[self._opened[fd]].size
 
+    def next_data(self, fd, offset):
+        pages = self.images[self._opened[fd]].pages
+        first = min((page for page in pages if page >= offset // PAGE), default=None)
+        if first is None:
+            return None
+        # 4 MiB at a time: each call looks at all pages
+        return first * PAGE, (first + 1024) * PAGE
+
     def is_read_only(self, fd):
         return False
 

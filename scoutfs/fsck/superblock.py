@@ -11,7 +11,6 @@ from scoutfs.format.block import (
     META_START_BLKNO,
     SMALL_BLOCK_SIZE,
     BlockError,
-    Magic,
 )
 from scoutfs.format.checksum import checksum
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
@@ -28,20 +27,19 @@ _ZONE_OPTION = 1
 def read(device: Device, report: Report) -> SuperBlock | None:
     """Return the super block of `device`, or None with a finding if it is damaged.
 
-    Raises ScoutfsError if there is no super block, or if its format version is not supported.
+    Raises ScoutfsError if its format version is not supported.
     """
     raw = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
     if not _is_whole(raw):
         # A server may have been writing it during the first read.
         raw = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
-    if int.from_bytes(raw[4:8], "little") != Magic.SUPER:
-        raise ScoutfsError(f"{device.path}: there is no ScoutFS super block at byte {device.start + SUPER_OFFSET}")
     try:
         return SuperBlock.parse(raw, "super block")
     except BlockError as error:
         if error.field == "fmt_vers":
             raise ScoutfsError(f"{device.path}: {error}: this release does not support that format version") from error
-        report.add(Kind.SUPER_DAMAGED, device.path, problem=str(error).removeprefix("super block: "))
+        problem = str(error).removeprefix("super block: ") if any(raw) else "it has only zeros"
+        report.add(Kind.SUPER_DAMAGED, device.path, problem=problem)
         return None
 
 

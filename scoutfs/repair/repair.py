@@ -70,7 +70,7 @@ def repair_volume(
 ) -> Repaired:
     """Repair what a check has found.  No mount may use the volume.
 
-    meta, data: writable devices
+    meta, data: writable devices that are known to belong to the volume, see `storage.identity`
     outcome: result of the check
     now: nanoseconds since the epoch
     automatic: repair only what has one right result and no user data

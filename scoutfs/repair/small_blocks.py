@@ -68,6 +68,8 @@ def possible_super_blocks(meta: Device, data: Device) -> list[SuperBlock]:
     Few of its bytes may be wrong.  The super block of the data device has the fields that rarely change.
     """
     raw = SuperBlockStruct.parse(meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
+    if not raw.fs_root.ref.blkno:
+        return []
     raw.hdr.magic, raw.hdr.blkno = int(Magic.SUPER), SUPER_BLKNO
     possible = [SuperBlock(raw)]
     try:

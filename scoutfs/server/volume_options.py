@@ -11,6 +11,7 @@ from scoutfs.format.logs import MAX_ZONES
 from scoutfs.format.superblock import VolumeOptions
 from scoutfs.server.items import Refused
 from scoutfs.server.volume import ServerVolume
+from scoutfs.storage.identity import intact_super_block
 
 ZONE_BLOCKS_MIN = 1 << 20
 """Minimum size of a data zone in 4 KiB blocks."""
@@ -60,6 +61,9 @@ def resize(volume: ServerVolume, meta_blocks: int, data_blocks: int, data_size: 
         text = f"{meta_size} and {data_size} bytes are too few for {new_meta} and {new_data} blocks"
         raise Refused(f"the volume cannot be larger than its devices: {text}", errno.EINVAL)
     if new_meta > old_meta:
+        # The metadata device may be the whole of a single device, whose data part is mounted through a mapping.
+        if intact_super_block(volume.writer.reader.device.part(old_meta * LARGE_BLOCK_SIZE)) is not None:
+            raise Refused("the metadata cannot grow: another part of a volume follows it on the device", errno.EINVAL)
         volume.allocator.meta_avail.insert(Extent(old_meta, new_meta - old_meta))
         volume.total_meta_blocks = new_meta
     if new_data > old_data:

@@ -51,6 +51,12 @@ _LIST_START, _LIST_LENGTH = 4, 1024
 _DATA_ALLOC = _LIST_START + _LIST_LENGTH
 _META_ALLOCS = (_DATA_ALLOC + 1, _DATA_ALLOC + 2)
 _FREE_START = _DATA_ALLOC + 3
+WRITTEN_BLOCKS = (_FS_ROOT, _SERVER_LIST, _DATA_ALLOC, *_META_ALLOCS)
+"""Numbers of the 64 KiB blocks that are written for every new volume."""
+
+_SINGLE_META_SIZE = 64 << 30
+_SINGLE_META_SHARE = 8
+_SINGLE_ROUNDING = 1 << 20
 _SEQ = 1
 _ROOT_MODE = 0o040755
 _ZERO_INODE_FIELDS = (
@@ -206,6 +212,12 @@ class NewVolume:
         }
         block[:ITEMS_OFFSET] = build(BtreeBlock, head, "btree block")
         return seal(block, LARGE_BLOCK_SIZE)
+
+
+def single_device_split(size: int) -> int:
+    """Return the default size of the metadata in bytes on a single device of `size` bytes."""
+    wanted = max(_SINGLE_META_SIZE, size // _SINGLE_META_SHARE)
+    return min(wanted, size // 2) // _SINGLE_ROUNDING * _SINGLE_ROUNDING
 
 
 def write_volume(meta: Device, data: Device, new: NewVolume) -> None:

@@ -9,7 +9,7 @@ import mmap
 import os
 import stat
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Self
 
@@ -142,6 +142,15 @@ class Device:
             # O_DIRECT fails with EINVAL for unaligned memory, which looks like a file without support for O_DIRECT.
             buffer[:] = self._file.read(self.start + offset, len(buffer))
 
+    def blocks_with_data(self, block_size: int, first: int = 0, end: int | None = None) -> Iterator[int]:
+        """Yield the numbers of the blocks from `first` to before `end`, without those in holes of an image file."""
+        blocks = self.size // block_size
+        end = blocks if end is None else min(end, blocks)
+        while first < end and (found := self._file.next_data(self.start + first * block_size)) is not None:
+            start = max(first, (found[0] - self.start) // block_size)
+            first = max(start + 1, -((self.start - found[1]) // block_size))
+            yield from range(start, min(first, end))
+
     def write(self, offset: int, *parts: Buffer, durable: bool = False) -> None:
         """Write the concatenated `parts` at `offset`; raises DeviceError.
 
@@ -248,6 +257,13 @@ class _OpenFile:
         except OSError as error:
             text = f"checking if it is read-only: {_strerror(error)}"
             raise DeviceError(self.path, text, error.errno or errno.EIO) from error
+
+    def next_data(self, offset: int) -> tuple[int, int] | None:
+        try:
+            return self._io.next_data(self._fd, offset)
+        except OSError:
+            # Block devices do not tell their holes.
+            return offset, self.size
 
     def _open(self, flags: int) -> int:
         fd = self._io.open(self.path, flags)

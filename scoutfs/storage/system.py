@@ -62,6 +62,16 @@ class SystemIO:
             return int(struct.unpack("=Q", answer)[0])
         return status.st_size
 
+    def next_data(self, fd: int, offset: int) -> tuple[int, int] | None:
+        """Return start and end of the first range from `offset` on that is not a hole, None if there is none."""
+        try:
+            start = os.lseek(fd, offset, os.SEEK_DATA)
+            return start, os.lseek(fd, start, os.SEEK_HOLE)
+        except OSError as error:
+            if error.errno != errno.ENXIO:
+                raise
+            return None
+
     def is_read_only(self, fd: int) -> bool:
         """Return True if a block device refuses writes; it can still be opened for writing."""
         if not stat.S_ISBLK(os.fstat(fd).st_mode):

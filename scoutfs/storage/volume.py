@@ -216,13 +216,9 @@ def read_quorum_block(device: Device, fsid: int, slot: int) -> QuorumBlock:
         raise BlockError(f"{device.path}: {error.what}", error.field, error.stored, error.expected) from error
 
 
-def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> None:
-    """Check two verified super blocks against each other and against their devices."""
-    meta_place, data_place = _place(meta), _place(data)
-    if not meta_super.is_meta:
-        raise VolumeError(f"{meta_place}: flags: this is not a metadata device: metadev_path must name that")
-    if data_super.is_meta:
-        raise VolumeError(f"{data_place}: flags: this is a metadata device: the first argument must be the data device")
+def check_same_volume(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> None:
+    """Raise VolumeError unless two verified super blocks have the same uuid and fsid."""
+    data_place = _place(data)
     if meta_super.uuid != data_super.uuid:
         raise VolumeError(
             f"{data_place}: uuid: {_printed(data_super.uuid)}, but {meta.path} has {_printed(meta_super.uuid)}:"
@@ -233,6 +229,16 @@ def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: 
             f"{data_place}: fsid: {data_super.fsid:#x}, but {meta.path} has {meta_super.fsid:#x}:"
             " the two devices are of different volumes"
         )
+
+
+def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> None:
+    """Check two verified super blocks against each other and against their devices."""
+    meta_place, data_place = _place(meta), _place(data)
+    if not meta_super.is_meta:
+        raise VolumeError(f"{meta_place}: flags: this is not a metadata device: metadev_path must name that")
+    if data_super.is_meta:
+        raise VolumeError(f"{data_place}: flags: this is a metadata device: the first argument must be the data device")
+    check_same_volume(meta, meta_super, data, data_super)
     if meta_super.fmt_vers != data_super.fmt_vers:
         raise VolumeError(
             f"{data_place}: fmt_vers: {data_super.fmt_vers}, but {meta.path} has {meta_super.fmt_vers}:"

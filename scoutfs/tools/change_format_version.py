@@ -15,6 +15,7 @@ from scoutfs.format.superblock import FORMAT_VERSION_MAX
 from scoutfs.storage import Device, DeviceError, SystemIO
 from scoutfs.storage.volume import SUPER_OFFSET
 from scoutfs.tools.arguments import Option, Refusal, UsageError, scan
+from scoutfs.tools.contents import identify_for_writing
 from scoutfs.tools.offline import (
     IsDead,
     changed_super,
@@ -132,6 +133,7 @@ def _change(meta: Device, data: Device, wanted: int, is_dead: IsDead) -> None:
         raise Refusal("device argument #1 is not a meta device (swap arguments?)")
     if data_super.is_meta:
         raise Refusal("device argument #2 is not a data device (swap arguments?)")
+    identify_for_writing([meta] if data.start else [meta, data])
     check_unused(meta, meta_super, "change the format version", is_dead)
     if wanted < max(versions):
         present = f"Meta Format Version: {versions[0]} and Data Format Version: {versions[1]}"

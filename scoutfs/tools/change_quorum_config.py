@@ -13,6 +13,7 @@ from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 from scoutfs.tools.arguments import Option, UsageError, scan
+from scoutfs.tools.contents import identify_for_writing
 from scoutfs.tools.offline import IsDead, changed_super, check_unused, open_device, read_meta_super, run_offline_command
 from scoutfs.tools.quorum_slots import add_slot, check_slots, slot_lines, slot_warnings
 
@@ -93,6 +94,7 @@ def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
     path = request.paths[0]
     with open_device(path, "meta", io, read_only=request.dry_run) as device:
         old = read_meta_super(device)
+        identify_for_writing([device])
         damaged = check_unused(device, old, "change the quorum config", is_dead)
         config = QuorumConfig(old.raw.qconf.version + 1, request.slots)
         block = changed_super(old, {"qconf": config_to_struct(config)})

@@ -1,4 +1,4 @@
-"""Detection of existing contents on a device, for tools that would overwrite them."""
+"""Contents of a device, which a tool must know before it writes to the device."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import errno
 import os
 import shutil
 import subprocess
+from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE, BlockError, Magic
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, DeviceError, read_quorum_block
 from scoutfs.storage.device import ALIGNMENT
+from scoutfs.storage.identity import Identity, identify
 from scoutfs.storage.volume import SUPER_OFFSET
 
 _TIMEOUT = 60
@@ -22,11 +24,38 @@ _HEADERS_MAX = 16
 """Maximum number of headers of one format; LUKS has most of them."""
 
 
+def identify_for_writing(devices: Sequence[Device]) -> Identity:
+    """Return the result of `identify` if a command may write to the devices.  Raises ScoutfsError.
+
+    Every command that changes an unmounted volume calls this before its first write.  No option overrides it.
+    """
+    for device in devices:
+        refuse_signatures(device)
+    return identify(devices)
+
+
+def refuse_signatures(device: Device) -> None:
+    """Raise ScoutfsError (EPERM) if the device has the signature of another filesystem or of a partition table.
+
+    An intact ScoutFS super block beside it proves nothing: most programs do not erase that place.
+    """
+    try:
+        _check_signatures(device)
+    except ScoutfsError as error:
+        if error.errno != errno.EPERM:
+            raise
+        text = "check the name of the device; if it is right, and these contents are not needed"
+        advice = f"{text}, erase their signature with 'wipefs -a {device.path}' and run this command again"
+        raise ScoutfsError(f"{error}: nothing was changed: {advice}", errno.EPERM) from error
+
+
 def refuse_contents(device: Device) -> None:
     """Raise the errors of `check_empty`, with a hint at the option that overwrites the contents."""
     try:
         check_empty(device)
     except ScoutfsError as error:
+        if error.errno == errno.ENOENT:
+            raise ScoutfsError(f"{error}; -f overwrites without a check", error.errno) from error
         if error.errno not in (errno.EPERM, errno.EINVAL) or "\n" in str(error):
             # No advice to overwrite a volume that may be mounted.
             raise
@@ -40,11 +69,7 @@ def check_empty(device: Device) -> None:
     The errno is EPERM for contents that blkid detects, EINVAL for ScoutFS. The message lists mounts of the existing
     volume that may still be running.
     """
-    found = probe(device)
-    if kind := found.get("TYPE"):
-        raise ScoutfsError(f"{device.path}: appears to contain an existing {kind} superblock", errno.EPERM)
-    if kind := found.get("PTTYPE"):
-        raise ScoutfsError(f"{device.path}: appears to contain a partition table ({kind})", errno.EPERM)
+    _check_signatures(device)
     if has_super_block(device):
         text = f"{device.path}: appears to contain an existing ScoutFS superblock"
         raise ScoutfsError("\n".join([text, *running_mounts(device)]), errno.EINVAL)
@@ -58,7 +83,7 @@ def probe(device: Device) -> dict[str, str]:
     """
     path = _find("blkid")
     if path is None:
-        text = "cannot check for existing contents: blkid (util-linux) is not installed; -f overwrites without a check"
+        text = "cannot check for existing contents: blkid (util-linux) is not installed"
         raise ScoutfsError(f"{device.path}: {text}", errno.ENOENT)
     command = [path, "-p", "-o", "export", os.path.abspath(device.path)]
     try:
@@ -103,6 +128,14 @@ def wipe_signatures(device: Device) -> None:
             device.write(start, sectors)
         if not found:
             return
+
+
+def _check_signatures(device: Device) -> None:
+    found = probe(device)
+    if kind := found.get("TYPE"):
+        raise ScoutfsError(f"{device.path}: appears to contain an existing {kind} superblock", errno.EPERM)
+    if kind := found.get("PTTYPE"):
+        raise ScoutfsError(f"{device.path}: appears to contain a partition table ({kind})", errno.EPERM)
 
 
 def _find(program: str) -> str | None:

@@ -20,7 +20,7 @@ from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import FORMAT_VERSION_MAX
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO
-from scoutfs.storage.creation import DATA_BLOCKS_MIN, META_BLOCKS_MIN, NewVolume, write_volume
+from scoutfs.storage.creation import DATA_BLOCKS_MIN, META_BLOCKS_MIN, NewVolume, single_device_split, write_volume
 from scoutfs.tools.arguments import BadValue, Option, UsageError, parse_number, parse_size, run_command, scan
 from scoutfs.tools.contents import probe, refuse_contents, running_mounts, wipe_signatures
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
@@ -43,9 +43,6 @@ Each half of the free blocks must hold the reserve of a server with one client, 
 KERNEL_META_SIZE_PER_MOUNT = 2 * 18311 * LARGE_BLOCK_SIZE
 """Bytes of metadata that such a server keeps in reserve for each mount after the first, about 2.24 GiB (spec 03 §7)."""
 
-_SINGLE_META_SIZE = 64 << 30
-_SINGLE_META_SHARE = 8
-_SINGLE_ROUNDING = 1 << 20
 _ZONE_BLOCKS_MIN = 1 << 20
 _ZONES_MAX = 1024
 _ID_MAX = 2**32 - 2
@@ -145,12 +142,6 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
         return 0
 
     return run_command("mkfs", program, body)
-
-
-def single_device_split(size: int) -> int:
-    """Return the default size of the metadata in bytes on a single device of `size` bytes."""
-    wanted = max(_SINGLE_META_SIZE, size // _SINGLE_META_SHARE)
-    return min(wanted, size // 2) // _SINGLE_ROUNDING * _SINGLE_ROUNDING
 
 
 def _parse(arguments: Sequence[str], program: str) -> _Request:

@@ -12,9 +12,10 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, build, seal
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.storage import Device, SystemIO
+from scoutfs.storage.identity import intact_super_block, metadata_fsid
 from scoutfs.storage.volume import SUPER_OFFSET
 from scoutfs.tools.arguments import Option, UsageError, scan
-from scoutfs.tools.contents import refuse_contents
+from scoutfs.tools.contents import has_super_block, identify_for_writing, refuse_signatures
 from scoutfs.tools.offline import IsDead, check_unused, data_part, open_device, read_meta_super, run_offline_command
 from scoutfs.tools.sizes import size_text
 
@@ -38,9 +39,10 @@ data on the old device: archive and release the files first.  No host may have t
 device must be at least as large as the old one.
 
   -c, --check  check everything, but change nothing
-  -f, --force  overwrite a filesystem or a partition table on the new device
+  -f, --force  accept an earlier data device of this volume, or remains of a damaged volume
   -h, --help   print this help
 
+A device of another volume, another filesystem or a partition table is never overwritten.
 The old device does not change.  Do not mount the volume with it any more.
 
 examples:
@@ -105,6 +107,7 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
     """Check everything, write the super block of the new device, print the result; raises ScoutfsError."""
     with open_device(request.paths[0], "meta", io, read_only=request.check) as meta:
         super_block = read_meta_super(meta)
+        identify_for_writing([meta])
         check_unused(meta, super_block, "determine if the data device is empty.", is_dead)
         used = super_block.total_data_blocks - DATA_START_BLKNO - super_block.raw.data_alloc.total_len
         if used:
@@ -124,15 +127,23 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
 
 
 def _check_new(data: Device, super_block: SuperBlock, request: _Request) -> None:
-    """Raise ScoutfsError if the new device is too small, or has contents that -f does not allow to overwrite."""
+    """Raise ScoutfsError if the new device is too small, or has contents that must not be overwritten."""
     total = super_block.total_data_blocks
     if not data.reaches(total * SMALL_BLOCK_SIZE):
         blocks = f"{data.size // SMALL_BLOCK_SIZE} 4KiB blocks"
         needed = f"{total} ({size_text(total * SMALL_BLOCK_SIZE, ' ')}) blocks"
         text = f"new data device {data.path} of size {size_text(data.size)} has {blocks}, it needs at least {needed}."
         raise ScoutfsError(text, errno.EINVAL)
-    if not request.force:
-        refuse_contents(data)
+    refuse_signatures(data)
+    found = intact_super_block(data)
+    if found is not None and (found.is_meta or (found.fsid, found.uuid) != (super_block.fsid, super_block.uuid)):
+        role = "metadata" if found.is_meta else "data"
+        text = f"this is the {role} device of the volume {uuid.UUID(bytes=found.uuid)}: check the name of the device"
+        erase = f"dd if=/dev/zero of={data.path} bs=128K count=1 conv=notrunc"
+        raise ScoutfsError(f"{data.path}: {text}; if it is not needed any more, '{erase}' releases it", errno.EINVAL)
+    if not request.force and (has_super_block(data) or metadata_fsid(data) is not None):
+        text = "appears to contain an existing ScoutFS superblock or metadata: if these are not needed any more, use -f"
+        raise ScoutfsError(f"{data.path}: {text}", errno.EINVAL)
 
 
 def _data_super(super_block: SuperBlock) -> bytes:

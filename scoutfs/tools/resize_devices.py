@@ -23,8 +23,8 @@ _EXAMPLES = """\
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
     parser = mount_parser("scoutfs resize-devices", description=_DESCRIPTION, examples=_EXAMPLES)
-    parser.add_argument("-m", "--meta-size", metavar="SIZE", type=size, default=0, help="new size for metadata")
-    parser.add_argument("-d", "--data-size", metavar="SIZE", type=size, default=0, help="new size for data")
+    parser.add_argument("-m", "--meta-size", metavar="SIZE", type=size, help="new size for metadata; 0 keeps it")
+    parser.add_argument("-d", "--data-size", metavar="SIZE", type=size, help="new size for data; 0 keeps it")
     add_mount(parser)
     args = parser.parse(argv)
     return run_command("resize-devices", parser.prog, lambda: _run(args))
@@ -32,11 +32,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(args: argparse.Namespace) -> int:
     with open_mount(args) as volume:
-        if args.meta_size or args.data_size:
+        if args.meta_size is not None or args.data_size is not None:
             volume.ask(
                 "resize",
-                meta_blocks=_blocks("metadata", args.meta_size, LARGE_BLOCK_SIZE),
-                data_blocks=_blocks("data", args.data_size, SMALL_BLOCK_SIZE),
+                meta_blocks=_blocks("metadata", args.meta_size or 0, LARGE_BLOCK_SIZE),
+                data_blocks=_blocks("data", args.data_size or 0, SMALL_BLOCK_SIZE),
             )
             return 0
         before = volume.ask("statfs")

@@ -6,6 +6,7 @@ import argparse
 from pathlib import Path
 from typing import Any
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.repair.transaction import read_undo, take_back
 from scoutfs.tools.fsck.devices import open_devices
 
@@ -34,7 +35,10 @@ def add_parser(subparsers: Any) -> None:
 def run(args: argparse.Namespace) -> int:
     """Run the command and return its exit status; raises ScoutfsError."""
     writes = read_undo(args.file)
-    with open_devices(args.devices[:2], writable=True) as (meta, data):
+    if len(args.devices) > 2:
+        raise ScoutfsError("give one or two devices: a volume has no more")
+    with open_devices(args.devices, writable=True) as found:
+        meta, data = found.meta, found.data
         devices = {"meta": meta} if data is None else {"meta": meta, "data": data}
         take_back(devices, writes)
     print(f"{meta.path}: the repair was taken back")

@@ -122,11 +122,11 @@ def test_very_many_wrong_blocks_of_data_are_one_finding(monkeypatch):
     assert report.counts[Kind.DATA_UNACCOUNTED] == 1
 
 
-def test_a_device_without_a_super_block_is_refused():
+def test_an_erased_super_block_is_damage():
     volume = Corruption("mkfs-v2")
     volume.meta.write(SUPER, bytes(4096))
-    with pytest.raises(ScoutfsError, match="there is no ScoutFS super block"):
-        volume.check()
+    (finding,) = c.check().report.findings()
+    assert finding.text == "meta: the super block fails verification: it has only zeros"
 
 
 def test_a_later_format_version_is_refused():

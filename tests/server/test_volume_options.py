@@ -118,3 +118,12 @@ async def test_a_volume_grows_with_its_devices(autojump_clock: MockClock) -> Non
     async with Server(grown, 1).running() as server:
         assert server.volume.stable.raw.total_meta_blocks == meta + 60
         assert server.damage() == []
+
+
+async def test_the_metadata_does_not_grow_over_the_data_of_a_single_device(autojump_clock: MockClock) -> None:
+    single = images()
+    single["meta"].size += 100 << 16
+    single["meta"].write(2 * GIB + 65536, single["data"].read(65536, 4096))
+    wanted = NetResizeDevices.build({"new_total_meta_blocks": (2 * GIB >> 16) + 100, "new_total_data_blocks": 0})
+    async with Server(single).running() as server:
+        assert await refused(await server.mounted(1), Command.RESIZE_DEVICES, wanted)

@@ -51,6 +51,14 @@ def test_a_size_of_less_than_a_block_is_refused(
     assert mount.asked == []
 
 
+@pytest.mark.parametrize("sizes", [["-m", "0", "-d", "0"], ["-m", "0"], ["-d", "0"]])
+def test_a_size_of_zero_keeps_the_size(monkeypatch: pytest.MonkeyPatch, sizes: list[str]) -> None:
+    mount = Mount()
+    monkeypatch.setattr("scoutfs.tools.resize_devices.open_mount", lambda args: mount)
+    assert cli.main(["resize-devices", *sizes]) == 0
+    assert mount.asked == [("resize", b"", {"meta_blocks": 0, "data_blocks": 0})]
+
+
 @pytest.mark.parametrize(
     ("text", "time_ns"),
     [

@@ -454,7 +454,7 @@ def test_the_nth_failure(kind, capsys):
         assert "m" in err
         assert err.endswith(f"scoutfs: change-quorum-config failed: {os.strerror(code)} ({code})\n")
     assert images["m"] == new
-    assert n == 9, "open, stat, lock, lock_bytes, size, pread of super and quorum block, pwrite: 8 calls can fail"
+    assert n == 12, "open, stat, lock, lock_bytes, 2 size, drop_cache, 3 pread, pwrite: 11 calls can fail"
 
 
 def test_the_change_is_one_durable_write():

@@ -225,7 +225,7 @@ def test_a_missing_device_is_refused(capsys, tmp_path):
 
 def test_a_device_without_a_volume(capsys):
     io = MemoryIO({"/m": images.load("v2-1slot", "meta")})
-    io.images["/m"].write(SUPER, bytes(4096))
+    io.images["/m"].pages.clear()
     assert fsck.main(["/m"], io=io) == 8
     assert "there is no ScoutFS super block" in capsys.readouterr().err
 

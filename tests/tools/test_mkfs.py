@@ -18,8 +18,9 @@ from scoutfs import cli
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.format.quorum import QuorumBlock, SlotAddress
 from scoutfs.storage import Volume
+from scoutfs.storage.creation import single_device_split
 from scoutfs.tools import mkfs
-from scoutfs.tools.mkfs import KERNEL_META_SIZE_MIN, single_device_split
+from scoutfs.tools.mkfs import KERNEL_META_SIZE_MIN
 from tests.images import DIRECTORY, load, manifest
 from tests.loops import loop_device, needs_loop_devices
 from tests.memory import Image

@@ -18,8 +18,9 @@ from scoutfs.fsck.check import Outcome, check_volume
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.repair.repair import Repaired, repair_volume
 from scoutfs.storage import SystemIO, read_super_block
+from scoutfs.storage.identity import DataDeviceOnly
 from scoutfs.tools.arguments import Option, UsageError, output_lost, scan
-from scoutfs.tools.fsck.devices import DataDeviceOnly, mount_points, open_devices, reason_not_to_repair
+from scoutfs.tools.fsck.devices import mount_points, open_devices, reason_not_to_accept, reason_not_to_repair
 from scoutfs.tools.fsck.output import ProgressBar, json_text, repair_text, text
 
 CLEAN, CORRECTED, UNCORRECTED, OPERATIONAL, USAGE, CANCELLED = 0, 1, 4, 8, 16, 32
@@ -32,6 +33,7 @@ _OPTIONS = (
     Option("yes", "y"),
     Option("ask", "r"),
     Option("offline"),
+    Option("accept-data-device"),
     Option("undo", takes_value=True),
     Option("force", "f"),
     Option("verbose", "v"),
@@ -57,6 +59,8 @@ device.  Two devices can be given in any order.  A DEVICE can be a regular file.
       --undo FILE  save what is overwritten to a new FILE, for `scoutfs undo`
       --offline    repair although mounts are recorded: confirm that none of them runs on any host.
                    If one does, the repair destroys the volume
+      --accept-data-device
+                   confirm that the device without a super block is the data device of this volume
   -f           do not warn if the volume seems to be in use
   -v           show all findings, not only the first of each kind
   -C[FD]       show progress even if standard error is not a terminal; with FD, write lines
@@ -81,6 +85,7 @@ class _Request:
     verbose: bool = False
     json: bool = False
     offline: bool = False
+    accept_data_device: bool = False
     undo: str = ""
     mode: str = ""
     progress: int | None = None
@@ -150,7 +155,7 @@ def _parse(arguments: list[str]) -> _Request:
         elif option.name in ("help", "version"):
             request.information = request.information or option.name
         else:
-            setattr(request, option.name, True)
+            setattr(request, option.name.replace("-", "_"), True)
     if not request.information and len(request.paths) not in (1, 2):
         raise UsageError("give the metadata device and the data device, or the only device of the volume")
     return request
@@ -168,7 +173,8 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
     mode = request.mode or "ask"
     if mode == "ask" and (request.json or not (sys.stdin and sys.stdin.isatty() and sys.stdout.isatty())):
         mode = "no-change"
-    with open_devices(request.paths, io) as (meta, data), _progress(request, meta.path) as progress:
+    with open_devices(request.paths, io) as found, _progress(request, found.meta.path) as progress:
+        meta, data = found.meta, found.data
         points = [] if request.force else mount_points(request.paths)
         for point in points:
             warning = f"the volume is mounted on {point}: only committed changes are checked"
@@ -199,12 +205,12 @@ def _repair(request: _Request, outcome: Outcome, automatic: bool, io: SystemIO |
     reason = "" if request.offline else reason_not_to_repair(outcome)
     if reason:
         return Repaired(outcome, outcome, reason=reason)
-    with (
-        open_devices(request.paths, io, writable=True) as (meta, data),
-        _progress(request, meta.path) as progress,
-    ):
+    with open_devices(request.paths, io, writable=True) as found, _progress(request, found.meta.path) as progress:
+        meta, data = found.meta, found.data
         if data is None:
             return Repaired(outcome, outcome, reason="give the data device as well: a repair needs both")
+        if not request.accept_data_device and (reason := reason_not_to_accept(found, automatic=automatic)):
+            return Repaired(outcome, outcome, reason=reason)
         if outcome.super_block is not None and read_super_block(meta).raw.hdr.seq != outcome.super_block.raw.hdr.seq:
             raise ScoutfsError(f"{meta.path}: the volume has changed since the check: it is in use", errno.EBUSY)
         undo = Path(request.undo) if request.undo else None

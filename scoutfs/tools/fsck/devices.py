@@ -6,41 +6,36 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
-from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
-from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, Magic
-from scoutfs.format.superblock import SuperBlockStruct, SuperFlag
 from scoutfs.fsck.check import Outcome
 from scoutfs.fsck.kinds import Kind
 from scoutfs.host.mount_table import metadata_path, mount_table, recorded_options
 from scoutfs.storage import Device, Sharing, SystemIO
-from scoutfs.storage.volume import SUPER_OFFSET
-
-
-class DataDeviceOnly(ScoutfsError):
-    """The only given device is the data device of a volume on two devices."""
+from scoutfs.storage.identity import Identity, Proof, identify
+from scoutfs.tools.contents import identify_for_writing
 
 
 @contextmanager
-def open_devices(
-    paths: Sequence[str], io: SystemIO | None = None, *, writable: bool = False
-) -> Iterator[tuple[Device, Device | None]]:
-    """Open one or two devices; yield the metadata device, and the data device or None if it was not given.
+def open_devices(paths: Sequence[str], io: SystemIO | None = None, *, writable: bool = False) -> Iterator[Identity]:
+    """Open one device, or two in any order, and yield them in their roles.
 
-    Raises DataDeviceOnly, and ScoutfsError, with EBUSY if a device is to be writable and anything on this host uses it.
+    Raises ScoutfsError: as `identify` and `identify_for_writing` do, and with EBUSY if a device is to be writable and
+    anything on this host uses it.
     """
     sharing = Sharing.EXCLUSIVE if writable else Sharing.NONE
     with ExitStack() as stack:
         devices = [stack.enter_context(Device.open(path, writable=writable, sharing=sharing, io=io)) for path in paths]
-        if len(devices) == 1:
-            yield _of_one(devices[0])
-            return
-        first, second = devices
-        if first.is_same_as(second):
-            raise ScoutfsError(
-                f"{second.path}: this is the same device as {first.path}: give a volume on one device only once"
-            )
-        yield (second, first) if _is_meta(second) and not _is_meta(first) else (first, second)
+        yield identify_for_writing(devices) if writable else identify(devices)
+
+
+def reason_not_to_accept(found: Identity, *, automatic: bool) -> str:
+    """Return the reason why a repair must not take `found.data` for the data device, or an empty string."""
+    assert found.data is not None
+    if found.proof is Proof.SUPER_BLOCK or (found.proof is Proof.SIZE and not automatic):
+        return ""
+    options = "-y" if found.proof is Proof.SIZE else "-y --accept-data-device"
+    text = f"nothing proves that {found.data.path} has the data of this volume"
+    return f"{text}: look at some files with 'scoutfs cat'; if they are right, repair with {options}"
 
 
 def reason_not_to_repair(outcome: Outcome) -> str:
@@ -78,25 +73,3 @@ def mount_points(paths: Sequence[str]) -> list[str]:
         if any(os.path.realpath(device) in wanted for device in devices if device):
             points.append(entry.target)
     return points
-
-
-def _of_one(device: Device) -> tuple[Device, Device | None]:
-    parsed = SuperBlockStruct.parse(device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
-    if parsed.hdr.magic != Magic.SUPER:
-        return device, None
-    if not parsed.flags & SuperFlag.IS_META_BDEV:
-        text = "this is the data device of a volume on two devices: give its metadata device as well"
-        raise DataDeviceOnly(f"{device.path}: {text}")
-    split = parsed.total_meta_blocks * LARGE_BLOCK_SIZE
-    if split + SUPER_OFFSET + SMALL_BLOCK_SIZE > device.size:
-        return device, None
-    data = device.part(split)
-    found = SuperBlockStruct.parse(data.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
-    if found.hdr.magic != Magic.SUPER:
-        return device, None
-    return device.part(0, split), data
-
-
-def _is_meta(device: Device) -> bool:
-    parsed = SuperBlockStruct.parse(device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
-    return bool(parsed.hdr.magic == Magic.SUPER and parsed.flags & SuperFlag.IS_META_BDEV)

@@ -1,0 +1,227 @@
+"""Identity of devices: the volume that they belong to, and their roles, also if super blocks are lost.
+
+An intact super block names volume and role.  Without one, a metadata device is known by its other blocks, each of which
+has the fsid and its own position.  A data device has nothing else that names the volume.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from itertools import islice
+
+from scoutfs.format.block import (
+    LARGE_BLOCK_SIZE,
+    META_START_BLKNO,
+    QUORUM_BLKNO,
+    QUORUM_MAX_SLOTS,
+    SMALL_BLOCK_SIZE,
+    BlockError,
+    Magic,
+    verify_block,
+)
+from scoutfs.format.superblock import SuperBlock, SuperBlockStruct
+from scoutfs.storage.creation import WRITTEN_BLOCKS, single_device_split
+from scoutfs.storage.device import Device, DeviceError
+from scoutfs.storage.volume import SUPER_OFFSET, VolumeError, check_same_volume, read_super_block
+
+_SEARCHED_BLOCKS = 1 << 14
+"""Number of 64 KiB blocks that are searched for metadata before a device counts as something else."""
+_MAGICS = frozenset(Magic)
+
+
+class Proof(Enum):
+    """Evidence that a device is the data device of a volume."""
+
+    SUPER_BLOCK = auto()
+    """Its super block names the volume, even if it is damaged."""
+    SIZE = auto()
+    """It has zeros instead of a super block, exactly the size of the volume, and no metadata."""
+    NONE = auto()
+
+
+class DataDeviceOnly(VolumeError):
+    """The only given device is the data device of a volume on two devices."""
+
+
+@dataclass(frozen=True)
+class Identity:
+    """Devices of one volume in their roles; `meta` is proven to belong to it.
+
+    data: None if only the metadata device of two was given
+    meta_super, data_super: None unless the block is intact
+    """
+
+    fsid: int
+    meta: Device
+    meta_super: SuperBlock | None
+    data: Device | None = None
+    data_super: SuperBlock | None = None
+    proof: Proof = Proof.NONE
+
+    @property
+    def is_single(self) -> bool:
+        """True if the data is a part of the device that has the metadata."""
+        return self.data is not None and self.data.start > 0
+
+
+def identify(devices: Sequence[Device]) -> Identity:
+    """Return the roles of one device, or of two in any order.  Writes nothing.
+
+    Raises VolumeError if there is no metadata device, or if anything shows that the devices do not belong together.
+    Raises DeviceError if a super block cannot be read.
+    """
+    if len(devices) == 1:
+        return _of_one(devices[0])
+    first, second = devices
+    if first.is_same_as(second):
+        text = f"this is the same device as {first.path}: give a volume on one device only once"
+        raise VolumeError(f"{second.path}: {text}")
+    found = [(device, intact_super_block(device)) for device in devices]
+    (meta, meta_super), (data, data_super) = sorted(found, key=lambda each: _rank(*each))
+    if meta_super is not None and data_super is not None:
+        check_same_volume(meta, meta_super, data, data_super)
+        if meta_super.is_meta == data_super.is_meta:
+            role = "metadata" if data_super.is_meta else "data"
+            text = f"this is a {role} device, and so is {meta.path}: give one device of each kind"
+            raise VolumeError(f"{data.path}: {text}")
+    fsid = _fsid(meta, meta_super)
+    if data_super is not None and data_super.fsid != fsid:
+        text = f"its metadata has the fsid {fsid:#x}, but {data.path} has {data_super.fsid:#x}"
+        raise VolumeError(f"{meta.path}: {text}: the two devices are of different volumes")
+    if data_super is None and (known := _of_one(meta)).data_super is not None:
+        raise VolumeError(f"{known.meta.path}: this volume is on one device: leave {data.path} out")
+    return Identity(fsid, meta, meta_super, data, data_super, _proof(data, fsid, meta_super))
+
+
+def intact_super_block(device: Device) -> SuperBlock | None:
+    """Return the super block of a device, None if it is damaged or missing.
+
+    Raises DeviceError, and VolumeError for an unknown format version.
+    """
+    if not device.reaches(SUPER_OFFSET + SMALL_BLOCK_SIZE):
+        return None
+    # A server may have been writing the block during the first read.
+    for _ in range(2):
+        try:
+            return SuperBlock.parse(device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
+        except BlockError as error:
+            if error.field == "fmt_vers":
+                return read_super_block(device)
+    return None
+
+
+def metadata_fsid(device: Device) -> int | None:
+    """Return the fsid in the metadata blocks that mkfs writes, None if none of them is left.
+
+    Other blocks may be left from an earlier volume on this device.
+    """
+    places = [(QUORUM_BLKNO + slot, SMALL_BLOCK_SIZE) for slot in range(QUORUM_MAX_SLOTS)]
+    places += [(blkno, LARGE_BLOCK_SIZE) for blkno in WRITTEN_BLOCKS]
+    found = Counter(_verified_fsid(device, *place) for place in places)
+    return next((fsid for fsid, _ in found.most_common() if fsid is not None), None)
+
+
+def _rank(device: Device, super_block: SuperBlock | None) -> int:
+    """Return a number that is the lower, the more a device looks like a metadata device."""
+    if super_block is not None:
+        return 0 if super_block.is_meta else 3
+    return 1 if metadata_fsid(device) is not None else 2
+
+
+def _of_one(device: Device) -> Identity:
+    meta_super = intact_super_block(device)
+    if meta_super is not None and not meta_super.is_meta:
+        text = "this is the data device of a volume on two devices: give its metadata device as well"
+        raise DataDeviceOnly(f"{device.path}: {text}")
+    fsid = _fsid(device, meta_super)
+    for blocks in _splits(device, meta_super):
+        split = blocks * LARGE_BLOCK_SIZE
+        if not device.reaches(split + SUPER_OFFSET + SMALL_BLOCK_SIZE):
+            continue
+        data = device.part(split)
+        raw = SuperBlockStruct.parse(_read(data, SUPER_OFFSET, SMALL_BLOCK_SIZE))
+        if meta_super is None and (raw.hdr.magic, raw.hdr.fsid, raw.total_meta_blocks) != (Magic.SUPER, fsid, blocks):
+            continue
+        data_super, proof = intact_super_block(data), _proof(data, fsid, meta_super)
+        is_own = data_super is None or (data_super.fsid == fsid and not data_super.is_meta)
+        if is_own and proof is not Proof.NONE:
+            return Identity(fsid, device.part(0, split), meta_super, data, data_super, proof)
+        if data_super is None and meta_super is not None and _has_size_of_data(data, meta_super):
+            return Identity(fsid, device.part(0, split), meta_super, data)
+    return Identity(fsid, device, meta_super)
+
+
+def _splits(device: Device, meta_super: SuperBlock | None) -> Iterator[int]:
+    """Yield the possible numbers of metadata blocks before the data of a volume on one device, likely ones first."""
+    if meta_super is not None:
+        yield meta_super.total_meta_blocks
+        return
+    yield single_device_split(device.size) // LARGE_BLOCK_SIZE
+    for blkno in device.blocks_with_data(LARGE_BLOCK_SIZE, META_START_BLKNO):
+        if _magic(_read(device, blkno * LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE)) == Magic.SUPER:
+            yield blkno - SUPER_OFFSET // LARGE_BLOCK_SIZE
+
+
+def _fsid(meta: Device, super_block: SuperBlock | None) -> int:
+    """Return the fsid of a metadata device; raises VolumeError if it has no metadata."""
+    if super_block is not None:
+        return super_block.fsid
+    if not meta.reaches(SUPER_OFFSET + SMALL_BLOCK_SIZE):
+        raise VolumeError(f"{meta.path}: not a ScoutFS volume: it has only {meta.size} bytes")
+    fsid = metadata_fsid(meta)
+    if fsid is None:
+        fsid = _first_fsid(meta, islice(meta.blocks_with_data(LARGE_BLOCK_SIZE, META_START_BLKNO), _SEARCHED_BLOCKS))
+    if fsid is None:
+        text = f"there is no ScoutFS super block at byte {SUPER_OFFSET}, and no metadata"
+        advice = "check the name of the device; if it is the data device of two, give the metadata device as well"
+        raise VolumeError(f"{meta.path}: not a ScoutFS volume: {text}: {advice}")
+    return fsid
+
+
+def _first_fsid(device: Device, blknos: Iterable[int]) -> int | None:
+    found = (_verified_fsid(device, blkno, LARGE_BLOCK_SIZE) for blkno in blknos)
+    return next((fsid for fsid in found if fsid is not None), None)
+
+
+def _proof(data: Device, fsid: int, meta_super: SuperBlock | None) -> Proof:
+    if (found := intact_super_block(data)) is not None:
+        return Proof.SUPER_BLOCK if found.fsid == fsid else Proof.NONE
+    block, of_metadata = _read(data, SUPER_OFFSET, SMALL_BLOCK_SIZE), metadata_fsid(data)
+    raw = SuperBlockStruct.parse(block)
+    is_named = raw.hdr.fsid == fsid or (meta_super is not None and raw.uuid == meta_super.uuid)
+    if is_named and of_metadata != fsid:
+        return Proof.SUPER_BLOCK
+    fits = meta_super is not None and _has_size_of_data(data, meta_super)
+    return Proof.SIZE if fits and not any(block) and of_metadata is None else Proof.NONE
+
+
+def _has_size_of_data(data: Device, super_block: SuperBlock) -> bool:
+    return data.size // SMALL_BLOCK_SIZE == super_block.total_data_blocks
+
+
+def _verified_fsid(device: Device, blkno: int, size: int) -> int | None:
+    """Return the fsid of the block `blkno` of `size` bytes, None unless it is an intact block for this position."""
+    block = _read(device, blkno * size, SMALL_BLOCK_SIZE)
+    if _magic(block) not in _MAGICS:
+        return None
+    if size > SMALL_BLOCK_SIZE:
+        block = _read(device, blkno * size, size)
+    try:
+        return int(verify_block("", block, size, Magic(_magic(block)), blkno=blkno).fsid)
+    except (BlockError, ValueError):
+        return None
+
+
+def _magic(block: bytes) -> int:
+    return int.from_bytes(block[4:8], "little")
+
+
+def _read(device: Device, offset: int, length: int) -> bytes:
+    """Return bytes of a device; those that cannot be read are 0xff, which is neither a block nor erased."""
+    try:
+        return device.read(offset, length)
+    except DeviceError:
+        return b"\xff" * length
