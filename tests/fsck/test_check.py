@@ -125,7 +125,7 @@ def test_very_many_wrong_blocks_of_data_are_one_finding(monkeypatch):
 def test_an_erased_super_block_is_damage():
     volume = Corruption("mkfs-v2")
     volume.meta.write(SUPER, bytes(4096))
-    (finding,) = c.check().report.findings()
+    (finding,) = volume.check().report.findings()
     assert finding.text == "meta: the super block fails verification: it has only zeros"
 
 
