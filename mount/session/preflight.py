@@ -84,6 +84,8 @@ def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO |
         volume = Volume.open(source, metadata, sharing=Sharing.SHARED, io=io)
     try:
         check_writable(volume, request.options)
+        if not request.options.norecovery:
+            check_not_a_copy(volume)
         check_slot(volume, request.options, say)
         if not request.options.is_member and not request.options.norecovery:
             _note_missing_members(volume, say)
@@ -129,6 +131,19 @@ def check_writable(volume: Volume, options: MountOptions) -> None:
         if device.is_read_only:
             remedy = f"'blockdev --setrw {device.path}' may change that, and ro,norecovery reads the volume as it is"
             raise ScoutfsError(f"{device.path}: the device is read-only: {remedy}", errno.EROFS)
+
+
+def check_not_a_copy(volume: Volume) -> None:
+    """Raise ScoutfsError (EBUSY) if a live mount of this host has the same volume on another device.
+
+    The mounts of a snapshot or clone would join the cluster of the original, and write to other devices than it does.
+    """
+    for record in live_mounts(mounts_directory(), Host.current().boot_id):
+        for device, place in zip((volume.meta, volume.data), record.places if record.fsid == volume.fsid else ()):
+            if device.place != place:
+                text = f"this volume is mounted at {record.mount_point} from {' and '.join(record.devices)}"
+                remedy = "mount a copy only with ro,norecovery, and give all other mounts of a host the same devices"
+                raise ScoutfsError(f"{device.path}: {text}: {remedy}", errno.EBUSY)
 
 
 def check_slot(volume: Volume, options: MountOptions, say: Callable[[str], None]) -> None:

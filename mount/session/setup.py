@@ -156,6 +156,7 @@ class _MountProcess:
                 slot=self._options.slot,
                 mount_point=self._prepared.directory,
                 devices=devices,
+                places=(self._volume.meta.place, self._volume.data.place),
             )
         except ScoutfsError as error:
             level = logging.WARNING if os.geteuid() == 0 else logging.INFO

@@ -116,7 +116,10 @@ class Process:
 
 @dataclass(frozen=True, slots=True)
 class MountRecord:
-    """Content of the file of a mount; `slot` is -1 for a mount that is not a quorum member."""
+    """Content of the file of a mount; `slot` is -1 for a mount that is not a quorum member.
+
+    places: `Device.place` of the metadata and of the data
+    """
 
     fsid: int
     rid: int
@@ -125,6 +128,7 @@ class MountRecord:
     slot: int
     mount_point: str
     devices: tuple[str, ...]
+    places: tuple[str, ...] = ()
 
     def build(self) -> bytes:
         """Encode as JSON, padded with spaces to 4096 bytes so that one write replaces the record."""
@@ -139,6 +143,7 @@ class MountRecord:
             "slot": self.slot,
             "mount_point": self.mount_point,
             "devices": list(self.devices),
+            "places": list(self.places),
         }
         data = json.dumps(fields).encode()
         if len(data) >= _RECORD_SIZE:
@@ -166,6 +171,7 @@ class MountRecord:
                 _number(fields["slot"]),
                 _text(fields["mount_point"]),
                 tuple(_text(device) for device in fields["devices"]),
+                tuple(_text(place) for place in fields.get("places", ())),
             )
         except (KeyError, TypeError, RecursionError) as error:
             raise ValueError(f"bad mount record: {error!r}") from error
@@ -188,6 +194,7 @@ class Registration:
         slot: int = -1,
         mount_point: str = "",
         devices: Iterable[str] = (),
+        places: Iterable[str] = (),
         directory: Path | None = None,
         host: Host | None = None,
     ) -> Registration:
@@ -198,7 +205,9 @@ class Registration:
         directory = directory or mounts_directory()
         process = Process.of(os.getpid())
         processes = (process,) if process else ()
-        record = MountRecord(fsid, rid, host or Host.current(), processes, slot, mount_point, tuple(devices))
+        record = MountRecord(
+            fsid, rid, host or Host.current(), processes, slot, mount_point, tuple(devices), tuple(places)
+        )
         path = directory / _file_name(fsid, rid)
         unfinished = directory / f".{path.name}.new"
         try:

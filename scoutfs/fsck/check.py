@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Any
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.inode import Inode
 from scoutfs.format.block import (
     DATA_START_BLKNO,
     LARGE_BLOCK_SIZE,
@@ -18,7 +19,7 @@ from scoutfs.format.block import (
 )
 from scoutfs.format.btree import Item
 from scoutfs.format.extent import Extent
-from scoutfs.format.keys import Key, Zone
+from scoutfs.format.keys import InodeIndexType, Key, Zone
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.fsck import forest, logs, quorum, quota, superblock
 from scoutfs.fsck.allocators import FreeSpace
@@ -32,11 +33,16 @@ from scoutfs.fsck.space import OWNERS_MAX, DataSpace, MetadataSpace
 from scoutfs.fsck.srch import SearchFiles
 from scoutfs.fsck.text import blocks_text
 from scoutfs.fsck.tree import Walker
-from scoutfs.storage.device import Device
+from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError
+from scoutfs.metadata.btree import Root
+from scoutfs.metadata.snapshot import Roots, Snapshot
+from scoutfs.storage.device import Device, DeviceError
 from scoutfs.storage.volume import SUPER_OFFSET
 
 ATTEMPTS_MAX = 5
 """Maximum number of attempts if the volume changes during the check."""
+
+_LOOKUP_CACHE_BYTES = 8 << 20
 
 _LEAKED_PARENTS_MAX = 4096
 """Longest run of blocks without an owner that is read to find the parent blocks that the original leaks."""
@@ -65,6 +71,7 @@ class Evidence:
     free: blocks that are recorded as free
     lost: number of unreadable blocks, apart from those of free space; the blocks below them are in neither set
     knows_free: True if all records of free metadata blocks, and of those that are being freed, were read
+    unfinished: inodes that are left from failed creates
     """
 
     total: int
@@ -72,6 +79,7 @@ class Evidence:
     free: Bitmap
     lost: int
     knows_free: bool
+    unfinished: Collection[int] = ()
 
     def unaccounted(self) -> Iterator[Extent]:
         """Yield the runs of blocks that are neither used nor recorded as free."""
@@ -167,6 +175,9 @@ class _Check:
         self._files_lost = self._used_lost = 0
         self._knows_merge = True
         self._deltas = 0
+        self._unfinished: set[int] = set()
+        roots = Roots(Root.of(self._raw.fs_root), Root.of(self._raw.logs_root))
+        self._snapshot = Snapshot(BlockReader(meta, super_block.fsid, cache_bytes=_LOOKUP_CACHE_BYTES), roots)
         self._expected = self._metadata.total - sum(root.total_len for root in self._raw.meta_alloc)
 
     def run(self) -> Mapping[str, int]:
@@ -190,7 +201,9 @@ class _Check:
         """Use of the metadata blocks."""
         lost = self._used_lost + (self._blocks.gone is not None)
         knows_free = self._knows_merge and self._free.knows_metadata and self._blocks.gone is None
-        return Evidence(self._metadata.total, self._blocks.visited, self._metadata.free, lost, knows_free)
+        return Evidence(
+            self._metadata.total, self._blocks.visited, self._metadata.free, lost, knows_free, self._unfinished
+        )
 
     def _check_small_blocks(self) -> None:
         report, where = self._report, f"super block of {self._meta.path}"
@@ -306,8 +319,17 @@ class _Check:
     def _end_inode(self) -> None:
         if self._inode is not None:
             self._note_lost(self._inode)
-            self._inode.finish()
+            self._inode.finish(self._is_indexed)
+            if self._inode.is_unfinished:
+                self._unfinished.add(self._inode.ino)
             self._inode = None
+
+    def _is_indexed(self, inode: Inode) -> bool:
+        key = Key(Zone.INODE_INDEX, 0, InodeIndexType.META_SEQ, inode.meta_seq, inode.ino)
+        try:
+            return self._snapshot.lookup(key.sort_bytes) is not None
+        except (StaleBlockError, DamagedBlock, DeviceError):
+            return True
 
     def _note_lost(self, inode: InodeItems) -> None:
         """Mark the inode as incomplete if items of it are unreadable; drop the lost ranges before the inode."""

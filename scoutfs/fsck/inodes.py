@@ -67,6 +67,8 @@ class InodeItems:
         self.ino = ino
         self.is_incomplete = False
         """True if some items are unreadable; that was already reported, so missing items are no extra finding."""
+        self.is_unfinished = False
+        """True for the leftover of a create that has failed (spec 06 §2.3), after `finish`."""
         self._where = f"inode {ino}"
         self._report, self._links, self._space = report, links, space
         self._data_total, self._fmt_vers = data_total, fmt_vers
@@ -99,8 +101,11 @@ class InodeItems:
         self._seen[type_] = None
         self._take[type_](item.key, item.value)
 
-    def finish(self) -> None:
-        """Check the inode as a whole, after its last item."""
+    def finish(self, is_indexed: Callable[[Inode], bool]) -> None:
+        """Check the inode as a whole, after its last item.
+
+        is_indexed: returns False if the meta_seq index is known to lack the inode
+        """
         inode = self._inode
         if self.is_incomplete:
             return
@@ -110,6 +115,10 @@ class InodeItems:
             what = ", ".join(dict.fromkeys(_ITEM_NAMES[type_] for type_ in self._seen if type_ in _ITEM_NAMES))
             if what:
                 self._add(Kind.INODE_MISSING, what=what)
+            return
+        if self._is_bare(inode) and not is_indexed(inode):
+            self.is_unfinished = True
+            self._add(Kind.INODE_UNFINISHED)
             return
         self._links.inode(inode)
         self._check_fields(inode)
@@ -126,6 +135,11 @@ class InodeItems:
         greatest = self._attributes.greatest_id if self._attributes is not None else -1
         if greatest >= inode.next_xattr_id:
             self._add(Kind.INODE_NEXT_XATTR, next_id=inode.next_xattr_id, id=greatest)
+
+    def _is_bare(self, inode: Inode) -> bool:
+        """Return True if the inode has only what a create writes before it looks at the name."""
+        is_new = inode.nlink == 1 + inode.is_directory and not inode.data_version and self.ino != _ROOT
+        return is_new and self._seen.keys() <= {FsType.INODE, FsType.XATTR, FsType.SYMLINK}
 
     def _add(self, kind: Kind, **details: object) -> None:
         self._report.add(kind, self._where, **details)

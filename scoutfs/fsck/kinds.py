@@ -108,6 +108,7 @@ class Kind(Enum):
     # Search files
     SRCH_ITEM = "srch-item"
     SRCH_FILE = "srch-file"
+    SRCH_EMPTY = "srch-empty"
     SRCH_BLOCK = "srch-block"
     SRCH_ORDER = "srch-order"
     SRCH_MISSING = "srch-missing"
@@ -119,6 +120,7 @@ class Kind(Enum):
     INODE_FIELD = "inode-field"
     INODE_NLINK = "inode-nlink"
     INODE_UNNAMED = "inode-unnamed"
+    INODE_UNFINISHED = "inode-unfinished"
     INODE_SIZE = "inode-size"
     INODE_BLOCKS = "inode-blocks"
     INODE_NEXT_POS = "inode-next-pos"

@@ -30,6 +30,10 @@ MESSAGES: Mapping[str, Message] = MappingProxyType(
             "nlink is {nlink}, but no directory entry refers to the inode",
             "The file is unreachable; its space is lost unless the file is linked again.",
         ),
+        "inode-unfinished": note(
+            "the inode has no name, no contents and no index entry",
+            "The original leaves such an inode if a create fails, because another mount was faster. No file is lost.",
+        ),
         "inode-size": error(
             "size is {stored}, expected {expected}",
             "rmdir may refuse an empty directory, or remove one that has entries; a symbolic link may be unreadable.",

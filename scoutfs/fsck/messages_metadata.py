@@ -308,6 +308,10 @@ MESSAGES: Mapping[str, Message] = MappingProxyType(
             "{field} is {stored}, but the file has {expected}",
             "Searches for attributes miss files, or fail.",
         ),
+        "srch-empty": note(
+            "the file has no entries, but records a first or last one",
+            "A compaction of the original leaves this if all entries cancel out. Searches are not affected.",
+        ),
         "srch-block": error(
             "block {blkno}: {problem}",
             "Searches for attributes miss files, or fail.",

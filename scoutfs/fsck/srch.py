@@ -106,11 +106,14 @@ class SearchFiles:
                 self._take(entry)
         if lost != self._blocks.lost:
             return
+        ends = _entry(file.first), _entry(file.last)
+        if first is None and ends != (Entry(), Entry()):
+            self._report.add(Kind.SRCH_EMPTY, name)
         for field, stored, expected in (
             ("blocks", file.blocks, blocks),
             ("entries", file.entries, entries),
-            ("first", _entry(file.first), first or Entry()),
-            ("last", _entry(file.last), last or Entry()),
+            ("first", ends[0], first or ends[0]),
+            ("last", ends[1], last or ends[1]),
         ):
             if stored != expected:
                 self._wrong_file(name, field, _text(stored), _text(expected))

@@ -114,6 +114,19 @@ def later_leader(blocks: Blocks, term: int) -> Leader | None:
     return found
 
 
+def with_mounts_ended(block: QuorumBlock) -> QuorumBlock:
+    """Return the block with the STOP and END records that its mounts have not written; they must be known to be dead.
+
+    No later leader fences them then.
+    """
+    if (leader := block.leader) is not None:
+        block = block.updated(Event.STOP, leader.rid, leader.term, leader.ts)
+    if block.agent_may_run:
+        begin = block.event(Event.BEGIN)
+        block = block.updated(Event.END, begin.rid, block.greatest_term, begin.ts)
+    return block
+
+
 def _unstopped_records(block: QuorumBlock) -> list[EventRecord]:
     """Return the slot's latest leader if it did not stop, and an earlier leader that wrote FENCE but never STOP."""
     elect, fence, stop = block.event(Event.ELECT), block.event(Event.FENCE), block.event(Event.STOP)

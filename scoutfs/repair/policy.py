@@ -70,6 +70,10 @@ WITHOUT_USER_DATA = IN_PLACE | {
 """Damage of structures that follow from others: the repair has one right result."""
 
 
+MOUNTS = frozenset({Kind.QUORUM_SLOT_USED, Kind.MOUNTED_CLIENT})
+"""Notes about mounts that have not left.  A repair removes their records, so that no server fences them."""
+
+
 def errors_of(findings: Iterable[Finding]) -> frozenset[Kind]:
     """Return the kinds of damage among the findings."""
     return frozenset(finding.kind for finding in findings if finding.kind.severity is Severity.ERROR)

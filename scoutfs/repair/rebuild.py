@@ -87,10 +87,10 @@ def rebuild(
     inodes = InodeMender(table, output, entries, extents, super_block.fmt_vers, now)
     survivors = SurvivingItems(meta, super_block, evidence, progress)
     for item in survivors:
-        if item.key.zone == Zone.FS:
-            inodes.take(item)
-        else:
+        if item.key.zone != Zone.FS:
             _keep_rule(item, output)
+        elif item.key.first not in evidence.unfinished:
+            inodes.take(item)
     inodes.finish()
     survivors.close()
     for ino in {*entries.missing_directories(), ROOT}:

@@ -14,7 +14,7 @@ from scoutfs.fsck import quorum
 from scoutfs.fsck.check import Outcome, Progress, check_volume
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
-from scoutfs.repair.policy import IN_PLACE, NOT_REPAIRED, WITHOUT_USER_DATA, errors_of
+from scoutfs.repair.policy import IN_PLACE, MOUNTS, NOT_REPAIRED, WITHOUT_USER_DATA, errors_of
 from scoutfs.repair.rebuild import Rebuilt, rebuild
 from scoutfs.repair.small_blocks import (
     impossible_totals,
@@ -112,19 +112,21 @@ class _Repair:
         if impossible_totals(self._meta, self._data, super_block):
             result.reason = "a device is smaller than the volume: use the whole device, or a complete copy"
             return False
-        if before is known and not kinds - NOT_REPAIRED:
+        mounts = MOUNTS & before.report.counts.keys()
+        if before is known and not kinds - NOT_REPAIRED and not mounts:
             return False
         structural = kinds - IN_PLACE - NOT_REPAIRED
         rebuilt = None
         if structural and self._automatic and not structural <= WITHOUT_USER_DATA:
             result.reason = "some repairs may change files: repair with -y, or without -a and -p at a terminal"
-        elif structural:
+        elif structural or Kind.MOUNTED_CLIENT in mounts:
             rebuilt = self._rebuild(super_block, before)
         new = new_super_block(super_block, before.report, rebuilt.fields if rebuilt else {})
         writes = self._writes(super_block, new)
         after = check_volume(self._view("meta", writes), self._view("data", writes), progress=self._progress)
         left = errors_of(after.report.findings())
-        if not left <= kinds or (is_readable and after.report.errors >= known.report.errors):
+        has_ended = bool(mounts) and MOUNTS.isdisjoint(after.report.counts)
+        if not left <= kinds or (is_readable and after.report.errors >= known.report.errors + has_ended):
             if rebuilt is not None:
                 result.reason = "the result had errors too, so it was discarded: please report this"
             else:

@@ -18,26 +18,29 @@ from scoutfs.format.superblock import (
 from scoutfs.fsck import quorum, superblock
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
+from scoutfs.quorum.leaders import with_mounts_ended
 from scoutfs.storage.device import Device
-from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
+from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET, read_quorum_block
 
 _ZONE_OPTION = 1
 _FIXED = ("fmt_vers", "uuid", "total_meta_blocks", "total_data_blocks", "qconf")
 
 
 def new_quorum_blocks(meta: Device, super_block: SuperBlock) -> dict[int, bytes]:
-    """Return blocks of slots that were never used for all damaged ones, by byte offset.
+    """Return the quorum blocks that have to change, by byte offset.  No mount may run.
 
-    No mount may run: its block tells other members that it does.
+    Damaged blocks become those of slots that were never used.  The others record that their mounts have ended.
     """
     report = Report()
     quorum.check_blocks(meta, super_block.fsid, super_block.quorum_config, report)
     damaged = {finding.where for finding in report.findings() if finding.kind is not Kind.QUORUM_SLOT_USED}
-    return {
-        QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE: QuorumBlock(super_block.fsid, slot).build()
-        for slot in range(QUORUM_MAX_SLOTS)
-        if f"quorum slot {slot}" in damaged
-    }
+    blocks = {}
+    for slot in range(QUORUM_MAX_SLOTS):
+        old = None if f"quorum slot {slot}" in damaged else read_quorum_block(meta, super_block.fsid, slot)
+        new = QuorumBlock(super_block.fsid, slot) if old is None else with_mounts_ended(old)
+        if new != old:
+            blocks[QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE] = new.build()
+    return blocks
 
 
 def new_super_block(old: SuperBlock, report: Report, fields: Mapping[str, Any]) -> SuperBlock:

@@ -102,6 +102,12 @@ class Device:
         """Open file descriptors, which a forked child has to keep when it closes all others."""
         return tuple(self._file.descriptors)
 
+    @property
+    def place(self) -> str:
+        """Name of the storage, unique on this host: the same for a file and its loop devices.  Raises DeviceError."""
+        name, offset = self._file.place()
+        return f"{name} at {offset + self.start}"
+
     def is_same_as(self, other: Device) -> bool:
         """Return True if both are the same block device or file, even under different paths."""
         mine, others = self._file.status, other._file.status
@@ -264,6 +270,12 @@ class _OpenFile:
         except OSError:
             # Block devices do not tell their holes.
             return offset, self.size
+
+    def place(self) -> tuple[str, int]:
+        try:
+            return self._io.place(self._fd)
+        except OSError as error:
+            raise DeviceError(self.path, f"looking it up: {_strerror(error)}", error.errno or errno.EIO) from error
 
     def _open(self, flags: int) -> int:
         fd = self._io.open(self.path, flags)

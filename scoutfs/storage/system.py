@@ -157,6 +157,14 @@ class SystemIO:
             return None
         return BackingFile(file, info[3], info[4])
 
+    def place(self, fd: int) -> tuple[str, int]:
+        """Return a name of the device or file behind `fd`, unique on this host, and the offset of `fd` in it."""
+        status = self.stat(fd)
+        device, inode, number, offset = status.st_dev, status.st_ino, status.st_rdev, 0
+        if os.major(number) == _LOOP_MAJOR:
+            device, inode, number, offset = _loop_info(fd)[:4]
+        return (f"device {number}" if number else f"file {device} {inode}"), offset
+
     def loop_devices_of(self, fd: int) -> list[str]:
         """Return the paths of the loop devices that are attached to an open regular file."""
         wanted = os.fstat(fd)

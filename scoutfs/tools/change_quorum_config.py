@@ -7,14 +7,22 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from scoutfs.format.block import SMALL_BLOCK_SIZE, BlockError
-from scoutfs.format.quorum import QuorumBlock, QuorumConfig, SlotAddress, config_to_struct
+from scoutfs.format.block import BlockError
+from scoutfs.format.quorum import QuorumConfig, SlotAddress, config_to_struct
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, SystemIO
-from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
+from scoutfs.storage.volume import SUPER_OFFSET
 from scoutfs.tools.arguments import Option, UsageError, scan
 from scoutfs.tools.contents import identify_for_writing
-from scoutfs.tools.offline import IsDead, changed_super, check_unused, open_device, read_meta_super, run_offline_command
+from scoutfs.tools.offline import (
+    IsDead,
+    changed_super,
+    check_unused,
+    end_mounts,
+    open_device,
+    read_meta_super,
+    run_offline_command,
+)
 from scoutfs.tools.quorum_slots import add_slot, check_slots, slot_lines, slot_warnings
 
 _COMMAND = "change-quorum-config"
@@ -100,9 +108,7 @@ def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
         block = changed_super(old, {"qconf": config_to_struct(config)})
         new = SuperBlock.parse(block)
         if not request.dry_run:
-            for slot in damaged:
-                unused = QuorumBlock(old.fsid, slot).build()
-                device.write(QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE, unused, durable=True)
+            end_mounts(device, old)
             device.write(SUPER_OFFSET, block, durable=True)
         for line in (*map(_replaced, damaged.values()), *slot_warnings(request.slots)):
             print(line, file=sys.stderr)

@@ -13,9 +13,9 @@ from scoutfs.fencing.registration import LocalFencer
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, build, seal
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, SuperBlock, SuperBlockStruct
-from scoutfs.quorum.leaders import greatest_fence
+from scoutfs.quorum.leaders import greatest_fence, with_mounts_ended
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, read_quorum_block
-from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 from scoutfs.tools.arguments import UsageError, parse_number, run_command
 from scoutfs.tools.contents import has_super_block
 
@@ -161,6 +161,17 @@ def check_unused(device: Device, super_block: SuperBlock, purpose: str, is_dead:
         )
         raise ScoutfsError("\n".join(lines), errno.EBUSY)
     return {slot: block for slot, block in found.items() if isinstance(block, BlockError)}
+
+
+def end_mounts(device: Device, super_block: SuperBlock) -> None:
+    """Record that the mounts of all slots have ended, after `check_unused`; replace damaged blocks.
+
+    The record that a leader was fenced is in the block of another slot: it does not count once that slot is removed.
+    """
+    for slot, block in _read_blocks(device, super_block).items():
+        new = with_mounts_ended(block) if isinstance(block, QuorumBlock) else QuorumBlock(super_block.fsid, slot)
+        if new != block:
+            device.write(QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE, new.build(), durable=True)
 
 
 def running_mount(

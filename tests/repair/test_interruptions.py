@@ -62,6 +62,9 @@ def test_new_blocks_overwrite_nothing(name):
         assert repair_volume(meta, data, check_volume(meta, data), now=0).changed
     *before, (path, offset, _) = io.writes
     assert (path, offset) == ("meta", SUPER)
+    # The last writes also record in the quorum blocks that crashed mounts have ended.
+    while before[-1][0] == "meta" and SUPER < before[-1][1] < SMALL_BLOCKS_END:
+        before.pop()
     assert len(before) > 5
     for path, offset, data_written in before:
         assert path == "meta"

@@ -59,6 +59,16 @@ def put_block(image: Image, slot: int, *records: tuple[Event, int, int]) -> Quor
     return block
 
 
+def test_a_fenced_leader_is_not_fenced_again_after_the_slot_of_its_successor_is_removed():
+    image = load("v2-3slot", "meta")
+    put_block(image, 0, (Event.BEGIN, 1, 0), (Event.TERM, 1, 1), (Event.ELECT, 1, 1), (Event.FENCE, 1, 1))
+    put_block(image, 1, (Event.BEGIN, 2, 0), *((event, 2, 2) for event in list(Event)[1:]))
+    assert main({"m": image}, "-F", "-Q", "0,127.0.0.1,6000", "m") == 0
+    block = QuorumBlock.parse(image.read(17 * 4096, 4096), fsid=int(FSID, 16), slot=0)
+    assert previous_leaders({0: block}, rid=3, term=3) == []
+    assert not block.agent_may_run
+
+
 # Comparison with the original
 
 
@@ -454,7 +464,7 @@ def test_the_nth_failure(kind, capsys):
         assert "m" in err
         assert err.endswith(f"scoutfs: change-quorum-config failed: {os.strerror(code)} ({code})\n")
     assert images["m"] == new
-    assert n == 12, "open, stat, lock, lock_bytes, 2 size, drop_cache, 3 pread, pwrite: 11 calls can fail"
+    assert n == 13, "open, stat, lock, lock_bytes, 2 size, drop_cache, 4 pread, pwrite: 12 calls can fail"
 
 
 def test_the_change_is_one_durable_write():

@@ -8,6 +8,10 @@ import os
 import pytest
 
 from scoutfs import cli
+from scoutfs.format.keys import InodeIndexType, Key, Zone
+from scoutfs.fsck.kinds import Kind
+from scoutfs.quorum.leaders import previous_leaders
+from scoutfs.storage import Volume
 from scoutfs.tools import fsck
 from scoutfs.tools.fsck.devices import mount_points, open_devices
 from scoutfs.tools.mkfs import main as mkfs
@@ -15,6 +19,7 @@ from tests import images, kernel_images
 from tests.fsck.corruption import SUPER, Corruption
 from tests.fsck.damage import DAMAGE
 from tests.memory import MemoryIO
+from tests.repair.trees import files
 
 
 @pytest.fixture
@@ -163,6 +168,49 @@ def test_a_volume_that_may_be_mounted_is_not_repaired(name, capsys):
     assert "is recorded: unmount the volume on all hosts" in capsys.readouterr().out
     assert io.images["/m"] == before
     assert fsck.main(["-y", "--offline", "/m", "/d"], io=io) == 1
+
+
+@pytest.mark.parametrize(("damage", "status"), [(None, 0), ("inode_count", 1)])
+def test_after_offline_no_mount_is_left_to_be_fenced(damage, status, capsys):
+    volume = Corruption("multi3-M2_killed")
+    before = files(volume.meta, volume.data)
+    if damage:
+        DAMAGE[damage].do(volume)
+    io = MemoryIO({"/m": volume.meta, "/d": volume.data})
+
+    def to_fence() -> tuple[bool, bool, bool]:
+        with Volume.open("/d", "/m", writable=False, io=io) as opened:
+            blocks = {slot: opened.read_quorum_block(slot) for slot in opened.super.quorum_config.slots}
+        running = any(block.agent_may_run for block in blocks.values())
+        return bool(previous_leaders(blocks, rid=0, term=2**62)), running, bool(volume.super.mounted_clients.height)
+
+    assert fsck.main(["-y", "/m", "/d"], io=io) == 4 * status
+    assert to_fence() == (True, True, True)
+    assert fsck.main(["-y", "--offline", "/m", "/d"], io=io) == status
+    assert to_fence() == (False, False, False)
+    assert files(volume.meta, volume.data) == before
+
+
+def test_leftovers_of_the_kernel_module_are_notes(capsys):
+    volume = Corruption("leftovers")
+    before, io = files(volume.meta, volume.data), MemoryIO({"/m": volume.meta, "/d": volume.data})
+    assert fsck.main(["-y", "--json", "/m", "/d"], io=io) == 0
+    assert json.loads(capsys.readouterr().out)["counts"] == {
+        "inode-unfinished": 10,
+        "srch-empty": 1,
+        "merge-running": 1,
+    }
+    volume.change_super(lambda parsed: parsed.data_alloc.update({"total_len": 1}))
+    assert fsck.main(["-y", "/m", "/d"], io=io) == 1
+    assert files(volume.meta, volume.data) == before
+
+
+def test_an_empty_file_that_has_lost_its_name_is_not_a_leftover():
+    volume = Corruption("leftovers")
+    index = Key(Zone.INODE_INDEX, 0, InodeIndexType.META_SEQ, 63, 1225)
+    volume.put(index)
+    counts = volume.check().report.counts
+    assert (counts[Kind.INODE_UNNAMED], counts[Kind.INODE_UNFINISHED]) == (1, 9)
 
 
 def test_a_repair_needs_both_devices(damaged, capsys):

@@ -16,6 +16,7 @@ from pathlib import Path
 from scoutfs.errors import ScoutfsError
 from scoutfs.fsck.check import Outcome, check_volume
 from scoutfs.host.standard_streams import open_missing_streams
+from scoutfs.repair.policy import MOUNTS
 from scoutfs.repair.repair import Repaired, repair_volume
 from scoutfs.storage import SystemIO, read_super_block
 from scoutfs.storage.identity import DataDeviceOnly
@@ -58,7 +59,7 @@ device.  Two devices can be given in any order.  A DEVICE can be a regular file.
                without these options: ask at a terminal, otherwise like -n
       --undo FILE  save what is overwritten to a new FILE, for `scoutfs undo`
       --offline    repair although mounts are recorded: confirm that none of them runs on any host.
-                   If one does, the repair destroys the volume
+                   If one does, the repair destroys the volume.  No server will fence them afterwards
       --accept-data-device
                    confirm that the device without a super block is the data device of this volume
   -f           do not warn if the volume seems to be in use
@@ -180,7 +181,8 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
             warning = f"the volume is mounted on {point}: only committed changes are checked"
             print(f"{program}: warning: {warning}", file=sys.stderr)
         outcome = check_volume(meta, data, progress=progress)
-    repairs = bool(outcome.report.errors) and mode != "no-change"
+    ends_mounts = request.offline and not MOUNTS.isdisjoint(outcome.report.counts)
+    repairs = (bool(outcome.report.errors) or ends_mounts) and mode != "no-change"
     if not request.json:
         print(text(meta.path, outcome, show_all=request.verbose, repairs=repairs), flush=True)
     result = None
@@ -220,7 +222,8 @@ def _repair(request: _Request, outcome: Outcome, automatic: bool, io: SystemIO |
 def _status(outcome: Outcome, result: Repaired | None) -> int:
     if result is None:
         return UNCORRECTED if outcome.report.errors else CLEAN
-    return (CORRECTED if result.changed else 0) | (UNCORRECTED if result.after.report.errors else 0)
+    is_corrected = result.changed and outcome.report.errors
+    return (CORRECTED if is_corrected else 0) | (UNCORRECTED if result.after.report.errors else 0)
 
 
 @contextmanager

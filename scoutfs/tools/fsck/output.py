@@ -12,6 +12,7 @@ from typing import Any, TextIO
 from scoutfs.fsck.check import Outcome, Progress
 from scoutfs.fsck.kinds import Kind, Severity
 from scoutfs.fsck.report import Finding
+from scoutfs.repair.policy import MOUNTS
 from scoutfs.repair.repair import Repaired
 from scoutfs.storage import Device
 from scoutfs.tools.json_output import json_line, json_name
@@ -19,7 +20,6 @@ from scoutfs.tools.json_output import json_line, json_name
 SHOWN = 5
 """Number of findings of each kind that are shown without -v."""
 
-_IN_USE = frozenset({Kind.QUORUM_SLOT_USED, Kind.MOUNTED_CLIENT})
 _COUNTS = {
     "dropped_entries": "{} directory entries removed: their inodes do not exist, or have another name",
     "renamed_entries": "{} directory entries renamed",
@@ -47,7 +47,7 @@ def text(path: str, outcome: Outcome, *, show_all: bool = False, repairs: bool =
             hint = "" if show_all else ", -v shows them"
             lines.append(f"  and {count - len(shown)} more{hint}")
         lines += textwrap.wrap(kind.meaning, _WIDTH, initial_indent="    ", subsequent_indent="    ")
-    if report.errors and not repairs and not _IN_USE.isdisjoint(report.counts):
+    if report.errors and not repairs and not MOUNTS.isdisjoint(report.counts):
         lines.append(f"{path}: the volume may be in use: unmount it on all hosts and check again to confirm the damage")
     return "\n".join([*lines, f"{path}: {_verdict(outcome, repairs)}"])
 
@@ -70,6 +70,8 @@ def repair_text(path: str, result: Repaired, *, show_all: bool = False) -> str:
     errors = "error" if found == 1 else "errors"
     if not result.changed:
         lines.append(f"{path}: nothing was changed")
+    elif not found:
+        lines.append(f"{path}: the records of all mounts were removed")
     elif left:
         lines.append(f"{path}: {found - left} of {found} {errors} repaired, {left} left")
     else:

@@ -17,9 +17,11 @@ from scoutfs.host.mount_table import MountEntry
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.session.preflight import MountRequest, check_directory, prepare
+from scoutfs.storage.device import Device
 from scoutfs.storage.volume import Volume
 from tests.faults import KINDS, NthFails
 from tests.images import unpack_volume
+from tests.loops import loop_device, needs_loop_devices
 
 
 @pytest.fixture(autouse=True)
@@ -54,6 +56,27 @@ def test_a_valid_request(images, tmp_path):
         assert prepared.directory == str(tmp_path)
         assert volume.super.quorum_config.slots.keys() == {0, 1, 2}
         assert prepared.root.inode.mode == 0o40755
+
+
+@pytest.mark.parametrize("copied", [(0,), (1,), (0, 1)], ids=["metadata", "data", "both"])
+def test_a_copy_of_a_mounted_volume_is_refused(images, tmp_path, copied):
+    copies = unpack_volume("v2-3slot", tmp_path)
+    mixed = tuple(copies[role] if role in copied else images[role] for role in (0, 1))
+    with Volume.open(images[1], images[0]) as volume:
+        places = volume.meta.place, volume.data.place
+        live = Registration.create(fsid=volume.fsid, rid=1, mount_point="/live", places=places)
+    with pytest.raises(ScoutfsError, match=r"this volume is mounted at /live .* a copy only with ro,norecovery"):
+        prepare(request(mixed, tmp_path, "quorum_slot_nr=1"), silent)
+    prepare(request(mixed, tmp_path, "ro,norecovery"), silent).volume.close()
+    prepare(request(images, tmp_path, "quorum_slot_nr=1"), silent).volume.close()
+    live.release(clean=False)
+    prepare(request(mixed, tmp_path, "quorum_slot_nr=1"), silent).volume.close()
+
+
+@needs_loop_devices
+def test_a_loop_device_is_not_a_copy_of_its_file(images):
+    with loop_device(images[1], "--offset=65536") as path, Device.open(path) as loop, Device.open(images[1]) as file:
+        assert loop.place == file.part(65536).place != file.place
 
 
 def test_a_client_without_any_member(images, tmp_path):
