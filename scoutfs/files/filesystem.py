@@ -12,7 +12,7 @@ from scoutfs.files.data import extents as data
 from scoutfs.files.errors import DamagedItem, NoAttribute, NotADirectory, NotFound, TooManyLinks
 from scoutfs.files.file_objects import ClassOrInstanceMethod, Name, file_object
 from scoutfs.files.inode import BLOCK_SIZE, Inode, read_inode, read_inodes
-from scoutfs.files.items import NUMBER_MAX
+from scoutfs.files.items import NUMBER_MAX, key_of
 from scoutfs.files.namespace import directory, links
 from scoutfs.files.namespace.directory import DirectoryEntry, Listed
 from scoutfs.files.namespace.links import Link, read_target
@@ -23,7 +23,7 @@ from scoutfs.files.xattr.reading import XattrName
 from scoutfs.format.acl import ACCESS_NAME, AclEntry, parse_acl
 from scoutfs.format.block import BlockError
 from scoutfs.format.dirent import DirEntry
-from scoutfs.format.keys import InodeIndexType
+from scoutfs.format.keys import InodeIndexType, Zone
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.format.xattr import IndxEntry, Xattr
 from scoutfs.metadata.blocks import DEFAULT_CACHE_BYTES, BlockReader
@@ -342,10 +342,11 @@ class Filesystem:
         return quota_rules.read_rules(self.forest)
 
     def may_be_older(self, ino: int) -> bool:
-        """Return True if newer items of an inode may be in damaged blocks that were found so far."""
+        """Return True if items of an inode, or newer versions of them, may be in the damaged blocks met so far."""
         if self.damage is None or not (self.damage.holes or self.damage.logs_lost):
             return False
-        return self.forest.run(lambda items: isinstance(items, DamagedSnapshot) and items.may_be_older(ino))
+        keys = key_of(Zone.FS, ino, 0, 0, 0, 0), key_of(Zone.FS, ino, 255, 0, 0, 0)
+        return self.forest.run(lambda items: isinstance(items, DamagedSnapshot) and items.is_doubtful(*keys))
 
     def statfs(self) -> Statfs:
         """Return the free space of the volume."""

@@ -12,6 +12,7 @@ from operator import attrgetter
 
 from scoutfs.files.inode import Inode, decode_inode, encode_inode
 from scoutfs.files.items import NUMBER_MAX, fs_key, fs_range, key_fields, key_of
+from scoutfs.files.outdated import outdated_extents
 from scoutfs.format.block import BlockError, FormatError
 from scoutfs.format.btree import ItemFlag
 from scoutfs.format.btree_columns import Leaf
@@ -30,6 +31,7 @@ _FS_FIRST, _FS_LAST = key_of(Zone.FS, 0, 0, 0, 0, 0), key_of(Zone.FS, NUMBER_MAX
 _TYPE_AT = 9
 """Offset of the type in the sort form of a key."""
 _POS = attrgetter("pos")
+_LINK = FsType.LINK_BACKREF
 _NAMES = (FsType.DIRENT, FsType.READDIR, FsType.LINK_BACKREF)
 
 
@@ -41,6 +43,8 @@ def rebuild(snapshot: DamagedSnapshot, fmt_vers: int) -> Leaf:
     - links, from directory entries
     - directories whose inode is lost, with the permissions of root only
     - the directory `LOST_FOUND` with all inodes that have no known name, as #NUMBER
+
+    Deletes outdated items: entries that were removed, and extents whose blocks are free or have a later owner.
     """
     return _Rebuilder(snapshot, fmt_vers).run()
 
@@ -51,7 +55,7 @@ class _Rebuilder:
         self._items: dict[bytes, bytes] = {}
         """Values by key; an empty one deletes the item."""
         self._replaced: list[tuple[int, DirEntry]] = []
-        """Directories with entries whose names later entries have: their removal was in a hole."""
+        """Directories with entries whose removal was in a hole."""
 
     def run(self) -> Leaf:
         # the search has to come first: it also finds all holes
@@ -66,7 +70,8 @@ class _Rebuilder:
             directory = key_fields(key)[3 if type == FsType.LINK_BACKREF else 1]
             with suppress(BlockError):
                 entry = DirEntry.parse(value, "directory entry")
-                self._add_entry(directory, entry, value)
+                if not self._add_entry(directory, entry, value):
+                    continue
                 unnamed.pop(entry.ino, None)
                 if type == FsType.DIRENT:
                     if (directory, entry.name) == (previous[0], previous[1].name):
@@ -75,6 +80,7 @@ class _Rebuilder:
         self._remove_replaced(unnamed)
         if unnamed:
             self._add_lost_found(unnamed)
+        self._items |= dict.fromkeys(outdated_extents(self._snapshot, self._fmt_vers), b"")
         keys = sorted(self._items)
         values = [self._items[key] for key in keys]
         seqs = [0 if value else NUMBER_MAX for value in values]
@@ -117,15 +123,24 @@ class _Rebuilder:
     def _has_link(self, ino: int) -> bool:
         return next(self._snapshot.surviving(*fs_range(ino, FsType.LINK_BACKREF)), None) is not None
 
-    def _add_entry(self, directory: int, entry: DirEntry, value: bytes) -> None:
-        """Add those of the three items of a directory entry that are in a hole."""
-        for key in _keys(directory, entry):
-            in_hole = any(hole.first <= key <= hole.last for hole in self._snapshot.damage.holes)
-            if in_hole and not self._snapshot.survives(key):
-                self._items[key] = value
+    def _add_entry(self, directory: int, entry: DirEntry, value: bytes) -> bool:
+        """Add those of the three items of a directory entry that are in a hole; return False if it was removed.
+
+        It was removed if one of its items is deleted, or is missing outside of the holes.
+        """
+        snapshot = self._snapshot
+        doubtful = {key: snapshot.is_doubtful(key, key) for key in _keys(directory, entry)}
+        if not any(doubtful.values()):
+            return True
+        missing = [key for key in doubtful if next(snapshot.surviving(key, key), None) is None]
+        if any(not doubtful[key] or snapshot.survives(key) for key in missing):
+            self._replaced.append((directory, entry))
+            return False
+        self._items |= dict.fromkeys(missing, value)
+        return True
 
     def _remove_replaced(self, unnamed: dict[int, int]) -> None:
-        """Remove entries whose names later entries have.
+        """Remove the entries of `_replaced`, and those whose names later entries have.
 
         An inode that has no other link gets into `unnamed`: it may have got a new name.
         """
@@ -144,11 +159,14 @@ class _Rebuilder:
                         self._replaced.append((directory, older))
         for directory, entry in self._replaced:
             self._items |= dict.fromkeys(_keys(directory, entry), b"")
+        linked = {key_fields(key)[1] for key, value in self._items.items() if value and key[_TYPE_AT] == _LINK}
         for _, entry in self._replaced:
             batches = self._snapshot.surviving(*fs_range(entry.ino, FsType.LINK_BACKREF))
             has_link = any(self._items.get(key) != b"" for batch in batches for key in batch.keys)
-            if not has_link and self._snapshot.survives(fs_key(entry.ino, FsType.INODE)):
-                unnamed[entry.ino] = entry.type
+            key = fs_key(entry.ino, FsType.INODE)
+            if not has_link and entry.ino not in linked:
+                for batch in self._snapshot.surviving(key, key):
+                    self._add_unnamed(unnamed, (entry.ino, batch.values[0]))
 
     def _add_directory(self, ino: int) -> None:
         numbers = dict.fromkeys(Inode._fields, 0) | {"ino": ino, "nlink": 2, "mode": stat.S_IFDIR | 0o700}

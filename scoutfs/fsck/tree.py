@@ -109,10 +109,10 @@ class Walker:
         self._report = blocks.report
         self.lost: list[tuple[Key, Key]] = []
         """First and last key of each unreadable range; the caller clears the list."""
-        self.partial: list[tuple[Key, Key]] = []
-        """First and last key of each range whose block has items of other ranges."""
+        self.damaged: list[tuple[Key, Key]] = []
+        """First and last key of each leaf that is unreadable, and of each range with unusable items."""
         self.unusable: set[int] = set()
-        """Numbers of the blocks of `lost` and `partial`."""
+        """Numbers of the blocks of `lost`, and of those with keys of other ranges."""
 
     def items(self, root: Any, tree: Tree) -> Iterator[Item]:
         """Yield the leaf items below a parsed `BtreeRoot`, in strictly increasing order.
@@ -134,6 +134,8 @@ class Walker:
             if block is None:
                 self.lost.append((start, end))
                 self.unusable.add(ref.blkno)
+                if not level:
+                    self.damaged.append((start, end))
                 continue
             if level:
                 pending += reversed(self._children(block, ref.blkno, start, end, tree))
@@ -141,6 +143,8 @@ class Walker:
             for item in block.items if is_sound else _in_order(block, start, end):
                 if self._is_right(item, ref.blkno, tree):
                     yield item
+                else:
+                    self.damaged.append((item.key, item.key))
 
     def _block(self, ref: Ref, level: int, start: Key, end: Key, tree: Tree) -> tuple[ItemBlock | None, bool]:
         """Return the items of a block, None if it cannot be decoded, and True if the block is valid."""
@@ -160,9 +164,10 @@ class Walker:
             if kind in (Kind.TREE_ITEM_BYTES, Kind.TREE_FREE_SPACE):
                 details = {"stored": error.stored, "expected": error.expected}
             self._report.add(kind, tree.name, blkno=ref.blkno, **details)
+            if kind in (Kind.TREE_KEY_RANGE, Kind.TREE_KEY_TWICE):
+                self.damaged.append((start, end))
             if kind is Kind.TREE_KEY_RANGE:
                 self._blocks.lost += 1
-                self.partial.append((start, end))
                 self.unusable.add(ref.blkno)
         try:
             return read_items(data, "block"), False

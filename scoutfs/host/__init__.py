@@ -1,1 +1,1 @@
-"""Host services: paths, mount table, Unix sockets, standard streams, waits, worker threads."""
+"""Host services: paths, mount table, Unix sockets, standard streams, waits, worker threads, external sort."""

@@ -11,20 +11,22 @@ from __future__ import annotations
 import errno
 import struct
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, auto
 from functools import cached_property, partial
+from itertools import repeat
 from typing import NamedTuple, TypeVar
 
 from scoutfs.format.block import NO_REF, Ref
 from scoutfs.format.btree import ItemFlag
 from scoutfs.format.btree_columns import Leaf, Parent
+from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, LeafRange, Root, TreeItem, after
 from scoutfs.metadata.log_trees import LogTree, parse_log_trees
-from scoutfs.metadata.salvage import FoundLeaf, FoundTree, OrphanLeaf, found_leaf, layers, salvage, without_overlaps
+from scoutfs.metadata.salvage import FoundTree, Salvaged, layers, salvage
 from scoutfs.metadata.snapshot import Batch, Cursor, Cursors, Roots, Snapshot
 from scoutfs.storage.device import DeviceError
 
@@ -38,6 +40,12 @@ _INO_END, _TYPE_AT, _HASH_END = 9, 9, 18
 
 _LOST = Leaf((), (), (), ())
 """Stands for a leaf that cannot be read; compared by identity."""
+_UNSURE = Leaf((), (), (), ())
+"""Stands for the leaves below a damaged parent, if those that a search has found may be older ones, or not all."""
+_FOUND = Leaf((), (), (), ())
+"""Stands for the leaves below a damaged parent, if a search has found exactly them."""
+_FLAGS_AT = 8
+"""Offset of the flags in the value of an extent."""
 
 
 class Hole(NamedTuple):
@@ -45,12 +53,14 @@ class Hole(NamedTuple):
 
     in_logs: the tree is a log tree, so older versions of the items may be in another tree
     reason: device, block, and the damage
+    is_searched: leaves from a search of the device stand in for the items
     """
 
     first: bytes
     last: bytes
     in_logs: bool
     reason: str
+    is_searched: bool = False
 
     def overlaps(self, first: bytes, last: bytes) -> bool:
         """Return True if the hole has keys from `first` to `last`."""
@@ -64,6 +74,8 @@ class Hole(NamedTuple):
             start = first[1] if first[0] == Zone.FS else 1
             end = last[1] if last[0] == Zone.FS else _MAX
             place = f"inodes {start} to {end}" if end != _MAX else f"inodes from {start} on"
+        if self.is_searched:
+            return f"{self.reason}: the items that a search has found may be older or incomplete in {place}"
         if self.in_logs:
             return f"{self.reason}: changes since the last log merge are lost in {place}"
         return f"{self.reason}: items are lost in {place}"
@@ -91,7 +103,7 @@ class Damage:
         self._rebuild = rebuild
         self._reasons: dict[Ref, str] = {}
         self._rebuilt: tuple[Roots, Leaf] | None = None
-        self._salvaged: dict[Ref, list[FoundLeaf]] = {}
+        self._salvaged: tuple[Roots, Salvaged] | None = None
 
     def read(self, ref: Ref, read: Callable[[], _T], is_current: Callable[[], bool]) -> _T | str:
         """Return the result of `read`, or the reason why the block at `ref` is damaged.
@@ -134,28 +146,22 @@ class Damage:
             self.logs_lost = reason
             self.report(f"{reason}: changes since the last log merge may be lost", True)
 
-    def salvaged(self, snapshot: DamagedSnapshot, parent: Ref, first: bytes, last: bytes) -> list[FoundLeaf]:
-        """Return the leaves below a damaged parent that covers `first` to `last`, from a search of the device."""
-        leaves = self._salvaged.get(parent)
-        if leaves is None:
-            used = snapshot.leaves_except(parent) | {parent.blkno}
-            found, damaged = salvage(snapshot.blocks, self.read_super(), used, first, last)
-            leaves = self._salvaged[parent] = without_overlaps(found)
-            if leaves:
-                text = f", and {damaged} damaged ones" if damaged else ""
-                self.report(f"{self._reasons[parent]}: {_searched(leaves)}{text}", damaged > 0)
-        return leaves
+    def salvaged(self, snapshot: DamagedSnapshot, used: set[int], holes: list[Hole]) -> Salvaged:
+        """Return the leaves that are in `holes`, from one search of the device for the roots of `snapshot`.
 
-    def salvaged_logs(self, snapshot: DamagedSnapshot, root: Ref, used: set[int]) -> list[list[FoundLeaf]]:
-        """Return leaves of lost log trees from a search of the device; `used` are those of other trees."""
-        leaves = self._salvaged.get(root)
-        if leaves is None:
-            # damaged blocks are not counted: the lists of free blocks of the log trees are lost too
-            leaves = salvage(snapshot.blocks, self.read_super(), used | {root.blkno}, FIRST_KEY, LAST_KEY).leaves
-            self._salvaged[root] = leaves
-            if leaves:
-                self.report(f"{self.logs_lost}: {_searched(leaves)}", True)
-        return layers(leaves)
+        used: blocks of the trees of files that can be reached
+        holes: ranges of damaged parents; they are recorded unless the search is exact
+        """
+        if self._salvaged is None or self._salvaged[0] != snapshot.roots:
+            found = salvage(snapshot.blocks, self.read_super(), used, {ref.blkno for ref in self._reasons})
+            leaves = [leaf for leaf in found.leaves if any(h.first <= leaf.first <= leaf.last <= h.last for h in holes)]
+            for hole in holes:
+                if found.is_exact:
+                    self.report(f"{hole.reason}: a search of the device has found all blocks below it", False)
+                else:
+                    self.add(hole)
+            self._salvaged = snapshot.roots, found._replace(leaves=leaves)
+        return self._salvaged[1]
 
     def lose_roots(self, reason: str) -> None:
         """Record that the roots of all trees are missing."""
@@ -209,6 +215,8 @@ class DamagedSnapshot(Snapshot):
         self.damage = damage
         self._get_roots = get_roots
         self._complete: dict[int, bool] = {}
+        self.below_lost_parents = _LOST
+        """Leaf that stands for all leaves below a damaged parent."""
 
     @cached_property
     def log_trees(self) -> tuple[LogTree, ...]:
@@ -248,51 +256,50 @@ class DamagedSnapshot(Snapshot):
         query.needs = _Needs.SOME
         return self._ascending(query, first, last)
 
-    def may_be_older(self, ino: int) -> bool:
-        """Return True if newer items of an inode may be in holes that earlier queries have met."""
-        if self.damage.logs_lost:
-            return True
-        first, last = _KEY.pack(Zone.FS, ino, 0, 0, 0, 0), _KEY.pack(Zone.FS, ino, 255, _MAX, _MAX, 255)
-        if not any(hole.in_logs and hole.overlaps(first, last) for hole in self.damage.holes):
+    def is_doubtful(self, first: bytes, last: bytes) -> bool:
+        """Return True if items from `first` to `last` may be missing or outdated, by the holes met so far."""
+        if not any(hole.overlaps(first, last) for hole in self.damage.holes):
             return False
         trees = super()._trees_with(first, last)
-        return any(
-            found.leaf is _LOST for tree, btree in trees if tree is not None for found in btree.leaves(first, last)
-        )
+        return any(_is_hole(found.leaf) for _, btree in trees for found in btree.leaves(first, last))
 
     def is_current(self) -> bool:
         """Return False if the roots have changed."""
         return self._get_roots() == self.roots
 
-    def leaves_except(self, parent: Ref) -> set[int]:
-        """Return the numbers of all leaves that can be reached, and of those found below other damaged parents."""
-        return self._leaves((btree.root for _, btree in self._trees), parent)
-
-    def _leaves(self, roots: Iterable[Root], parent: Ref | None = None) -> set[int]:
-        found: set[int] = set()
-        refs = [(root.ref, root.height - 1) for root in roots]
-        while refs:
-            ref, level = refs.pop()
-            if level <= 0:
-                found.add(ref.blkno)
-            elif ref != parent:
-                block = self.damage.read(ref, partial(self.blocks.btree_block, ref, level), self.is_current)
-                if isinstance(block, Parent):
-                    refs += [(child, level - 1) for child in block.refs]
-        return found
-
     # -- trees ---------------------------------------------------------------------------------------------------------
 
     @cached_property
     def _trees(self) -> list[tuple[LogTree | None, Btree]]:
-        """All trees in order of priority, with those that were found without their roots."""
+        """All trees in order of priority, with the leaves that were found without their parents."""
         trees = super()._trees
+        used: set[int] = set()
+        holes = [hole for tree, btree in trees for hole in self._lost_parents(btree.root, tree is not None, used)]
         if self.damage.logs_lost:
-            used = self._leaves(btree.root for _, btree in trees)
-            for leaves in self.damage.salvaged_logs(self, self.roots.logs_root.ref, used):
-                tree = LogTree(0, 0, Root(leaves[0].ref, 1), NO_REF, b"", finalized=False, finalize_seq=0)
-                trees.append((tree, FoundTree(self.blocks, leaves)))
+            holes.append(Hole(FIRST_KEY, LAST_KEY, True, self.damage.logs_lost, True))
+        if holes:
+            found = self.damage.salvaged(self, used, holes)
+            self.below_lost_parents = _FOUND if found.is_exact else _UNSURE
+            btrees: list[Btree] = [FoundTree(self.blocks, leaves) for leaves in layers(found.leaves)]
+            if self.damage.logs_lost:
+                btrees.append(_OneLeaf(self, self.below_lost_parents))
+            trees += [(LogTree(0, 0, btree.root, NO_REF, b"", False, 0), btree) for btree in btrees]
         return trees
+
+    def _lost_parents(self, root: Root, in_logs: bool, used: set[int]) -> Iterator[Hole]:
+        """Yield the ranges of the damaged parents of a tree; add the blocks that can be reached to `used`."""
+        pending = [(root.ref, root.height - 1, FIRST_KEY, LAST_KEY)] if root.height else []
+        while pending:
+            ref, level, first, last = pending.pop()
+            used.add(ref.blkno)
+            if not level:
+                continue
+            block = self.damage.read(ref, partial(self.blocks.btree_block, ref, level), self.is_current)
+            if isinstance(block, Parent):
+                starts = [first, *map(after, block.keys[:-1])]
+                pending += zip(block.refs, repeat(level - 1), starts, block.keys)
+            else:
+                yield Hole(first, last, in_logs, str(block), True)
 
     def _btree(self, root: Root, tree: LogTree | None = None) -> Btree:
         return _DamagedTree(self, root, None, in_logs=tree is not None)
@@ -311,14 +318,14 @@ class DamagedSnapshot(Snapshot):
         return found
 
     def _rebuilt(self) -> Btree:
-        return _RebuiltTree(self, self.damage.rebuilt(self))
+        return _OneLeaf(self, self.damage.rebuilt(self))
 
     def _newest(self, key: bytes) -> tuple[TreeItem | None, bool]:
         """Return the newest known version of an item, and True if another one may be in a hole."""
         newest, in_hole = None, False
         for _, btree in self._trees_with(key, key):
             leaf = btree.leaf(key).leaf
-            in_hole = in_hole or leaf is _LOST
+            in_hole = in_hole or _is_hole(leaf)
             item = _item(leaf, key)
             if item is not None and (newest is None or item.seq > newest.seq):
                 newest = item
@@ -336,9 +343,7 @@ class DamagedSnapshot(Snapshot):
         assert isinstance(cursors, _Query)
         needs = cursors.needs
         lost = [cursor for cursor, found in zip(cursors, ranges) if found.leaf is _LOST]
-        if not lost:
-            if needs is _Needs.BLOCKS and any(isinstance(found.leaf, OrphanLeaf) for found in ranges):
-                self._check_blocks(first, last)
+        if not any(_is_hole(found.leaf) for found in ranges) or (needs is _Needs.ALL and not lost):
             return super()._merged(cursors, ranges, first, last)
         if needs is _Needs.ALL:
             raise self._error(first, last)
@@ -352,7 +357,7 @@ class DamagedSnapshot(Snapshot):
         if needs is _Needs.BLOCKS:
             self._check_blocks(first, last)
         batch = super()._merged(cursors, ranges, first, last)
-        if needs is _Needs.NAME and not batch.keys:
+        if needs is _Needs.NAME and lost and not batch.keys:
             raise self._error(first, last)
         return batch
 
@@ -360,16 +365,26 @@ class DamagedSnapshot(Snapshot):
         return _item(self.damage.rebuilt(self), _KEY.pack(Zone.FS, ino, FsType.INODE, 0, 0, 0)) is not None
 
     def _check_blocks(self, first: bytes, last: bytes) -> None:
-        """Raise DamagedBlock unless the known extents of an inode have as many blocks as the inode."""
+        """Raise DamagedBlock unless the extents of an inode that count have as many blocks as the inode.
+
+        An inode does not count its preallocated blocks (spec 06 §5.2).
+        """
         ino = _KEY.unpack(first)[1]
         known = self._complete.get(ino)
         if known is None:
             value = self.lookup(_KEY.pack(Zone.FS, ino, FsType.INODE, 0, 0, 0)) or bytes(_BLOCK_COUNTS.size)
             first, last = (_KEY.pack(Zone.FS, ino, FsType.DATA_EXTENT, n, n, n & 255) for n in (0, _MAX))
-            blocks = sum(_KEY.unpack(key)[4] for batch in self.surviving(first, last) for key in batch.keys)
+            outdated = self.damage.rebuilt(self)
+            blocks = sum(
+                _KEY.unpack(key)[4]
+                for batch in self.surviving(first, last)
+                for key, extent in zip(batch.keys, batch.values)
+                if extent[_FLAGS_AT : _FLAGS_AT + 1] != bytes([ExtentFlag.UNWRITTEN]) and _item(outdated, key) is None
+            )
             known = self._complete[ino] = blocks == sum(_BLOCK_COUNTS.unpack_from(value))
         if not known:
-            raise self._error(first, last)
+            reason = self._error(first, last)
+            raise DamagedBlock(f"inode {ino} has lost extents, or its blocks were given up since: {reason}")
 
     def _error(self, first: bytes, last: bytes) -> DamagedBlock:
         """Return the error for items from `first` to `last` that are in a known hole."""
@@ -411,9 +426,8 @@ class _DamagedTree(Btree):
                 return LeafRange(block, first, last)
             if isinstance(block, str):
                 reason = block
-                leaves = self._snapshot.damage.salvaged(self._snapshot, ref, first, last) if level else []
-                if leaves:
-                    return found_leaf(self.blocks, leaves, key, first, last)
+                if level and self._lose is None:
+                    return LeafRange(self._snapshot.below_lost_parents, first, last)
                 break
             index = bisect_left(block.keys, key)
             if index:
@@ -430,8 +444,8 @@ class _DamagedTree(Btree):
         return LeafRange(_LOST, first, last)
 
 
-class _RebuiltTree(Btree):
-    """Tree of the rebuilt items, in one leaf."""
+class _OneLeaf(Btree):
+    """Tree of one leaf in memory."""
 
     def __init__(self, snapshot: DamagedSnapshot, leaf: Leaf) -> None:
         super().__init__(snapshot.blocks, Root())
@@ -458,8 +472,8 @@ def _needs(first: bytes, last: bytes) -> _Needs:
     return _Needs.NAME if is_name else _Needs.SOME
 
 
-def _searched(leaves: list[FoundLeaf]) -> str:
-    return f"a search of the device has found {len(leaves)} blocks below it"
+def _is_hole(leaf: Leaf) -> bool:
+    return leaf is _LOST or leaf is _UNSURE
 
 
 def _item(leaf: Leaf, key: bytes) -> TreeItem | None:

@@ -1,14 +1,16 @@
-"""Leaves below a damaged parent block, found by a search of the metadata device.
+"""Leaves below damaged parent blocks, found by a search of the metadata device.
 
 The leaves are whole, but nothing refers to them.  They are the blocks that are neither free nor part of another tree.
+If all records of free blocks can be read, and all other blocks are intact, the result is exact: no leaf is missing, and
+none is an older version.
 """
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -16,77 +18,145 @@ from scoutfs.format.alloc import read_list_block
 from scoutfs.format.block import (
     LARGE_BLOCK_SIZE,
     META_START_BLKNO,
+    SMALL_BLOCK_SIZE,
     BlockError,
-    BlockHeader,
     Magic,
     Ref,
     verify_block,
 )
-from scoutfs.format.btree_columns import Leaf, decode_block
-from scoutfs.format.extent import free_extent
+from scoutfs.format.btree_columns import Leaf, Parent, decode_block
+from scoutfs.format.extent import Extent, free_extent
 from scoutfs.format.keys import Key, Zone
-from scoutfs.format.logs import LogMergeComplete, LogMergeRequest, LogTrees
+from scoutfs.format.logs import LogMergeComplete, LogMergeFreeing, LogMergeRequest, LogTrees
 from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock, NotCached, StaleBlockError
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, BtreeBlocks, LeafRange, Root, after
-from scoutfs.storage.device import DeviceError
+from scoutfs.storage.device import Device, DeviceError
 
-_HEADER_SIZE = 32
+UNREADABLE = (StaleBlockError, DamagedBlock, DeviceError)
+"""Errors of a block that cannot be read."""
+
+_HEADER = struct.Struct("<4xIQQ")
+"""Magic, fsid and seq of a block."""
 _LIST = "list of blocks"
 _LAST = attrgetter("last")
 _LAST_ZONE = Zone.FS
 """The main tree and log trees have only items of this zone and lower ones."""
-_LISTS: tuple[tuple[str, dict[int, Any]], ...] = (
+_OWNERS: tuple[tuple[str, dict[int, Any]], ...] = (
     ("logs_root", {Zone.LOG_TREES: LogTrees}),
     ("srch_root", {Zone.SRCH: SrchCompact}),
-    ("log_merge", {Zone.LOG_MERGE_REQUEST: LogMergeRequest, Zone.LOG_MERGE_COMPLETE: LogMergeComplete}),
+    (
+        "log_merge",
+        {
+            Zone.LOG_MERGE_REQUEST: LogMergeRequest,
+            Zone.LOG_MERGE_COMPLETE: LogMergeComplete,
+            Zone.LOG_MERGE_FREEING: LogMergeFreeing,
+        },
+    ),
 )
-"""Trees whose items have lists of free blocks, with the structures by zone."""
-_UNREADABLE = (StaleBlockError, DamagedBlock, DeviceError)
+"""Trees whose items have lists of free blocks or leaves that do not count, with the structures by zone."""
 
 
 class FoundLeaf(NamedTuple):
-    """Leaf that no readable block refers to.
-
-    first, last: its first and last key
-    size: number of its items
-    seq: greatest seq of its items
-    """
+    """Leaf that no readable block refers to; `first` and `last` are its first and last key."""
 
     first: bytes
     last: bytes
     ref: Ref
-    size: int
-    seq: int
 
 
 class Salvaged(NamedTuple):
-    """Leaves that a search has found, and the number of damaged blocks that may be others."""
+    """Leaves that a search has found; `is_exact` is False if others may be missing, or some may be older versions."""
 
     leaves: list[FoundLeaf]
-    damaged: int
+    is_exact: bool
 
 
-def salvage(blocks: BlockReader, super_block: SuperBlock, used: set[int], first: bytes, last: bytes) -> Salvaged:
-    """Return the leaves with items from `first` to `last` that nothing refers to.  Reads all blocks in use.
+class Search:
+    """Search of a metadata device for leaves with items of files.
 
-    used: leaves of other trees, and the damaged parent
+    progress: called with the number of each block that is read
+    is_exact: False after a block that is damaged or empty, or that belongs to a list of free blocks
+    """
+
+    def __init__(self, device: Device, fsid: int, progress: Callable[[int], None] = lambda blkno: None) -> None:
+        self._device, self._fsid, self._progress = device, fsid, progress
+        self.is_exact = True
+
+    def leaves(self, extents: Iterable[Extent], *, patience: int | None = None) -> Iterator[FoundLeaf]:
+        """Yield the leaves in `extents`.  Holes of an image file are not read.
+
+        patience: number of blocks in a row that are not of the volume, after which the rest of an extent is skipped
+        """
+        for extent in extents:
+            read = misses = 0
+            for blkno in self._device.blocks_with_data(LARGE_BLOCK_SIZE, extent.start, extent.last + 1):
+                self._progress(blkno)
+                read += 1
+                try:
+                    leaf, misses = self._leaf(blkno), 0
+                except (BlockError, DeviceError):
+                    leaf, misses, self.is_exact = None, misses + 1, False
+                if leaf is not None:
+                    yield leaf
+                if misses == patience:
+                    break
+            self.is_exact &= read == extent.length
+
+    def _leaf(self, blkno: int) -> FoundLeaf | None:
+        """Return the block if it is a leaf with items of files, None if it is anything else.
+
+        Raises BlockError if it fails verification, and DeviceError.
+        """
+        data = self._device.read(blkno * LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE)
+        magic, fsid, seq = _HEADER.unpack_from(data)
+        if fsid == self._fsid:
+            data = self._device.read(blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE)
+        magic = Magic(magic) if magic in tuple(Magic) else Magic.BTREE
+        verify_block("block", data, len(data), magic, fsid=self._fsid, blkno=blkno)
+        if magic is not Magic.BTREE:
+            self.is_exact &= magic is not Magic.ALLOC_LIST
+            return None
+        leaf = decode_block(data, "block")
+        if not isinstance(leaf, Leaf) or not leaf.keys or leaf.keys[-1][0] > _LAST_ZONE:
+            return None
+        return FoundLeaf(leaf.keys[0], leaf.keys[-1], Ref(blkno, seq))
+
+
+def salvage(blocks: BlockReader, super_block: SuperBlock, used: Iterable[int], damaged: Iterable[int]) -> Salvaged:
+    """Return the leaves that nothing refers to.  Reads all blocks that are not known to be free.
+
+    used: blocks of the trees of files that can be reached, readable or not
+    damaged: blocks that could not be read; a leaf in their place may be the right one, or an older one
     """
     if not blocks.may_read:
         raise NotCached
-    found, damaged = [], 0
-    for blkno in _gaps(_free(blocks, super_block), super_block.total_meta_blocks):
-        if blkno in used:
-            continue
-        try:
-            leaf = _leaf(blocks, blkno)
-        except (BlockError, DeviceError):
-            damaged += 1
-            continue
-        if leaf is not None and leaf.first <= last and first <= leaf.last:
-            found.append(leaf)
-    return Salvaged(found, damaged)
+    known = [Extent(blkno, 1) for blkno in damaged]
+    suspects = list(Search(blocks.device, blocks.fsid).leaves(known))
+    known += [Extent(blkno, 1) for blkno in used]
+    knows_free = _add_free(blocks, super_block, known)
+    search = Search(blocks.device, blocks.fsid)
+    leaves = list(search.leaves(_gaps(known, super_block.total_meta_blocks)))
+    return Salvaged(leaves + suspects, knows_free and search.is_exact and not suspects)
+
+
+def free_extents(blocks: BtreeBlocks, allocator: Any) -> Iterator[Extent]:
+    """Yield the extents of a parsed `AllocRoot`.  Raises the errors of `Btree`."""
+    for item in Btree(blocks, Root.of(allocator.root)).items(last=Key(Zone.FREE_EXTENT_ORDER).sort_bytes):
+        if item.key[0] == Zone.FREE_EXTENT_BLKNO:
+            yield free_extent(Key.from_sort_bytes(item.key))
+
+
+def free_data(blocks: BlockReader, super_block: SuperBlock) -> Iterator[Extent]:
+    """Yield the free extents of the data device, as far as their trees can be read."""
+    allocators = [super_block.raw.data_alloc]
+    with suppress(*UNREADABLE):
+        for parsed in _parsed(blocks, super_block.raw.logs_root, {Zone.LOG_TREES: LogTrees}):
+            allocators += [parsed.data_avail, parsed.data_freed]
+    for allocator in allocators:
+        with suppress(*UNREADABLE):
+            yield from free_extents(blocks, allocator)
 
 
 def layers(leaves: Iterable[FoundLeaf]) -> list[list[FoundLeaf]]:
@@ -102,110 +172,82 @@ def layers(leaves: Iterable[FoundLeaf]) -> list[list[FoundLeaf]]:
     return found
 
 
-def without_overlaps(leaves: Iterable[FoundLeaf]) -> list[FoundLeaf]:
-    """Return those leaves without overlaps that have the most items, in the order of keys.
-
-    The leaves of one tree do not overlap.  A leftover of a merged log tree overlaps many of them.
-    """
-    leaves = sorted(leaves, key=_LAST)
-    ends = [leaf.last for leaf in leaves]
-    best: list[tuple[int, int]] = [(0, 0)]
-    """For each number of leaves: the most items among them, and their greatest seq."""
-    before = []
-    for number, leaf in enumerate(leaves):
-        before.append(bisect_left(ends, leaf.first, 0, number))
-        items, seq = best[before[-1]]
-        best.append(max(best[-1], (items + leaf.size, max(seq, leaf.seq))))
-    chosen = []
-    number = len(leaves)
-    while number:
-        if best[number] == best[number - 1]:
-            number -= 1
-            continue
-        chosen.append(leaves[number - 1])
-        number = before[number - 1]
-    return chosen[::-1]
-
-
-@dataclass(frozen=True, slots=True)
-class OrphanLeaf(Leaf):
-    """Leaf that was found without its parent: others may be missing."""
-
-
 class FoundTree(Btree):
-    """Tree of leaves that were found without their parents."""
+    """Tree of leaves that were found without their parents; they do not overlap, and are in the order of keys."""
 
     def __init__(self, blocks: BtreeBlocks, leaves: list[FoundLeaf]) -> None:
         super().__init__(blocks, Root(leaves[0].ref, 1))
         self._leaves = leaves
 
     def leaf(self, key: bytes) -> LeafRange:
-        """Return the leaf that covers `key`."""
-        return found_leaf(self.blocks, self._leaves, key, FIRST_KEY, LAST_KEY)
+        """Return the leaf that covers `key`, or an empty one behind the last leaf."""
+        leaves = self._leaves
+        index = bisect_left(leaves, key, key=_LAST)
+        first = after(leaves[index - 1].last) if index else FIRST_KEY
+        if index == len(leaves):
+            return LeafRange(Leaf((), (), (), ()), first, LAST_KEY)
+        leaf = self.blocks.btree_block(leaves[index].ref, 0)
+        assert isinstance(leaf, Leaf)
+        return LeafRange(leaf, first, leaves[index].last)
 
 
-def found_leaf(blocks: BtreeBlocks, leaves: list[FoundLeaf], key: bytes, first: bytes, last: bytes) -> LeafRange:
-    """Return the leaf that covers `key` in a range of keys, or an empty one behind the last leaf."""
-    index = bisect_left(leaves, key, key=_LAST)
-    if index:
-        first = max(first, after(leaves[index - 1].last))
-    if index == len(leaves):
-        return LeafRange(OrphanLeaf((), (), (), ()), first, last)
-    leaf = blocks.btree_block(leaves[index].ref, 0)
-    assert isinstance(leaf, Leaf)
-    found = OrphanLeaf(leaf.keys, leaf.seqs, leaf.flags, leaf.values)
-    return LeafRange(found, first, min(last, leaves[index].last))
-
-
-def _leaf(blocks: BlockReader, blkno: int) -> FoundLeaf | None:
-    """Return the block if it is a leaf with items of files, None if it is anything else.
-
-    Raises BlockError if it fails verification, and DeviceError.
-    """
-    data = blocks.device.read(blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE)
-    header = BlockHeader.parse(data[:_HEADER_SIZE])
-    what = blocks.name(Ref(blkno, header.seq), "block")
-    magic = Magic(header.magic) if header.magic in tuple(Magic) else Magic.BTREE
-    verify_block(what, data, LARGE_BLOCK_SIZE, magic, fsid=blocks.fsid, blkno=blkno)
-    if magic is not Magic.BTREE:
-        return None
-    leaf = decode_block(data, what)
-    if not isinstance(leaf, Leaf) or not leaf.keys or leaf.keys[-1][0] > _LAST_ZONE:
-        return None
-    return FoundLeaf(leaf.keys[0], leaf.keys[-1], Ref(blkno, header.seq), len(leaf.keys), max(leaf.seqs))
-
-
-def _gaps(extents: Iterable[tuple[int, int]], total: int) -> Iterator[int]:
-    """Yield the blocks of the device that are not in `extents`, given as (first block, number of blocks)."""
+def _gaps(extents: Iterable[Extent], total: int) -> Iterator[Extent]:
+    """Yield the runs of blocks of the device that are not in `extents`."""
     at = META_START_BLKNO
-    for start, length in sorted(extents):
-        yield from range(at, min(start, total))
+    for start, length in [*sorted(extents), (total, 0)]:
+        if at < min(start, total):
+            yield Extent(at, min(start, total) - at)
         at = max(at, start + length)
-    yield from range(at, total)
 
 
-def _free(blocks: BlockReader, super_block: SuperBlock) -> Iterator[tuple[int, int]]:
-    """Yield the free blocks as (first block, number of blocks), as far as they can be read."""
+def _add_free(blocks: BlockReader, super_block: SuperBlock, known: list[Extent]) -> bool:
+    """Add the blocks to `known` that are free, or belong to a merge; return False if some of them may be missing.
+
+    The lists of lost log trees and compactions do not count: the search meets their blocks.
+    """
     raw = super_block.raw
-    for allocator in raw.meta_alloc:
-        with suppress(*_UNREADABLE):
-            for item in Btree(blocks, Root.of(allocator.root)).items():
-                if item.key[0] == Zone.FREE_EXTENT_BLKNO:
-                    yield free_extent(Key.from_sort_bytes(item.key))
+    sources = [free_extents(blocks, allocator) for allocator in raw.meta_alloc]
     heads = [*raw.server_meta_avail, *raw.server_meta_freed]
-    for name, structures in _LISTS:
-        with suppress(*_UNREADABLE):
-            for item in Btree(blocks, Root.of(raw[name])).items():
-                structure = structures.get(item.key[0])
-                if structure is not None and len(item.value) == structure.sizeof():
-                    parsed = structure.parse(item.value)
-                    heads += [parsed.meta_avail, parsed.meta_freed]
-    for head in heads:
-        with suppress(*_UNREADABLE, BlockError):
-            ref = Ref(head.ref.blkno, head.ref.seq)
-            while ref.blkno:
-                # the list itself is not a leaf either
-                yield ref.blkno, 1
-                block = read_list_block(blocks.read(ref, Magic.ALLOC_LIST, _LIST), blocks.name(ref, _LIST))
-                yield from ((blkno, 1) for blkno in block.blknos)
-                ref = block.next
+    knows_all = True
+    for name, structures in _OWNERS:
+        try:
+            for parsed in _parsed(blocks, raw[name], structures):
+                heads += [parsed[field] for field in ("meta_avail", "meta_freed") if field in parsed]
+                if "remain" in parsed or "key" in parsed:
+                    # The result of a merge that is not spliced yet, or a merged log tree that is not freed yet.
+                    sources.append(_tree_blocks(blocks, Root.of(parsed.root)))
+        except UNREADABLE:
+            knows_all &= name != "log_merge"
+    for source in [*sources, *(_list_blocks(blocks, head) for head in heads)]:
+        try:
+            for extent in source:
+                known.append(extent)
+        except (*UNREADABLE, BlockError):
+            knows_all = False
+    return knows_all
+
+
+def _parsed(blocks: BlockReader, root: Any, structures: dict[int, Any]) -> Iterator[Any]:
+    for item in Btree(blocks, Root.of(root)).items():
+        structure = structures.get(item.key[0])
+        if structure is not None and len(item.value) == structure.sizeof():
+            yield structure.parse(item.value)
+
+
+def _list_blocks(blocks: BlockReader, head: Any) -> Iterator[Extent]:
+    """Yield the blocks in a list, and those of the list itself."""
+    ref = Ref(head.ref.blkno, head.ref.seq)
+    while ref.blkno:
+        yield Extent(ref.blkno, 1)
+        block = read_list_block(blocks.read(ref, Magic.ALLOC_LIST, _LIST), blocks.name(ref, _LIST))
+        yield from (Extent(blkno, 1) for blkno in block.blknos)
+        ref = block.next
+
+
+def _tree_blocks(blocks: BlockReader, root: Root) -> Iterator[Extent]:
+    pending = [(root.ref, root.height - 1)] if root.height else []
+    while pending:
+        ref, level = pending.pop()
+        yield Extent(ref.blkno, 1)
+        if level and isinstance(block := blocks.btree_block(ref, level), Parent):
+            pending += [(child, level - 1) for child in block.refs]

@@ -1,6 +1,6 @@
 """Repair of a volume: its metadata is rebuilt from every item that can be read, and one super block makes that count.
 
-sorter              sorting in limited memory
+doubts              inodes that a repair cannot vouch for, and the files of its report
 surviving           readable items of files, also from leaves below damaged blocks
 table               numbers that belong to inodes
 inodes, attributes  items of each inode

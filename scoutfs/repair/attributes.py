@@ -17,13 +17,14 @@ class AttributeMender:
     """Keeps the attributes of inode `ino` that are whole, and drops the others.
 
     greatest_id: greatest attribute id that is kept
+    is_incomplete: True if an attribute was dropped
     lost_acl: True if a damaged access control list was dropped
     holds: True while the inode may turn out to be lost; `release` writes its attributes then
     """
 
     def __init__(self, ino: int, output: Output) -> None:
         self.greatest_id = -1
-        self.lost_acl = False
+        self.is_incomplete = self.lost_acl = False
         self.holds = False
         self._held: list[tuple[Attribute, list[Item]]] = []
         self._ino, self._output = ino, output
@@ -53,6 +54,7 @@ class AttributeMender:
             self.lost_acl = True
         if attribute is None or attribute.name in self._names or set(report.counts) - {Kind.XATTR_HASH}:
             self._output.dropped_attributes += 1
+            self.is_incomplete = True
             return
         self._names.add(attribute.name)
         self.greatest_id = max(self.greatest_id, attribute.id)

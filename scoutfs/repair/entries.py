@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from enum import IntEnum
 from itertools import groupby
 from typing import NamedTuple
@@ -13,8 +13,9 @@ from scoutfs.format.btree import Item
 from scoutfs.format.dirent import FIRST_POS, NAME_MAX, DirentType, is_possible_name
 from scoutfs.format.hashes import dirent_name_hash
 from scoutfs.format.keys import FsType, Key, Zone
+from scoutfs.host.sorter import Sorter
+from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.output import NEW_SEQ, Output
-from scoutfs.repair.sorter import Sorter
 from scoutfs.repair.table import ROOT, InodeTable
 
 LOST_FOUND = b"lost+found"
@@ -23,6 +24,7 @@ LOST_FOUND = b"lost+found"
 _DIRENT = struct.Struct("<QQQB7x")
 _RECORD = struct.Struct(">QQBQQ")
 _POS_MAX = 1 << 62
+_MASK = 2**64 - 1
 
 
 class Copy(IntEnum):
@@ -44,10 +46,13 @@ class Entry(NamedTuple):
 
 
 class Entries:
-    """All copies of all entries, then the entries that they agree on."""
+    """All copies of all entries, then the entries that they agree on.
 
-    def __init__(self, table: InodeTable, output: Output) -> None:
-        self._table, self._output = table, output
+    doubts: inodes whose copies may be outdated
+    """
+
+    def __init__(self, table: InodeTable, output: Output, doubts: Container[int], named: Named) -> None:
+        self._table, self._output, self._doubts, self._named = table, output, doubts, named
         self._copies, self._entries = Sorter(), Sorter()
         self._displaced: list[Entry] = []
         self.dropped = 0
@@ -61,24 +66,26 @@ class Entries:
     def add(self, directory: int, pos: int, copy: Copy, item: Item) -> None:
         """Add a copy; the keys of the items tell more than their values."""
         ino = item.key.first if copy is Copy.LINK else int.from_bytes(item.value[:8], "little")
-        self._copies.add(_RECORD.pack(directory, pos, copy, ino, item.seq) + item.value[_DIRENT.size :])
+        # Later positions come first: of two entries with the same name, the later one has replaced the other.
+        self._copies.add(_RECORD.pack(directory, _MASK - pos, copy, ino, item.seq) + item.value[_DIRENT.size :])
 
     def missing_directories(self) -> list[int]:
         """Return directories that do not exist, although inodes have links to them."""
         missing = []
         for directory, group in groupby(self._copies, key=lambda record: record[:8]):
             ino = int.from_bytes(directory, "big")
-            if self._table.find(ino) is None and any(record[16] == Copy.LINK for record in group):
+            if self._table.find(ino) is None and any(copies[-1][0] is Copy.LINK for copies in self._positions(group)):
                 missing.append(ino)
         return missing
 
     def resolve(self) -> None:
         """Decide for each position which entry is there, and break cycles of directories."""
-        for directory, group in groupby(map(_unpacked, self._copies), key=lambda copy: copy[1].directory):
-            if self._table.is_directory(directory):
-                self._resolve_directory(list_of_positions(group))
+        for directory, group in groupby(self._copies, key=lambda record: record[:8]):
+            if self._table.is_directory(int.from_bytes(directory, "big")):
+                self._resolve_directory(self._positions(group))
             else:
-                self.dropped += 1
+                for copies in self._positions(group):
+                    self._drop(copies[-1][1])
         self._copies.close()
 
     def write(self) -> None:
@@ -90,7 +97,7 @@ class Entries:
                 index = self._table.find(entry.ino)
                 assert index is not None
                 self._table.parents[index] = 0
-                self.dropped += 1
+                self._drop(entry)
             else:
                 self._write(entry)
         for entry in self._displaced:
@@ -124,12 +131,33 @@ class Entries:
         pos = max(self._table.last_pos[index] + 1, FIRST_POS)
         self._write(Entry(directory, pos, ino, name, NEW_SEQ))
 
+    def _positions(self, records: Iterator[bytes]) -> Iterator[list[tuple[Copy, Entry]]]:
+        """Yield the copies of each position of a directory, but not those of entries that were removed.
+
+        An entry was removed if only one of its two inodes has copies, and only this one is doubtful.
+        """
+        for _, group in groupby(map(_unpacked, records), key=lambda copy: copy[1].pos):
+            copies = list(group)
+            (first, entry), (last, _) = copies[0], copies[-1]
+            if first is Copy.LINK or last is not Copy.LINK:
+                has, lacks = (entry.ino, entry.directory) if first is Copy.LINK else (entry.directory, entry.ino)
+                if has in self._doubts and lacks not in self._doubts:
+                    continue
+            yield copies
+
+    def _drop(self, entry: Entry) -> None:
+        self.dropped += 1
+        if self._table.find(entry.ino) is None:
+            self._named.add_lost(entry.ino, entry.directory, entry.name)
+        else:
+            self._named.add(entry.ino, Reason.CHANGED_NAME)
+
     def _resolve_directory(self, positions: Iterator[list[tuple[Copy, Entry]]]) -> None:
         names: set[int] = set()
         for copies in positions:
             entry = self._chosen(copies)
             if entry is None:
-                self.dropped += 1
+                self._drop(copies[0][1])
                 continue
             name = entry.name
             if not is_possible_name(name) or not name:
@@ -139,10 +167,12 @@ class Entries:
                 number += 1
                 name = entry.name[: NAME_MAX - 8] + b"~%d" % number
             names.add(hash(name))
-            self.renamed += name != entry.name
+            if name != entry.name:
+                self.renamed += 1
+                self._named.add(entry.ino, Reason.CHANGED_NAME)
             entry = entry._replace(name=name)
             if FIRST_POS <= entry.pos < _POS_MAX:
-                self._entries.add(_RECORD.pack(entry.directory, entry.pos, 0, entry.ino, entry.seq) + name)
+                self._entries.add(_RECORD.pack(entry.directory, _MASK - entry.pos, 0, entry.ino, entry.seq) + name)
             else:
                 self._displaced.append(entry)
 
@@ -157,6 +187,8 @@ class Entries:
                 if self._table.parents[index] or entry.ino == entry.directory:
                     continue
                 self._table.parents[index] = entry.directory
+            if len(votes) > 1 and votes[entry.ino, entry.name] == 1:
+                self._named.add(entry.ino, Reason.CHANGED_NAME)
             return entry
         return None
 
@@ -187,12 +219,6 @@ class Entries:
             self._output.item(key, value, entry.seq)
 
 
-def list_of_positions(copies: Iterator[tuple[Copy, Entry]]) -> Iterator[list[tuple[Copy, Entry]]]:
-    """Yield the copies of each position."""
-    for _, group in groupby(copies, key=lambda copy: copy[1].pos):
-        yield list(group)
-
-
 def _unpacked(record: bytes) -> tuple[Copy, Entry]:
     directory, pos, copy, ino, seq = _RECORD.unpack_from(record)
-    return Copy(copy), Entry(directory, pos, ino, record[_RECORD.size :], seq)
+    return Copy(copy), Entry(directory, _MASK - pos, ino, record[_RECORD.size :], seq)

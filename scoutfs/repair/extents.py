@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import heapq
 import struct
-from collections.abc import Callable, Iterator
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Iterator
+from itertools import pairwise
 from typing import NamedTuple
 
 from scoutfs.format.block import DATA_START_BLKNO
 from scoutfs.format.extent import Extent, ExtentFlag, data_extent_key
+from scoutfs.host.sorter import Sorter
+from scoutfs.metadata.claims import Claim, conflicts
+from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.output import Output
-from scoutfs.repair.sorter import Sorter
 
 _BLOCKS_MAX = 1 << 52
-_RECORD = struct.Struct(">QQQQBQ")
-_BLOCKS = struct.Struct(">QQ")
 _VALUE = struct.Struct("<QB7x")
 _KNOWN = int(ExtentFlag.OFFLINE | ExtentFlag.UNWRITTEN)
 
@@ -58,6 +62,28 @@ class FileExtent(NamedTuple):
         return self._replace(length=end - self.start) if end > self.start else None
 
 
+def without_overlaps(extents: list[FileExtent]) -> list[FileExtent]:
+    """Return the extents of a file in ascending order; of those that overlap, only the parts that count.
+
+    The newest one counts.  Of equally old ones, data on the device is worth more than a note that data is offline.
+    """
+    if all(one.end <= other.start for one, other in pairwise(extents)):
+        return extents
+    kept: list[FileExtent] = []
+    for extent in sorted(extents, key=lambda extent: (-extent.seq, not extent.blkno)):
+        index = bisect_right(kept, extent.start, key=lambda other: other.end)
+        rest: FileExtent | None = extent
+        while rest is not None and index < len(kept) and (other := kept[index]).start < rest.end:
+            if (before := rest.shortened(other.start)) is not None:
+                kept.insert(index, before)
+                index += 1
+            rest = rest.without_first(other.end - rest.start)
+            index += 1
+        if rest is not None:
+            kept.insert(index, rest)
+    return kept
+
+
 class Extents:
     """Extents of all files.
 
@@ -65,10 +91,10 @@ class Extents:
     copied: number of extents that shared blocks with another one, and have their own now
     """
 
-    def __init__(self, data_total: int, output: Output) -> None:
-        self._total, self._output = data_total, output
+    def __init__(self, data_total: int, output: Output, named: Named) -> None:
+        self._total, self._output, self._named = data_total, output, named
         self._extents = Sorter()
-        self._moved: set[bytes] = set()
+        self._removed: set[Claim] = set()
         self.copied = 0
 
     def placed(self, extent: FileExtent) -> FileExtent | None:
@@ -91,9 +117,39 @@ class Extents:
     def add(self, ino: int, extent: FileExtent) -> None:
         """Add an extent of inode `ino`."""
         if extent.blkno:
-            self._extents.add(_RECORD.pack(extent.blkno, extent.length, ino, extent.start, extent.flags, extent.seq))
+            self._extents.add(Claim(extent.blkno, extent.length, ino, extent.start, extent.flags, extent.seq).build())
         else:
             self._write(ino, extent)
+
+    def resolve(self, free: Iterable[Extent], doubts: Container[int], *, may_copy: bool) -> Counter[int]:
+        """Turn outdated extents into holes, and name all files that share blocks; return the lost blocks by inode.
+
+        free: records of free space of the damaged volume
+        doubts: inodes whose extents may be outdated
+        may_copy: True if `separate` follows; otherwise the older one of two extents that share blocks is removed
+        """
+        recorded = Sorter()
+        for extent in free:
+            if extent.length and DATA_START_BLKNO <= extent.start <= extent.last < self._total:
+                recorded.add(Claim.free(extent).build())
+        outdated = set()
+        for older, newer in conflicts(map(Claim.parse, heapq.merge(self._extents, recorded))):
+            if older.ino in doubts or (newer.ino and not may_copy):
+                outdated.add(older)
+            if older.ino not in doubts:
+                for ino in {older.ino, newer.ino} - {0}:
+                    self._named.add(ino, Reason.SHARED_DATA)
+        recorded.close()
+        self._removed |= outdated
+        lost = Counter[int]()
+        for claim in outdated:
+            stale = _extent(claim)
+            if stale.is_offline:
+                self._write(claim.ino, stale._replace(blkno=0, flags=int(ExtentFlag.OFFLINE)))
+            elif stale.is_online:
+                lost[claim.ino] += claim.length
+                self._named.add(claim.ino, Reason.LOST_DATA)
+        return lost
 
     def separate(self, copy: Callable[[Extent, int], None]) -> None:
         """Give each extent that shares blocks with an earlier one a copy of them in free blocks.
@@ -103,15 +159,14 @@ class Extents:
         Call it only if all files are known: otherwise blocks that seem to be free may have data.  Without enough free
         blocks, extents stay shared.
         """
-        moving = [record for record, _, is_shared in self._sweep() if is_shared]
+        moving = [claim for claim, end in self._sweep() if claim.blkno < end]
         if not moving:
             return
         gaps = self._gaps()
         gap = next(gaps, None)
         moved = []
-        for record in moving:
-            blkno, length, ino, start, flags, seq = _RECORD.unpack(record)
-            rest: FileExtent | None = FileExtent(start, length, blkno, flags, seq)
+        for claim in moving:
+            rest: FileExtent | None = _extent(claim)
             pieces = []
             while rest is not None and gap is not None:
                 length = min(rest.length, gap.length)
@@ -120,71 +175,37 @@ class Extents:
                 rest = rest.without_first(length)
             if rest is not None:
                 break
-            moved.append((record, ino, pieces))
-        for record, ino, pieces in moved:
-            self._moved.add(record)
+            moved.append((claim, pieces))
+        for claim, pieces in moved:
+            self._removed.add(claim)
             for piece, blkno in pieces:
                 if piece.is_online:
                     copy(Extent(piece.blkno, piece.length), blkno)
-                self.add(ino, piece._replace(blkno=blkno))
+                self.add(claim.ino, piece._replace(blkno=blkno))
         self.copied = len(moved)
-
-    def drop_older(self) -> dict[int, tuple[int, int]]:
-        """Drop each extent whose blocks another file has got since; return the online and offline blocks by inode.
-
-        Call it instead of `separate` if items are lost: then an older version of an item may be all that is left.
-        """
-        dropped: dict[int, tuple[int, int]] = {}
-        while victims := set(self._older()):
-            for record in victims:
-                blkno, length, ino, start, flags, seq = _RECORD.unpack(record)
-                extent = FileExtent(start, length, blkno, flags, seq)
-                online, offline = dropped.get(ino, (0, 0))
-                dropped[ino] = online + length * extent.is_online, offline + length * extent.is_offline
-            self._moved |= victims
-        return dropped
-
-    def _older(self) -> Iterator[bytes]:
-        """Yield the older one of two extents that share blocks."""
-        last, last_end, last_seq = b"", 0, 0
-        for record, _, _ in self._sweep():
-            blkno, length, _, _, _, seq = _RECORD.unpack(record)
-            if blkno < last_end:
-                yield last if seq > last_seq else record
-            if blkno >= last_end or seq > last_seq:
-                last, last_end, last_seq = record, blkno + length, seq
 
     def free(self) -> Iterator[Extent]:
         """Write the items of all extents, and yield the blocks between them."""
-        end = DATA_START_BLKNO
-        for record, end_before, _ in self._sweep():
-            blkno, length, ino, start, flags, seq = _RECORD.unpack(record)
-            if blkno > end_before:
-                yield Extent(end_before, blkno - end_before)
-            end = max(end_before, blkno + length)
-            self._write(ino, FileExtent(start, length, blkno, flags, seq))
-        if end < self._total:
-            yield Extent(end, self._total - end)
+        for claim, _ in self._sweep():
+            self._write(claim.ino, _extent(claim))
+        return self._gaps()
 
     def _gaps(self) -> Iterator[Extent]:
         end = DATA_START_BLKNO
-        for record, end_before, _ in self._sweep():
-            blkno, length, *_ = _RECORD.unpack(record)
-            if blkno > end_before:
-                yield Extent(end_before, blkno - end_before)
-            end = max(end_before, blkno + length)
+        for claim, end_before in self._sweep():
+            if claim.blkno > end_before:
+                yield Extent(end_before, claim.blkno - end_before)
+            end = max(end_before, claim.end)
         if end < self._total:
             yield Extent(end, self._total - end)
 
-    def _sweep(self) -> Iterator[tuple[bytes, int, bool]]:
-        """Yield each extent with the end of all before it, and True if it shares blocks with them."""
+    def _sweep(self) -> Iterator[tuple[Claim, int]]:
+        """Yield each extent with the end of all before it."""
         end = DATA_START_BLKNO
-        for record in self._extents:
-            if record in self._moved:
-                continue
-            blkno, length = _BLOCKS.unpack_from(record)
-            yield record, end, blkno < end
-            end = max(end, blkno + length)
+        for claim in map(Claim.parse, self._extents):
+            if claim not in self._removed:
+                yield claim, end
+                end = max(end, claim.end)
 
     def close(self) -> None:
         """Delete everything."""
@@ -193,3 +214,7 @@ class Extents:
     def _write(self, ino: int, extent: FileExtent) -> None:
         key = data_extent_key(ino, Extent(extent.start, extent.length))
         self._output.item(key, _VALUE.pack(extent.blkno, extent.flags), extent.seq)
+
+
+def _extent(claim: Claim) -> FileExtent:
+    return FileExtent(claim.start, claim.length, claim.blkno, claim.flags, claim.seq)

@@ -8,11 +8,11 @@ from typing import Any
 from scoutfs.format.alloc import build_list_block
 from scoutfs.format.block import META_START_BLKNO, Ref
 from scoutfs.format.extent import Extent, free_extent_keys
+from scoutfs.host.sorter import Sorter
 from scoutfs.metadata.block_lists import NO_LIST, ListHead
 from scoutfs.metadata.free_extents import AllocatorRoot
 from scoutfs.repair.new_blocks import NewBlocks, new_seq
 from scoutfs.repair.output import NEW_SEQ
-from scoutfs.repair.sorter import Sorter
 from scoutfs.repair.tree import BlockSource, TreeBuilder, blocks_for
 
 _LIST_LENGTH = 1024

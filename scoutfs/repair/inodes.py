@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import stat
 import struct
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
+from operator import attrgetter
 from types import MappingProxyType
 
 from scoutfs.files.data.writing import SIZE_MAX
 from scoutfs.files.inode import Inode, decode_inode, encode_inode
+from scoutfs.files.outdated import is_truncated
 from scoutfs.format.block import SMALL_BLOCK_SIZE, BlockError, FormatError
 from scoutfs.format.btree import Item
 from scoutfs.format.dirent import DirentType
@@ -16,11 +18,12 @@ from scoutfs.format.extent import data_extent
 from scoutfs.format.inode import FIRST_READDIR_POS, InodeFlag
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.format.parts import split_target
+from scoutfs.host.sorter import Sorter
 from scoutfs.repair.attributes import AttributeMender
+from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.entries import Copy, Entries
-from scoutfs.repair.extents import Extents, FileExtent
+from scoutfs.repair.extents import Extents, FileExtent, without_overlaps
 from scoutfs.repair.output import NEW_SEQ, Output
-from scoutfs.repair.sorter import Sorter
 from scoutfs.repair.table import ROOT, InodeTable
 
 _FORMATS: Mapping[DirentType, int] = MappingProxyType(
@@ -40,6 +43,7 @@ _COUNTER_MAX = 1 << 63
 _NANOSECONDS = struct.Struct("<96x" + "8xI4x" * 4)
 _NANOSECONDS_MAX = 999_999_999
 _TYPE_OFFSET = 24
+_VISIBLE = attrgetter("mode", "uid", "gid", "flags", "size")
 
 
 class InodeMender:
@@ -50,16 +54,20 @@ class InodeMender:
     """
 
     def __init__(
-        self, table: InodeTable, output: Output, entries: Entries, extents: Extents, fmt_vers: int, now: int
+        self,
+        table: InodeTable,
+        output: Output,
+        entries: Entries,
+        extents: Extents,
+        doubts: Container[int],
+        named: Named,
+        fmt_vers: int,
+        now: int,
     ) -> None:
         self._table, self._output, self._entries, self._extents = table, output, entries, extents
-        self._fmt_vers, self._now = fmt_vers, now
+        self._doubts, self._named, self._fmt_vers, self._now = doubts, named, fmt_vers, now
         self._records = Sorter()
         self._begin(0)
-        self.made: set[int] = set()
-        """Inodes whose item was lost."""
-        self.lost_data: list[int] = []
-        """Files with fewer blocks than recorded."""
 
     def _begin(self, ino: int) -> None:
         self._ino = ino
@@ -71,7 +79,7 @@ class InodeMender:
         self._file: list[FileExtent] = []
         self._blocks = [0, 0]
         self._last_written = -1
-        self._written_end = 0
+        self._has_invalid_extents = False
 
     def take(self, item: Item) -> None:
         """Take the next item."""
@@ -122,36 +130,14 @@ class InodeMender:
         blkno, flags = int.from_bytes(item.value[:8], "little"), item.value[8]
         extent = self._extents.placed(FileExtent(place.start, place.length, blkno, flags, item.seq))
         if extent is not None:
-            extent = extent.without_first(max(0, self._written_end - extent.start))
-        if extent is not None:
             self._file.append(extent)
-            self._end_extent()
-
-    def _end_extent(self) -> None:
-        """Write the extent before the last one, after resolving an overlap of the two."""
-        if len(self._file) < 2:
-            return
-        before, extent = self._file
-        if extent.start < before.end:
-            # Data on the device is worth more than a note that data is offline.
-            if before.blkno or not extent.blkno:
-                kept = extent.without_first(before.end - extent.start)
-                self._file = [before, kept] if kept else [before]
-                if not kept:
-                    return
-            else:
-                shorter = before.shortened(extent.start)
-                self._file = [shorter, extent] if shorter else [extent]
-                if not shorter:
-                    return
-        self._write_extent(self._file.pop(0))
+        self._has_invalid_extents |= extent is None or extent.flags != flags
 
     def _write_extent(self, extent: FileExtent) -> None:
         self._blocks[0] += extent.length if extent.is_online else 0
         self._blocks[1] += extent.length if extent.is_offline else 0
         if extent.is_online:
             self._last_written = extent.end - 1
-        self._written_end = extent.end
         self._extents.add(self._ino, extent)
 
     def finish(self) -> None:
@@ -159,23 +145,42 @@ class InodeMender:
         if not self._ino:
             return
         self._attributes.finish()
-        for extent in self._file:
+        if self._inode and self._stored and self._ino in self._doubts:
+            later = self._inode, self._stored.seq
+            self._file = [one for one in self._file if not is_truncated(*later, one.end, one.flags, one.seq)]
+        extents = without_overlaps(self._file)
+        for extent in extents:
             self._write_extent(extent)
         if self._kind is None:
             return
         inode = self._inode
         if inode is None:
             inode = self.new_inode(self._ino, self._kind)
-            self.made.add(self._ino)
         target = self._whole_target() if self._kind is DirentType.LNK else b""
         if target is None:
             return
         self._attributes.release()
-        if inode.nlink and inode.is_regular and sum(self._blocks) < inode.online_blocks + inode.offline_blocks:
-            self.lost_data.append(self._ino)
+        if self._inode is None:
+            self._named.add(self._ino, Reason.LOST_ATTRIBUTES)
         mended = self._mended(inode, self._kind, target)
+        is_short = inode.is_regular and sum(self._blocks) < inode.online_blocks + inode.offline_blocks
+        # Older versions of extents are no loss.
+        is_cut = extents != self._file and self._ino not in self._doubts
+        if inode.nlink and (is_short or is_cut or self._has_invalid_extents):
+            self._named.add(self._ino, Reason.LOST_DATA)
+        if self._attributes.is_incomplete or (self._stored and self._is_changed(inode, mended, target)):
+            self._named.add(self._ino, Reason.CHANGED_ATTRIBUTES)
         self._table.add(self._ino, self._kind, unlinked=not inode.nlink)
         self.record(mended, self._stored)
+
+    def _is_changed(self, stored: Inode, mended: Inode, target: bytes) -> bool:
+        """Return True if programs may see other attributes or another target than before the damage."""
+        assert self._stored is not None
+        if max(_NANOSECONDS.unpack_from(self._stored.value)) > _NANOSECONDS_MAX:
+            return True
+        if mended.is_symlink and b"".join(part.value for part in self._target) != target + b"\0":
+            return True
+        return _VISIBLE(stored) != _VISIBLE(mended)
 
     def new_inode(self, ino: int, kind: DirentType) -> Inode:
         """Return an inode for which no item exists."""

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.srch import Entry
-from scoutfs.repair.sorter import Sorter
+from scoutfs.host.sorter import Sorter
 
 NEW_SEQ = 1
 """Seq of items that a repair creates or changes: every later change is newer."""

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from scoutfs.client.volume.search_log import SearchLog
 from scoutfs.files.inode import decode_inode
+from scoutfs.files.namespace import links
 from scoutfs.format.block import DATA_START_BLKNO, SMALL_BLOCK_SIZE
 from scoutfs.format.btree import Item
 from scoutfs.format.dirent import DirentType
@@ -27,7 +29,9 @@ from scoutfs.fsck.quota import check_rule
 from scoutfs.fsck.report import Report
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import NO_ROOT, Root
+from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.metadata.writer import BlockWriter
+from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.entries import LOST_FOUND, Entries
 from scoutfs.repair.extents import Extents
 from scoutfs.repair.free_space import free_metadata, free_tree
@@ -50,17 +54,13 @@ class Rebuilt:
     """Result of a rebuild.
 
     fields: new fields of the super block
-    lost_found: inodes that got a name in lost+found
-    made: inodes whose own item was lost
-    lost_data: files with fewer blocks than recorded: the others read as zeros
+    named: all files that may differ from what they were before the damage
     counts: numbers of other things that were dropped or changed
     """
 
     fields: Mapping[str, Any]
-    lost_found: list[int] = field(default_factory=list)
-    made: list[int] = field(default_factory=list)
-    lost_data: list[int] = field(default_factory=list)
-    counts: Mapping[str, int] = field(default_factory=dict)
+    named: Named
+    counts: Mapping[str, int]
 
 
 def rebuild(
@@ -83,9 +83,10 @@ def rebuild(
     output = Output(raw.seq if raw.seq < _COUNTER_MAX else _COUNTER_MAX - 1)
     table = InodeTable()
     data_total = min(super_block.total_data_blocks, data.size // SMALL_BLOCK_SIZE)
-    entries, extents = Entries(table, output), Extents(max(data_total, DATA_START_BLKNO), output)
-    inodes = InodeMender(table, output, entries, extents, super_block.fmt_vers, now)
-    survivors = SurvivingItems(meta, super_block, evidence, progress)
+    survivors, named = SurvivingItems(meta, super_block, evidence, progress), Named()
+    entries = Entries(table, output, survivors.doubts, named)
+    extents = Extents(max(data_total, DATA_START_BLKNO), output, named)
+    inodes = InodeMender(table, output, entries, extents, survivors.doubts, named, super_block.fmt_vers, now)
     for item in survivors:
         if item.key.zone != Zone.FS:
             _keep_rule(item, output)
@@ -97,18 +98,21 @@ def rebuild(
         if table.find(ino) is None:
             table.add(ino, DirentType.DIR)
             inodes.record(inodes.new_inode(ino, DirentType.DIR))
-            inodes.made.add(ino)
+            named.add(ino, Reason.LOST_ATTRIBUTES)
     entries.resolve()
     entries.write()
     next_ino = max(_FIRST_FREE_INO, table.inos[-1] + 1)
     if next_ino <= raw.next_ino < _COUNTER_MAX:
         next_ino = raw.next_ino
+    for ino in table.inos:
+        if ino in survivors.doubts:
+            named.add(ino, Reason.OLDER)
     found = entries.unnamed()
+    for ino in found:
+        named.add(ino, Reason.LOST_FOUND)
     next_ino += _name(found, table, entries, inodes, next_ino)
-    dropped: Mapping[int, tuple[int, int]] = {}
-    if evidence.lost:
-        dropped = extents.drop_older()
-    else:
+    dropped = extents.resolve(survivors.free_data(), survivors.doubts, may_copy=not evidence.lost)
+    if not evidence.lost:
         extents.separate(lambda old, new: _copy(data, old, new))
     greatest_seq = _write_inodes(table, inodes, output, super_block.fmt_vers, dropped)
     blocks = NewBlocks(meta, super_block.fsid, evidence)
@@ -117,8 +121,10 @@ def rebuild(
     builder = TreeBuilder(super_block.fsid, blocks)
     for new in output.items():
         builder.add(*new)
+    fs_root = builder.finish()
+    named.find_paths(partial(_paths, Snapshot(BlockReader(meta, super_block.fsid), Roots(fs_root))))
     fields = {
-        "fs_root": builder.finish().fields(),
+        "fs_root": fs_root.fields(),
         "srch_root": _search_file(meta, super_block.fsid, blocks, output).fields(),
         "data_alloc": data_alloc.fields(),
         "next_ino": next_ino,
@@ -135,7 +141,12 @@ def rebuild(
         "dropped_attributes": output.dropped_attributes,
         "copied_extents": extents.copied,
     }
-    return Rebuilt(fields, found, sorted(inodes.made), sorted({*inodes.lost_data, *dropped}), counts)
+    return Rebuilt(fields, named, counts)
+
+
+def _paths(items: Snapshot, ino: int) -> list[bytes]:
+    """Return the absolute paths of an inode."""
+    return [b"/"] if ino == ROOT else [b"/" + path for path, _ in links.paths(items, ino)]
 
 
 def _copy(data: Device, old: Extent, new: int) -> None:
@@ -170,11 +181,11 @@ def _name(found: list[int], table: InodeTable, entries: Entries, inodes: InodeMe
 
 
 def _write_inodes(
-    table: InodeTable, inodes: InodeMender, output: Output, fmt_vers: int, dropped: Mapping[int, tuple[int, int]]
+    table: InodeTable, inodes: InodeMender, output: Output, fmt_vers: int, dropped: Mapping[int, int]
 ) -> int:
     """Write the items of all inodes and their indexes; return the greatest seq in an inode.
 
-    dropped: online and offline blocks that inodes have lost
+    dropped: online blocks that inodes have lost
     """
     greatest = 0
     for record in inodes.records:
@@ -183,12 +194,7 @@ def _write_inodes(
         inode = decode_inode(ino, value, fmt_vers)
         index = table.find(ino)
         assert index is not None
-        online, offline = dropped.get(ino, (0, 0))
-        new = inode._replace(
-            nlink=table.links[index],
-            online_blocks=inode.online_blocks - online,
-            offline_blocks=inode.offline_blocks - offline,
-        )
+        new = inode._replace(nlink=table.links[index], online_blocks=inode.online_blocks - dropped.get(ino, 0))
         if inode.is_directory:
             is_deleted = not inode.nlink and not table.parents[index] and ino != ROOT
             new = new._replace(

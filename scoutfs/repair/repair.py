@@ -163,6 +163,8 @@ class _Repair:
         for possible in possible_super_blocks(self._meta, self._data):
             view = Overlay(self._meta, {SUPER_OFFSET: possible.build()})
             outcomes.append(check_volume(view, self._data, progress=self._progress))
+        # Blocks without an owner may be trees whose roots are lost.
+        outcomes = [outcome for outcome in outcomes if Kind.BLOCK_LEAKED not in outcome.report.counts]
         best = min(outcomes, key=lambda outcome: outcome.report.errors, default=None)
         return best if best is not None and best.report.errors <= _PLAUSIBLE_ERRORS else None
 

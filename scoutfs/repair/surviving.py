@@ -3,23 +3,25 @@
 The current version of an item is the newest one in the volume's tree and all log trees.  Below a damaged parent, the
 leaves are whole but unreachable.  They are neither in use nor free for the check, so a scan of the device finds them.
 For a damaged leaf, free blocks may have an older version: the inodes in it that have not changed since are kept.
+Each inode whose items may be missing or outdated gets into `Doubts`.
 """
 
 from __future__ import annotations
 
 import heapq
-from bisect import bisect_right
 from collections.abc import Callable, Container, Iterator
 from itertools import groupby
 from operator import itemgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from scoutfs.files.inode import decode_inode
 from scoutfs.format.block import LARGE_BLOCK_SIZE, META_START_BLKNO, SMALL_BLOCK_SIZE, BlockError, BlockHeader, Magic
 from scoutfs.format.btree import Item, ItemFlag, read_items
 from scoutfs.format.checksum import checksum
+from scoutfs.format.extent import Extent, free_extent
 from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
 from scoutfs.format.superblock import SuperBlock
+from scoutfs.fsck.allocators import FREE_EXTENTS
 from scoutfs.fsck.blocks import Blocks
 from scoutfs.fsck.check import Evidence
 from scoutfs.fsck.forest import problems
@@ -27,13 +29,21 @@ from scoutfs.fsck.logs import LogTree, log_trees
 from scoutfs.fsck.report import Report
 from scoutfs.fsck.space import MetadataSpace
 from scoutfs.fsck.tree import Tree, Walker, is_misplaced
-from scoutfs.repair.sorter import Sorter
+from scoutfs.host.sorter import Sorter
+from scoutfs.metadata.salvage import Search
+from scoutfs.repair.doubts import Doubts, Ranges
 from scoutfs.storage.device import Device, DeviceError
 
 _KEPT = (Zone.QUOTA, Zone.FS)
 """Zones whose items cannot be derived from others."""
 _INDEX_MAX = 1_000_000
 """Index items up to which older versions of leaves are used: it bounds the memory."""
+_NEVER_USED = 16384
+"""Free blocks in a row that are not of the volume, from which on the rest of a free extent counts as never used.
+
+Blocks are taken from the start of an extent, up to 8185 at a time.
+"""
+_EVERYTHING = Key.ZEROS, Key.ONES
 _SORT_SIZE = 27
 _LEVEL_OFFSET = 40
 _MASK = 2**64 - 1
@@ -45,6 +55,7 @@ class SurvivingItems:
 
     evidence: use of the metadata blocks
     progress: called with the number of blocks read
+    doubts: complete after all items were read
     """
 
     def __init__(
@@ -56,6 +67,7 @@ class SurvivingItems:
         self._walker, self._trees = self._begin()
         self._salvaged = Sorter()
         self.salvaged_blocks = 0
+        self.doubts = Doubts()
         if evidence.lost:
             self._salvage()
             self._walker, self._trees = self._begin()
@@ -63,7 +75,19 @@ class SurvivingItems:
     def __iter__(self) -> Iterator[Item]:
         sources = [_versions(self._items(root), order) for order, root in enumerate(self._roots())]
         sources.append(_versions(map(_unpacked, self._salvaged), len(sources)))
-        return _newest(sources)
+        logs_are_damaged = self._walker.damaged.copy()
+        self._walker.damaged.clear()
+        yield from _newest(sources)
+        if not self._evidence.lost:
+            self.doubts.add(Ranges([_EVERYTHING] if logs_are_damaged else self._walker.damaged))
+
+    def free_data(self) -> Iterator[Extent]:
+        """Yield the extents that the readable records of free space of the data device have."""
+        allocators = [tree.parsed[name] for tree in self._trees for name in ("data_avail", "data_freed")]
+        for allocator in (self._super.raw.data_alloc, *allocators):
+            for item in self._walker.items(allocator.root, Tree("", FREE_EXTENTS)):
+                if item.key.zone == Zone.FREE_EXTENT_BLKNO:
+                    yield free_extent(item.key)
 
     def close(self) -> None:
         """Delete what was copied from unreachable leaves."""
@@ -86,29 +110,42 @@ class SurvivingItems:
         return (item for item in self._walker.items(root, tree) if item.key.zone in zones)
 
     def _salvage(self) -> None:
-        """Find the leaves below unreadable blocks, and keep their items of the unreadable ranges."""
-        walker = self._walker
-        logs_are_lost = bool(walker.lost)
-        walker.lost.clear()
-        raw = self._super.raw
+        """Find the leaves below unreadable blocks, keep their items of the unreadable ranges, and record the doubts."""
+        walker, raw = self._walker, self._super.raw
+        # Of the tree that lists the log trees, any key may stand for any item.
+        losses = [_Loss.taken(walker, None, everything=True)]
         newest = max((item.seq for item in self._items(raw.fs_root) if item.seq <= raw.seq), default=0)
-        ranges = _Ranges(walker.lost + walker.partial)
-        walker.lost.clear()
-        for root in self._roots()[1:]:
-            for _ in self._items(root):
+        losses.append(_Loss.taken(walker, None))
+        for tree in self._trees:
+            for _ in self._items(tree.parsed.item_root):
                 pass
-        logs_are_lost |= bool(walker.lost)
-        ranges_of_logs = _Ranges(walker.lost + walker.partial)
-        for _, items in self._leaves(walker.unusable):
-            self.salvaged_blocks += 1
+            losses.append(_Loss.taken(walker, tree))
+        if not any(loss.unreadable for loss in losses):
+            return
+        search = Search(self._meta, self._super.fsid, self._progress)
+        # Without the records of free space, the search reads the whole device: only lost parents are worth that.
+        wanted = self._evidence.knows_free or losses[0].unreadable or any(loss.has_parents for loss in losses)
+        found = [leaf.ref.blkno for leaf in search.leaves(self._evidence.unaccounted())] if wanted else []
+        # A leaf in the place of a damaged block may be the right one, or an older one.
+        has_suspects = any(is_leaf(self._meta, self._super.fsid, blkno) for blkno in walker.unusable)
+        is_exact = self._evidence.knows_free and search.is_exact and not has_suspects
+        for loss in losses:
+            self.doubts.add(loss.damaged if is_exact else loss.unreadable, loss.tree)
+        # Items of log trees are newer than all that were merged before, unless a merge runs: older ones are left over.
+        newest = -1 if is_exact or raw.log_merge.height else newest
+        for blkno in (*found, *sorted(walker.unusable)):
+            is_current = is_exact and blkno not in walker.unusable
+            items = self._items_of(blkno)
+            self.salvaged_blocks += bool(items)
             for item in items:
-                # Items of log trees are newer than all that were merged before: older ones are left over.
-                if item.key in ranges or (logs_are_lost and item.seq > newest) or item.key in ranges_of_logs:
+                key = item.key
+                is_lost = any(key in loss.unreadable for loss in (losses if item.seq > newest else losses[1:]))
+                if is_lost and (is_current or key.zone != Zone.FS or key.first in self.doubts):
                     self._salvaged.add(_packed(item))
-        if ranges:
+        if ranges := losses[1].damaged if is_exact else losses[1].unreadable:
             self._salvage_versions(ranges)
 
-    def _salvage_versions(self, ranges: _Ranges) -> None:
+    def _salvage_versions(self, ranges: Ranges) -> None:
         """Find older versions of lost leaves in free blocks, and keep the items of inodes that have not changed since.
 
         The inode indexes prove that: they are in other leaves, and have the seqs of the last changes of each inode.
@@ -120,7 +157,12 @@ class SurvivingItems:
                 if len(index) > _INDEX_MAX:
                     return
         found: dict[int, tuple[int, int]] = {}
-        for blkno, items in self._leaves((), free=True) if index else ():
+        free = self._evidence.used.gaps(META_START_BLKNO) if index else ()
+        for leaf in Search(self._meta, self._super.fsid, self._progress).leaves(free, patience=_NEVER_USED):
+            if not ranges.overlaps(Key.from_sort_bytes(leaf.first), Key.from_sort_bytes(leaf.last)):
+                continue
+            blkno = leaf.ref.blkno
+            items = self._items_of(blkno)
             newest: dict[int, int] = {}
             for item in items:
                 newest[item.key.first] = max(newest.get(item.key.first, 0), item.seq)
@@ -130,7 +172,7 @@ class SurvivingItems:
                     found[item.key.first] = max(found.get(item.key.first, version), version)
         for blkno in sorted({blkno for _, blkno in found.values()}):
             self.salvaged_blocks += 1
-            for item in self._items_of(self._leaf(blkno, False)):
+            for item in self._items_of(blkno):
                 if found.get(item.key.first, (0, 0))[1] == blkno and item.key in ranges:
                     self._salvaged.add(_packed(item))
 
@@ -149,27 +191,16 @@ class SurvivingItems:
         sources = [_versions(self._items(root, zones), order) for order, root in enumerate(self._roots())]
         return _newest(sources)
 
-    def _leaves(self, suspects: Container[int], *, free: bool = False) -> Iterator[tuple[int, list[Item]]]:
-        """Yield the number and the items of each leaf that no tree refers to.
-
-        suspects: damaged blocks, which may be leaves with a wrong header
-        free: True for leaves in free blocks, False for those that should be in use
-        """
-        for blkno in range(META_START_BLKNO, self._evidence.total):
-            is_suspect = blkno in suspects
-            if not is_suspect and (blkno in self._evidence.used or (blkno in self._evidence.free) != free):
-                continue
-            items = self._items_of(self._leaf(blkno, is_suspect))
-            if items:
-                yield blkno, items
-
-    def _items_of(self, data: bytes | None) -> list[Item]:
-        """Return the valid items of files in a leaf."""
-        if data is None:
+    def _items_of(self, blkno: int) -> list[Item]:
+        """Return the valid items of files in a block, if it is a leaf of this volume; its number may be wrong."""
+        if not is_leaf(self._meta, self._super.fsid, blkno, any_number=True):
             return []
         try:
+            data = self._meta.read(blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE)
+            if int.from_bytes(data[:4], "little") != checksum(memoryview(data)[4:]):
+                return []
             items = read_items(data, "").items
-        except BlockError:
+        except (BlockError, DeviceError):
             return []
         return [
             item
@@ -177,36 +208,30 @@ class SurvivingItems:
             if item.key.zone in _KEPT and not is_misplaced(item.key) and self._problem_of(item) is None
         ]
 
-    def _leaf(self, blkno: int, is_suspect: bool) -> bytes | None:
-        """Return the block if it is a leaf of this volume; a suspect one may have a wrong number."""
-        if not is_leaf(self._meta, self._super.fsid, blkno, any_number=is_suspect):
-            return None
-        try:
-            data = self._meta.read(blkno * LARGE_BLOCK_SIZE, LARGE_BLOCK_SIZE)
-        except DeviceError:
-            return None
-        return data if int.from_bytes(data[:4], "little") == checksum(memoryview(data)[4:]) else None
 
+class _Loss(NamedTuple):
+    """Keys that a tree has lost.
 
-class _Ranges:
-    """Set of keys, given by ranges that may overlap."""
+    tree: the log tree, None for other trees
+    unreadable: keys of all blocks that could not be read
+    damaged: those of them that a search for leaves cannot bring back
+    has_parents: True if an unreadable block is a parent
+    """
 
-    def __init__(self, ranges: list[tuple[Key, Key]]) -> None:
-        self._starts: list[Key] = []
-        self._ends: list[Key] = []
-        for start, end in sorted(ranges):
-            if self._ends and start <= self._ends[-1]:
-                self._ends[-1] = max(self._ends[-1], end)
-            else:
-                self._starts.append(start)
-                self._ends.append(end)
+    tree: LogTree | None
+    unreadable: Ranges
+    damaged: Ranges
+    has_parents: bool
 
-    def __bool__(self) -> bool:
-        return bool(self._starts)
-
-    def __contains__(self, key: Key) -> bool:
-        index = bisect_right(self._starts, key) - 1
-        return index >= 0 and key <= self._ends[index]
+    @classmethod
+    def taken(cls, walker: Walker, tree: LogTree | None, *, everything: bool = False) -> _Loss:
+        """Take the ranges that the walk of one tree has left in `walker`."""
+        unreadable, damaged = walker.lost + walker.damaged, walker.damaged
+        has_parents = not set(walker.lost) <= set(damaged)
+        walker.lost, walker.damaged = [], []
+        if everything:
+            unreadable, damaged = [_EVERYTHING] if unreadable else [], []
+        return cls(tree, Ranges(unreadable), Ranges(damaged), has_parents)
 
 
 def _versions(items: Iterator[Item], order: int) -> Iterator[tuple[bytes, int, Item]]:

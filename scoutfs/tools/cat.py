@@ -11,7 +11,7 @@ from scoutfs.files.filesystem import READ_SIZE, Filesystem
 from scoutfs.tools.json_output import json_bytes, json_line, json_path
 from scoutfs.tools.reading.arguments import Parser, add_device, add_json, open_location
 from scoutfs.tools.reading.describe import type_name
-from scoutfs.tools.reading.problems import Problems
+from scoutfs.tools.reading.problems import MAY_BE_OLDER, Problems
 
 _DESCRIPTION = """\
 Write the contents of files to standard output.  Holes are written as zeros.  If a file is offline, as a whole or in
@@ -54,6 +54,8 @@ def _pieces(files: Filesystem, path: bytes) -> Iterator[tuple[int, bytes]]:
         raise ScoutfsError(f"this is a {kind}, not a regular file")
     for offset in range(0, inode.size, READ_SIZE):
         yield offset, files.read(inode.ino, offset, READ_SIZE)
+    if files.may_be_older(inode.ino):
+        raise ScoutfsError(MAY_BE_OLDER)
 
 
 def _json(path: bytes, offset: int, data: bytes) -> bytes:

@@ -9,6 +9,7 @@ import functools
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from scoutfs.format.block import seal
@@ -41,7 +42,7 @@ Change = Callable[[bytearray], object]
 
 
 class Corruption:
-    """Writable copy of both devices of a volume."""
+    """Writable copy of both devices of a volume; `name` is a recorded volume, or a directory with the image `meta`."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -172,7 +173,7 @@ def _images(name: str) -> tuple[Image, Image]:
         shrunk = Corruption("rich-v2-merged")
         _shrink(shrunk)
         return shrunk.meta, shrunk.data
-    meta = kernel_images.load(name, "meta")
+    meta = Image.of_file(Path(name, "meta")) if name.startswith("/") else kernel_images.load(name, "meta")
     parsed = SuperBlockStruct.parse(meta.read(SUPER, 4096))
     data = Image(parsed.total_data_blocks * 4096)
     parsed.flags = 0

@@ -21,7 +21,7 @@ from tests.fsck.corruption import SMALL, SUPER, Corruption
 from tests.fsck.damage import DAMAGE
 from tests.fsck.damage.registry import inodes
 from tests.memory import MemoryIO
-from tests.repair.trees import files
+from tests.repair.trees import assert_right_or_named, files
 
 LEFT = frozenset({"port_zero", "no_slots"})
 """Damage that a repair reports and leaves."""
@@ -91,6 +91,9 @@ def test_damage_is_repaired(name):
     assert texts == []
     assert result.changed == bool(damage.errors)
     before, after = files_before(damage.volume), files(c.meta, c.data)
+    # Nothing tells the lost extent from a hole: its damage corrects the count of the inode too.
+    if result.changed and name != "lost_extent":
+        assert_right_or_named(before, after, result, name)
     if name in MOVED:
         assert _inodes(before).items() <= _inodes(after).items()
         return
@@ -156,7 +159,7 @@ def test_volumes_of_the_kernel_are_rebuilt(name):
     c.change_super(lambda parsed: parsed.data_alloc.update({"total_len": 1}))
     result = repair(c)
     assert not result.after.report.errors
-    assert [rebuilt.lost_found for rebuilt in result.rebuilt] == [[]]
+    assert [list(rebuilt.named) for rebuilt in result.rebuilt] == [[]]
     assert files(c.meta, c.data) == before
 
 

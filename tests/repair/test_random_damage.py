@@ -15,7 +15,7 @@ from tests.fsck.corruption import SMALL, Corruption
 from tests.fsck.damage import DAMAGE
 from tests.repair.random_damage import damage_block, leaves_of_inodes, used_blocks
 from tests.repair.test_damage import LEFT, files_before, repair
-from tests.repair.trees import files
+from tests.repair.trees import assert_right_or_named, files
 
 VOLUMES = ("crash1-D_merge", SMALL, "multi3-M2_killed")
 
@@ -31,7 +31,7 @@ def _known(name: str) -> tuple[dict[int, set[int]], list[int]]:
 @pytest.mark.parametrize("part", range(budget(1, 60)))
 @pytest.mark.parametrize("name", VOLUMES)
 def test_random_damage(name, part):
-    """A repair ends with a clean volume, and keeps each file whose own leaves are whole."""
+    """A repair ends with a clean volume, keeps each file whose own leaves are whole, and names all that differ."""
     leaves, used = _known(name)
     first = SEED + 10 * part
     for seed in range(first, first + budget(2, 10)):
@@ -43,7 +43,9 @@ def test_random_damage(name, part):
         result = repair(c)
         where = f"{name}, seed {seed}, blocks {sorted(hit)}"
         assert not result.after.report.errors, (where, [finding.text for finding in result.after.report.findings()][:9])
-        found = {fields["ino"]: fields for fields in files(c.meta, c.data).values()}
+        after = files(c.meta, c.data)
+        assert_right_or_named(files_before(name), after, result, where)
+        found = {fields["ino"]: fields for fields in after.values()}
         for path, fields in files_before(name).items():
             if leaves[fields["ino"]].isdisjoint(hit):
                 kept = found.get(fields["ino"], {})

@@ -9,10 +9,11 @@ from contextlib import contextmanager
 from typing import TextIO
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.errors import NotFound
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
 from scoutfs.files.rebuild import LOST_FOUND, LOST_FOUND_INO
-from scoutfs.format.superblock import ROOT_INO
+from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.tools.cp.copier import Copier, Settings, TargetError
 from scoutfs.tools.cp.progress import shown_progress
 from scoutfs.tools.cp.report import Report
@@ -34,7 +35,8 @@ Only a full or read-only target stops the copy.  A file with offline or damaged 
 listed in the file of --errors, with the values of attributes that could not be set, and summarized at the end.
 
 Of a damaged volume, everything is copied that can be read.  Files whose names are lost get into `lost+found`, under
-their inode numbers.  The list also has all files that may be older than the last commit.
+their inode numbers.  The list also has all files and directories that may be older than the last commit or
+incomplete.
 
 Run the same command again to continue an interrupted copy or to retry failed files.  A file gets its final name only
 when it is complete.  Files that exist with the right size and time are not copied again; only their other attributes
@@ -142,9 +144,11 @@ def _copy_lost_found(files: Filesystem, target: bytes, copier: Copier) -> None:
     """Copy the files without a known name, unless that is done: the damage may have been found after the root."""
     if copier.found_lost or files.damage is None or not files.damage.holes:
         return
-    entry = files.entry(ROOT_INO, LOST_FOUND)
-    if entry is not None and entry.ino == LOST_FOUND_INO:
-        copier.copy(files.inode(entry.ino), b"/" + LOST_FOUND, target, LOST_FOUND)
+    try:
+        inode = files.inode(LOST_FOUND_INO)
+    except (NotFound, DamagedBlock):
+        return
+    copier.copy(inode, b"/" + LOST_FOUND, target, LOST_FOUND)
 
 
 def _target(source: bytes, inode: Inode, args: argparse.Namespace) -> tuple[bytes, bytes]:

@@ -24,6 +24,7 @@ from scoutfs.tools.cp.progress import Advance
 from scoutfs.tools.cp.report import Report
 from scoutfs.tools.reading.describe import type_name
 from scoutfs.tools.reading.names import shown
+from scoutfs.tools.reading.problems import MAY_BE_OLDER
 
 PARTIAL = b".partial"
 """Suffix of incomplete copies."""
@@ -156,7 +157,12 @@ class Copier:
             self._apply(visited, directory.base + b"/")
         finally:
             directory.close()
+        self._report_doubt(visited)
         self._advance(1, 0)
+
+    def _report_doubt(self, visited: Visited) -> None:
+        if visited.inode.ino != LOST_FOUND_INO and self._files.may_be_older(visited.inode.ino):
+            self._report.add(visited.path, "older", MAY_BE_OLDER)
 
     def _apply(self, visited: Visited, path: bytes) -> None:
         settings, report = self._settings, self._report
@@ -184,8 +190,7 @@ class Copier:
                 size = inode.online_blocks * BLOCK_SIZE
             else:
                 return
-            if self._files.may_be_older(inode.ino):
-                self._report.add(visited.path, "older", "the file may be older than the last commit")
+            self._report_doubt(visited)
             if inode.nlink > 1:
                 self._remember(inode.ino, join(parent.path, name))
         except OSError as error:

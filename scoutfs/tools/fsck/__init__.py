@@ -22,7 +22,7 @@ from scoutfs.storage import SystemIO, read_super_block
 from scoutfs.storage.identity import DataDeviceOnly
 from scoutfs.tools.arguments import Option, UsageError, output_lost, scan
 from scoutfs.tools.fsck.devices import mount_points, open_devices, reason_not_to_accept, reason_not_to_repair
-from scoutfs.tools.fsck.output import ProgressBar, json_text, repair_text, text
+from scoutfs.tools.fsck.output import ProgressBar, json_text, repair_lines, text
 
 CLEAN, CORRECTED, UNCORRECTED, OPERATIONAL, USAGE, CANCELLED = 0, 1, 4, 8, 16, 32
 """Exit statuses of fsck(8); CORRECTED and UNCORRECTED may be added."""
@@ -191,7 +191,8 @@ def _check(request: _Request, program: str, io: SystemIO | None) -> int:
     if request.json:
         print(json_text(meta, data, outcome, result), end="")
     elif result is not None:
-        print(repair_text(meta.path, result, show_all=request.verbose))
+        for line in repair_lines(meta.path, result):
+            print(line)
     return _status(outcome, result)
 
 

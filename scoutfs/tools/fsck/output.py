@@ -5,17 +5,19 @@ from __future__ import annotations
 import textwrap
 import time
 from collections import Counter
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from itertools import groupby
 from typing import Any, TextIO
 
 from scoutfs.fsck.check import Outcome, Progress
 from scoutfs.fsck.kinds import Kind, Severity
 from scoutfs.fsck.report import Finding
+from scoutfs.repair.doubts import Reason
 from scoutfs.repair.policy import MOUNTS
 from scoutfs.repair.repair import Repaired
 from scoutfs.storage import Device
 from scoutfs.tools.json_output import json_line, json_name
+from scoutfs.tools.reading.names import shown as shown_name
 
 SHOWN = 5
 """Number of findings of each kind that are shown without -v."""
@@ -25,6 +27,16 @@ _COUNTS = {
     "renamed_entries": "{} directory entries renamed",
     "dropped_attributes": "{} damaged attributes removed",
     "copied_extents": "{} extents got their own copy of blocks that had two owners",
+}
+_REASONS = {
+    Reason.LOST: "the file is lost, unless it was deleted",
+    Reason.OLDER: "the file may be older, incomplete or back from deletion, or have blocks of a lost file",
+    Reason.LOST_DATA: "parts of the file read as zeros",
+    Reason.SHARED_DATA: "blocks had another owner too: the file may have contents of another one",
+    Reason.LOST_ATTRIBUTES: "the file belongs to root now, and has the time of the repair",
+    Reason.CHANGED_ATTRIBUTES: "damaged attributes were changed or removed",
+    Reason.CHANGED_NAME: "a name of the file was changed or removed",
+    Reason.LOST_FOUND: "the file had no name",
 }
 _WIDTH = 110
 _BAR = 40
@@ -52,20 +64,20 @@ def text(path: str, outcome: Outcome, *, show_all: bool = False, repairs: bool =
     return "\n".join([*lines, f"{path}: {_verdict(outcome, repairs)}"])
 
 
-def repair_text(path: str, result: Repaired, *, show_all: bool = False) -> str:
-    """Return what a repair has changed in files, and a summary line."""
-    lines = []
+def repair_lines(path: str, result: Repaired) -> Iterator[str]:
+    """Yield a line for each file that a repair cannot vouch for, and a summary.
+
+    No file is left out: after the repair, nothing else knows them.
+    """
+    lines, seen = [], Counter[Reason]()
     for rebuilt in result.rebuilt:
-        for inos, what in (
-            (rebuilt.lost_found, "inode {0} had no name: it is now #{0} in lost+found"),
-            (rebuilt.made, "inode {0} had lost its attributes: it belongs to root now, and has the time of the repair"),
-            (rebuilt.lost_data, "inode {0} has lost data: parts of the file read as zeros, compare it with a backup"),
-        ):
-            shown = inos if show_all else inos[:SHOWN]
-            lines += [what.format(ino) for ino in shown]
-            if len(inos) > len(shown):
-                lines.append(f"  and {len(inos) - len(shown)} more, -v shows them")
+        for ino, reasons, name in rebuilt.named:
+            seen.update(list(reasons))
+            yield f"inode {ino} {shown_name(name) or '(no path)'}: {', '.join(_code(reason) for reason in reasons)}"
         lines += [text.format(rebuilt.counts[name]) for name, text in _COUNTS.items() if rebuilt.counts.get(name)]
+    for reason, meaning in _REASONS.items():
+        if seen[reason]:
+            yield f"{seen[reason]} {_code(reason)}: {meaning}"
     found, left = result.before.report.errors, result.after.report.errors
     errors = "error" if found == 1 else "errors"
     if not result.changed:
@@ -78,7 +90,7 @@ def repair_text(path: str, result: Repaired, *, show_all: bool = False) -> str:
         lines.append(f"{path}: {found} {errors} repaired, no damage is left")
     if result.reason:
         lines.append(f"{path}: {result.reason}")
-    return "\n".join(lines)
+    yield from lines
 
 
 def json_text(meta: Device, data: Device | None, outcome: Outcome, result: Repaired | None = None) -> str:
@@ -101,14 +113,24 @@ def json_text(meta: Device, data: Device | None, outcome: Outcome, result: Repai
     )
 
 
+def _code(reason: Reason) -> str:
+    return str(reason.name).lower()
+
+
 def _repair(result: Repaired) -> dict[str, Any]:
+    files = [file for rebuilt in result.rebuilt for file in rebuilt.named]
     return {
         "changed": result.changed,
         "errors_left": result.after.report.errors,
         "reason": result.reason or None,
-        "lost_found": [ino for rebuilt in result.rebuilt for ino in rebuilt.lost_found],
-        "lost_attributes": [ino for rebuilt in result.rebuilt for ino in rebuilt.made],
-        "lost_data": [ino for rebuilt in result.rebuilt for ino in rebuilt.lost_data],
+        **{
+            _code(reason): sorted({file.ino for file in files if reason in file.reasons})
+            for reason in (Reason.LOST_FOUND, Reason.LOST_ATTRIBUTES, Reason.LOST_DATA)
+        },
+        "files": [
+            {"ino": ino, **(json_name("path", path) if path else {"path": None}), "reasons": list(map(_code, reasons))}
+            for ino, reasons, path in files
+        ],
         "counts": dict(sum((Counter(rebuilt.counts) for rebuilt in result.rebuilt), Counter())),
     }
 

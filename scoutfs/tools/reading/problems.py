@@ -11,6 +11,9 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import FileError, OfflineError
 from scoutfs.tools.reading.names import shown
 
+MAY_BE_OLDER = "the file may be older than the last commit, incomplete, or back from deletion"
+"""Problem of a file for which `Filesystem.may_be_older` is True."""
+
 _T = TypeVar("_T")
 
 

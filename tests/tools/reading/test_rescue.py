@@ -60,4 +60,6 @@ def test_without_a_leaf_the_rest_is_copied_and_the_loss_is_listed(
     (damage,) = (entry for entry in found if entry["what"] == "damage")
     assert f"btree block {LEAF}: " in damage["error"]
     assert damage["first_key"] < damage["last_key"]
-    assert {entry["path"].lstrip("/") for entry in found if entry["what"] == "older"} == copied.keys()
+    older = {entry["path"].lstrip("/") for entry in found if entry["what"] == "older"}
+    # the bloom filter of the log tree excludes the directory of another mount
+    assert older == {*copied, "", "own2", "shared"}

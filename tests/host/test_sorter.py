@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from scoutfs.repair.sorter import Sorter
+from scoutfs.host.sorter import Sorter
 
 
 def test_records_are_sorted_with_little_memory():
