@@ -48,6 +48,7 @@ class Notifications:
     fd: None sends nothing, as if the kernel had nothing cached
     drop_unused: makes the kernel evict all unused inodes of the mount
     size_of: see `known_size`
+    revalidate: makes the kernel look up the cached path of an inode again
     """
 
     def __init__(
@@ -55,7 +56,9 @@ class Notifications:
         fd: int | None,
         drop_unused: Callable[[], None] = lambda: None,
         size_of: Callable[[int, range], int | None] = lambda ino, expected: expected.start,
+        revalidate: Callable[[int], None] = lambda ino: None,
     ) -> None:
+        self._revalidate = revalidate
         self._fd, self._drop_unused, self._size_of = fd, drop_unused, size_of
 
     @cached_property
@@ -120,6 +123,11 @@ class Notifications:
         """Evict all unused inodes of the mount with their pages; dirty ones are written back first."""
         self._drop_unused()
 
+    def drop_directories(self, inos: Iterable[int]) -> None:
+        """Drop the dentries of removed directories, and the negative dentries in them.  Blocks on cluster locks."""
+        for ino in inos:
+            self._revalidate(ino)
+
     def prune_inodes(self, inos: Iterable[int]) -> None:
         """Evict unused inodes.  Call this in a thread of its own."""
         numbers = list(inos)
@@ -182,6 +190,10 @@ class BlockingNotifications:
                 self._notifications.invalidate_pages(ino, start, length)
 
         await self._send(forget, pages)
+
+    async def drop_directories(self, inos: Iterable[int]) -> None:
+        """Drop the dentries of removed directories, and the negative dentries in them."""
+        await self._send(self._notifications.drop_directories, inos)
 
     async def prune_inodes(self, inos: Iterable[int]) -> None:
         """Evict unused inodes."""

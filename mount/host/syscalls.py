@@ -120,6 +120,28 @@ def drop_unused(directory: str) -> None:
         raise AttachError(f"{directory}: {os.strerror(number)}", number)
 
 
+def revalidate(directory: str, ino: int) -> None:
+    """Look up the path under which the kernel has cached an inode of the mount at `directory`.
+
+    If the name is gone, the kernel drops its dentry, and all dentries below it.  Blocks on requests to the mount.  Does
+    nothing without the privileges of root.
+    """
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+
+        def closed_later(fd: int) -> int:
+            if fd < 0:
+                raise OSError(ctypes.get_errno(), "open")
+            stack.callback(os.close, fd)
+            return fd
+
+        # a detached clone of the mount: umount(2) of the real one does not fail with EBUSY meanwhile
+        flags = _OPEN_TREE_CLONE | os.O_CLOEXEC
+        tree = closed_later(_libc().syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(directory), flags))
+        root = closed_later(os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=tree))
+        file = closed_later(_libc().open_by_handle_at(root, ctypes.byref(_FileHandle(ino)), os.O_PATH | os.O_CLOEXEC))
+        os.lstat(os.readlink(f"/proc/self/fd/{file}").lstrip("/"), dir_fd=root)
+
+
 def open_dentry(directory: str, name: bytes) -> int | None:
     """Look up `name` in the mount at `directory`, and return a descriptor that keeps the dentry in the kernel's cache.
 

@@ -49,5 +49,6 @@ async def resize(call: Call) -> Answer:
 
 async def sync(call: Call) -> Answer:
     """Commit all changes of this mount, and those that the indexes of other mounts wait for."""
+    await call.client.finish_deletions()
     await call.client.commit()
     return {}

@@ -3,6 +3,8 @@
 Linux from 6.18 on evicts the inodes that a PRUNE notification names.  Older kernels evict unused inodes only under
 memory pressure, or all of a mount at once, with the pages of its files.  That is expensive, so it happens only if some
 of them are unlinked, or if there are too many.
+
+PRUNE skips a directory with dentries in it, even negative ones.  So the dentry of a removed directory is dropped first.
 """
 
 from __future__ import annotations
@@ -16,12 +18,15 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import Inode, read_inodes
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
+from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 
 PAUSE, PAUSE_MAX = 30.0, 3600.0
-"""Shortest and longest pause in seconds between two evictions of everything; doubled each time one was of no use."""
+"""Shortest and longest pause in seconds between two searches for unlinked inodes; a useless eviction doubles it."""
+FORGET_POLL, FORGET_TIMEOUT = 0.001, 2.0
+"""Seconds between two checks for the FORGET of an inode that the kernel has evicted, and after which they end."""
 
 
 class InodeEviction:
@@ -50,26 +55,54 @@ class InodeEviction:
             self._too_many = True
             self._woken_for_eviction.set()
 
-    def deletion_wanted(self, group: int) -> None:
-        """Record that another mount has to delete inodes of a group.
+    async def deletion_wanted(self, group: int) -> None:
+        """Evict the unused inodes of a group that may have lost their last link: a mount has to delete some of them.
 
         It repeats the request until none of them is in use.
         """
-        if len(self._inodes) > 1 and not self._notifications.supports_prune:
+        # attributes that the kernel may keep are current
+        inos = [ino for ino, found in self._not_open(group).items() if found.unlinked or not found.kept]
+        if self._notifications.supports_prune:
+            await self._evict(inos)
+        if any(ino in self._inodes for ino in inos):
             self._groups.add(group)
             self._woken_for_eviction.set()
+
+    async def evict_unlinked(self) -> None:
+        """Evict the unused inodes that are known to have no links."""
+        await self._evict([ino for ino, found in self._inodes.items() if found.unlinked and not found.is_open])
+
+    async def _evict(self, inos: list[int]) -> None:
+        """Evict those inodes that are unused, and wait until the mount has dropped them.
+
+        The kernel queues FORGET apart from its requests, which may overtake it.  So a notification tells if one is due.
+        """
+        if inos and self._notifications.supports_prune:
+            await self._blocking_notifications.prune_inodes(inos)
+        with trio.move_on_after(FORGET_TIMEOUT):
+            while inos := [ino for ino in inos if self._is_forget_due(ino)]:
+                await trio.sleep(FORGET_POLL)
+
+    def _is_forget_due(self, ino: int) -> bool:
+        found = self._inodes.get(ino)
+        return found is not None and not found.is_open and not self._notifications.invalidate_attributes(ino)
+
+    def _not_open(self, group: int) -> dict[int, CachedInode]:
+        numbers = range(max(group * LOCK_GROUP, ROOT_INO + 1), (group + 1) * LOCK_GROUP)
+        return {ino: found for ino in numbers if (found := self._inodes.get(ino)) and not found.is_open}
 
     async def run(self) -> None:
         """Send the notifications for as long as the mount lives."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._evict_all)
+            nursery.start_soon(self._evict_remaining)
             while True:
                 await self._woken.wait()
                 self._woken = trio.Event()
                 unused, self._unused = self._unused, []
                 await self._blocking_notifications.prune_inodes(unused)
 
-    async def _evict_all(self) -> None:
+    async def _evict_remaining(self) -> None:
+        """Evict unlinked inodes that PRUNE has not evicted.  To find them takes locks from the mount that deletes."""
         pause = PAUSE
         while True:
             await self._woken_for_eviction.wait()
@@ -78,19 +111,22 @@ class InodeEviction:
             too_many, self._too_many = self._too_many, False
             unlinked = await self._find_unlinked(groups)
             # an unlinked inode that survived the last eviction is in use, for example as a working directory
-            is_new = too_many or not all(found.unlinked for found in unlinked)
-            pause = PAUSE if is_new or not unlinked else min(2 * pause, PAUSE_MAX)
-            for found in unlinked:
+            is_new = too_many or not all(found.unlinked for found in unlinked.values())
+            for found in unlinked.values():
                 found.unlinked = True
-            if too_many or unlinked:
-                await self._blocking_notifications.evict_unused_inodes()
+            if self._notifications.supports_prune:
+                await self._blocking_notifications.drop_directories(unlinked)
+            else:
+                pause = PAUSE if is_new or not unlinked else min(2 * pause, PAUSE_MAX)
+                if too_many or unlinked:
+                    await self._blocking_notifications.evict_unused_inodes()
             await trio.sleep(pause)
 
-    async def _find_unlinked(self, groups: Iterable[int]) -> list[CachedInode]:
-        """Return unlinked inodes that are not open, from the first of these groups that has any."""
+    async def _find_unlinked(self, groups: Iterable[int]) -> dict[int, CachedInode]:
+        """Return the unlinked inodes of these groups that are not open."""
+        unlinked: dict[int, CachedInode] = {}
         for group in groups:
-            numbers = range(group * LOCK_GROUP, (group + 1) * LOCK_GROUP)
-            known = {ino: found for ino in numbers if (found := self._inodes.get(ino)) and not found.is_open}
+            known = self._not_open(group)
             if not known:
                 continue
             try:
@@ -98,10 +134,8 @@ class InodeEviction:
                     inodes = await held.ask(read_inodes, known, self._client.fmt_vers)
             except ScoutfsError:
                 continue
-            unlinked = [found for ino, found in known.items() if _is_unlinked(inodes.get(ino))]
-            if unlinked:
-                return unlinked
-        return []
+            unlinked |= {ino: found for ino, found in known.items() if _is_unlinked(inodes.get(ino))}
+        return unlinked
 
 
 def _is_unlinked(inode: Inode | ScoutfsError | None) -> bool:

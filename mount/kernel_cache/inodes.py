@@ -409,9 +409,13 @@ class KernelInodeCache:
         """Update the cached directories; called under the mutex of the items, possibly in another thread."""
         self.directories.changed(changes)
 
-    def deletion_wanted(self, group: int) -> None:
-        """Record that another mount has to delete inodes of a group.  It cannot while the kernel caches them."""
-        self._unused.deletion_wanted(group)
+    async def deletion_wanted(self, group: int) -> None:
+        """Evict unused inodes of a group in which a mount has to delete some.  It cannot while they are cached."""
+        await self._unused.deletion_wanted(group)
+
+    async def evict_unlinked(self) -> None:
+        """Evict the unused inodes that are known to have no links, so that they are deleted."""
+        await self._unused.evict_unlinked()
 
     async def give_up(self, lock: RevokedLock) -> None:
         """Invalidate everything that the kernel has cached under a revoked lock; dirty pages are written back first."""

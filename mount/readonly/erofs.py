@@ -51,6 +51,9 @@ class RefusingChanges:
     async def fallocate(self, ino: int, mode: int, offset: int, length: int, ctx: Any) -> NoReturn:
         self._refuse()
 
+    async def finish_deletions(self) -> None:
+        """Return immediately: nothing is deleted."""
+
     async def sync(self, ino: int | None = None) -> None:
         """Do nothing: there are no changes."""
 

@@ -193,6 +193,10 @@ class ReadWriteFiles(FileLookup):
             raise Unsupported(f"flags {mode:#x} of fallocate")
         await self.runner.preallocate(ino, offset, length, changer(ctx), keep_size=bool(mode))
 
+    async def finish_deletions(self) -> None:
+        """Delete the files that have lost their last link, unless a mount uses them."""
+        await self._client.finish_deletions()
+
     async def sync(self, ino: int | None = None) -> None:
         """Commit the changes of an inode, and with them all others made before; they are on stable storage then.
 

@@ -330,6 +330,7 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
 
     async def syncfs(self, ctx: Any) -> None:
         """Commit everything for sync(2) and syncfs(2)."""
+        await self.files.finish_deletions()
         await commit_in_time("sync", self.files.sync, self._waiting_for, self._log)
 
     async def destroy(self, ctx: Any) -> None:

@@ -76,6 +76,9 @@ HOLD_INTERVAL = 0.5
 CONTROL_PATIENCE = 1.0
 """Seconds that a lookup of `.scoutfs` may delay the readiness of the mount."""
 
+ADMISSION_PATIENCE = 5.0
+"""Seconds for which a mount command without `wait` waits for a connected server to admit the mount."""
+
 DETACH_PATIENCE = 5.0
 """Timeout in seconds for detaching the directory of an abandoned mount."""
 
@@ -132,6 +135,12 @@ class Attached:
         with contextlib.suppress(OSError, syscalls.AttachError):
             if self.is_mounted():
                 syscalls.drop_unused(self.directory)
+
+    def revalidate(self, ino: int) -> None:
+        """Make the kernel drop the dentry of a removed directory, see `syscalls.revalidate`."""
+        with contextlib.suppress(OSError):
+            if self.is_mounted():
+                syscalls.revalidate(self.directory, ino)
 
     def open_control(self) -> int | None:
         """Return a descriptor of `.scoutfs`, see `syscalls.open_dentry`; None if the mount is not visible."""
@@ -293,8 +302,11 @@ class RunningMount:
     async def _become_ready(
         self, ready: Callable[[], None], wait: float | None, say: Callable[[str], None] | None
     ) -> Outcome | None:
-        """Report readiness; return an outcome if the mount does not become usable in time."""
+        """Report readiness; return an outcome if the mount does not become usable in time, or is refused."""
         if wait is None or await self._usable_within(wait, say):
+            if refusal := await self._refusal_within(wait or ADMISSION_PATIENCE):
+                self._end_as(Departure.ASKED)
+                return Outcome(False, ExitCode.FAILURE, refusal)
             with trio.move_on_after(CONTROL_PATIENCE):
                 await self._control.close_unneeded()
             ready()
@@ -306,6 +318,17 @@ class RunningMount:
         self._log(logging.ERROR, text)
         self._end_as(Departure.ASKED)
         return Outcome(False, ExitCode.FAILURE, f"{text}; unmounted again")
+
+    async def _refusal_within(self, seconds: float) -> str:
+        """Return the reason if the server has no room for this mount; servers admit all members."""
+        refusal = ""
+        if self._writing is not None and self._member is None:
+            with trio.move_on_after(seconds):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(_cancel_on, self._ending, nursery.cancel_scope)
+                    refusal = await self._writing.refusal()
+                    nursery.cancel_scope.cancel()
+        return refusal
 
     async def _usable_within(self, seconds: float, say: Callable[[str], None] | None) -> bool:
         """Return True if the filesystem becomes usable within `seconds` and before the mount ends."""

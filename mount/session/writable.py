@@ -94,6 +94,16 @@ class WritableVolume:
         """Reason why commits fail; empty if they do not."""
         return self._client.transactions.failing
 
+    async def refusal(self) -> str:
+        """Wait for the first transaction; return the reason if the server refuses it.  Does not wait for a server."""
+        await self._client.client.tried.wait()
+        try:
+            if self._client.client.connected:
+                await self._client.transactions.wait_open()
+        except ScoutfsError as error:
+            return str(error) if self._client.transactions.is_refused else ""
+        return ""
+
     def files(self, root: RootDirectory, report: Report, *, acl: bool) -> ReadWriteFiles:
         """Return the handlers of requests for files."""
         self._files = ReadWriteFiles(

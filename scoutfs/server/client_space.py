@@ -59,15 +59,21 @@ class Space(Lists):
         item.data_avail = self.data_avail.root.fields()
         item.data_freed = self.data_freed.root.fields()
 
-    def give(self, volume: ServerVolume, clients: int, zones: Zones) -> None:
-        """Fill the free space for a transaction, and set the flags for low space."""
-        targets = volume.targets
-        give_metadata(volume, self, targets.client_low, targets.client)
+    def give_metadata(self, volume: ServerVolume, clients: int) -> None:
+        """Fill the block list for a transaction of one of `clients` mounts, and set the flag for low space."""
+        targets, each = volume.targets, volume.targets.shared_by(clients)
+        if self.meta_avail.head.total_nr > 2 * each.client:
+            volume.allocator.take_back(self.meta_avail)  # it is from a time with fewer mounts
+        give_metadata(volume, self, each.client_low, each.client)
         # Only a commit swaps the trees, so the larger one counts.
         most = max(volume.allocator.meta_avail.total_len, volume.allocator.meta_freed.total_len)
         is_low = most <= targets.reserved(clients) or volume.allocator.free_blocks <= targets.merging(clients)
         self.meta_avail.head = self.meta_avail.head._replace(flags=_low_flag(is_low))
-        wanted = targets.data_wanted(self.data_avail.total_len, volume.data_alloc.total_len)
+
+    def give_data(self, volume: ServerVolume, zones: Zones, others: int) -> None:
+        """Fill the free data for a transaction, and set the flag for low space; see `data_wanted` for `others`."""
+        targets = volume.targets
+        wanted = targets.data_wanted(self.data_avail.total_len, volume.data_alloc.total_len, others)
         stop = Stop.DONE
         if wanted:
             stop = _move(volume, self.data_avail, volume.data_alloc, wanted, zones).stop
@@ -77,6 +83,11 @@ class Space(Lists):
         )
         is_low = self.data_avail.total_len < DATA_COMMIT_LOW and not gets_more
         self.data_avail.flags = _low_flag(is_low)
+
+    def recall_data(self, volume: ServerVolume, kept: int) -> None:
+        """Return free data blocks to the volume, as many as one change may, except for `kept` of them."""
+        _move(volume, volume.data_alloc, self.data_avail, self.data_avail.total_len - kept)
+        self.data_avail.flags = 0  # the next transaction can bring more
 
     def return_freed_data(self, volume: ServerVolume) -> bool:
         """Return freed data blocks to the volume, as many as one change may; True if none are left."""

@@ -6,6 +6,7 @@ The request takes several steps, each a change of its own.  The mount sees only 
 from __future__ import annotations
 
 import errno
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
@@ -14,6 +15,8 @@ from scoutfs.format.alloc import AllocFlag
 from scoutfs.format.btree_columns import Parent
 from scoutfs.format.logs import LogTrees
 from scoutfs.metadata.btree import Root
+from scoutfs.metadata.writer import NoSpace
+from scoutfs.server.data_recall import holders, kept_blocks
 from scoutfs.server.items import Refused
 from scoutfs.server.log_merge import read_status, start_merge
 from scoutfs.server.log_trees import (
@@ -24,7 +27,7 @@ from scoutfs.server.log_trees import (
     next_trees,
     open_transaction,
 )
-from scoutfs.server.mounted_clients import is_recorded
+from scoutfs.server.mounted_clients import is_member, is_recorded
 from scoutfs.server.volume import ServerVolume
 
 LEVELS_OF_LARGE_TREE = 2
@@ -39,7 +42,7 @@ class Next(Enum):
     AGAIN = auto()
     """Repeat the step."""
     WAIT = auto()
-    """Repeat the step after the mounts in `Opened.active` have committed, or after a timeout."""
+    """Repeat the step after the mounts in `Opened.active` or `Opened.holders` have committed, or after a timeout."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +53,7 @@ class Opened:
     is_drained: True if `data_freed` of the item is empty
     active: mounts with open transactions, each with the seq of its transaction
     is_finalizing: True if the log tree of the mount is only partly finalized
+    holders: mounts that have to return free data blocks
     """
 
     next: Next
@@ -57,18 +61,34 @@ class Opened:
     is_drained: bool = False
     active: tuple[tuple[int, int], ...] = ()
     is_finalizing: bool = False
+    holders: tuple[int, ...] = ()
 
 
 def get_log_trees(
-    volume: ServerVolume, rid: int, clients: int, *, may_wait: bool, is_finalizing: bool = False
+    volume: ServerVolume,
+    rid: int,
+    *,
+    may_wait: bool,
+    is_finalizing: bool = False,
+    is_recalled: bool = False,
+    overdue: Collection[int] = (),
 ) -> Opened:
-    """Take one step.  Raises Refused (EINVAL) if the log tree of the mount is inconsistent.
+    """Take one step.
+
+    Raises Refused (EINVAL) if the log tree of the mount is inconsistent, and NoSpace if the mount is new and the volume
+    has no room for it.
 
     may_wait: wait for other mounts to commit before a merge starts
     is_finalizing: `Opened.is_finalizing` of the step before
+    is_recalled: another mount needs the free data blocks of this one
+    overdue: mounts whose free data blocks are not worth waiting for
     """
     newest = newest_of_each(volume)
     current = newest.get(rid)
+    held = _held_data(volume, rid, newest)
+    clients = len(held)
+    if current is None:
+        _check_room(volume, rid, clients)
     if current is not None and current.get_trans_seq < current.commit_trans_seq:
         text = f"transaction {current.get_trans_seq} of mount {rid:016x} was committed as {current.commit_trans_seq}"
         raise Refused(text, errno.EINVAL)
@@ -92,12 +112,15 @@ def get_log_trees(
                 return Opened(Next.WAIT, active=waiting)
             if not waiting:
                 start_merge(volume)
+    pool = volume.data_alloc.total_len
+    if awaited := tuple(other for other in holders(rid, held, pool) if other not in overdue):
+        return Opened(Next.WAIT, holders=awaited)
     if current is None or is_finalized(current):
         current = next_trees(rid, current)
-    return _opened(volume, current, clients)
+    return _opened(volume, current, clients, recalled_to=kept_blocks(held, pool) if is_recalled else None)
 
 
-def open_ahead(volume: ServerVolume, rid: int, clients: int) -> Opened | None:
+def open_ahead(volume: ServerVolume, rid: int) -> Opened | None:
     """Open the next transaction of a mount that has just committed; None if that needs `get_log_trees`.
 
     A few freed blocks stay in the list of the mount: returning them each time would cost a read.
@@ -105,6 +128,10 @@ def open_ahead(volume: ServerVolume, rid: int, clients: int) -> Opened | None:
     newest = newest_of_each(volume)
     current = newest.get(rid)
     if current is None or is_open(current) or is_finalized(current):
+        return None
+    held = _held_data(volume, rid, newest)
+    clients = len(held)
+    if holders(rid, held, volume.data_alloc.total_len):
         return None
     if read_status(volume) is None and (
         _is_large(volume, current, clients)
@@ -115,9 +142,28 @@ def open_ahead(volume: ServerVolume, rid: int, clients: int) -> Opened | None:
     return _opened(volume, current, clients, volume.allocator.few)
 
 
-def _opened(volume: ServerVolume, trees: Any, clients: int, kept: int = 0) -> Opened:
-    item = open_transaction(volume, trees, clients, kept)
+def _opened(volume: ServerVolume, trees: Any, clients: int, kept: int = 0, recalled_to: int | None = None) -> Opened:
+    item = open_transaction(volume, trees, clients, kept, recalled_to)
     return Opened(Next.ANSWER, item, not trees.data_freed["total_len"])
+
+
+def _held_data(volume: ServerVolume, rid: int, newest: Mapping[int, Any]) -> dict[int, int]:
+    """Return the free data blocks of `rid` and of all other mounts that write: read-only ones have no log tree."""
+    return {rid: 0} | {
+        other: trees.data_avail.total_len + trees.data_freed.total_len
+        for other, trees in newest.items()
+        if not is_finalized(trees) or is_recorded(volume, other)
+    }
+
+
+def _check_room(volume: ServerVolume, rid: int, clients: int) -> None:
+    """Raise NoSpace if the volume has no room for a new mount, with which `clients` mounts write.
+
+    Members and the only mount are always admitted: files of a full volume could not be deleted without them.
+    """
+    has_room = volume.allocator.free_blocks >= volume.targets.needed_to_join(clients)
+    if not (has_room or clients == 1 or is_member(volume, rid)):
+        raise NoSpace(f"too few metadata blocks are free for another mount, beside the {clients - 1} that write")
 
 
 def _is_large(volume: ServerVolume, trees: Any, clients: int) -> bool:

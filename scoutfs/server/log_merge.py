@@ -25,9 +25,7 @@ from scoutfs.server.client_space import Lists, give_metadata, take_back_lists
 from scoutfs.server.items import Refused, merge_key, parsed, range_key, sort_form, stored_key, zone_bounds
 from scoutfs.server.log_trees import all_log_trees, is_finalized
 from scoutfs.server.volume import ServerVolume
-
-PARTS_MAX = 8
-"""Maximum number of requests and completions at one time."""
+from scoutfs.server.watermarks import PARTS_MAX
 
 STATUS_KEY = merge_key(Zone.LOG_MERGE_STATUS)
 _NO_LIST = {"ref": {"blkno": 0, "seq": 0}, "total_nr": 0, "first_nr": 0, "flags": 0}

@@ -58,12 +58,15 @@ def next_trees(rid: int, previous: Any | None) -> Any:
     return trees
 
 
-def open_transaction(volume: ServerVolume, trees: Any, clients: int, kept: int = 0) -> bytes:
+def open_transaction(
+    volume: ServerVolume, trees: Any, clients: int, kept: int = 0, recalled_to: int | None = None
+) -> bytes:
     """Open a transaction and fill the free space of the mount; return the stored item.
 
     trees: parsed `LogTrees` without an open transaction
-    clients: number of mounts
+    clients: number of mounts that write
     kept: maximum number of freed metadata blocks that stay in the list of the mount
+    recalled_to: number of free data blocks that the mount keeps, if another mount needs the rest
     """
     zone_blocks = volume.volopt.data_alloc_zone_blocks if volume.volopt.set_bits & 1 else 0
     others = all_log_trees(volume) if zone_blocks else []
@@ -72,7 +75,12 @@ def open_transaction(volume: ServerVolume, trees: Any, clients: int, kept: int =
     if space.meta_freed.head.total_nr > kept:
         volume.allocator.take_back(space.meta_freed)
     space.return_freed_data(volume)
-    space.give(volume, clients, zones)
+    space.give_metadata(volume, clients)
+    if recalled_to is not None and space.data_avail.total_len > recalled_to:
+        space.recall_data(volume, recalled_to)
+    else:
+        # after the start of a merge, all mounts begin new log trees at the same time
+        space.give_data(volume, zones, 1 if trees.get_trans_seq else clients)
     space.store(trees)
     trees.data_alloc_zone_blocks = zone_blocks
     trees.data_alloc_zones = zone_words(zones_of(space.data_avail, zone_blocks)) if zone_blocks else _NO_ZONES

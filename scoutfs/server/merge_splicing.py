@@ -16,7 +16,6 @@ from scoutfs.metadata.btree_freeing import free_blocks
 from scoutfs.server.client_space import Lists
 from scoutfs.server.items import Refused, log_trees_key, merge_key, parsed, sort_form, stored_key, zone_bounds
 from scoutfs.server.log_merge import (
-    PARTS_MAX,
     STATUS_KEY,
     inputs,
     insert_range,
@@ -29,6 +28,7 @@ from scoutfs.server.log_merge import (
 from scoutfs.server.log_trees import newest_of_each, next_trees, store
 from scoutfs.server.mounted_clients import is_recorded
 from scoutfs.server.volume import ServerVolume
+from scoutfs.server.watermarks import PARTS_MAX
 
 FREE_BUDGET = 62
 """Maximum number of blocks of a merged log tree that are freed between two updates of its item."""

@@ -23,6 +23,12 @@ def is_recorded(volume: ServerVolume, rid: int) -> bool:
     return volume.mounted_clients.lookup(mounted_client_key(rid)) is not None
 
 
+def is_member(volume: ServerVolume, rid: int) -> bool:
+    """Return True if the volume records the mount as one with a quorum slot."""
+    item = volume.mounted_clients.lookup(mounted_client_key(rid))
+    return item is not None and bool(parsed(MountedClient, item, volume).flags & MountedClientFlag.QUORUM)
+
+
 def record(volume: ServerVolume, mount: RecordedMount) -> None:
     """Record a mount; an existing record is not changed."""
     key = mounted_client_key(mount.rid)

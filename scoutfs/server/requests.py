@@ -19,6 +19,7 @@ from scoutfs.format.superblock import VolumeOptions
 from scoutfs.metadata.stable_seq import stable_seq
 from scoutfs.network.session import Request, ServerSession
 from scoutfs.server import compaction, log_merge, merge_splicing, mounted_clients, volume_options
+from scoutfs.server.data_recall import Recalls
 from scoutfs.server.get_log_trees import Next, Opened, get_log_trees, open_ahead
 from scoutfs.server.group_commit import BlocksOfMount, GroupCommit, Pending
 from scoutfs.server.items import Refused
@@ -43,7 +44,6 @@ class VolumeRequests:
     result is on stable storage by then.  Handlers raise ScoutfsError with the errno of the response.
 
     volume: transactions of the server
-    clients: returns the number of mounts
     sync: asks a mount to commit its transaction
     data_size: returns the current size of the data device in bytes
     merge_wait_ms: see `MERGE_WAIT_DEFAULT_MS`
@@ -53,7 +53,6 @@ class VolumeRequests:
     def __init__(
         self,
         volume: GroupCommit,
-        clients: Callable[[], int],
         sync: Callable[[int], None],
         data_size: Callable[[], int],
         merge_wait_ms: Callable[[], int] = lambda: MERGE_WAIT_DEFAULT_MS,
@@ -62,11 +61,12 @@ class VolumeRequests:
         self.recovered = trio.Event()
         """Set when all locks of the previous server are known: new transactions get greater seqs than any of them."""
         self._volume = volume
-        self._clients, self._sync, self._data_size = clients, sync, data_size
+        self._sync, self._data_size = sync, data_size
         self._merge_wait_ms = merge_wait_ms
         self._own_rid = own_rid
         self._announced: _OwnCommit | None = None
         self._synced_seq = 0
+        self._recalls = Recalls()
         self._has_merged_trees = trio.Event()
         self._has_merged_trees.set()
 
@@ -82,6 +82,7 @@ class VolumeRequests:
         """Return all resources of a mount to the volume; the mount must not be able to write any more."""
         while not await self._volume.change(partial(reclaim, rid=rid)):
             pass
+        self._recalls.end(rid)
 
     async def free_merged_trees(self) -> None:
         """Free the input trees of finished merges, until cancelled.  Raises ScoutfsError."""
@@ -109,17 +110,32 @@ class VolumeRequests:
         return await self._change(rid, partial(allocate_inodes, count=wanted.count))
 
     async def get_log_trees(self, rid: int, payload: bytes) -> bytes:
-        """Open a transaction: return a `LogTrees` with free space.  Waits for other mounts if a merge can begin."""
+        """Open a transaction: return a `LogTrees` with free space.
+
+        Waits for other mounts if a merge can begin, or if they hold the free data blocks that this mount needs.
+        """
         await self.recovered.wait()
         deadline = trio.current_time() + self._merge_wait_ms() / 1000
         pause, is_finalizing = _FIRST_PAUSE, False
         while True:
-            may_wait = trio.current_time() < deadline
-            opened = await self._change(rid, partial(self._open, rid, may_wait, is_finalizing))
+            now, is_recalled = trio.current_time(), rid in self._recalls
+            step = partial(
+                get_log_trees,
+                rid=rid,
+                may_wait=now < deadline,
+                is_finalizing=is_finalizing,
+                is_recalled=is_recalled,
+                overdue=self._recalls.overdue(now),
+            )
+            opened = await self._change(rid, step)
             is_finalizing = opened.is_finalizing
             if opened.active:
                 self._ask_to_commit(opened)
+            for holder in self._recalls.begin(opened.holders, trio.current_time()):
+                self._sync(holder)
             if opened.next is Next.ANSWER:
+                if is_recalled:
+                    self._recalls.end(rid)
                 break
             if opened.next is Next.WAIT:
                 await trio.sleep(pause)
@@ -128,9 +144,6 @@ class VolumeRequests:
         while not done:
             item, done = await self._change(rid, partial(drain_freed_data, opened=item))
         return item
-
-    def _open(self, rid: int, may_wait: bool, is_finalizing: bool, volume: ServerVolume) -> Opened:
-        return get_log_trees(volume, rid, self._clients(), may_wait=may_wait, is_finalizing=is_finalizing)
 
     def _ask_to_commit(self, opened: Opened) -> None:
         for rid, seq in opened.active:
@@ -192,7 +205,8 @@ class VolumeRequests:
         committed = self._volume.begin(
             lambda volume: commit_transaction(volume, rid, LogTrees.parse(payload)), unwritten
         )
-        opened = self._volume.begin(partial(open_ahead, rid=rid, clients=self._clients()), unwritten)
+        is_recalled = rid in self._recalls
+        opened = self._volume.begin(lambda volume: None if is_recalled else open_ahead(volume, rid), unwritten)
         return _OwnCommit(payload, committed, opened, blocks, respond or (lambda: None))
 
     async def get_last_seq(self, rid: int, payload: bytes) -> bytes:

@@ -72,9 +72,7 @@ class Service:
         self._listener, self._fences, self._volume = listener, fences, volume
         self._log, self._changed = log, changed
         self._locks = LockAndOmapService(volume.seqs, clients.recorded, self._session)
-        self._requests = VolumeRequests(
-            volume, lambda: len(clients.clients), self._ask_to_commit, data_size, merge_wait_ms, own_rid
-        )
+        self._requests = VolumeRequests(volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid)
         self._dispatcher = RequestDispatcher(
             self._requests, self._locks, statfs, roots, self._farewell, self._spawn, self._wake_all, log, counters
         )

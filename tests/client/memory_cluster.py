@@ -30,13 +30,13 @@ LEADER = 0xFFFF
 """rid of the mount that leads."""
 
 
-def new_images() -> dict[str, Image]:
+def new_images(meta_bytes: int = META_BYTES, data_bytes: int = DATA_BYTES) -> dict[str, Image]:
     """Return both devices of a new volume with one slot."""
-    images = {"meta": Image(META_BYTES), "data": Image(DATA_BYTES)}
+    images = {"meta": Image(meta_bytes), "data": Image(data_bytes)}
     io = MemoryIO(images)
     slots = {0: SlotAddress("127.0.0.1", 23450)}
     with Device.open("meta", writable=True, io=io) as meta, Device.open("data", writable=True, io=io) as data:
-        write_volume(meta, data, NewVolume(0x5C0FF5, bytes(16), 0, 2, META_BYTES >> 16, DATA_BYTES >> 12, slots))
+        write_volume(meta, data, NewVolume(0x5C0FF5, bytes(16), 0, 2, meta_bytes >> 16, data_bytes >> 12, slots))
     return images
 
 

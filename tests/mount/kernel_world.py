@@ -59,6 +59,9 @@ class Kernel:
     def prune_inodes(self, inos: list[int]) -> None:
         self.told.append(("unused", *inos))
 
+    def drop_directories(self, inos: Iterable[int]) -> None:
+        self.told += [("directory", ino) for ino in inos]
+
     def evict_unused_inodes(self) -> None:
         self.told.append(("all unused",))
 

@@ -201,6 +201,11 @@ class MemoryClient:
     async def wait_for_room(self) -> None:
         """Return immediately: there is always room."""
 
+    async def finish_deletions(self) -> None:
+        """Delete the inodes that the kernel does not use."""
+        if self.kernel is not None:
+            await self.kernel.evict_unlinked()
+
     async def commit(self) -> None:
         """Commit; no other mounts depend on the open transaction."""
         await self.sync()

@@ -117,7 +117,7 @@ async def do(client: MemoryClient, cache: KernelInodeCache, name: str, *argument
     elif name == "release":
         client.release_all()
     elif name == "want deletion":
-        cache.deletion_wanted(arguments[0] // LOCK_GROUP)
+        await cache.deletion_wanted(arguments[0] // LOCK_GROUP)
     elif name == "write":
         world.tick()
         world.run(write, arguments[0], arguments[1], arguments[2].encode(), ROOT)

@@ -233,3 +233,18 @@ def test_read_only_devices(cluster: Cluster):
             done = cluster.run("mkfs.scoutfs", "-f", "-Q", "0,127.0.0.1,1000", meta, data, check=False)
             assert done.returncode != 0
             assert "the device is read-only" in done.stderr
+
+
+def test_a_mount_without_room_is_refused_and_the_others_continue(cluster: Cluster):
+    image, slots = str(cluster.image("small.img", 1 << 30)), cluster.slot_addresses(1)
+    cluster.run("mkfs.scoutfs", "-A", "-m", "128M", "-Q", f"0,{slots[0]}", image)
+    volume = Volume(image, slots)
+    directories = [cluster.mount(volume, 0, "wait=20").directory]
+    while not (done := cluster.try_mount(image, "rw", f"c{len(directories)}")).returncode:
+        directories.append(cluster.directory / f"c{len(directories)}")
+        assert len(directories) < 5
+    assert (done.returncode, "too little free metadata for another mount" in done.stderr) == (32, True)
+    assert len(cluster.mounted()) == len(directories)
+    cluster.mount(volume, None, "ro", "wait=20", name="reader")
+    for directory in directories:
+        (directory / directory.name).write_text("contents")

@@ -77,9 +77,7 @@ class Server:
         transactions = OpenTransactions(self.device_volume, lambda: len(self.mounts), self.seqs.__next__)
         self.volume = GroupCommit(transactions, run_here)
         data = self.device_volume.data
-        self.requests = VolumeRequests(
-            self.volume, lambda: len(self.mounts), self.synced.append, lambda: data.size, own_rid=own_rid
-        )
+        self.requests = VolumeRequests(self.volume, self.synced.append, lambda: data.size, own_rid=own_rid)
         self.requests.recovered.set()
 
     @asynccontextmanager
@@ -185,6 +183,15 @@ class Mount:
             freed.insert(extent)
             left -= extent.length
         trees.data_avail, trees.data_freed = avail.root.fields(), freed.root.fields()
+        self._end_writing(writer, allocator)
+
+    def use_data(self) -> None:
+        """Allocate all data blocks of the transaction."""
+        writer, allocator = self._begin_writing()
+        avail = FreeExtents(writer, allocator, AllocatorRoot.of(self.trees.data_avail))
+        while avail.total_len:
+            avail.allocate(avail.total_len)
+        self.trees.data_avail = avail.root.fields()
         self._end_writing(writer, allocator)
 
     def scatter(self, count: int) -> None:

@@ -88,7 +88,7 @@ async def test_space_is_not_low_while_the_other_tree_has_free_blocks(autojump_cl
                     taken = tree.allocate(tree.total_len - reserved)
             if freed:
                 allocator.meta_freed.insert(Extent(taken.start, freed))
-            flags = LogTrees.parse(get_log_trees(volume, 1, 1, may_wait=True).item).meta_avail.flags
+            flags = LogTrees.parse(get_log_trees(volume, 1, may_wait=True).item).meta_avail.flags
             raise ScoutfsError(f"flags {flags}, and nothing has happened")
 
         for freed, flags in ((10_000, 0), (0, 1)):

@@ -78,7 +78,7 @@ async def test_numbers_of_log_trees_are_not_reused(eager: None, autojump_clock: 
         for mount, major in ((one, 1), (two, 2)):
             mount.write((major,))
             await mount.commit()
-        step = await server.volume.change(functools.partial(get_log_trees, rid=1, clients=2, may_wait=True))
+        step = await server.volume.change(functools.partial(get_log_trees, rid=1, may_wait=True))
         assert step.next is Next.WAIT, "its tree is finalized, and the other mount has to commit"
         await two.begin()
         assert await two.merge() == 1

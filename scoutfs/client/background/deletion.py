@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from itertools import groupby
 
 import trio
 
 from scoutfs.client.background.pacing import SLICE, pause
+from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.client.volume.inodes import open_elsewhere
 from scoutfs.client.volume.lock_client import Holder
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.change import WriteBatch
 from scoutfs.files.errors import DamagedItem
+from scoutfs.files.inode import Inode, read_inodes
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.store import inode_request
 from scoutfs.files.xattr.indexes import orphans
@@ -39,10 +41,18 @@ class Deletions:
     def __init__(self, files: VolumeClient) -> None:
         self._files = files
         self._deleting: set[int] = set()
-        self._open_on_others: set[int] = set()
+        self.slices = 0
+        """Number of slices of work so far: it grows while deletions make progress."""
+        self._in_use: dict[int, bool] = {}
+        """Unlinked inodes that a mount used at the last attempt, each with True if it is a regular file."""
         self._maps: dict[int, tuple[int, int]] = {}
         self._reader = BlockReader(files.volume.meta, files.volume.fsid)
         self._next_orphan = 0
+
+    @property
+    def awaits_files(self) -> bool:
+        """True if `unused` may find a regular file, whose blocks are missed."""
+        return any(self._in_use.values())
 
     async def delete(self, *inos: int) -> int:
         """Delete inodes unless they have links or are open on a mount; return the number of those deleted or linked.
@@ -59,6 +69,7 @@ class Deletions:
                     start = trio.current_time()
                     rest, deleted = await self._delete_slice(group, rest)
                     gone += deleted
+                    self.slices += 1
                     # without the lock: other mounts may want it
                     await pause(trio.current_time() - start, len(inos) + len(self._files.dropped_inodes))
             finally:
@@ -71,8 +82,8 @@ class Deletions:
         try:
             in_use = await self._take(holder, group)
             rest = [ino for ino in inos if not in_use >> ino % LOCK_GROUP & 1]
-            self._open_on_others.update(set(inos).difference(rest))
-            self._open_on_others.difference_update(rest)
+            if len(rest) < len(inos):
+                await self._retry_later(group, set(inos).difference(rest))
             deleted = self._delete_at_once(rest)
             if deleted or not rest:
                 return rest[deleted:], deleted
@@ -80,6 +91,37 @@ class Deletions:
             return rest[len(done) :], len(done) - done.count(None)
         finally:
             self._files.release(holder)
+
+    async def _retry_later(self, group: int, inos: Collection[int]) -> None:
+        """Keep those inodes for `unused` that have no links.  The caller holds the lock of their group."""
+        found = await HeldLock(self._files, inode_request(group).start).ask(read_inodes, inos, self._files.fmt_vers)
+        for ino, inode in found.items():
+            if isinstance(inode, Inode) and not inode.nlink:
+                self._in_use[ino] = inode.is_regular
+
+    async def unused(self) -> list[int]:
+        """Return the inodes that `delete` has skipped, and that no mount uses any more.  Raises ScoutfsError.
+
+        The mount that used an inode last may not have seen the removal of the last link, and does not delete it then.
+        """
+        found = await self._unused_of(sorted(self._in_use))
+        for ino in found:
+            self._in_use.pop(ino, None)
+        return found
+
+    async def _unused_of(self, inos: Sequence[int]) -> list[int]:
+        """Return those of the sorted inodes that no mount uses, after all kernels have evicted what they only cache."""
+        files, found = self._files, list[int]()
+        for group, members in groupby(inos, lambda ino: ino // LOCK_GROUP):
+            wanted = list(members)
+            if any(ino in files.open_inodes for ino in wanted):
+                await files.kernel.deletion_wanted(group)
+            if wanted := [ino for ino in wanted if ino not in files.open_inodes]:
+                in_use = await self._ask(group)
+                # the cached map may list inodes that were closed since the lock was granted
+                self._maps.pop(group, None)
+                found += [ino for ino in wanted if not in_use >> ino % LOCK_GROUP & 1]
+        return found
 
     def _delete_at_once(self, inos: Sequence[int]) -> int:
         """Delete the first inodes as long as that takes no general code; return their number."""
@@ -107,28 +149,19 @@ class Deletions:
     async def delete_orphans(self, roots: Roots) -> int:
         """Delete the orphans listed in the merged tree under `roots`; return the number of those that remain.
 
-        Short-lived files never appear in the merged tree.  Also retries inodes that `delete` skipped because another
-        mount had them open: that mount may not have seen the removal of the last link.
+        Short-lived files never appear in the merged tree.
 
         Raises the first DamagedBlock or DamagedItem after trying all orphans, so that one damaged inode does not block
         the deletion of others.
         """
         snapshot = Snapshot(self._reader, Roots(roots.fs_root))
-        found = sorted({*await self._files.offload(self._next_orphans, snapshot), *self._open_on_others})
-        left, asked, damage = 0, dict[int, int](), list[ScoutfsError]()
-        for ino in found:
-            group = ino // LOCK_GROUP
-            if ino not in self._files.open_inodes:
-                if group not in asked:
-                    asked[group] = await self._ask(group)
-                    # the cached map may list inodes that were closed since the lock was granted
-                    self._maps.pop(group, None)
-                try:
-                    if not asked[group] >> ino % LOCK_GROUP & 1 and await self.delete(ino):
-                        continue
-                except (DamagedBlock, DamagedItem) as error:
-                    damage.append(error)
-            left += 1
+        found = await self._files.offload(self._next_orphans, snapshot)
+        left, damage = len(found), list[ScoutfsError]()
+        for ino in await self._unused_of(found):
+            try:
+                left -= await self.delete(ino)
+            except (DamagedBlock, DamagedItem) as error:
+                damage.append(error)
         if damage:
             raise damage[0]
         return left

@@ -6,6 +6,7 @@ import errno
 import logging
 import random
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 
 import trio
 
@@ -25,6 +26,10 @@ COMPACTION_INTERVAL = 10.0
 """Seconds between two requests for compaction work."""
 ROOTS_INTERVAL = 5.0
 """Seconds between two requests for the roots of the trees."""
+RETRY_INTERVAL = 1.0
+"""Seconds between two checks if the mounts still use unlinked regular files; orphan scans check the rest."""
+RETRY_SHARE = 10
+"""These checks take at most this fraction of the time."""
 LAST_DELETIONS = 5.0
 """Seconds for which the deletion of unlinked inodes may delay an unmount."""
 ORPHAN_SCAN_DEFAULT_MS = 10_000
@@ -48,6 +53,8 @@ class Background:
         self._failures = RepeatFilter(log)
         self._scope = trio.CancelScope()
         self._ended: trio.Event | None = None
+        self._deleting = trio.Lock()
+        self._retry_delay = RETRY_INTERVAL
         files.worker = self
 
     async def stop(self) -> None:
@@ -56,11 +63,26 @@ class Background:
         Inodes that were unlinked last are deleted first, up to a time limit; other mounts delete the rest.
         """
         with trio.move_on_after(LAST_DELETIONS):
-            while self._files.client.connected and (dropped := self._files.dropped_inodes.take()):
-                await self._delete(dropped)
+            if self._files.client.connected:
+                await self._delete_unused()
         self._scope.cancel()
         if self._ended is not None:
             await self._ended.wait()
+
+    async def finish_deletions(self, patience: float) -> None:
+        """Delete the unlinked inodes that no mount uses; give up after `patience` seconds without progress."""
+
+        async def cancel_if_stalled() -> None:
+            slices = None
+            while slices != self.deletions.slices:
+                slices = self.deletions.slices
+                await trio.sleep(patience)
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel_if_stalled)
+            await self._delete_unused()
+            nursery.cancel_scope.cancel()
 
     async def run(self) -> None:
         """Run all tasks until `stop`."""
@@ -77,6 +99,7 @@ class Background:
             nursery.start_soon(self._repeat, "compacting search files", self._compact, self._compact_delay)
             nursery.start_soon(self._repeat, "scanning for orphans", self._scan, self._scan_delay)
             nursery.start_soon(self._repeat, "deleting an inode", self._delete_dropped, lambda: 0.0)
+            nursery.start_soon(self._repeat, "retrying a deletion", self._retry, lambda: self._retry_delay)
             nursery.start_soon(self._repeat, "refreshing the roots", self._forget_committed, lambda: ROOTS_INTERVAL)
 
     async def _repeat(self, name: str, work: Callable[[], Awaitable[bool]], delay: Callable[[], float]) -> None:
@@ -134,6 +157,8 @@ class Background:
         return False
 
     async def _scan(self) -> bool:
+        await self._files.kernel.evict_unlinked()
+        await self._queue_unused()
         try:
             await self.deletions.delete_orphans(await self._files.client.roots())
         except StaleBlockError:
@@ -142,8 +167,40 @@ class Background:
         return False
 
     async def _delete_dropped(self) -> bool:
-        await self._delete(await self._files.dropped_inodes.wait())
+        await self._files.dropped_inodes.wait()
+        await self._delete_queued()
         return True
+
+    async def _retry(self) -> bool:
+        start = trio.current_time()
+        if self.deletions.awaits_files:
+            await self._queue_unused()
+        self._retry_delay = max(RETRY_INTERVAL, RETRY_SHARE * (trio.current_time() - start))
+        return False
+
+    async def _delete_unused(self) -> None:
+        """Delete all inodes that were unlinked so far, unless a mount uses them."""
+        await self._files.kernel.evict_unlinked()
+        await self._delete_queued()
+        with suppress(ScoutfsError):  # the background tasks report it
+            await self._queue_unused()
+        await self._delete_queued()
+
+    async def _queue_unused(self) -> None:
+        for ino in await self.deletions.unused():
+            self._files.dropped_inodes.add(ino)
+
+    async def _delete_queued(self) -> None:
+        """Delete the queued inodes, after those that another task has taken; if cancelled, they stay in the queue."""
+        queue = self._files.dropped_inodes
+        async with self._deleting:
+            inos = queue.take()
+            try:
+                await self._delete(inos)
+            except trio.Cancelled:
+                for ino in inos:
+                    queue.add(ino)
+                raise
 
     async def _delete(self, inos: Collection[int]) -> None:
         """Delete inodes; if that fails, delete each one separately."""

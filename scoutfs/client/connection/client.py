@@ -168,6 +168,8 @@ class Client:
         self._shared = {command: _SharedResponse() for command in _SHARED}
         self._sent: dict[int, float] = {}
         self._usable = trio.Event()
+        self.tried = trio.Event()
+        """Set when the first attempt to reach a server has succeeded or failed."""
         self._waiting_since: float | None = trio.current_time()
         self._waiting_for = "the first lookup is pending"
         self._logged_waiting = False
@@ -482,6 +484,7 @@ class Client:
         if self._waiting_since is None:
             self._waiting_since = now
         self._waiting_for = reason
+        self.tried.set()
         if not self._logged_waiting and now - self._waiting_since >= PATIENCE:
             self._logged_waiting = True
             self._log(logging.INFO, f"waiting for a server: {reason}")
@@ -490,6 +493,7 @@ class Client:
         if self._logged_waiting and self._waiting_since is not None:
             self._log(logging.INFO, f"found a server after {trio.current_time() - self._waiting_since:.1f} s")
         self._waiting_since, self._waiting_for, self._logged_waiting = None, "", False
+        self.tried.set()
         self._usable.set()
 
     async def _watch(self, connection: Connection, server: Server) -> None:

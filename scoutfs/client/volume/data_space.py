@@ -17,7 +17,7 @@ CACHED_BLOCKS = 2048
 """Blocks taken from the tree in one step for small requests; larger requests allocate from the tree directly."""
 
 LOW = 1
-"""Flag of the server: a commit will not bring more free blocks."""
+"""Flag of the server: it has no more free blocks, but other mounts may have some."""
 
 
 class MountSpace:
@@ -40,6 +40,7 @@ class MountSpace:
         self._pending_frees: list[Extent] = []
         self._moved: list[Extent] = []
         self._total_at_start = self._total
+        self._is_full = bool(avail.flags & LOW) and not avail.total_len
         self.wants_commit = False
         """True if free space is low and the next transaction can bring more."""
 
@@ -58,8 +59,8 @@ class MountSpace:
 
     @property
     def writable_blocks(self) -> int | None:
-        """Number of blocks that can still be written, None if the server can give this mount more."""
-        return self._total if self._avail.flags & LOW else None
+        """Number of blocks that can still be written, None if the server may give this mount more."""
+        return self._total if self._is_full else None
 
     @property
     def _total(self) -> int:

@@ -57,8 +57,11 @@ class KernelSide(Protocol):
     def items_changed(self, changes: Collection[ItemChange]) -> None:
         """Process changes of items by this mount; called under the metadata mutex, possibly in another thread."""
 
-    def deletion_wanted(self, group: int) -> None:
-        """Make the kernel evict unused inodes of a lock group: another mount has to delete inodes of the group."""
+    async def deletion_wanted(self, group: int) -> None:
+        """Make the kernel evict unused inodes of a lock group, in which a mount has to delete some; wait for that."""
+
+    async def evict_unlinked(self) -> None:
+        """Make the kernel evict the unused inodes that are known to have no links; wait for that."""
 
 
 class NoKernel:
@@ -80,8 +83,11 @@ class NoKernel:
     def items_changed(self, changes: Collection[ItemChange]) -> None:
         """Ignore the changes."""
 
-    def deletion_wanted(self, group: int) -> None:
-        """Ignore the request."""
+    async def deletion_wanted(self, group: int) -> None:
+        """Return immediately."""
+
+    async def evict_unlinked(self) -> None:
+        """Return immediately."""
 
 
 class HeldLock:

@@ -63,12 +63,6 @@ class DroppedInodes:
     def __init__(self) -> None:
         self.inos: set[int] = set()
         self._some = trio.Event()
-        self._deleting = False
-
-    @property
-    def is_empty(self) -> bool:
-        """True if all queued inodes have been deleted."""
-        return not self.inos and not self._deleting
 
     def __len__(self) -> int:
         """Return the number of inodes that wait for their deletion."""
@@ -85,18 +79,12 @@ class DroppedInodes:
         found, self.inos = self.inos, set()
         return found
 
-    async def wait(self) -> set[int]:
-        """Wait for inodes; remove and return a batch of their numbers.
-
-        The next call means that this batch has been deleted.
-        """
-        self._deleting = False
+    async def wait(self) -> None:
+        """Wait for a batch of inodes."""
         while not self.inos:
             self._some = trio.Event()
             await self._some.wait()
         await trio.sleep(GATHERING)
-        self._deleting = True
-        return self.take()
 
 
 BATCH = 10 * LOCK_GROUP

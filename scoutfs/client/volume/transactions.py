@@ -37,6 +37,12 @@ FEW_ITEMS = 100
 FEW_BLOCKS = 64
 """Maximum number of dirty data blocks of a commit that the server prepares while the mount writes."""
 
+NO_ROOM = (
+    "the volume has too little free metadata for another mount that writes: unmount it elsewhere, delete files,"
+    " enlarge the metadata device ('scoutfs resize-devices'), or mount with -o ro"
+)
+"""Reason for ENOSPC in the response to the first request for a transaction."""
+
 Ask = Callable[[Command, bytes], Awaitable[bytes]]
 
 
@@ -92,6 +98,10 @@ class Transactions:
         """Time of the last commit, or of the start of the mount."""
         self.committed_data_blocks = 0
         """Number of data blocks that committed transactions have freed, less those that they have allocated."""
+        self.received_data_blocks = 0
+        """Number of free data blocks that servers have given to this mount."""
+        self.is_refused = False
+        """True while the server has no room for the first transaction of this mount."""
         self._open_space: MountSpace | None = None
         self.failing = ""
         """Error message of the step that is being retried; empty if no step fails."""
@@ -137,9 +147,11 @@ class Transactions:
         return 0 if self.current.low else self.current.space.writable_blocks
 
     async def wait_open(self) -> MountTransaction:
-        """Wait for an open transaction and return it.  Raises ScoutfsError if the mount is abandoned."""
+        """Wait for an open transaction and return it.  Raises ScoutfsError if the mount is abandoned or refused."""
         while not self.is_open:
             self._check()
+            if self.is_refused:
+                raise ScoutfsError(NO_ROOM, errno.ENOSPC)
             await self._opened.wait()
         self._check()
         assert self.current is not None
@@ -309,17 +321,30 @@ class Transactions:
         self._begin_step("waiting for the server to open a transaction")
         await self._retry("opening a transaction", self._open_once)
         self._begin_step("")
-        self.is_open = True
+        self.is_open, self.is_refused = True, False
         self._opened.set()
 
     async def _open_once(self) -> None:
         opened, self._next = self._next, b""
         if not opened:
-            opened = await self._server.ask(Command.GET_LOG_TREES, b"")
+            opened = await self._ask_for_transaction()
         async with self._mutex.lock():
+            had = 0 if self.current is None else self.current.space.available
             self.current = MountTransaction(self._volume, self.data, self._writer, opened, self._own_log)
             self._mutex.space = self._open_space = self.current.space
             self._cache.transaction_seq = self.current.seq
+            self.received_data_blocks += max(self.current.space.available - had, 0)
+
+    async def _ask_for_transaction(self) -> bytes:
+        try:
+            return await self._server.ask(Command.GET_LOG_TREES, b"")
+        except ScoutfsError as error:
+            if error.errno != errno.ENOSPC or self.current is not None:
+                raise
+            self.is_refused = True
+            waiting, self._opened = self._opened, trio.Event()
+            waiting.set()
+            raise ScoutfsError(NO_ROOM, errno.ENOSPC) from error
 
     async def _retry(self, what: str, function: Callable[[], Awaitable[None]]) -> None:
         """Call a function until it succeeds; raises ScoutfsError only if the mount is abandoned."""

@@ -24,7 +24,7 @@ from scoutfs.client.volume.held_locks import (
     OperationLocks,
     RevokedLock,
 )
-from scoutfs.client.volume.inodes import BATCH, GATHERING, INO_MAX, DroppedInodes, InoPools, OpenInodes
+from scoutfs.client.volume.inodes import BATCH, INO_MAX, DroppedInodes, InoPools, OpenInodes
 from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
 from scoutfs.client.volume.lock_client import Downgrade, FreeLocks, Holder
 from scoutfs.client.volume.locking import Locking
@@ -68,7 +68,13 @@ LIKELY_LOCKS_MAX = 64
 """Number of operation types whose last locks are remembered."""
 
 DELETION_TIMEOUT = 2.0
-"""Seconds for which an operation that needs space waits for the deletion of unlinked files."""
+"""Seconds for which an operation that needs space waits for deletions of unlinked files that make no progress."""
+
+SYNC_DELETION_TIMEOUT = 5.0
+"""The same for a sync: a deletion needs an answer from every mount, and a paused one must not prevent the commit."""
+
+EVICTION_TIMEOUT = 0.5
+"""Seconds for which the kernel's eviction of inodes may delay the answer to a mount that has to delete them."""
 
 COMMITTED_MAX = 4096
 """Number of cached committed items at which newer roots are fetched: these items slow down range queries."""
@@ -86,6 +92,9 @@ class Worker(Protocol):
 
     async def stop(self) -> None:
         """Stop all tasks and wait until they have ended."""
+
+    async def finish_deletions(self, patience: float) -> None:
+        """Delete the unlinked inodes that no mount uses; give up after `patience` seconds without progress."""
 
 
 class VolumeClient:
@@ -385,6 +394,14 @@ class VolumeClient:
         if ino is None or self._cache.is_inode_dirty(ino):
             await self.transactions.sync()
 
+    async def finish_deletions(self, patience: float = SYNC_DELETION_TIMEOUT) -> None:
+        """Delete the inodes that were unlinked so far, unless a mount uses them.  Nothing is committed.
+
+        patience: seconds without progress after which the rest is left to the background
+        """
+        if self.worker is not None:
+            await self.worker.finish_deletions(patience)
+
     async def commit(self) -> None:
         """Sync, and always begin a new transaction: an old open one delays the index listings of all mounts."""
         await self.transactions.commit()
@@ -394,7 +411,7 @@ class VolumeClient:
 
         The locks stay held while the operation waits; otherwise other mounts could starve it.
         """
-        has_reclaimed = False
+        received = None
         while True:
             await self.transactions.wait_open()
             await self._wait_trusted()
@@ -418,9 +435,10 @@ class VolumeClient:
             except CommitNeeded:
                 await self.transactions.commit()
             except NoSpace:
-                if has_reclaimed:
+                # other operations may have used the blocks that the last commit has brought
+                if received == self.transactions.received_data_blocks:
                     raise
-                has_reclaimed = True
+                received = self.transactions.received_data_blocks
                 await self._reclaim_space()
             except TotalsNeeded:
                 await self._read_totals()
@@ -429,9 +447,7 @@ class VolumeClient:
 
     async def _reclaim_space(self) -> None:
         """Wait for the deletion of unlinked files, and commit, so that their blocks can be allocated again."""
-        with trio.move_on_after(DELETION_TIMEOUT):
-            while not self.dropped_inodes.is_empty:
-                await trio.sleep(GATHERING)
+        await self.finish_deletions(DELETION_TIMEOUT)
         await self.transactions.commit()
 
     @property
@@ -461,6 +477,11 @@ class VolumeClient:
         self.open_inodes.discard(ino)
         if unlinked:
             self.dropped_inodes.add(ino)
+
+    @property
+    def kernel(self) -> KernelSide:
+        """Caches of the kernel."""
+        return self._locking.kernel
 
     def serve_kernel(self, kernel: KernelSide) -> None:
         """Invalidate the caches of `kernel` when locks are revoked, and pass changes of items on to it."""
@@ -549,12 +570,19 @@ class VolumeClient:
             return build_recovered(self.locks.held_from(Key.parse(request.payload).sort_bytes))
         if request.command is Command.OPEN_INO_MAP:
             args = parse_payload(OpenInoMapArgs, request.payload, "OPEN_INO_MAP")
-            self._locking.kernel.deletion_wanted(args.group_nr)
-            return self.open_inodes.answer(args.group_nr, args.req_id)
+            assert self._locking.background is not None
+            self._locking.background.start_soon(self._answer_open_inodes, request, args.group_nr, args.req_id)
+            return None
         if request.command is Command.SYNC_LOG_TREES and not request.payload:
             self.transactions.want_commit()
             return b""
         raise SessionError(f"{request.command.name} is not a request for clients")
+
+    async def _answer_open_inodes(self, request: Request, group: int, req_id: int) -> None:
+        """Respond with the inodes of a group that are in use, without those that the kernel only caches."""
+        with trio.move_on_after(EVICTION_TIMEOUT):
+            await self.kernel.deletion_wanted(group)
+        self.client.answer(request, self.open_inodes.answer(group, req_id))
 
     def abandoned(self) -> None:
         """Abandon the mount: tasks that wait for locks or commits get an error."""

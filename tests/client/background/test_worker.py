@@ -42,7 +42,7 @@ class Mount:
     def __init__(self, get: Command, request: bytes) -> None:
         self.volume = memory_volume()
         assert self.volume.meta.size > DAMAGED["blkno"] * LARGE_BLOCK_SIZE
-        self.client = self
+        self.client = self.kernel = self
         self.dropped_inodes = DroppedInodes()
         self.tries = 0
         self.answers: list[bytes] = []
@@ -67,7 +67,7 @@ class Mount:
     async def idle(self) -> None:
         await trio.sleep_forever()
 
-    forget_committed = roots = idle
+    forget_committed = roots = evict_unlinked = idle
 
 
 @pytest.mark.parametrize(

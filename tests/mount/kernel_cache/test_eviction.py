@@ -48,7 +48,7 @@ async def want_deletion(world: World, ino: int, seconds: float) -> int:
     world.kernel.told.clear()
     end = trio.current_time() + seconds
     while trio.current_time() < end:
-        world.cache.deletion_wanted(ino // LOCK_GROUP)
+        await world.cache.deletion_wanted(ino // LOCK_GROUP)
         await trio.sleep(10)
     return world.kernel.told.count(EVERYTHING)
 
@@ -58,7 +58,7 @@ async def test_an_older_kernel_evicts_everything_only_after_a_deletion_elsewhere
     ino, _ = make(world, b"file"), make(world, b"other")
     assert await want_deletion(world, ino, 3 * PAUSE) == 0
     world.client.world.run(unlink, ROOT_INO, b"file")
-    world.cache.deletion_wanted(ino // LOCK_GROUP)
+    await world.cache.deletion_wanted(ino // LOCK_GROUP)
     await until_everything_is_forgotten(world)
     # like the working directory of a process
     assert await want_deletion(world, ino, 100 * PAUSE) < 10
@@ -99,3 +99,20 @@ async def test_a_file_is_deleted_that_an_older_kernel_elsewhere_had_cached(tmp_p
             while await one.inode(ino) is not None:
                 await trio.sleep(0.05)
         nursery.cancel_scope.cancel()
+
+
+async def test_eviction_waits_for_a_forget_that_the_kernel_has_queued(nursery):
+    world = World()
+    evicted, used = make(world, b"evicted"), make(world, b"used")
+    for ino in (evicted, used):
+        world.cache.lost_a_name(ino)
+    world.kernel.unknown.add(evicted)
+
+    async def forget_late() -> None:
+        while world.kernel.told.count(("attributes", evicted)) < 3:
+            await trio.lowlevel.checkpoint()
+        world.cache.forget(evicted, 1)
+
+    nursery.start_soon(forget_late)
+    await world.cache.evict_unlinked()
+    assert world.client.kept == {ROOT_INO, used}
