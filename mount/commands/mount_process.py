@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host import linux
 from scoutfs.host.mount_table import MountEntry, mount_table, mounted_at
 from scoutfs.host.waiting import await_readable, within
 from scoutfs.mount.host import syscalls
@@ -37,7 +38,7 @@ class MountProcess:
         self._handles: list[int] = []
         for pid in pids:
             with contextlib.suppress(OSError):
-                self._handles.append(os.pidfd_open(pid))
+                self._handles.append(linux.pidfd_open(pid))
 
     @classmethod
     def at(cls, target: str) -> MountProcess:
@@ -51,7 +52,9 @@ class MountProcess:
             path = _within_time(lambda: Path(control, "control").read_text().removesuffix("\n"), target)
         except OSError as error:
             if error.errno in (errno.ENOTCONN, errno.ECONNABORTED):
-                return cls(None, registered_pids(target))
+                # after an abort of its connection, the mount may still be leaving
+                records = registered(target)
+                return cls.of(records[0]) if len(records) == 1 else cls(None, registered_pids(target))
             raise ScoutfsError(f"{control}: {error.strerror}", error.errno or errno.EIO) from error
         return cls._connected(Path(path), pids) if path else cls(None, pids)
 
@@ -130,7 +133,7 @@ class MountProcess:
         """Send SIGKILL to all processes."""
         for handle in self._handles:
             with contextlib.suppress(OSError):
-                signal.pidfd_send_signal(handle, signal.SIGKILL)
+                linux.pidfd_send_signal(handle, signal.SIGKILL)
 
     def await_end(self, timeout: float | None) -> bool:
         """Wait until all processes have ended; return False after `timeout` seconds."""
@@ -171,6 +174,8 @@ def _within_time(ask: Callable[[], _Result], target: str) -> _Result:
     try:
         return within(ANSWER_TIMEOUT, ask)
     except ScoutfsError as error:
+        if error.errno != errno.ETIMEDOUT:
+            raise
         text = f"{target}: its process does not answer: umount -f ends it without further writes"
         raise ScoutfsError(text, error.errno) from error
 

@@ -16,11 +16,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import FUSE_TYPES, MountEntry, mount_table, mounted_at
 from scoutfs.host.paths import absolute
 from scoutfs.host.standard_streams import open_missing_streams
+from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.mount.commands import kernel_module
 from scoutfs.mount.commands.mount_process import ANSWER_TIMEOUT, MountProcess, live_records, registered, registered_pids
 from scoutfs.mount.commands.usage import inform
@@ -127,11 +129,14 @@ def _unmount_all(line: CommandLine) -> int:
     def unmount(target: str) -> None:
         statuses[target] = _unmount(target, line)
 
-    # daemons, so that an interrupted command can exit
-    threads = [threading.Thread(target=unmount, args=(target,), daemon=True) for target in line.targets]
     try:
-        for thread in threads:
-            thread.start()
+        threads = []
+        for target in line.targets:
+            try:
+                threads.append(start_thread(partial(unmount, target)))
+            except NoThread as error:
+                _print(target, str(error))
+                statuses[target] = ExitCode.SYSTEM
         for thread in threads:
             while thread.is_alive():
                 thread.join(_JOIN_MAX)

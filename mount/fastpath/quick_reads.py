@@ -51,11 +51,7 @@ class QuickReads:
                 raise
         # the thread may outlive this call, so it must not use the shared cache
         own = BlockReader(self._reader.device, self._reader.fsid)
-        try:
-            trio.lowlevel.start_thread_soon(partial(own.btree_block, ref, level), self._deliver)
-        except RuntimeError as error:  # limit of threads
-            self._in_flight.release()
-            raise NotCached from error
+        trio.lowlevel.start_thread_soon(partial(own.btree_block, ref, level), self._deliver)
         if not self._in_flight.acquire(timeout=PATIENCE):
             self._resume_at = self._clock() + BACKOFF
             raise NotCached

@@ -118,12 +118,13 @@ class Prefetcher:
                 _Chunk(pieces, end, self._buffers.take(count * BLOCK_SIZE))
                 for pieces, end in islice(_requests(view, first, count), BATCH)
             ]
-            if not batch or not self._start(stream, batch):
+            if not batch:
                 return
+            self._start(stream, batch)
             stream.chunks += batch
 
-    def _start(self, stream: _Stream, batch: Sequence[_Chunk]) -> bool:
-        """Read chunks in a thread; return False at the limit of threads of the process."""
+    def _start(self, stream: _Stream, batch: Sequence[_Chunk]) -> None:
+        """Read chunks in a thread."""
         token = trio.lowlevel.current_trio_token()
 
         def in_loop(function: Callable[[], None]) -> None:
@@ -146,12 +147,8 @@ class Prefetcher:
                 if chunk.waiter is not None:
                     chunk.waiter.set()
 
-        try:
-            trio.lowlevel.start_thread_soon(read, lambda outcome: in_loop(ended))
-        except RuntimeError:
-            return False
+        trio.lowlevel.start_thread_soon(read, lambda outcome: in_loop(ended))
         self._threads += 1
-        return True
 
 
 @dataclass(slots=True)

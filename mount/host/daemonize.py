@@ -18,11 +18,13 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from enum import IntEnum
 from types import FrameType
 from typing import Protocol
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.background_log import BackgroundLog, write_line
 from scoutfs.log import Log
 
 
@@ -132,6 +134,7 @@ def notify_service_manager(state: str) -> None:
     if not address:
         return
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
+        sock.settimeout(_NOTIFY_TIMEOUT)
         sock.connect("\0" + address[1:] if address.startswith("@") else address)
         sock.send(state.encode())
 
@@ -176,7 +179,7 @@ class LogFile:
 class MountLog:
     """Log of a mount, to `file`, syslog or stderr; the latest lines are kept for `.scoutfs/log`.
 
-    `name` is `f.FSID.r.RID`.  A call never fails: undeliverable lines are dropped.  Only a file can block it.
+    `name` is `f.FSID.r.RID`.  A call never fails: undeliverable lines are dropped.  During `running` it never blocks.
     """
 
     KEPT_LINES = 200
@@ -184,29 +187,42 @@ class MountLog:
     def __init__(self, name: str, *, foreground: bool, syslog: str = "/dev/log", file: LogFile | None = None) -> None:
         self.name, self._file = name, file
         self._lines: deque[str] = deque(maxlen=self.KEPT_LINES)
-        self._deliver: Log = _to_stderr if foreground else _Syslog(syslog)
+        self._syslog = _Syslog(syslog)
+        deliver: Log = _to_stderr if foreground else self._syslog
+        self._deliver = BackgroundLog(deliver if file is None else self._append, self._notice)
 
     def __call__(self, level: int, text: str) -> None:
+        self._deliver(level, self._keep(level, text))
+
+    def running(self) -> AbstractContextManager[None]:
+        """Return a context in which a thread delivers the lines; the process must not fork in it.  Raises NoThread."""
+        return self._deliver.running()
+
+    def close(self) -> None:
+        """Close the file or the connection to syslog; the next line opens it again."""
+        if self._file is not None and not self._deliver.is_running:
+            self._file.close()
+        self._syslog.close()
+
+    def text(self) -> str:
+        """Return the kept lines, oldest first, each with its local time."""
+        return "".join(tuple(self._lines))
+
+    def _notice(self, text: str) -> str:
+        return self._keep(logging.WARNING, text)
+
+    def _append(self, level: int, line: str) -> None:
+        assert self._file is not None
+        self._file.append(line)
+
+    def _keep(self, level: int, text: str) -> str:
+        """Keep a line, and return it in the form for its destination."""
         line = format_line(self.name, level, text)
         now = time.time()
         stamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(now))
         stamped = f"{stamp}.{int(now % 1 * 1000):03d} {line}\n"
         self._lines.append(stamped)
-        if self._file is not None:
-            self._file.append(stamped)
-        else:
-            self._deliver(level, line)
-
-    def close(self) -> None:
-        """Close the file or the connection to syslog; the next line opens it again."""
-        if self._file is not None:
-            self._file.close()
-        if isinstance(self._deliver, _Syslog):
-            self._deliver.close()
-
-    def text(self) -> str:
-        """Return the kept lines, oldest first, each with its local time."""
-        return "".join(tuple(self._lines))
+        return line if self._file is None else stamped
 
 
 def format_line(name: str, level: int, text: str) -> str:
@@ -215,18 +231,19 @@ def format_line(name: str, level: int, text: str) -> str:
     return f"scoutfs {name}{kind}: {' '.join(text.splitlines())}"
 
 
+_STDERR = 2
+_NOTIFY_TIMEOUT = 1.0
 _PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 
 
 def _to_stderr(level: int, line: str) -> None:
     prefix = f"<{_PRIORITIES.get(level, 6)}>" if _stderr_is_journal() else ""
-    with contextlib.suppress(OSError, ValueError):
-        print(prefix + line, file=sys.stderr, flush=True)
+    write_line(_STDERR, prefix + line)
 
 
 def _stderr_is_journal() -> bool:
-    with contextlib.suppress(OSError, ValueError):
-        status = os.fstat(sys.stderr.fileno())
+    with contextlib.suppress(OSError):
+        status = os.fstat(_STDERR)
         return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
     return False
 

@@ -7,7 +7,7 @@ locks and its connection to the server, and programs in its directory would bloc
 
 from __future__ import annotations
 
-import ctypes
+import contextlib
 import errno
 import os
 import signal
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host import linux
 from scoutfs.host.mount_table import mount_table
 from scoutfs.mount.host import syscalls
 
@@ -67,9 +68,10 @@ class Guardian:
         The kernel may keep the connection of a detached directory for open files.  No process answers them any more, so
         the guardian aborts the connection.
         """
-        if all(entry.device != self._device for entry in mount_table()):
-            os.kill(self._pid, _DEATH_SIGNAL if self._device else signal.SIGKILL)
-            os.waitpid(self._pid, 0)
+        with contextlib.suppress(OSError):  # no descriptor for the mount table
+            if all(entry.device != self._device for entry in mount_table()):
+                os.kill(self._pid, _DEATH_SIGNAL if self._device else signal.SIGKILL)
+                os.waitpid(self._pid, 0)
         os.close(self._writing_end)
 
 
@@ -79,7 +81,7 @@ def _wait_for_death(parent: int, reading_end: int) -> None:
     os.closerange(reading_end + 1, os.sysconf("SC_OPEN_MAX"))
     Path("/proc/self/comm").write_text(_NAME)
     # sent when the forking thread ends, even if other threads are still blocked
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(_DEATH_SIGNAL), 0, 0, 0)
+    linux.prctl(_PR_SET_PDEATHSIG, _DEATH_SIGNAL)
     device = os.read(reading_end, 100).decode()
     if not device:
         return

@@ -23,7 +23,7 @@ import pyfuse3
 import trio
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.host.mount_table import mounted_at
+from scoutfs.host.mount_table import mount_table, mounted_at
 from scoutfs.metadata.free_space import Statfs as StoredStatfs
 from scoutfs.metadata.free_space import read_statfs
 from scoutfs.mount.control import tree as control
@@ -79,6 +79,9 @@ CONTROL_PATIENCE = 1.0
 ADMISSION_PATIENCE = 5.0
 """Seconds for which a mount command without `wait` waits for a connected server to admit the mount."""
 
+ABORT_PATIENCE = 5.0
+"""Seconds in which a mount may leave cleanly after umount2(2) with MNT_FORCE has removed its last directory."""
+
 DETACH_PATIENCE = 5.0
 """Timeout in seconds for detaching the directory of an abandoned mount."""
 
@@ -125,14 +128,21 @@ class Attached:
     is_fuseblk: bool = False
 
     def is_mounted(self) -> bool:
-        """Return True if the directory still shows this mount."""
-        mounted = mounted_at(self.directory)
-        return mounted is not None and mounted.device == self.device
+        """Return True if the directory still shows this mount; False also if no descriptor is free to find out."""
+        with contextlib.suppress(OSError):
+            mounted = mounted_at(self.directory)
+            return mounted is not None and mounted.device == self.device
+        return False
+
+    def may_be_shown(self) -> bool:
+        """Return False if certainly no directory shows this mount or a part of it."""
+        with contextlib.suppress(OSError):
+            return any(entry.device == self.device for entry in mount_table())
+        return True
 
     def drop_unused(self) -> None:
         """Make the kernel evict all unused inodes of the mount, if it is visible and this is permitted."""
-        # a host without free file descriptors must not lose the mount
-        with contextlib.suppress(OSError, syscalls.AttachError):
+        with contextlib.suppress(syscalls.AttachError):
             if self.is_mounted():
                 syscalls.drop_unused(self.directory)
 
@@ -366,13 +376,28 @@ class RunningMount:
         self._enlarge_readahead()
         self._serves_kernel.set()
         await pyfuse3.main(max_tasks=MAX_TASKS)
-        # An aborted connection had pending requests, or is still mounted: then the unmount was forced.  Without pending
-        # requests, only the missing request for the end of a fuseblk mount tells a forced unmount from a normal one.
-        forced = self._aborted or self._attached.is_mounted()
-        forced |= is_connected and self._attached.is_fuseblk and not self.operations.is_unmounted
+        # An aborted connection had pending requests, or is still mounted.  Without pending requests, only the missing
+        # request for the end of a fuseblk mount tells an abort from a normal unmount.
+        aborted = self._aborted or self._attached.is_mounted()
+        aborted |= is_connected and self._attached.is_fuseblk and not self.operations.is_unmounted
         self._session_over.set()
         if not self._view.leaving:
-            self._end_as(Departure.FORCED if forced else Departure.UNMOUNTED)
+            self._end_as(Departure.UNMOUNTED)
+            if aborted:
+                await self._limit_leaving()
+
+    async def _limit_leaving(self) -> None:
+        """Abandon a mount whose connection was aborted if it cannot leave, once no directory or command refers to it.
+
+        MNT_FORCE on any bind mount aborts the connection of all directories (docs/decisions/forced-unmount.md).
+        """
+        text = "the kernel has aborted the connection, as for a forced unmount of this directory or of a bind mount"
+        self._log(logging.WARNING, f"{text}: writing all changes and leaving; mount the volume again to use it")
+        while True:
+            await trio.sleep(ABORT_PATIENCE)
+            if not (self._attached.may_be_shown() or self._watchers.connected.is_set()):
+                self._end_as(Departure.FORCED)
+                return
 
     async def _keep_control_cached(self) -> None:
         await self._serves_kernel.wait()

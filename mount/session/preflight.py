@@ -8,7 +8,6 @@ from __future__ import annotations
 import errno
 import os
 import stat
-import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from scoutfs.fencing.registration import Host, MountRecord, live_mounts
 from scoutfs.format.quorum import QuorumBlock
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.host.paths import mounts_directory
+from scoutfs.host.threads import start_thread
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.damaged import Report
 from scoutfs.mount.control.tree import NAME as CONTROL_NAME
@@ -256,9 +256,7 @@ def _answers(directory: str) -> bool:
         except OSError as error:
             results.append(error.errno not in (errno.ENOTCONN, errno.ECONNABORTED))
 
-    thread = threading.Thread(target=ask, daemon=True)
-    thread.start()
-    thread.join(ANSWER_TIMEOUT)
+    start_thread(ask).join(ANSWER_TIMEOUT)
     if not results:
         text = f"{directory}: a ScoutFS volume is mounted here, and its process does not answer"
         raise ScoutfsError(f"{text}: unmount it with umount -f", errno.EBUSY)

@@ -18,6 +18,7 @@ import sys
 import traceback
 from collections.abc import Mapping
 from pathlib import Path
+from typing import TextIO, cast
 
 import pyfuse3
 import trio
@@ -28,15 +29,19 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Registration
 from scoutfs.format.block import FormatError
 from scoutfs.host import sockets
+from scoutfs.host.background_log import LogStream
+from scoutfs.host.linux import SHORTAGES
 from scoutfs.host.mount_table import mounted_at
 from scoutfs.host.paths import mount_name
+from scoutfs.host.workers import WorkerPool
 from scoutfs.member.handle import MemberHandle, MemberOptions, spawn_member
 from scoutfs.member.process import MonotonicClock
 from scoutfs.mount.control.tree import RunningOptions
 from scoutfs.mount.fuse.notify import Notifications
-from scoutfs.mount.host import fuseblk, syscalls, utab
+from scoutfs.mount.host import fuseblk, loop_devices, syscalls, utab
 from scoutfs.mount.host.daemonize import ExitCode, LogFile, MountLog, Readiness
 from scoutfs.mount.host.malloc import reuse_freed_memory
+from scoutfs.mount.host.privileges import ask_for_protection
 from scoutfs.mount.options import NUMBERS, MountOptions, option_string
 from scoutfs.mount.readonly.offline_client import OfflineClient
 from scoutfs.mount.session import rundir
@@ -47,7 +52,10 @@ from scoutfs.mount.session.state import MountView
 from scoutfs.mount.session.volume_options import LiveVolumeOptions
 from scoutfs.mount.session.writable import COMMIT_INTERVAL, WritableVolume
 
-_RESOURCE_ERRORS = frozenset({errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE})
+_RESOURCE_ERRORS = SHORTAGES | {errno.EAGAIN}
+
+RESERVE_THREADS = 8
+"""Worker threads that always exist: for a commit, write-back, a flush, and some reads and notifications."""
 
 _GC_THRESHOLDS = 50_000, 10, 10
 """Thresholds of the garbage collector.  With the defaults, a tenth of the time of a create passes in it: new items are
@@ -171,25 +179,34 @@ class _MountProcess:
         gc.set_threshold(*_GC_THRESHOLDS)
         # from here on there are steps to undo: signals stay blocked until the event loop handles them
         signal.pthread_sigmask(signal.SIG_BLOCK, ENDING_SIGNALS)
+        ask_for_protection()
         guardian = Guardian()
         try:
             return self._serve_guarded(registration, guardian)
         finally:
             guardian.dismiss()
+            loop_devices.remove_unused()
 
     def _serve_guarded(self, registration: Registration | None, guardian: Guardian) -> Outcome:
         member = self._spawn_member(registration) if self._options.is_member else None
         self._member_ran = member is not None
+        with contextlib.ExitStack() as stack:
+            try:
+                stack.enter_context(self._log.running())
+                WorkerPool(RESERVE_THREADS, self._log).install()
+                attached = self._attach()
+            except ScoutfsError:
+                if member is not None:
+                    member.reap()
+                raise
+            guardian.guard(attached.device)
+            self._say("attached")
+            return self._run_loop(attached, member)
+
+    def _run_loop(self, attached: Attached, member: MemberHandle | None) -> Outcome:
         try:
-            attached = self._attach()
-        except ScoutfsError:
-            if member is not None:
-                member.reap()
-            raise
-        guardian.guard(attached.device)
-        self._say("attached")
-        try:
-            return trio.run(self._serve_until_left, attached, member, clock=MonotonicClock())
+            with contextlib.redirect_stderr(cast("TextIO", LogStream(self._log))):
+                return trio.run(self._serve_until_left, attached, member, clock=MonotonicClock())
         except Exception as error:  # noqa: BLE001 (outermost frame: any error has to be reported)
             # the directory stays attached: programs must get errors, not the files below the mount point
             self._log(logging.CRITICAL, f"internal error, nothing more is written: {_described(error)}")
@@ -211,15 +228,12 @@ class _MountProcess:
 
     def _attach(self) -> Attached:
         directory, root_mode = self._prepared.directory, self._prepared.root.inode.mode
-        is_fuseblk = False
-        if self._options.read_only:
-            fuse = syscalls.attach(self._volume.data_path, directory, self._options, root_mode=root_mode)
-        else:
-            try:
-                fuse = fuseblk.attach(self._volume.data_path, directory, self._options, root_mode=root_mode)
-                is_fuseblk = True
-            except ScoutfsError as error:
-                fuse = syscalls.attach(self._volume.data_path, directory, self._options, root_mode=root_mode)
+        source, is_fuseblk = self._volume.data_path, True
+        try:
+            fuse = fuseblk.attach(source, directory, self._options, root_mode=root_mode, fsid=self._volume.fsid)
+        except ScoutfsError as error:
+            fuse, is_fuseblk = syscalls.attach(source, directory, self._options, root_mode=root_mode), False
+            if not self._options.read_only:
                 text = f"sync(1) does not reach this mount, which commits changes every {COMMIT_INTERVAL:.0f} s instead"
                 self._log(logging.INFO, f"{text}: {error}")
         mounted = mounted_at(directory)

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host import linux
 from scoutfs.host.paths import mounts_directory
 
 STALE_AFTER = 30 * 24 * 3600.0
@@ -100,13 +101,13 @@ class Process:
         The process cannot end between the check and the signal and leave its pid to another one.
         """
         try:
-            handle = os.pidfd_open(self.pid)
+            handle = linux.pidfd_open(self.pid)
         except OSError:
             return False
         try:
             if Process.of(self.pid) != self or not condition():
                 return False
-            signal.pidfd_send_signal(handle, number)
+            linux.pidfd_send_signal(handle, number)
         except OSError:
             return False
         finally:

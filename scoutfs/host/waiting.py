@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import select
-import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -14,6 +13,7 @@ from typing import Any, TypeVar
 import trio
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.threads import start_thread
 
 _CALL_MAX = 0.5
 """Maximum seconds of one system call: a signal right before the call does not interrupt it."""
@@ -39,7 +39,7 @@ def within(timeout: float, function: Callable[[], _Result]) -> _Result:
     """Return the result of a function that may block for ever, for example on a mount whose process is stopped.
 
     Raises ScoutfsError (ETIMEDOUT) after `timeout` seconds; the function then continues in the background.  An OSError
-    of the function is raised again.
+    of the function is raised again.  Raises NoThread.
     """
     results: list[_Result] = []
     errors: list[OSError] = []
@@ -50,9 +50,7 @@ def within(timeout: float, function: Callable[[], _Result]) -> _Result:
         except OSError as error:
             errors.append(error)
 
-    thread = threading.Thread(target=run, daemon=True)
-    thread.start()
-    thread.join(timeout)
+    start_thread(run).join(timeout)
     if errors:
         raise errors[0]
     if not results:

@@ -20,6 +20,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Registration
 from scoutfs.fencing.requests import Answer, FenceView
 from scoutfs.format.quorum import QuorumConfig
+from scoutfs.host import linux
 from scoutfs.log import Log
 from scoutfs.member.link import (
     Decoder,
@@ -117,7 +118,7 @@ class MemberHandle:
         self.server: dict[str, Any] = {}
         self.on_change: Callable[[], None] = lambda: None
         self._sock = sock
-        self._pidfd = os.pidfd_open(pid)
+        self._pidfd = linux.pidfd_open(pid)
         self._decoder = Decoder()
         self._early_lines: list[tuple[int, str]] = []
         self._outbox = Outbox()
@@ -176,7 +177,7 @@ class MemberHandle:
         """Kill the member for a forced unmount: it sends no datagram and writes nothing from now on."""
         self._leaving = True
         with contextlib.suppress(OSError):
-            signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+            linux.pidfd_send_signal(self._pidfd, signal.SIGKILL)
 
     # -- the link ----------------------------------------------------------------------------------------------------
 
@@ -246,7 +247,7 @@ class MemberHandle:
         # the mount cannot supervise a member without a link
         if not self._has_left:
             with contextlib.suppress(OSError):
-                signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+                linux.pidfd_send_signal(self._pidfd, signal.SIGKILL)
 
     def _take(self, entry: Entry) -> None:
         match entry:

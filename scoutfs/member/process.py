@@ -7,7 +7,6 @@ immediately, without another datagram or write.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import gc
 import logging
 import os
@@ -30,6 +29,9 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
 from scoutfs.fencing.requests import FenceRequests, FenceView, LocalFencer
 from scoutfs.format.quorum import QuorumConfig
+from scoutfs.host import linux
+from scoutfs.host.background_log import LogStream
+from scoutfs.host.workers import WorkerPool
 from scoutfs.member.link import (
     Decoder,
     Entry,
@@ -52,8 +54,10 @@ NAME = "scoutfs-member"
 """Process name in ps and top."""
 
 NICE = -10
-OOM_SCORE = -800
-"""A slow or killed member gets its mount fenced: the process has priority in scheduling and is killed last."""
+"""A slow member gets its mount fenced, so the process has priority in scheduling."""
+
+RESERVE_THREADS = 4
+"""Worker threads that always exist: for the quorum blocks, a commit, and two that may wait for a fenced process."""
 
 SERVER_INFO_INTERVAL = 1.0
 _FLUSH_TIMEOUT = 5.0
@@ -234,6 +238,9 @@ class _Member:
             self._log(logging.ERROR, line)
 
     def _set_up(self) -> None:
+        # a stalled standard error must not delay heartbeats
+        sys.stderr = LogStream(self._log)
+        WorkerPool(RESERVE_THREADS, self._log).install()
         sock = bind_socket(self._slot, self._config.slots[self._slot])
         token = trio.lowlevel.current_trio_token()
         self._server = self._make_server(
@@ -373,20 +380,18 @@ def _close_others(keep: set[int]) -> None:
 
 def _end_with_parent(parent: int) -> None:
     """Let the kernel kill this process together with its parent; the end of the link is noticed only later."""
-    with contextlib.suppress(OSError, AttributeError):
-        ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+    with contextlib.suppress(OSError):
+        linux.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         _end_now()
 
 
 def _set_priority() -> None:
-    """Set the process name, and ask for priority in scheduling and for late OOM killing if permitted."""
+    """Set the process name, and ask for priority in scheduling if permitted."""
     with contextlib.suppress(OSError):
         Path("/proc/self/comm").write_text(NAME)
     with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, NICE)
-    with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text(str(OOM_SCORE))
 
 
 def report_defect(link: socket.socket, defect: BaseException) -> None:

@@ -7,15 +7,14 @@ writer that discards its changes leaves no trace.
 from __future__ import annotations
 
 import errno
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import chain, islice
 from typing import Any, Protocol, TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, Magic, Ref, seal
 from scoutfs.format.btree_columns import Leaf, Parent
+from scoutfs.host.threads import for_each
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError
 from scoutfs.metadata.nodes import LeafNode, ParentNode
 
@@ -256,8 +255,15 @@ class BlockWriter:
 
     def _write_runs(self, runs: Iterator[tuple[int, list[bytes]]]) -> None:
         first = list(islice(runs, WRITES_IN_TURN + 1))
-        few = len(first) <= WRITES_IN_TURN
-        errors = self._write_in_turn(first) if few else self._write_together(chain(first, runs))
+        errors: list[ScoutfsError] = []
+
+        def write(run: tuple[int, list[bytes]]) -> None:
+            try:
+                self.reader.device.write(run[0], *run[1])
+            except ScoutfsError as error:
+                errors.append(error)
+
+        for_each(write, chain(first, runs), 1 if len(first) <= WRITES_IN_TURN else WRITES_IN_FLIGHT)
         if errors:
             raise errors[0]
 
@@ -266,31 +272,3 @@ class BlockWriter:
         for blkno, content in self._contents.items():
             self.reader.keep(self._dirty[blkno], content.magic, *content.clean())
         self.discard()
-
-    def _write_in_turn(self, runs: Iterable[tuple[int, list[bytes]]]) -> list[ScoutfsError]:
-        errors: list[ScoutfsError] = []
-        for offset, blocks in runs:
-            try:
-                self.reader.device.write(offset, *blocks)
-            except ScoutfsError as error:
-                errors.append(error)
-        return errors
-
-    def _write_together(self, runs: Iterable[tuple[int, list[bytes]]]) -> list[ScoutfsError]:
-        errors: list[ScoutfsError] = []
-        pending: deque[Future[None]] = deque()
-
-        def wait_for_oldest() -> None:
-            try:
-                pending.popleft().result()
-            except ScoutfsError as error:
-                errors.append(error)
-
-        with ThreadPoolExecutor(WRITES_IN_FLIGHT, "block writer") as pool:
-            for offset, blocks in runs:
-                pending.append(pool.submit(self.reader.device.write, offset, *blocks))
-                if len(pending) == 2 * WRITES_IN_FLIGHT:
-                    wait_for_oldest()
-            while pending:
-                wait_for_oldest()
-        return errors

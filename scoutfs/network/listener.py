@@ -16,6 +16,7 @@ import trio
 
 from scoutfs.counters import Counters
 from scoutfs.format.quorum import SlotAddress
+from scoutfs.host.linux import SHORTAGES
 from scoutfs.log import Log
 from scoutfs.network.connection import Connection, configure, endpoints
 from scoutfs.network.framing import Side
@@ -29,7 +30,6 @@ GREETING_TIMEOUT = 5.0
 UNGREETED_MAX = 64
 """Maximum number of open connections without a greeting."""
 
-_RESOURCES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 _PEER_GONE = frozenset(
     {errno.ECONNABORTED, errno.EPROTO, errno.ENETDOWN, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETUNREACH}
 )
@@ -126,7 +126,7 @@ class Listener:
         except OSError as error:
             if error.errno in _PEER_GONE:
                 return None
-            if error.errno not in _RESOURCES:
+            if error.errno not in SHORTAGES:
                 raise
             self._log_once(logging.WARNING, f"cannot accept connections: {error.strerror}")
             await trio.sleep(_PAUSE)

@@ -20,6 +20,7 @@ from typing import NamedTuple
 import trio
 
 from scoutfs.format.quorum import SlotAddress
+from scoutfs.host.linux import SHORTAGES
 
 _REQUEST = struct.Struct("=IHHII BBBBI 2s2s4s12x4s12xIII")
 """nlmsghdr and inet_diag_req_v2 of linux/inet_diag.h, with IPv4 addresses."""
@@ -51,18 +52,24 @@ class PeerCheck:
 
     async def refusal_of_client(self, peer: SlotAddress, own: SlotAddress) -> str:
         """Return the reason for refusing a connected client, empty if it is trusted or on another host."""
-        owner = owner_of(peer, own)
-        if owner is None:
-            owner = await trio.to_thread.run_sync(_owner_in_container, peer, own, abandon_on_cancel=True)
-        return "" if owner is None else self._refusal(owner)
+        try:
+            owner = owner_of(peer, own)
+            if owner is None:
+                owner = await trio.to_thread.run_sync(_owner_in_container, peer, own, abandon_on_cancel=True)
+            return "" if owner is None else self._refusal(owner)
+        except OSError as error:
+            return f"its owner cannot be checked: {error.strerror}"
 
     def refusal_of_server(self, peer: SlotAddress, own: SlotAddress) -> str:
         """Return the reason for refusing a server, empty if it is trusted or on another host."""
-        owner = owner_of(peer, own)
-        if owner is not None and not owner.inode:
-            # the server has not accepted the connection yet
-            owner = owner_of(peer, _NOBODY)
-        return "" if owner is None else self._refusal(owner)
+        try:
+            owner = owner_of(peer, own)
+            if owner is not None and not owner.inode:
+                # the server has not accepted the connection yet
+                owner = owner_of(peer, _NOBODY)
+            return "" if owner is None else self._refusal(owner)
+        except OSError as error:
+            return f"its owner cannot be checked: {error.strerror}"
 
     def refusal_of_member(self, address: SlotAddress) -> str:
         """Return the reason for refusing datagrams from an address, empty if it is trusted or on another host.
@@ -107,6 +114,7 @@ def owner_of(address: SlotAddress, peer: SlotAddress) -> Owner | None:
 
     address: the address of the socket
     peer: the address that it is connected to; port 0 finds a listening socket
+    Raises OSError during a shortage of descriptors or memory.
     """
     request = _REQUEST.pack(
         _REQUEST.size,
@@ -152,11 +160,16 @@ def _owner_in_table(pid: str, address: SlotAddress, peer: SlotAddress) -> Owner 
     """Return the owner of a connected TCP socket in the network namespace of a process."""
     ends = [f"{_hexadecimal(end.address)}:{end.port:04X}" for end in (address, peer)]
     for name, row in (("tcp", " {} {} "), ("tcp6", f" {_MAPPED}{{}} {_MAPPED}{{}} ")):
-        with contextlib.suppress(OSError):
+        try:
             _, found, rest = Path(f"/proc/{pid}/net/{name}").read_text().partition(row.format(*ends))
-            if found:
-                fields = rest.split(None, 7)
-                return Owner(int(fields[4]), int(fields[6]))
+        except OSError as error:
+            # a peer that is not found counts as one of another host, and is trusted
+            if error.errno in SHORTAGES:
+                raise
+            continue
+        if found:
+            fields = rest.split(None, 7)
+            return Owner(int(fields[4]), int(fields[6]))
     return None
 
 

@@ -24,6 +24,7 @@ from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import Answer, FenceRequests
 from scoutfs.format.quorum import Event, QuorumConfig
+from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.host.waiting import Offload
 from scoutfs.log import DamageLog, Log
 from scoutfs.metadata.btree import Root
@@ -140,11 +141,10 @@ class ServerThread:
                 return
             self._status = ServerStatus.STARTING
             run = self._run = ServerRun(self, Leadership(self.slot, self.rid, term), confirm=confirm)
-        thread = threading.Thread(target=self._run_loop, args=(run,), name=f"server-{term}", daemon=True)
         try:
-            thread.start()
-        except RuntimeError as error:
-            self.log(logging.ERROR, f"server failed to start a thread: {error}")
+            start_thread(lambda: self._run_loop(run), f"server-{term}")
+        except NoThread as error:
+            self.log(logging.ERROR, f"server failed: {error}")
             self._ended()
 
     def stop(self) -> None:

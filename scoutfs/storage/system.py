@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import fcntl
 import os
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from scoutfs.format.checksum import Buffer
+from scoutfs.host import linux
 
 _BLKGETSIZE64 = 0x80081272
 _BLKFLSBUF = 0x1261
@@ -23,8 +23,6 @@ _LOOP_INFO = struct.Struct("=5Q 4I 64s 64s 32s 2Q")
 _LOOP_MAJOR = 7
 _FLOCK = struct.Struct("hhqqi4x")
 _BLOCK_DEVICES = Path("/sys/block")
-_PIDFD_GETFD = 438
-"""Number of the system call, the same on all architectures but Alpha; Python and older C libraries lack it."""
 
 
 class BackingFile(NamedTuple):
@@ -84,11 +82,11 @@ class SystemIO:
 
     def pwrite(self, fd: int, buffer: memoryview, offset: int, *, durable: bool = False) -> int:
         """Write `buffer`; return the number of bytes.  With `durable` they are on stable storage on return."""
-        return os.pwritev(fd, [buffer], offset, os.RWF_DSYNC if durable else 0)
+        return (linux.write_durably if durable else os.pwritev)(fd, [buffer], offset)
 
     def pwritev(self, fd: int, parts: Sequence[Buffer], offset: int, *, durable: bool = False) -> int:
         """Write the concatenated `parts` as `pwrite` does."""
-        return os.pwritev(fd, parts, offset, os.RWF_DSYNC if durable else 0)
+        return (linux.write_durably if durable else os.pwritev)(fd, parts, offset)
 
     def flush(self, fd: int) -> None:
         """Flush all writes so far to stable storage."""
@@ -130,13 +128,13 @@ class SystemIO:
         """
         number = os.fstat(fd).st_rdev
         with contextlib.suppress(OSError):
-            process = os.pidfd_open(pid)
+            process = linux.pidfd_open(pid)
             try:
                 for name in os.listdir(f"/proc/{pid}/fd"):
                     with contextlib.suppress(OSError):
                         status = os.stat(f"/proc/{pid}/fd/{name}")
                         if stat.S_ISBLK(status.st_mode) and status.st_rdev == number:
-                            yield _copy(process, int(name))
+                            yield linux.pidfd_getfd(process, int(name))
             finally:
                 os.close(process)
 
@@ -191,15 +189,6 @@ class SystemIO:
             fcntl.ioctl(fd, _BLKFLSBUF, 0)
         else:
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
-
-
-def _copy(process: int, fd: int) -> int:
-    libc = ctypes.CDLL(None, use_errno=True)
-    copy = int(libc.syscall(_PIDFD_GETFD, process, fd, 0))
-    if copy < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
-    return copy
 
 
 def _loop_info(fd: int) -> tuple[int, ...]:

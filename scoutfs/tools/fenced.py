@@ -27,8 +27,10 @@ from typing import NoReturn, TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.daemon import announce
+from scoutfs.host.background_log import never_blocking
 from scoutfs.host.paths import run_directory
 from scoutfs.host.standard_streams import open_missing_streams
+from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.tools.arguments import CommandParser
 
 CONFIG_FILE = "/etc/scoutfs/scoutfs-fenced.conf"
@@ -39,6 +41,7 @@ ANSWER_TIME = 5.0
 """Timeout in seconds for reading and writing the files of a mount, so that a hung mount does not block the others."""
 
 _PREFIX = "SCOUTFS_FENCED_"
+_STDOUT, _STDERR = 1, 2
 _CONFIG_TIME = 30.0
 _RID = re.compile(r"[0-9a-f]{16}")
 _Result = TypeVar("_Result")
@@ -125,10 +128,16 @@ def main(argv: Sequence[str] | None = None) -> int:
         announce()
     except OSError as error:
         _log_error(f"cannot lock a file in {run_directory()}: {error.strerror}: mounts will warn that no daemon runs")
-    notify_ready()
-    while True:
-        time.sleep(config.delay)
-        daemon.service_all()
+    try:
+        # a stalled reader of the log must not prevent fencing
+        with never_blocking(_STDOUT), never_blocking(_STDERR):
+            notify_ready()
+            while True:
+                time.sleep(config.delay)
+                daemon.service_all()
+    except NoThread as error:
+        _log_error(str(error))
+        return 1
 
 
 def load_config(path: str) -> Config:
@@ -202,8 +211,11 @@ class Daemon:
         if blocked is not None and blocked.is_alive():
             return None
         results: list[_Result] = []
-        thread = threading.Thread(target=lambda: results.append(access()), daemon=True)
-        thread.start()
+        try:
+            thread = start_thread(lambda: results.append(access()))
+        except NoThread as error:
+            _log_error(f"{error}: the requests of mount {name} are delayed")
+            return None
         thread.join(ANSWER_TIME)
         if thread.is_alive():
             self._unresponsive[name] = thread

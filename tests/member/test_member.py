@@ -74,9 +74,6 @@ def test_a_member_has_a_name_a_priority_and_only_its_own_descriptors(start: Star
     assert (process / "comm").read_text() == "scoutfs-member\n"
     if os.geteuid() == 0:
         assert os.getpriority(os.PRIO_PROCESS, mount.member) == -10
-    may = subprocess.run(["sh", "-c", "echo -800 > /proc/self/oom_score_adj"], capture_output=True, timeout=10)
-    if may.returncode == 0:
-        assert int((process / "oom_score_adj").read_text()) == -800
     open_files = [os.readlink(entry) for entry in (process / "fd").iterdir() if int(entry.name) > 2]
     sockets = [name for name in open_files if name.startswith("socket:")]
     files = [name for name in open_files if name.startswith("/")]

@@ -410,14 +410,16 @@ def test_state_and_free_space_can_be_read_while_a_create_waits_for_a_server(clus
 
 
 def test_a_forced_umount_with_pending_requests(cluster: Cluster):
-    volume = cluster.volume()
-    mount = cluster.mount(volume, 0)
+    cluster.constants["scoutfs.mount.session.main_loop.ABORT_PATIENCE"] = 0.5
+    volume = cluster.volume(1)
+    leader, mount = cluster.mount(volume, 0, "wait=20"), cluster.mount(volume, None, "wait=20")
+    leader.kill(signal.SIGSTOP, "member")
     process = cluster.start("touch", str(mount.directory / "x"))
     # requests in the kernel's queue would not be pending in the mount process
-    wait_until(lambda: "lookup" in mount.read("requests"), "the wait of touch")
+    wait_until(lambda: mount.read("requests"), "the wait of touch")
     cluster.run("umount", "-i", "-f", "-l", str(mount.directory))
     wait_until(mount.processes_gone, "the end of the processes")
-    assert len(cluster.records()) == 1, "a forced unmount leaves its record"
+    assert len(cluster.records()) == 2, "a mount that cannot leave is abandoned, and leaves its record"
     process.wait(timeout=5)
 
 

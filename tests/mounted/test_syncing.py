@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import mmap
+import os
 import signal
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from scoutfs.mount.host import fuseblk
+from scoutfs.mount.host import fuseblk, loop_devices
 from scoutfs.mount.session.writable import COMMIT_INTERVAL
 from tests.mounted.cluster import Cluster, Mount, at_once, wait_until
 
@@ -73,13 +74,55 @@ def test_the_loop_device_ends_with_the_mount(cluster: Cluster):
 
 
 @needs_fuseblk
-def test_a_forced_unmount_of_an_idle_mount_is_recognised(cluster: Cluster):
-    mount = cluster.mount(cluster.volume(1), 0, "wait=20")
-    done = cluster.run("umount", "-i", "-f", str(mount.directory), check=False)
-    # umount_begin() in the kernel ends the mount process, which may detach the mount before the system call does
-    assert done.returncode == 0 or "not mounted" in done.stderr, done.stderr
+def test_a_volume_has_the_same_device_number_at_every_mount(cluster: Cluster):
+    volume = cluster.volume(1, loop=False)
+    first = cluster.mount(volume, 0, "wait=20")
+    number = first.directory.stat().st_dev
+    second = cluster.mount(volume, None, "wait=20")
+    further = second.directory.stat().st_dev
+    assert further != number
+    cluster.umount_all([first, second])
+    cluster.loop(cluster.image("takes the lowest free number", 4096))
+    again = [cluster.mount(volume, None, "ro,norecovery", name=name) for name in ("elsewhere", second.directory.name)]
+    assert [mount.directory.stat().st_dev for mount in again] == [number, further]
+    cluster.umount_all(again)
+    wait_until(
+        lambda: loop_devices.remove_unused() or not Path(f"/sys/dev/block/7:{os.minor(number)}").exists(), "the removal"
+    )
+
+
+@pytest.mark.parametrize("which", ["bind mount", "own directory"])
+def test_an_unmount_with_mnt_force_drops_no_changes(cluster: Cluster, which: str):
+    volume = cluster.volume(1, loop=False)
+    mount = cluster.mount(volume, 0, "wait=20")
+    target = mount.directory
+    if which == "bind mount":
+        target = cluster.directory / "bound"
+        target.mkdir()
+        cluster.run("mount", "--bind", str(mount.directory), str(target))
+    (mount.directory / "file").write_text("contents")
+    cluster.run("umount", "-i", "-f", str(target))
     wait_until(mount.processes_gone, "the end of the processes")
-    assert len(cluster.records()) == 1, "a forced unmount leaves its record"
+    cluster.assert_all_have_left(volume)
+    assert cluster.records() == []
+    assert (cluster.mount(volume, 0, "wait=20").directory / "file").read_text() == "contents"
+
+
+def test_a_member_that_others_need_outlives_the_abort_of_its_connection(cluster: Cluster):
+    cluster.constants["scoutfs.mount.session.main_loop.ABORT_PATIENCE"] = 0.01
+    volume = cluster.volume(1, loop=False)
+    leader, client = cluster.mount(volume, 0, "wait=20"), cluster.mount(volume, None, "wait=20")
+    bound = cluster.directory / "bound"
+    bound.mkdir()
+    cluster.run("mount", "--bind", str(leader.directory), str(bound))
+    (leader.directory / "file").write_text("contents")
+    cluster.run("umount", "-i", "-f", str(bound))
+    assert (client.directory / "file").read_text() == "contents"
+    leaving = leader.umount_started()
+    assert "waits: " in leaving.stderr.readline()
+    client.umount()
+    assert leaving.wait(30) == 0
+    cluster.assert_all_have_left(volume)
 
 
 def test_without_loop_devices_commits_are_frequent(cluster: Cluster):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import socket
 from collections.abc import Iterator
 from contextlib import closing
@@ -68,3 +69,14 @@ def test_the_port_of_a_member_that_was_killed():
         assert peers.refusal_of_member(address) == ""
     assert "no process" in peers.refusal_of_member(address)
     assert peers.refusal_of_member(SlotAddress("192.0.2.1", address.port)) == ""
+
+
+async def test_a_peer_is_not_trusted_because_no_descriptor_is_free(connected):
+    ends = address_of(connected[1].getsockname()), address_of(connected[1].getpeername())
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        refusals = [await PeerCheck("/").refusal_of_client(*ends), PeerCheck("/").refusal_of_server(*ends)]
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert refusals == ["its owner cannot be checked: Too many open files"] * 2

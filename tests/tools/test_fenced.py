@@ -407,3 +407,10 @@ def test_no_process_is_left_running(host: Host) -> None:
     host.request()
     host.once()
     assert threading.active_count() == before
+
+
+def test_output_that_is_not_read_does_not_prevent_fencing(host: Host) -> None:
+    host.script("seq -f %0200g 2000; seq -f %0200g 2000 >&2")
+    with daemon(host):
+        requests = [host.request(rid=digit * 16) for digit in "12"]
+        until(lambda: [flags(request) for request in requests] == ["10", "10"])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import islice
 
@@ -15,6 +14,7 @@ from scoutfs.client.volume.block_runs import BlockRuns, Contents, Run
 from scoutfs.files.data.extent_map import Piece, read_pieces
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format.checksum import Buffer
+from scoutfs.host.threads import for_each
 from scoutfs.storage.device import Device, DeviceError
 
 WRITE_MAX = 1024
@@ -147,13 +147,8 @@ class DirtyData:
         with self._writing:
             with self._changing:
                 runs = list(self._dirty)
-            pieces = iter(list(_pieces(runs)))
-            if sum(run.end - run.start for run in runs) <= WRITE_MAX:
-                self._write(pieces)
-                return
-            with ThreadPoolExecutor(WRITERS, "write-back") as pool:
-                for writer in [pool.submit(self._write, pieces) for _ in range(WRITERS)]:
-                    writer.result()
+            is_small = sum(run.end - run.start for run in runs) <= WRITE_MAX
+            for_each(self._write, iter(_pieces(runs)), 1 if is_small else WRITERS)
 
     def settle_early(self) -> None:
         """Call `settle` to free memory.  Does nothing during a commit, which has to get the errors of the device."""
@@ -161,17 +156,16 @@ class DirtyData:
             if not self._is_committing:
                 self._settle()
 
-    def _write(self, pieces: Iterator[Sequence[Run]]) -> None:
-        """Write pieces of consecutive blocks.  Several threads may share the iterator of a list."""
-        for piece in pieces:
-            self._device.write(piece[0].start * BLOCK_SIZE, *(run.data for run in piece))
-            with self._changing:
-                for run in piece:
-                    # blocks may have been written again or freed meanwhile
-                    for now in self._dirty.find(run.start, run.end):
-                        if now.contents is run.contents:
-                            self._dirty.cut(now.start, now.end)
-                            self._taken.put(now)
+    def _write(self, piece: Sequence[Run]) -> None:
+        """Write consecutive blocks."""
+        self._device.write(piece[0].start * BLOCK_SIZE, *(run.data for run in piece))
+        with self._changing:
+            for run in piece:
+                # blocks may have been written again or freed meanwhile
+                for now in self._dirty.find(run.start, run.end):
+                    if now.contents is run.contents:
+                        self._dirty.cut(now.start, now.end)
+                        self._taken.put(now)
 
     def _settle(self) -> None:
         with self._changing:

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import threading
-from unittest.mock import Mock
 
 import pytest
-import trio
 
 from scoutfs.format.keys import Key
 from scoutfs.metadata.blocks import NotCached, StaleBlockError
@@ -75,13 +73,3 @@ def test_the_waits_of_a_request_add_up() -> None:
         reads.btree_block(refs[2], 0)
     reads.waited = 0.0
     assert reads.btree_block(refs[2], 0).keys
-
-
-def test_without_a_thread_a_block_counts_as_not_cached(monkeypatch: pytest.MonkeyPatch) -> None:
-    device = Blocks()
-    ref, reads = device.add_btree(0, [Given(Key(16, 1), b"value")]), QuickReads(device.reader())
-    with monkeypatch.context() as patch:
-        patch.setattr(trio.lowlevel, "start_thread_soon", Mock(side_effect=RuntimeError))
-        with pytest.raises(NotCached):
-            reads.btree_block(ref, 0)
-    assert reads.btree_block(ref, 0).keys

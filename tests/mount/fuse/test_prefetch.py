@@ -179,11 +179,3 @@ async def test_a_device_that_hangs_takes_few_threads_and_requests_can_be_cancell
     disk.responds.set()
     await disk.idle()
     assert len(disk.reads) == THREADS * BATCH
-
-
-async def test_requests_go_on_at_the_limit_of_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*arguments: object) -> None:
-        raise RuntimeError("can't start new thread")
-
-    monkeypatch.setattr(trio.lowlevel, "start_thread_soon", refuse)
-    assert not any(await Disk().stream(REQUESTS))

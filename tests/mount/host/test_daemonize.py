@@ -159,7 +159,7 @@ def test_syslog(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     log.close()
 
 
-def test_a_log_file_that_is_rotated(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_a_log_file_that_is_rotated(tmp_path: Path, capfd: pytest.CaptureFixture[str]):
     path = tmp_path / "log"
     path.write_text("of the last mount\n")
     log = MountLog("f.0.r.0", foreground=True, file=LogFile(str(path)))
@@ -172,7 +172,7 @@ def test_a_log_file_that_is_rotated(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert first.read_text().endswith(" scoutfs f.0.r.0 warning: first\n")
     assert second.read_text().endswith(" scoutfs f.0.r.0: second\n")
     assert first.read_text() + second.read_text() == f"of the last mount\n{log.text()}"
-    assert capsys.readouterr().err == ""
+    assert capfd.readouterr().err == ""
 
 
 def test_a_log_file_that_cannot_be_opened(tmp_path: Path):
@@ -180,7 +180,7 @@ def test_a_log_file_that_cannot_be_opened(tmp_path: Path):
         LogFile(str(tmp_path))
 
 
-def test_the_latest_lines_are_kept(capsys: pytest.CaptureFixture[str]):
+def test_the_latest_lines_are_kept(capfd: pytest.CaptureFixture[str]):
     log = MountLog("f.0.r.0", foreground=True)
     for number in range(MountLog.KEPT_LINES + 10):
         log(logging.INFO, f"line {number}")
@@ -188,7 +188,7 @@ def test_the_latest_lines_are_kept(capsys: pytest.CaptureFixture[str]):
     assert len(kept) == MountLog.KEPT_LINES
     assert kept[-1].endswith(f" scoutfs f.0.r.0: line {MountLog.KEPT_LINES + 9}")
     assert kept[0].endswith("line 10")
-    assert capsys.readouterr().err.splitlines()[0] == "scoutfs f.0.r.0: line 0"
+    assert capfd.readouterr().err.splitlines()[0] == "scoutfs f.0.r.0: line 0"
 
 
 def test_the_service_manager_is_notified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

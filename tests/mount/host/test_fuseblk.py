@@ -30,4 +30,4 @@ def test_kernels_that_pass_on_sync(monkeypatch, release: str, supported: bool):
 def test_the_reason_for_a_refusal(monkeypatch, tmp_path):
     monkeypatch.setattr(fuseblk, "KNOWS_SYNCFS", False)
     with pytest.raises(ScoutfsError, match=r"this needs Linux 6\.18 and the patched pyfuse3"):
-        fuseblk.attach("/dev/x", str(tmp_path), parse_options(""), root_mode=0o40755)
+        fuseblk.attach("/dev/x", str(tmp_path), parse_options(""), root_mode=0o40755, fsid=1)

@@ -1,0 +1,65 @@
+"""System calls of Linux that a Python lacks if it was built against an old C library, as that of conda-forge is.
+
+The functions raise OSError.  The numbers of the system calls are the same on all architectures except Alpha.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+from collections.abc import Sequence
+
+SHORTAGES = frozenset({errno.ENOMEM, errno.ENOBUFS, errno.EMFILE, errno.ENFILE})
+"""Errors of a host that has no memory or no descriptors at the moment."""
+
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438
+_MFD_CLOEXEC = 1
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor of a process, closed on exec."""
+    return _call("syscall", _PIDFD_OPEN, pid, 0)
+
+
+def pidfd_send_signal(pidfd: int, number: int) -> None:
+    """Send a signal to the process of a descriptor."""
+    _call("syscall", _PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
+
+
+def pidfd_getfd(pidfd: int, fd: int) -> int:
+    """Return a copy of the descriptor `fd` of another process, closed on exec."""
+    return _call("syscall", _PIDFD_GETFD, pidfd, fd, 0)
+
+
+def memfd_create(name: str) -> int:
+    """Return the descriptor of a new file in memory, closed on exec."""
+    return _call("memfd_create", name.encode(), _MFD_CLOEXEC)
+
+
+def prctl(option: int, value: int) -> None:
+    """Set an option of the calling thread, see prctl(2)."""
+    _call("prctl", option, value, 0, 0, 0)
+
+
+def write_durably(fd: int, parts: Sequence[bytes | bytearray | memoryview], offset: int) -> int:
+    """Write as `os.pwritev` does; the bytes are on stable storage on return."""
+    flag = getattr(os, "RWF_DSYNC", None)
+    if flag is not None:
+        return os.pwritev(fd, parts, offset, flag)
+    # such a Python accepts no flags at all
+    written = os.pwritev(fd, parts, offset)
+    os.fdatasync(fd)
+    return written
+
+
+def _call(name: str, *arguments: int | bytes) -> int:
+    function = getattr(ctypes.CDLL(None, use_errno=True), name, None)
+    if function is None:
+        raise OSError(errno.ENOSYS, f"the C library has no {name}")
+    # variadic functions read whole registers
+    result = int(function(*(ctypes.c_long(given) if isinstance(given, int) else given for given in arguments)))
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return result

@@ -1,0 +1,121 @@
+"""Threads and worker pools on a host that refuses new threads."""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Iterator
+
+import pytest
+import trio
+import trio.testing
+from trio._core import _thread_cache
+
+from scoutfs.host import workers
+from scoutfs.host.threads import NoThread, for_each
+from scoutfs.host.workers import WorkerPool
+
+DEADLINE = 30.0
+
+
+class Limit:
+    """Number of threads that may still be started."""
+
+    def __init__(self) -> None:
+        self.left = 1000
+        self.started: list[threading.Thread] = []
+
+
+@pytest.fixture
+def limit(monkeypatch: pytest.MonkeyPatch) -> Limit:
+    limit, start = Limit(), threading.Thread.start
+
+    def limited(thread: threading.Thread) -> None:
+        if limit.left <= 0:
+            raise RuntimeError("can't start new thread")
+        limit.left -= 1
+        limit.started.append(thread)
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", limited)
+    return limit
+
+
+@pytest.fixture
+def logged(limit: Limit, monkeypatch: pytest.MonkeyPatch) -> queue.SimpleQueue[str]:
+    """Install a pool with a reserve of two for this test; return its log."""
+    lines: queue.SimpleQueue[str] = queue.SimpleQueue()
+    monkeypatch.setattr(_thread_cache, "THREAD_CACHE", _thread_cache.THREAD_CACHE)
+    WorkerPool(2, lambda level, text: lines.put(text)).install()
+    return lines
+
+
+async def test_the_reserve_does_all_jobs_of_trio(limit: Limit, logged: queue.SimpleQueue[str]) -> None:
+    limit.left = 0
+    results, go = [], threading.Event()
+
+    async def job(number: int) -> None:
+        results.append(await trio.to_thread.run_sync(lambda: go.wait(DEADLINE) and number))
+
+    async with trio.open_nursery() as nursery:
+        for number in range(30):
+            nursery.start_soon(job, number)
+        await trio.testing.wait_all_tasks_blocked()
+        go.set()
+    assert sorted(results) == list(range(30))
+    with pytest.raises(ZeroDivisionError):
+        await trio.to_thread.run_sync(lambda: 1 // 0)
+    assert "cannot start a thread" in logged.get_nowait()
+    assert logged.empty()
+
+
+def test_jobs_that_depend_on_queued_ones_end_after_the_shortage(
+    limit: Limit, logged: queue.SimpleQueue[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(workers, "IDLE_TIMEOUT", 0.01)
+    limit.left, limit.started = 0, []
+    together = threading.Barrier(6, timeout=DEADLINE)
+    for _ in range(5):
+        trio.lowlevel.start_thread_soon(together.wait, lambda outcome: None)
+    logged.get(timeout=DEADLINE)
+    limit.left = 1000
+    together.wait()
+    # the additional threads end, the reserve stays
+    for thread in limit.started:
+        thread.join(DEADLINE)
+        assert not thread.is_alive()
+    limit.left = 0
+    pair = threading.Barrier(3, timeout=DEADLINE)
+    for _ in range(2):
+        trio.lowlevel.start_thread_soon(pair.wait, lambda outcome: None)
+    pair.wait()
+
+
+def test_a_pool_without_its_reserve_is_an_error(limit: Limit) -> None:
+    limit.left = 0
+    with pytest.raises(NoThread, match="limit of tasks"):
+        WorkerPool(1, print)
+
+
+@pytest.mark.parametrize("left", [0, 1, 3])
+def test_for_each_uses_the_threads_that_it_gets(limit: Limit, left: int) -> None:
+    limit.left = left
+    together, seen = threading.Barrier(left + 1, timeout=DEADLINE), []
+
+    def function(number: int) -> None:
+        together.wait()
+        seen.append(number)
+
+    for_each(function, (number for number in range(100)), 4)
+    assert sorted(seen) == list(range(100))
+
+
+def test_for_each_raises_errors_of_the_function_and_of_the_items() -> None:
+    def items() -> Iterator[int]:
+        yield 1
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        for_each(str, items(), 3)
+    with pytest.raises(ZeroDivisionError):
+        for_each(lambda number: 1 // number, iter([1, 2, 0, 3]), 3)
