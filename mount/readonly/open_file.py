@@ -21,7 +21,7 @@ from scoutfs.mount.readonly.volume_reader import VolumeReader
 class OpenFile:
     """An open regular file with its inode and known extents in memory: most reads access only the data device.
 
-    `pid` is the thread that opened it, because a read request does not name its caller.
+    `pid` is the thread that opened it, because pyfuse3 does not pass on the caller of a read.
     """
 
     def __init__(

@@ -40,7 +40,7 @@ class ReadWriteOpenFile:
     """Open regular file.
 
     flags: flags of open(2)
-    pid: thread that opened the file; READ and WRITE requests do not name their caller
+    pid: thread that opened the file; pyfuse3 does not pass on the callers of READ and WRITE
     writer: credentials of that thread
 
     With `direct_io` the kernel passes each read(2) and write(2) on unchanged, and caches no pages.  This is used for

@@ -183,7 +183,7 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
     owner: user and group of the control files
     connection_lost: returns True once the kernel has ended the connection
     waiting_for: returns what blocked requests wait for, as far as that is known
-    ioctl_path: socket for requests that FUSE does not have; every inode has it as an attribute
+    ioctl_path: socket for the ioctls of the original; every inode has it as an attribute
     before_unmount: called with a function that commits everything; umount(2) blocks until this returns
     """
 
@@ -433,7 +433,7 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
         return self._control.opendir(ino) if ino >= control.FIRST_INO else await self.files.opendir(ino, ctx)
 
     def _caller(self, name: str, fh: Any) -> int:
-        """Return the thread that opened a handle, as the likely caller: requests for handles do not name theirs.
+        """Return the thread that opened a handle, as the likely caller: pyfuse3 does not pass on the real one.
 
         Returns 0 for a write-back of mapped pages: it must not be cancelled, even if the thread is killed.
         """

@@ -183,7 +183,7 @@ class RunningMount:
     root: snapshot of the root directory
     writing: None for a read-only mount
     listening: socket for umount
-    ioctl_socket: socket for requests that FUSE does not have
+    ioctl_socket: socket for the ioctls of the original
     on_detached: called as soon as the directory is free for other mounts
     """
 

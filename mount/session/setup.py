@@ -344,7 +344,7 @@ class _MountProcess:
         return listening
 
     def _listen_to_programs(self) -> socket.socket | None:
-        """Create the socket for requests that FUSE does not have.
+        """Create the socket for the ioctls of the original.
 
         Any user may connect: each request checks permissions.
         """

@@ -1,1 +1,1 @@
-"""Deterministic simulation of a whole cluster in one thread; the seed determines every run."""
+"""Deterministic simulation of elections and fencing in one thread; the seed determines every run."""

@@ -1,4 +1,4 @@
-"""`scoutfs fallocate`: replacement for fallocate(2), which pyfuse3 does not support (spec 06 §5.9, §11.1)."""
+"""`scoutfs fallocate`: fallocate(2) through the socket of a mount, which needs no patched pyfuse3 (spec 06 §5.9)."""
 
 from __future__ import annotations
 

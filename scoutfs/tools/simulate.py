@@ -34,7 +34,7 @@ def add_parser(subparsers: Any) -> None:
     parser = subparsers.add_parser(
         "simulate",
         help="run a simulated cluster from a seed and print a timeline",
-        description="Simulate elections, fencing and servers of a whole cluster in virtual time, with random faults\n"
+        description="Simulate the elections and the fencing of a cluster in virtual time, with random faults\n"
         "from a seed, and check the invariants of the protocol after each step.  The same seed gives the same run.",
         epilog=f"scenarios:\n{scenarios}\n\n"
         "exit status: 0 if all invariants held and the output matches the transcript,\n"

@@ -1,4 +1,4 @@
-"""`scoutfs sync`: replacement for sync(1) and syncfs(2), which do not reach a FUSE filesystem (spec 06 §11.1)."""
+"""`scoutfs sync`: commit of a mount, also where sync(2) and syncfs(2) do not reach it (spec 06 §11.1)."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from scoutfs.tools.arguments import run_command
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser, open_mount
 
 _DESCRIPTION = """\
-Write all changes of a mount to stable storage, and return when that is done.  sync(1) does not wait for a FUSE
-filesystem.
+Write all changes of a mount to stable storage, and return when that is done.  sync(1) does this only for mounts of
+the type fuseblk.scoutfs.
 """
 _EXAMPLES = """\
   scoutfs sync /mnt/scoutfs"""

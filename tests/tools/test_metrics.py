@@ -227,7 +227,7 @@ def test_a_file_for_node_exporter(no_mounts: None, tmp_path: Path, capsys: pytes
 def test_without_the_library(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setitem(__import__("sys").modules, "prometheus_client", None)
     assert cli.main(["metrics"]) == 1
-    assert "scoutfs[metrics]" in capsys.readouterr().err
+    assert "-m pip install prometheus_client" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("address", ["9791", ":9791", "127.0.0.1:", "127.0.0.1:99999", "127.0.0.1:x"])

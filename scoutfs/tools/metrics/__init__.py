@@ -28,7 +28,7 @@ mounts of this host.  Run it as root: other users cannot read the devices, and s
 trees.
 """
 _EPILOG = """\
-The command needs the Python package prometheus_client: pip install 'scoutfs[metrics]'
+The command needs the Python package prometheus_client, which `make install` and the packages include.
 
 examples:
   scoutfs metrics
@@ -92,7 +92,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         import prometheus_client as client
     except ImportError:
-        text = "the Python package prometheus_client is missing: install it, for example as scoutfs[metrics]"
+        text = f"prometheus_client is not installed: run `{sys.executable} -m pip install prometheus_client`"
         raise ScoutfsError(text, errno.ENOPKG) from None
     collector = Collector(args.directory, args.timeout)
     if args.listen is not None:
