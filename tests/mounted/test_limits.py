@@ -1,0 +1,28 @@
+"""The limits that the user guide describes under "What a mount cannot do", and its advice."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+
+import pytest
+
+from tests.mounted.cluster import Cluster
+
+
+def test_the_limits_are_those_of_the_guide(cluster: Cluster):
+    volume = cluster.volume(1, loop=False)
+    first, second = (cluster.mount(volume, slot, "wait=30").directory for slot in (0, None))
+
+    assert not (second / "lock").exists()
+    with (first / "lock").open("x") as held, (first / "lock").open() as beside, (second / "lock").open() as elsewhere:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(beside, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(elsewhere, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    with pytest.raises(FileExistsError):
+        (second / "lock").open("x")
+
+    with pytest.raises(OSError, match=os.strerror(errno.EOPNOTSUPP)):
+        os.open(first, os.O_TMPFILE | os.O_RDWR)

@@ -1,0 +1,76 @@
+"""Claims of the documents that a program can check."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from scoutfs.cli import COMMANDS
+
+ROOT = Path(__file__).parents[1]
+README = (ROOT / "README.md").read_text()
+PERFORMANCE = (ROOT / "docs/performance.md").read_text()
+# The specification cites commits of the original.
+DOCUMENTS = sorted(path for pattern in ("*.md", "docs/*.md", "docs/decisions/*.md") for path in ROOT.glob(pattern))
+
+
+def _found(pattern: str, paths: list[Path]) -> list[tuple[str, str]]:
+    return [(path.name, text) for path in paths for text in re.findall(pattern, path.read_text(), re.MULTILINE)]
+
+
+def _rows(text: str) -> list[list[str]]:
+    return [[cell.strip() for cell in line.strip("|").split("|")] for line in re.findall(r"^\| .*", text, re.MULTILINE)]
+
+
+def test_documents_name_no_commits() -> None:
+    # Longer numbers are the IDs of volumes and mounts, or checksums.
+    assert _found(r"(?<![\w.-])(?=\d*[a-f])(?=[a-f]*\d)(?:[0-9a-f]{7}|[0-9a-f]{40})(?![\w.-]\w)\b", DOCUMENTS) == []
+
+
+def test_nothing_recommends_a_package_of_our_name_from_pypi() -> None:
+    code = [path for folder in ("scoutfs", "mount") for path in (ROOT / folder).rglob("*.py")]
+    texts = [*DOCUMENTS, *(ROOT / "docs/man").iterdir(), *code]
+    assert _found(r"""pip[x3]? install\s+(?:-\S+ +)*['"]?scoutfs|\bscoutfs\[[a-z,]+\]""", texts) == []
+
+
+def test_commands_in_the_documents_exist() -> None:
+    used = _found(r"(?:`|^ {4,}|^[#$] )scoutfs ([a-z][a-z-]+)", DOCUMENTS)
+    assert len(used) > 50
+    assert [(name, word) for name, word in used if word not in {*COMMANDS, "help", "version"}] == []
+    targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert [found for found in _found(r"(?:`|^ {4})make ([a-z-]+)", DOCUMENTS) if found[1] not in targets] == []
+
+
+def test_links_to_sections_of_other_documents_are_valid() -> None:
+    for document in DOCUMENTS:
+        for path, anchor in re.findall(r"\]\(([\w./-]+\.md)#([^)]+)\)", document.read_text()):
+            titles = re.findall(r"^#+ (.*)$", (document.parent / path).read_text(), re.MULTILINE)
+            anchors = {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
+            assert anchor in anchors, f"{document.name}: {path}#{anchor}"
+
+
+def test_the_figures_of_the_readme_are_those_of_the_reports() -> None:
+    checks, speeds = (_rows(table)[1:] for table in README.partition("## Measured\n\n")[2].split("\n\n")[:2])
+    assert len(checks) > 3
+    assert len(speeds) > 3
+    results = [row[1] for row in _rows((ROOT / "docs/conformance.md").read_text())]
+    assert [row for row in checks if not any(result.startswith(row[1]) for result in results)] == []
+    measured = [[row[0], row[1], row[3]] for row in _rows(PERFORMANCE) if len(row) > 3]
+    assert [row for row in speeds if row not in measured] == []
+
+
+@pytest.mark.parametrize(
+    "row", _rows(PERFORMANCE.partition("## Targets")[2].partition("\n## ")[0])[1:], ids=lambda row: row[0]
+)
+def test_missed_targets_are_marked(row: list[str]) -> None:
+    ratio = min(map(float, re.findall(r"[\d.]+", row[2])))
+    target = float(re.findall(r"[\d.]+", row[3])[0])
+    assert ("missed" in row[3]) == (ratio < target)
+
+
+def test_the_changelog_has_the_version() -> None:
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    assert f"\n## {version} " in (ROOT / "CHANGELOG.md").read_text()
