@@ -9,6 +9,7 @@ import random
 import shutil
 from collections.abc import Iterator
 from pathlib import Path, PurePath
+from typing import Any
 
 import pytest
 
@@ -55,8 +56,7 @@ def test_after_a_repair_each_file_is_right_or_named(aged: Aged, part: int):
         found = {fields["ino"]: fields for fields in after.values()}
         for path, fields in before.items():
             if leaves[fields["ino"]].isdisjoint(hit) and "extents" in fields:
-                kept = found[fields["ino"]]
-                assert (kept["size"], kept["extents"]) == (fields["size"], fields["extents"]), (where, path)
+                assert _contents(found[fields["ino"]]) == _contents(fields), (where, path)
         for path, fields in after.items() if free_blocks.isdisjoint(hit) else ():
             for _, length, blkno, _ in fields.get("extents", ()):
                 assert not any(blkno <= one.last and one.start < blkno + length for one in free), (where, path)
@@ -82,6 +82,11 @@ def test_without_the_inner_blocks_of_all_trees_of_files_nothing_is_lost(aged: Ag
 
 def test_without_the_super_block_all_files_are_rescued(aged: Aged, tmp_path: Path):
     assert _rescue(aged, {SUPER: bytes(4096)}, tmp_path, "")[1] == set()
+
+
+def _contents(fields: dict[str, Any]) -> tuple[int, list[object]]:
+    """Return what determines the contents of a file: preallocated blocks read like holes."""
+    return fields["size"], [extent for extent in fields["extents"] if extent.written]
 
 
 def _blocks_of_files(c: Corruption) -> list[int]:

@@ -13,6 +13,7 @@ from scoutfs.format.hashes import xattr_name_hash
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.fsck.check import check_volume
 from scoutfs.fsck.kinds import Severity
+from scoutfs.repair.policy import MOUNTS
 from scoutfs.repair.repair import Repaired, repair_volume
 from scoutfs.storage.device import Device
 from tests import kernel_images
@@ -89,7 +90,7 @@ def test_damage_is_repaired(name):
         assert not result.changed
         return
     assert texts == []
-    assert result.changed == bool(damage.errors)
+    assert result.changed == bool(damage.errors or MOUNTS & result.before.report.counts.keys())
     before, after = files_before(damage.volume), files(c.meta, c.data)
     # Nothing tells the lost extent from a hole: its damage corrects the count of the inode too.
     if result.changed and name != "lost_extent":
