@@ -24,7 +24,7 @@ from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError
-from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, LeafRange, Root, TreeItem, after
+from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, LeafRange, Root, TreeItem, after, before
 from scoutfs.metadata.log_trees import LogTree, parse_log_trees
 from scoutfs.metadata.salvage import FoundTree, Salvaged, layers, salvage
 from scoutfs.metadata.snapshot import Batch, Cursor, Cursors, Roots, Snapshot
@@ -41,9 +41,8 @@ _INO_END, _TYPE_AT, _HASH_END = 9, 9, 18
 _LOST = Leaf((), (), (), ())
 """Stands for a leaf that cannot be read; compared by identity."""
 _UNSURE = Leaf((), (), (), ())
-"""Stands for the leaves below a damaged parent, if those that a search has found may be older ones, or not all."""
-_FOUND = Leaf((), (), (), ())
-"""Stands for the leaves below a damaged parent, if a search has found exactly them."""
+"""Marks the range of a damaged parent if the leaves that a search has found may be older ones, or not all."""
+_EMPTY = Leaf((), (), (), ())
 _FLAGS_AT = 8
 """Offset of the flags in the value of an extent."""
 
@@ -215,8 +214,6 @@ class DamagedSnapshot(Snapshot):
         self.damage = damage
         self._get_roots = get_roots
         self._complete: dict[int, bool] = {}
-        self.below_lost_parents = _LOST
-        """Leaf that stands for all leaves below a damaged parent."""
 
     @cached_property
     def log_trees(self) -> tuple[LogTree, ...]:
@@ -279,10 +276,10 @@ class DamagedSnapshot(Snapshot):
             holes.append(Hole(FIRST_KEY, LAST_KEY, True, self.damage.logs_lost, True))
         if holes:
             found = self.damage.salvaged(self, used, holes)
-            self.below_lost_parents = _FOUND if found.is_exact else _UNSURE
             btrees: list[Btree] = [FoundTree(self.blocks, leaves) for leaves in layers(found.leaves)]
-            if self.damage.logs_lost:
-                btrees.append(_OneLeaf(self, self.below_lost_parents))
+            if not found.is_exact:
+                # No bloom filter limits the found leaves, so none may limit the doubt.
+                btrees += [_OneLeaf(self, _UNSURE, hole.first, hole.last) for hole in holes]
             trees += [(LogTree(0, 0, btree.root, NO_REF, b"", False, 0), btree) for btree in btrees]
         return trees
 
@@ -427,7 +424,8 @@ class _DamagedTree(Btree):
             if isinstance(block, str):
                 reason = block
                 if level and self._lose is None:
-                    return LeafRange(self._snapshot.below_lost_parents, first, last)
+                    # The leaves of the search are trees of their own.
+                    return LeafRange(_EMPTY, first, last)
                 break
             index = bisect_left(block.keys, key)
             if index:
@@ -445,15 +443,17 @@ class _DamagedTree(Btree):
 
 
 class _OneLeaf(Btree):
-    """Tree of one leaf in memory."""
+    """Tree of one leaf in memory, which covers the keys from `first` to `last`."""
 
-    def __init__(self, snapshot: DamagedSnapshot, leaf: Leaf) -> None:
+    def __init__(self, snapshot: DamagedSnapshot, leaf: Leaf, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> None:
         super().__init__(snapshot.blocks, Root())
-        self._leaf = LeafRange(leaf, FIRST_KEY, LAST_KEY)
+        self._leaf = LeafRange(leaf, first, last)
 
     def leaf(self, key: bytes) -> LeafRange:
-        """Return the leaf."""
-        return self._leaf
+        """Return the leaf, or an empty one for keys outside of it."""
+        if key < self._leaf.first:
+            return LeafRange(_EMPTY, FIRST_KEY, before(self._leaf.first))
+        return self._leaf if key <= self._leaf.last else LeafRange(_EMPTY, after(self._leaf.last), LAST_KEY)
 
 
 def _needs(first: bytes, last: bytes) -> _Needs:

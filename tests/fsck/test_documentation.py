@@ -13,7 +13,8 @@ TEXT = (Path(__file__).parents[2] / "docs" / "fsck.md").read_text()
 
 
 def test_every_kind_is_documented_with_its_message_and_meaning():
-    rows = [line.strip("| ").split(" | ") for line in TEXT.splitlines() if line.startswith("| `")]
+    lines = TEXT.partition("## All findings")[2].splitlines()
+    rows = [line.strip("| ").split(" | ") for line in lines if line.startswith("| `")]
     described = {name: (sentence, meaning) for name, sentence, meaning in rows}
     for kind in Kind:
         name = f"`{kind.code}`" + ("" if kind.severity is Severity.ERROR else " (note)")

@@ -80,6 +80,14 @@ def test_without_the_inner_blocks_of_all_trees_of_files_nothing_is_lost(aged: Ag
     assert files(c.meta, c.data) == files_before(c.name)
 
 
+def test_without_inner_blocks_and_free_lists_older_leaves_bring_back_no_unlisted_file(aged: Aged, tmp_path: Path):
+    """The search cannot tell older leaves from current ones, also outside of the bloom filter of the lost tree."""
+    c = Corruption(str(aged.directory))
+    lists = [head.ref.blkno for head in (*c.super.server_meta_avail, *c.super.server_meta_freed) if head.ref.blkno]
+    for root in (log.item_root for log in c.logs() if log.item_root.height > 1):
+        _rescue(aged, {blkno * LARGE: bytes(LARGE) for blkno in (root.ref.blkno, *lists)}, tmp_path, "")
+
+
 def test_without_the_super_block_all_files_are_rescued(aged: Aged, tmp_path: Path):
     assert _rescue(aged, {SUPER: bytes(4096)}, tmp_path, "")[1] == set()
 
