@@ -20,6 +20,7 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
         "Make and change volumes": {
             "mkfs": "make a volume on one device or two",
             "resize-devices": "grow a mounted volume",
+            "trim": "discard the free blocks of a volume that is not mounted, so that images shrink",
             "change-quorum-config": "replace the quorum slots of a volume that is not mounted",
             "change-format-version": "upgrade the format version of a volume that is not mounted",
             "prepare-empty-data-device": "replace the data device of a volume whose files have no data on it",

@@ -15,6 +15,7 @@ SHORTAGES = frozenset({errno.ENOMEM, errno.ENOBUFS, errno.EMFILE, errno.ENFILE})
 
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438
 _MFD_CLOEXEC = 1
+_PUNCH_HOLE_KEEP_SIZE = 3
 
 
 def pidfd_open(pid: int) -> int:
@@ -42,6 +43,11 @@ def prctl(option: int, value: int) -> None:
     _call("prctl", option, value, 0, 0, 0)
 
 
+def punch_hole(fd: int, offset: int, length: int) -> None:
+    """Free the blocks of a byte range of a file, which keeps its size; see fallocate(2)."""
+    _call("fallocate64", fd, _PUNCH_HOLE_KEEP_SIZE, ctypes.c_int64(offset), ctypes.c_int64(length))
+
+
 def write_durably(fd: int, parts: Sequence[bytes | bytearray | memoryview], offset: int) -> int:
     """Write as `os.pwritev` does; the bytes are on stable storage on return."""
     flag = getattr(os, "RWF_DSYNC", None)
@@ -53,7 +59,7 @@ def write_durably(fd: int, parts: Sequence[bytes | bytearray | memoryview], offs
     return written
 
 
-def _call(name: str, *arguments: int | bytes) -> int:
+def _call(name: str, *arguments: int | bytes | ctypes.c_int64) -> int:
     function = getattr(ctypes.CDLL(None, use_errno=True), name, None)
     if function is None:
         raise OSError(errno.ENOSYS, f"the C library has no {name}")

@@ -169,6 +169,14 @@ class Device:
         self._check("writing", offset, length)
         self._file.write(self.start + offset, parts, length, durable)
 
+    def discard(self, offset: int, length: int) -> None:
+        """Release the storage of bytes, whose contents are undefined afterwards; see `read` for the arguments.
+
+        Raises DeviceError, with EOPNOTSUPP if the device or the filesystem of an image cannot do that.
+        """
+        self._check("discarding", offset, length)
+        self._file.discard(self.start + offset, length)
+
     def flush(self) -> None:
         """Flush all writes so far to stable storage.  After a DeviceError any of them may be lost."""
         self._file.flush()
@@ -347,6 +355,12 @@ class _OpenFile:
         self._fd = self._open(self._flags)
         self.direct = False
         return operation(self._fd, buffer, offset)
+
+    def discard(self, offset: int, length: int) -> None:
+        try:
+            self._io.discard(self._fd, offset, length)
+        except OSError as error:
+            raise self._failed("discarding", length, offset, error) from error
 
     def flush(self) -> None:
         try:

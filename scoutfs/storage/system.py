@@ -18,6 +18,7 @@ from scoutfs.host import linux
 _BLKGETSIZE64 = 0x80081272
 _BLKFLSBUF = 0x1261
 _BLKROGET = 0x125E
+_BLKDISCARD = 0x1277
 _LOOP_GET_STATUS64 = 0x4C05
 _LOOP_INFO = struct.Struct("=5Q 4I 64s 64s 32s 2Q")
 _LOOP_MAJOR = 7
@@ -87,6 +88,13 @@ class SystemIO:
     def pwritev(self, fd: int, parts: Sequence[Buffer], offset: int, *, durable: bool = False) -> int:
         """Write the concatenated `parts` as `pwrite` does."""
         return (linux.write_durably if durable else os.pwritev)(fd, parts, offset)
+
+    def discard(self, fd: int, offset: int, length: int) -> None:
+        """Discard bytes of a block device, or punch a hole into a regular file; the error may be EOPNOTSUPP."""
+        if stat.S_ISBLK(os.fstat(fd).st_mode):
+            fcntl.ioctl(fd, _BLKDISCARD, struct.pack("=QQ", offset, length))
+        else:
+            linux.punch_hole(fd, offset, length)
 
     def flush(self, fd: int) -> None:
         """Flush all writes so far to stable storage."""

@@ -129,6 +129,20 @@ def test_every_writing_command_on_every_pairing(devices, command, capsys):
             _store(path, before[path])
 
 
+def test_trim_on_every_pairing(devices):
+    """The volumes are made intact first: damaged ones are refused anyway."""
+    for paths in VOLUMES:
+        assert cli.main(["fsck", "-p", *paths]) == 1
+    names = [path for path in DEVICES if path not in COPIES]
+    before = {path: Image.of_file(Path(path)) for path in names}
+    for paths in (*itertools.combinations(names, 1), *itertools.combinations(names, 2)):
+        assert cli.main(["trim", *paths]) == (0 if paths in VOLUMES else 1), paths
+        changed = {path for path in paths if Image.of_file(Path(path)) != before[path]}
+        assert bool(changed) == (paths in VOLUMES), paths
+        for path in changed:
+            _store(path, before[path])
+
+
 def test_a_mount_which_could_resize_opens_only_the_devices_of_one_volume(devices):
     names = list(itertools.chain(*VOLUMES))
     for meta, data in itertools.product(names, names):

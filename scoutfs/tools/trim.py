@@ -1,0 +1,219 @@
+"""`scoutfs trim`: discard of the free blocks of an unmounted volume."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.format.block import LARGE_BLOCK_SIZE, META_START_BLKNO, QUORUM_BLKNO, QUORUM_MAX_SLOTS, SMALL_BLOCK_SIZE
+from scoutfs.format.extent import Extent, free_extent
+from scoutfs.format.keys import Key, Zone
+from scoutfs.format.superblock import SuperBlock
+from scoutfs.fsck.check import Evidence, Progress, check_volume
+from scoutfs.metadata.blocks import BlockReader
+from scoutfs.metadata.btree import Btree, Root
+from scoutfs.storage import Device, DeviceError, SystemIO
+from scoutfs.storage.identity import Identity
+from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.tools.arguments import BadValue, parse_size
+from scoutfs.tools.fsck.devices import open_devices
+from scoutfs.tools.fsck.output import ProgressBar
+from scoutfs.tools.json_output import json_line, json_name
+from scoutfs.tools.offline import changed_super, check_unused, is_dead_here
+from scoutfs.tools.sizes import size_text
+
+_DESCRIPTION = """\
+Discard the free blocks of a volume that is not mounted on any host, so that image files and thin devices shrink.  The
+volume is checked first, as by fsck.scoutfs; nothing is discarded if it is damaged, or was not unmounted cleanly.
+Afterwards a repair cannot be undone any more.  Sizes are bytes, or have a suffix K, M, G, T or P."""
+
+_EPILOG = """\
+exit status: 0 on success, 1 if the volume is refused or no device supports discards, 64 for a wrong command line
+
+examples:
+  scoutfs trim volume.img
+  scoutfs trim --dry-run /dev/meta /dev/data
+  scoutfs trim --minimum 1M /dev/meta /dev/data"""
+
+_STEP = 1 << 30
+"""Maximum number of bytes of one discard, on devices of up to `_STEPS` times as many."""
+_STEPS = 1024
+_STATE_BYTES = (QUORUM_BLKNO + QUORUM_MAX_SLOTS) * SMALL_BLOCK_SIZE - SUPER_OFFSET
+"""Size of the super block and the quorum blocks behind it."""
+
+
+@dataclass
+class _Part:
+    """Metadata or data of a volume with its free extents, and what has been discarded of them."""
+
+    role: str
+    device: Device
+    block_size: int
+    extents: Iterable[Extent]
+    bytes: int = 0
+    ranges: int = 0
+    is_supported: bool = True
+
+
+class _Unmounted:
+    """Metadata device that no mount has written to since this object was made.
+
+    Claims keep only the mounts of this host away.  A mount of another host writes its quorum block before any other.
+    """
+
+    def __init__(self, meta: Device) -> None:
+        self._meta = meta
+        self._state = meta.read(SUPER_OFFSET, _STATE_BYTES)
+        self._is_marked = False
+
+    def before_discard(self) -> None:
+        """Raise ScoutfsError (EBUSY) if the volume has been mounted since.
+
+        The first call counts a write in the super block: `scoutfs undo` must not go back to trees in free blocks.
+        """
+        if self._meta.read(SUPER_OFFSET, _STATE_BYTES) != self._state:
+            text = "another host has begun to use the volume: no further blocks were discarded"
+            raise ScoutfsError(f"{self._meta.path}: {text}", errno.EBUSY)
+        if not self._is_marked:
+            super_block = SuperBlock.parse(self._state[:SMALL_BLOCK_SIZE])
+            header = super_block.raw.hdr
+            block = changed_super(super_block, {"hdr": {**header, "seq": (header.seq + 1) % 2**64}})
+            self._meta.write(SUPER_OFFSET, block, durable=True)
+            self._state, self._is_marked = block + self._state[SMALL_BLOCK_SIZE:], True
+
+
+def add_parser(subparsers: Any) -> None:
+    """Add the parser of the command."""
+    parser: argparse.ArgumentParser = subparsers.add_parser(
+        "trim", description=_DESCRIPTION, epilog=_EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("device", metavar="DEVICE", help="device or image file of the volume")
+    parser.add_argument("other", metavar="DEVICE", nargs="?", help="second device, if the volume has two")
+    parser.add_argument("-n", "--dry-run", action="store_true", help="check and count, but discard nothing")
+    sizes: dict[str, Any] = {"metavar": "SIZE", "type": _size}
+    parser.add_argument("-o", "--offset", default=0, help="begin at this byte of each device", **sizes)
+    parser.add_argument("-l", "--length", default=2**64, help="end this many bytes after the offset", **sizes)
+    parser.add_argument("-m", "--minimum", default=0, help="skip free ranges that are smaller", **sizes)
+    output = parser.add_mutually_exclusive_group()
+    output.add_argument("-v", "--verbose", action="store_true", help="print each range too")
+    output.add_argument("-q", "--quiet", action="store_true", help="print only errors and warnings")
+    output.add_argument("--json", action="store_true", help="print one JSON object")
+
+
+def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
+    """Run the command and return its exit status; raises ScoutfsError."""
+    paths = [args.device] if args.other is None else [args.device, args.other]
+    with open_devices(paths, io, writable=not args.dry_run) as found:
+        unmounted = _Unmounted(found.meta)
+        with _progress(args, f"checking {found.meta.path}") as progress:
+            parts = _free_space(found, progress)
+        for part in parts:
+            with _progress(args, f"trimming the {part.role} of {part.device.path}") as progress:
+                _trim(part, args, unmounted, progress)
+    _report(parts, args)
+    return 0 if any(part.is_supported for part in parts) else 1
+
+
+@contextmanager
+def _progress(args: argparse.Namespace, title: str) -> Iterator[ProgressBar]:
+    bar = ProgressBar(sys.stderr if sys.stderr.isatty() and not (args.quiet or args.verbose) else None, title)
+    try:
+        yield bar
+    finally:
+        bar.end()
+
+
+def _size(text: str) -> int:
+    try:
+        return parse_size(text)
+    except BadValue as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+
+
+def _free_space(found: Identity, progress: Callable[[Progress], None]) -> list[_Part]:
+    """Return the free blocks of both devices.  Raises ScoutfsError unless a check proves that nothing uses them."""
+    meta, data = found.meta, found.data
+    if data is None:
+        raise ScoutfsError(f"{meta.path}: this is a metadata device: give its data device as well", errno.EINVAL)
+    if found.meta_super is not None:
+        check_unused(meta, found.meta_super, "discard its free blocks", is_dead_here)
+    outcome = check_volume(meta, data, progress=progress)
+    if outcome.report.errors or outcome.super_block is None or outcome.evidence is None:
+        damage = f"the volume is damaged ({outcome.report.findings()[0].text})"
+        text = f"{damage}: nothing was discarded, because a repair may need free blocks: run fsck.scoutfs first"
+        raise ScoutfsError(f"{meta.path}: {text}", errno.EIO)
+    if found.meta_super is None or outcome.super_block.build() != found.meta_super.build():
+        raise ScoutfsError(f"{meta.path}: the volume has changed during the check: it is in use", errno.EBUSY)
+    return [
+        _Part("metadata", meta, LARGE_BLOCK_SIZE, _free_metadata(outcome.evidence)),
+        _Part("data", data, SMALL_BLOCK_SIZE, _free_data(meta, outcome.super_block)),
+    ]
+
+
+def _free_metadata(evidence: Evidence) -> Iterator[Extent]:
+    for run in evidence.free.runs(META_START_BLKNO):
+        yield from evidence.used.gaps(run.start, run.last + 1)
+
+
+def _free_data(meta: Device, super_block: SuperBlock) -> Iterator[Extent]:
+    """Yield the free extents of the data device in ascending order; without mounts, one tree has all of them."""
+    tree = Btree(BlockReader(meta, super_block.fsid), Root.of(super_block.raw.data_alloc.root))
+    for item in tree.items(*(Key(Zone.FREE_EXTENT_BLKNO, block).sort_bytes for block in (0, Key.ONES.first))):
+        yield free_extent(Key.from_sort_bytes(item.key))
+
+
+def _trim(part: _Part, args: argparse.Namespace, unmounted: _Unmounted, progress: Callable[[Progress], None]) -> None:
+    """Discard the free blocks that the options select, and count them."""
+    device, size = part.device, part.device.size
+    step = _STEP * -(-size // (_STEP * _STEPS))
+    for start, end in _ranges(part, args):
+        for offset in () if args.dry_run else range(start, end, step):
+            unmounted.before_discard()
+            try:
+                device.discard(offset, min(step, end - offset))
+            except DeviceError as error:
+                if error.errno != errno.EOPNOTSUPP:
+                    raise
+                part.is_supported = False
+                return
+            progress(Progress(1, offset, size))
+        part.bytes += end - start
+        part.ranges += 1
+        if args.verbose:
+            print(f"{device.path}: {part.role}: {end - start} bytes at {device.start + start}")
+    if not args.dry_run:
+        device.flush()
+
+
+def _ranges(part: _Part, args: argparse.Namespace) -> Iterator[tuple[int, int]]:
+    """Yield start and end of the selected free ranges, as bytes of `part.device`; only whole blocks are selected."""
+    offset = args.offset - part.device.start
+    first, stop = -(-offset // part.block_size), (offset + args.length) // part.block_size
+    for extent in part.extents:
+        start, end = max(extent.start, first) * part.block_size, min(extent.last + 1, stop) * part.block_size
+        if end - start >= max(args.minimum, 1):
+            yield start, end
+
+
+def _report(parts: list[_Part], args: argparse.Namespace) -> None:
+    for part in parts:
+        if not part.is_supported:
+            text = f"the discard operation is not supported: the {part.role} was not trimmed"
+            print(f"scoutfs: trim: {part.device.path}: {text}", file=sys.stderr)
+        elif not (args.json or args.quiet):
+            done = "would be trimmed" if args.dry_run else "trimmed"
+            ranges = f"{part.ranges} range{'' if part.ranges == 1 else 's'}"
+            print(f"{part.device.path}: {size_text(part.bytes)} ({part.bytes} bytes) of {part.role} {done} in {ranges}")
+    if args.json:
+        described = {
+            part.role: json_name("path", part.device.path)
+            | {"supported": part.is_supported, "bytes": part.bytes, "ranges": part.ranges}
+            for part in parts
+        }
+        print(json_line({"dry_run": args.dry_run, **described}), end="")
