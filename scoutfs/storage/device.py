@@ -306,7 +306,7 @@ class _OpenFile:
         return fd
 
     def read(self, offset: int, length: int) -> bytes:
-        with _Borrowed(self._buffers, length) as buffer:
+        with self._borrow("reading", length, offset) as buffer:
             self.read_into(offset, buffer)
             return bytes(buffer)
 
@@ -329,7 +329,7 @@ class _OpenFile:
                     return
             # the attempt with a copy reports the error, or writes the rest
         pwrite = partial(self._io.pwrite, durable=durable)
-        with _Borrowed(self._buffers, length) as buffer:
+        with self._borrow("writing", length, offset) as buffer:
             at = 0
             for part in parts:
                 buffer[at : at + len(part)] = part
@@ -344,6 +344,13 @@ class _OpenFile:
                     text = f"writing {length} bytes at {offset}: only {done} were taken"
                     raise DeviceError(self.path, text, errno.EIO)
                 done += count
+
+    def _borrow(self, doing: str, length: int, offset: int) -> _Borrowed:
+        """Return a buffer; a lack of memory is a DeviceError, after which commits and write-back are retried."""
+        try:
+            return _Borrowed(self._buffers, length)
+        except OSError as error:
+            raise self._failed(doing, length, offset, error) from error
 
     def _transfer(self, buffer: memoryview, offset: int, operation: Callable[[int, memoryview, int], int]) -> int:
         try:

@@ -389,3 +389,15 @@ def test_buffers_that_are_in_use_do_not_overlap() -> None:
         for number, (length, buffer) in enumerate(zip(lengths, buffers)):
             assert bytes(buffer[:length]).count(number) == length
             pool.give(buffer)
+
+
+def test_a_lack_of_memory_is_an_error_of_the_device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(size: int) -> memoryview:
+        raise OSError(errno.ENOMEM, "no memory")
+
+    (tmp_path / "image").write_bytes(bytes(8192))
+    monkeypatch.setattr("scoutfs.storage.device._new_memory", refuse)
+    with Device.open(tmp_path / "image", writable=True) as device:
+        for call in (lambda: device.read(0, 4096), lambda: device.write(0, bytes(4096))):
+            with pytest.raises(DeviceError, match="4096 bytes at 0: Cannot allocate memory"):
+                call()
