@@ -463,13 +463,13 @@ def _walk(world: World, report: Report, links: Links) -> None:
             continue
         if inode is None or inode.ino != key.first:
             if inode is not None:
-                inode.finish()
+                inode.finish(is_indexed=lambda inode: True)
             inode = InodeItems(
                 key.first, report, links, space, data_total=world.space.total_blocks, fmt_vers=world.fmt_vers
             )
         inode.take(item)
     if inode is not None:
-        inode.finish()
+        inode.finish(is_indexed=lambda inode: True)
 
 
 def _allocated(world: World) -> set[int]:
