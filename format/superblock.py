@@ -85,6 +85,14 @@ class SuperBlock:
         return bytes(self.raw.uuid)
 
     @property
+    def generation(self) -> int:
+        """Field `id`: number of commits of our servers in which a mount has joined or left (spec 01 §3.3).
+
+        The data device gets the number first, so a lower one there shows an earlier copy of that device.
+        """
+        return int(self.raw.id)
+
+    @property
     def fmt_vers(self) -> int:
         """Format version, 1 or 2."""
         return int(self.raw.fmt_vers)

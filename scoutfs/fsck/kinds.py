@@ -29,6 +29,7 @@ class Kind(Enum):
     SUPER_DAMAGED = "super-damaged"
     SUPER_ROLE = "super-role"
     SUPER_MISMATCH = "super-mismatch"
+    DATA_OUTDATED = "data-outdated"
     SUPER_TOTAL = "super-total"
     SUPER_RESERVED = "super-reserved"
     SUPER_COUNTER = "super-counter"

@@ -12,7 +12,8 @@ MESSAGES: Mapping[str, Message] = MappingProxyType(
         # Super blocks and quorum blocks
         "super-damaged": error(
             "the super block fails verification: {problem}",
-            "The volume cannot be mounted, and nothing that the super block refers to can be checked.",
+            "The volume cannot be mounted, and nothing that the super block refers to can be checked. "
+            "scoutfs cp -r copies the files, and fsck.scoutfs -y writes a new super block.",
         ),
         "super-role": error(
             "the flags {flags:#x} are wrong for the {role} device",
@@ -22,6 +23,11 @@ MESSAGES: Mapping[str, Message] = MappingProxyType(
             "{field} is {stored}, but the metadata device has {expected}",
             "The devices belong to different volumes, or a change of the format version was interrupted: mounts "
             "refuse them.",
+        ),
+        "data-outdated": error(
+            "its generation is {stored}, but the metadata device has {expected}",
+            "The data device is an earlier copy, such as a snapshot: mounts refuse it. Files that were written since "
+            "have wrong contents.",
         ),
         "super-total": error(
             "{field} is {total}, but must be {limit}",

@@ -48,8 +48,6 @@ def check(device: Device, super_block: SuperBlock, *, is_meta: bool, report: Rep
     raw, where = super_block.raw, f"super block of {device.path}"
     if raw.flags != (SuperFlag.IS_META_BDEV if is_meta else 0):
         report.add(Kind.SUPER_ROLE, where, flags=raw.flags, role="metadata" if is_meta else "data")
-    if raw.id:
-        report.add(Kind.SUPER_RESERVED, where, field="id")
     tail = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)[SuperBlockStruct.sizeof() :]
     if any(tail):
         report.add(Kind.SUPER_RESERVED, where, field="the rest of the block")
@@ -75,6 +73,8 @@ def check_pair(meta: SuperBlock, data: SuperBlock, where: str, report: Report) -
     ):
         if stored != expected:
             report.add(Kind.SUPER_MISMATCH, where, field=field, stored=stored, expected=expected)
+    if data.generation < meta.generation:
+        report.add(Kind.DATA_OUTDATED, where, stored=data.generation, expected=meta.generation)
 
 
 def check_counters(super_block: SuperBlock, report: Report) -> None:

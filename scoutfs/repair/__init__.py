@@ -10,6 +10,7 @@ new_blocks, tree, free_space
                     new blocks, trees and lists of free blocks
 rebuild             all of this, in order
 small_blocks        quorum blocks, super blocks
+erased              devices whose start was overwritten
 transaction         writes in place, and how to take them back
 repair              choice of repairs, and the check of their result
 """

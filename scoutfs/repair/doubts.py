@@ -90,6 +90,8 @@ class Reason(IntFlag):
     """A name was changed or removed."""
     LOST_FOUND = 128
     """The inode had no name."""
+    OVERWRITTEN = 256
+    """The file has data in a part of the data device that was erased or overwritten."""
 
 
 class NamedFile(NamedTuple):

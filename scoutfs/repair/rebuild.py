@@ -43,7 +43,8 @@ from scoutfs.repair.table import ROOT, InodeTable
 from scoutfs.repair.tree import TreeBuilder
 from scoutfs.storage.device import Device
 
-_COUNTER_MAX = 1 << 63
+COUNTER_MAX = 1 << 63
+"""Least value of a counter that is damaged; a rebuild derives such a counter from the items."""
 _FIRST_FREE_INO = 1024
 _COPY_BLOCKS = 256
 _INO_SEQ = struct.Struct(">QQ")
@@ -80,7 +81,7 @@ def rebuild(
     Raises NoSpace or DeviceError; the volume is unchanged then, and until the result is written to the super block.
     """
     raw = super_block.raw
-    output = Output(raw.seq if raw.seq < _COUNTER_MAX else _COUNTER_MAX - 1)
+    output = Output(raw.seq if raw.seq < COUNTER_MAX else COUNTER_MAX - 1)
     table = InodeTable()
     data_total = min(super_block.total_data_blocks, data.size // SMALL_BLOCK_SIZE)
     survivors, named = SurvivingItems(meta, super_block, evidence, progress), Named()
@@ -102,7 +103,7 @@ def rebuild(
     entries.resolve()
     entries.write()
     next_ino = max(_FIRST_FREE_INO, table.inos[-1] + 1)
-    if next_ino <= raw.next_ino < _COUNTER_MAX:
+    if next_ino <= raw.next_ino < COUNTER_MAX:
         next_ino = raw.next_ino
     for ino in table.inos:
         if ino in survivors.doubts:
@@ -122,14 +123,14 @@ def rebuild(
     for new in output.items():
         builder.add(*new)
     fs_root = builder.finish()
-    named.find_paths(partial(_paths, Snapshot(BlockReader(meta, super_block.fsid), Roots(fs_root))))
+    named.find_paths(partial(paths_of, Snapshot(BlockReader(meta, super_block.fsid), Roots(fs_root))))
     fields = {
         "fs_root": fs_root.fields(),
         "srch_root": _search_file(meta, super_block.fsid, blocks, output).fields(),
         "data_alloc": data_alloc.fields(),
         "next_ino": next_ino,
         "inode_count": len(table),
-        "seq": raw.seq if raw.seq < _COUNTER_MAX else max(greatest_seq, output.greatest_seq) + 1,
+        "seq": raw.seq if raw.seq < COUNTER_MAX else max(greatest_seq, output.greatest_seq) + 1,
         **dict.fromkeys(("logs_root", "log_merge", "mounted_clients"), NO_ROOT.fields()),
     }
     output.close()
@@ -144,7 +145,7 @@ def rebuild(
     return Rebuilt(fields, named, counts)
 
 
-def _paths(items: Snapshot, ino: int) -> list[bytes]:
+def paths_of(items: Snapshot, ino: int) -> list[bytes]:
     """Return the absolute paths of an inode."""
     return [b"/"] if ino == ROOT else [b"/" + path for path, _ in links.paths(items, ino)]
 
@@ -202,7 +203,7 @@ def _write_inodes(
                 size=table.sizes[index],
                 next_readdir_pos=_next_pos(inode.next_readdir_pos, table.last_pos[index]),
             )
-        elif not FIRST_READDIR_POS <= inode.next_readdir_pos < _COUNTER_MAX:
+        elif not FIRST_READDIR_POS <= inode.next_readdir_pos < COUNTER_MAX:
             new = new._replace(next_readdir_pos=FIRST_READDIR_POS)
         inodes.write(new, value, seq)
         output.item(Key(Zone.INODE_INDEX, 0, InodeIndexType.META_SEQ, new.meta_seq, ino), b"", NEW_SEQ)
@@ -217,7 +218,7 @@ def _write_inodes(
 
 def _next_pos(stored: int, last: int) -> int:
     least = max(last + 1, FIRST_READDIR_POS)
-    return stored if least <= stored < _COUNTER_MAX else least
+    return stored if least <= stored < COUNTER_MAX else least
 
 
 def _search_file(meta: Device, fsid: int, blocks: NewBlocks, output: Output) -> Root:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -14,6 +14,8 @@ from scoutfs.fsck import quorum
 from scoutfs.fsck.check import Outcome, Progress, check_volume
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
+from scoutfs.repair.doubts import Named, NamedFile
+from scoutfs.repair.erased import doubtful_blocks, files_in, searching_super_block
 from scoutfs.repair.policy import IN_PLACE, MOUNTS, NOT_REPAIRED, WITHOUT_USER_DATA, errors_of
 from scoutfs.repair.rebuild import Rebuilt, rebuild
 from scoutfs.repair.small_blocks import (
@@ -26,6 +28,7 @@ from scoutfs.repair.small_blocks import (
 )
 from scoutfs.repair.transaction import Write, commit
 from scoutfs.storage.device import Device
+from scoutfs.storage.identity import Identity
 from scoutfs.storage.overlay import Overlay
 from scoutfs.storage.volume import SUPER_OFFSET, read_super_block
 
@@ -34,6 +37,11 @@ _ROUNDS_MAX = 3
 
 
 _PLAUSIBLE_ERRORS = 8
+_NEEDS_YES = "some repairs may change files: repair with -y, or without -a and -p at a terminal"
+_NEW_SUPER_BLOCK = (
+    "the super block is new: the volume has the whole devices, and the quorum slots and options of mkfs, if any are"
+    " known; 'scoutfs quorum' shows the slots, 'scoutfs change-quorum-config' sets them"
+)
 
 
 @dataclass
@@ -43,6 +51,8 @@ class Repaired:
     before, after: checks; they are the same if nothing was changed
     changed: True if the volume was changed
     rebuilt: results of the rebuilds
+    overwritten: files whose data was in an overwritten part of the data device
+    advice: what the administrator has to look at
     reason: why errors are left, or empty
     """
 
@@ -50,7 +60,14 @@ class Repaired:
     after: Outcome
     changed: bool = False
     rebuilt: list[Rebuilt] = field(default_factory=list)
+    overwritten: Named = field(default_factory=Named)
+    advice: list[str] = field(default_factory=list)
     reason: str = ""
+
+    def files(self) -> Iterator[NamedFile]:
+        """Yield the files that the repair cannot vouch for."""
+        for named in (*(rebuilt.named for rebuilt in self.rebuilt), self.overwritten):
+            yield from named
 
     @property
     def repaired(self) -> frozenset[Kind]:
@@ -64,6 +81,7 @@ def repair_volume(
     outcome: Outcome,
     *,
     now: int,
+    identity: Identity | None = None,
     automatic: bool = False,
     undo: Path | None = None,
     progress: Callable[[Progress], None] = lambda progress: None,
@@ -73,17 +91,24 @@ def repair_volume(
     meta, data: writable devices that are known to belong to the volume, see `storage.identity`
     outcome: result of the check
     now: nanoseconds since the epoch
+    identity: result of `identify` for the devices; without it, a lost super block is not replaced
     automatic: repair only what has one right result and no user data
     undo: new file for the contents of all blocks that are overwritten
 
     Raises ScoutfsError; then the volume has the same files as before.
     """
-    repair = _Repair(meta, data, now, automatic, undo, progress)
+    is_doubtful = doubtful_blocks(identity) if identity is not None else None
+    repair = _Repair(meta, data, identity, now, automatic, undo, progress)
     result = Repaired(outcome, outcome)
     # A second repair reuses blocks of the old trees, so that the first one cannot be taken back any more.
     for _ in range(1 if undo else _ROUNDS_MAX):
         if not repair.step(result):
             break
+    if is_doubtful is not None and result.changed:
+        if result.after.super_block is not None and not errors_of(result.after.report.findings()) - NOT_REPAIRED:
+            result.overwritten = files_in(meta, result.after.super_block, is_doubtful)
+        else:
+            result.advice.append("files that had data at the start of the data device have lost it")
     return result
 
 
@@ -92,12 +117,13 @@ class _Repair:
         self,
         meta: Device,
         data: Device,
+        identity: Identity | None,
         now: int,
         automatic: bool,
         undo: Path | None,
         progress: Callable[[Progress], None],
     ) -> None:
-        self._meta, self._data, self._now = meta, data, now
+        self._meta, self._data, self._identity, self._now = meta, data, identity, now
         self._automatic, self._undo, self._progress = automatic, undo, progress
 
     def step(self, result: Repaired) -> bool:
@@ -105,6 +131,12 @@ class _Repair:
         known = result.after
         is_readable = known.super_block is not None
         before = self._with_possible_totals(known) if is_readable else self._recovered()
+        is_searched = before is None
+        if before is None and self._identity is not None:
+            if self._automatic:
+                result.reason = _NEEDS_YES
+                return False
+            before = self._checked_with(searching_super_block(self._identity))
         if before is None or before.super_block is None:
             result.reason = "the super block of the metadata device cannot be recovered"
             return False
@@ -118,7 +150,7 @@ class _Repair:
         structural = kinds - IN_PLACE - NOT_REPAIRED
         rebuilt = None
         if structural and self._automatic and not structural <= WITHOUT_USER_DATA:
-            result.reason = "some repairs may change files: repair with -y, or without -a and -p at a terminal"
+            result.reason = _NEEDS_YES
         elif structural or Kind.MOUNTED_CLIENT in mounts:
             rebuilt = self._rebuild(super_block, before)
         new = new_super_block(super_block, before.report, rebuilt.fields if rebuilt else {})
@@ -138,6 +170,8 @@ class _Repair:
         result.after, result.changed = after, True
         if rebuilt is not None:
             result.rebuilt.append(rebuilt)
+        if is_searched:
+            result.advice.append(_NEW_SUPER_BLOCK)
         return bool(left)
 
     def _with_possible_totals(self, known: Outcome) -> Outcome:
@@ -151,7 +185,10 @@ class _Repair:
             return known
         raw = known.super_block.raw.copy()
         raw.update(totals)
-        view = Overlay(self._meta, {SUPER_OFFSET: SuperBlock(raw).build()})
+        return self._checked_with(SuperBlock(raw))
+
+    def _checked_with(self, super_block: SuperBlock) -> Outcome:
+        view = Overlay(self._meta, {SUPER_OFFSET: super_block.build()})
         return check_volume(view, self._data, progress=self._progress)
 
     def _recovered(self) -> Outcome | None:
@@ -159,10 +196,7 @@ class _Repair:
 
         A wrong field causes one or two findings.  With the right super block there are none.
         """
-        outcomes = []
-        for possible in possible_super_blocks(self._meta, self._data):
-            view = Overlay(self._meta, {SUPER_OFFSET: possible.build()})
-            outcomes.append(check_volume(view, self._data, progress=self._progress))
+        outcomes = [self._checked_with(possible) for possible in possible_super_blocks(self._meta, self._data)]
         # Blocks without an owner may be trees whose roots are lost.
         outcomes = [outcome for outcome in outcomes if Kind.BLOCK_LEAKED not in outcome.report.counts]
         best = min(outcomes, key=lambda outcome: outcome.report.errors, default=None)

@@ -23,7 +23,7 @@ from scoutfs.storage.device import Device
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET, read_quorum_block
 
 _ZONE_OPTION = 1
-_FIXED = ("fmt_vers", "uuid", "total_meta_blocks", "total_data_blocks", "qconf")
+_FIXED = ("id", "fmt_vers", "uuid", "total_meta_blocks", "total_data_blocks", "qconf")
 
 
 def new_quorum_blocks(meta: Device, super_block: SuperBlock) -> dict[int, bytes]:
@@ -52,7 +52,7 @@ def new_super_block(old: SuperBlock, report: Report, fields: Mapping[str, Any]) 
     raw = old.raw.copy()
     raw.hdr = old.raw.hdr.copy()
     raw.hdr.seq += 1
-    raw.id, raw.flags = 0, int(SuperFlag.IS_META_BDEV)
+    raw.flags = int(SuperFlag.IS_META_BDEV)
     for finding in report.findings():
         if finding.kind is Kind.INODE_COUNT:
             raw.inode_count = (raw.inode_count + finding.details["found"] - finding.details["stored"]) % 2**64

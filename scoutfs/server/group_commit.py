@@ -201,7 +201,9 @@ class OpenTransactions:
 
     def _opened(self, super_block: SuperBlock) -> ServerVolume:
         targets = AllocatorWatermarks.of_volume(super_block.total_meta_blocks, super_block.total_data_blocks)
-        return ServerVolume(self.reader, super_block, self._new_seq, targets, self.seqs)
+        opened = ServerVolume(self.reader, super_block, self._new_seq, targets, self.seqs)
+        opened.raise_generation = self._volume.raise_generation
+        return opened
 
 
 def _wait(unwritten: Iterable[BlocksOfMount]) -> None:

@@ -90,6 +90,8 @@ class ServerVolume:
         self.mounted_clients = self._tree(raw.mounted_clients)
         self.srch_root = self._tree(raw.srch_root)
         self.data_alloc = FreeExtents(self.writer, self.allocator, AllocatorRoot.of(raw.data_alloc))
+        self.raise_generation: Callable[[int], bool] = lambda generation: False
+        """`Volume.raise_generation`, which a commit calls if a mount has joined or left."""
         self.before_flush: Callable[[], None] = lambda: None
         """Callback of a commit after the server has written its blocks; an error prevents the commit."""
 
@@ -122,6 +124,8 @@ class ServerVolume:
         self.allocator.prepare()
         self.writer.write()
         super_block = self._next_super()
+        if super_block.raw.mounted_clients != self.stable.raw.mounted_clients:
+            super_block.raw.id += self.raise_generation(super_block.generation + 1)
         data = super_block.build()
         self.before_flush()
         device.flush()

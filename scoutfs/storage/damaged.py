@@ -1,22 +1,29 @@
-"""Volumes without a usable data device: names and attributes are on the metadata device alone."""
+"""Volumes whose devices are missing, cut short, or overwritten at their start."""
 
 from __future__ import annotations
 
 import errno
 import os
+import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from construct import Container
 
-from scoutfs.errors import ScoutfsError
-from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, BlockError
-from scoutfs.format.superblock import SuperBlock, SuperFlag
+from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, Magic
+from scoutfs.format.superblock import FORMAT_VERSION_MAX, SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import Device, DeviceError
+from scoutfs.storage.identity import Identity, Proof, identify, intact_super_block
 from scoutfs.storage.system import SystemIO
-from scoutfs.storage.volume import SUPER_OFFSET, Volume, VolumeError, read_super_block
+from scoutfs.storage.volume import SUPER_OFFSET, Volume, VolumeError
+
+_DATA_START = DATA_START_BLKNO * SMALL_BLOCK_SIZE
+_ROOTS = (
+    *("fs_root", "logs_root", "log_merge", "srch_root", "mounted_clients"),
+    *("meta_alloc", "data_alloc", "server_meta_avail", "server_meta_freed"),
+)
 
 
 def open_readable(
@@ -27,10 +34,10 @@ def open_readable(
     sharing: Sharing = Sharing.NONE,
     io: SystemIO | None = None,
 ) -> Volume:
-    """Open a volume for reading like `Volume.open`, also if only its metadata device can be used.
+    """Open a volume for reading like `Volume.open`, also if only a part of its metadata device can be used.
 
-    The data device may have a damaged super block, or too few blocks.  Without it, `data_path` is the metadata device.
-    Raises VolumeError or DeviceError.
+    Both devices may lack their super block or their end, and may be swapped.  Without the data device, `data_path` is
+    the metadata device.  Raises VolumeError or DeviceError.
 
     report: receives a line of text about what is damaged or missing, and True if contents are lost
     """
@@ -40,64 +47,141 @@ def open_readable(
         if isinstance(error, DeviceError) and error.errno != errno.EIO:
             raise
         refusal = error
-    meta = Device.open(data_path if metadata_path is None else metadata_path, sharing=sharing, io=io)
-    data = meta
-    try:
-        try:
-            super_block = read_super_block(meta)
-        except (VolumeError, DeviceError):
-            if metadata_path is None:
-                raise
-            data = Device.open(data_path, sharing=sharing, io=io)
-            return RootlessVolume(meta, data)
-        if not super_block.is_meta:
-            raise refusal
-        if metadata_path is None:
-            data = _data_part(meta, super_block)
-        else:
-            data = Device.open(data_path, sharing=sharing, io=io)
-            if data.is_same_as(meta) or _belongs_elsewhere(data, super_block):
-                raise refusal
-    except ScoutfsError:
-        meta.close()
-        data.close()
-        raise
-    if isinstance(data, MissingDevice):
-        report(f"{meta.path}: there is no data device: names and attributes can be read, but no contents", False)
-    else:
-        is_short = not data.reaches(_data_size(super_block))
-        text = "contents beyond its end are lost" if is_short else "contents are right if this is the data device"
-        report(f"{_damage_of(data, 'super block of the data device') or refusal}: {text}", is_short)
+    with ExitStack() as opened:
+        paths = [path for path in (metadata_path, data_path) if path is not None]
+        found = identify([opened.enter_context(Device.open(path, sharing=sharing, io=io)) for path in paths], _readable)
+        super_block = found.meta_super or rootless_super_block(found)
+        meta = _metadata(found, super_block, report)
+        data = _data(found, super_block, report, refusal)
+        opened.pop_all()
+    if found.meta_super is None:
+        return RootlessVolume(meta, data, super_block, single_device=metadata_path is None)
     return Volume(meta, data, super_block, single_device=metadata_path is None, is_whole=False)
+
+
+def rootless_super_block(found: Identity) -> SuperBlock:
+    """Return a replacement for the lost super block of a metadata device, with empty trees.
+
+    Its fields are those of the data device, which are from the time of mkfs.  The volume may have grown since, so it
+    gets the whole devices.  If that block is lost too, there are no quorum slots, and the uuid is zero.
+    """
+    if found.data_super is not None:
+        raw = found.data_super.raw.copy()
+        raw |= {name: _zeroed(raw[name]) for name in _ROOTS}
+    else:
+        raw = SuperBlockStruct.parse(bytes(SMALL_BLOCK_SIZE))
+        raw.hdr.update({"magic": int(Magic.SUPER), "fsid": found.fsid, "blkno": SUPER_BLKNO})
+        raw.fmt_vers = FORMAT_VERSION_MAX
+    raw.flags = int(SuperFlag.IS_META_BDEV)
+    end = raw.total_meta_blocks * LARGE_BLOCK_SIZE
+    # The device may be the whole of a single device, whose data part is given through a mapping.
+    if found.meta.reaches(end) and _readable(found.meta.part(end)) is None:
+        raw.total_meta_blocks = found.meta.size // LARGE_BLOCK_SIZE
+    if found.data is not None:
+        raw.total_data_blocks = max(raw.total_data_blocks, found.data.size // SMALL_BLOCK_SIZE)
+    return SuperBlock(raw)
 
 
 class RootlessVolume(Volume):
     """Volume whose super block is lost, and with it the roots of all trees.
 
-    The super block of the data device identifies the volume.  Raises VolumeError or DeviceError without that.
-
     damage: device, block and damage
     """
 
-    def __init__(self, meta: Device, data: Device) -> None:
+    def __init__(self, meta: Device, data: Device, super_block: SuperBlock, *, single_device: bool) -> None:
+        super().__init__(meta, data, super_block, single_device=single_device, is_whole=False)
         self.damage = _damage_of(meta, "super block")
-        found = read_super_block(data)
-        if found.is_meta:
-            raise VolumeError(f"{data.path}: this is a metadata device, too, but not the one of this volume")
-        raw = found.raw.copy()
-        raw.flags, raw.total_meta_blocks = int(SuperFlag.IS_META_BDEV), meta.size // LARGE_BLOCK_SIZE
-        raw |= {name: _zeroed(value) for name, value in raw.items() if name in _ROOTS}
-        super().__init__(meta, data, SuperBlock(raw), single_device=False, is_whole=False)
 
     def read_super(self) -> SuperBlock:
         """Return a super block without roots."""
         return self.super
 
 
-_ROOTS = (
-    *("fs_root", "logs_root", "log_merge", "srch_root", "mounted_clients"),
-    *("meta_alloc", "data_alloc", "server_meta_avail", "server_meta_freed"),
-)
+class ErasedStart:
+    """Zeros at the start of a data device that has lost its super block.
+
+    File data has no checksums.  So all zeros before the first other byte count as erased.
+
+    is_overwritten: True if there is something else than zeros before the file data: then any block may be wrong
+    """
+
+    def __init__(self, data: Device) -> None:
+        self._data = data
+        self._blocks = data.blocks_with_data(SMALL_BLOCK_SIZE, DATA_START_BLKNO)
+        self._end, self._is_known = 0, False
+        try:
+            self.is_overwritten = any(data.read(0, _DATA_START))
+        except DeviceError:
+            self.is_overwritten = False
+
+    def __contains__(self, blkno: int) -> bool:
+        """Return True if there are only zeros up to and in the block of 4 KiB.  Reads them once; raises DeviceError."""
+        while not self._is_known and self._end <= blkno:
+            self._end = next(self._blocks, self._data.size // SMALL_BLOCK_SIZE)
+            self._is_known = not self._is_zero(self._end)
+            self._end += not self._is_known
+        return blkno < self._end
+
+    def _is_zero(self, blkno: int) -> bool:
+        offset = blkno * SMALL_BLOCK_SIZE
+        return self._data.reaches(offset + SMALL_BLOCK_SIZE) and not any(self._data.read(offset, SMALL_BLOCK_SIZE))
+
+
+class _Incomplete(Device):
+    """View of a device with the size that it should have: reads of what it lacks fail with EIO.
+
+    present: number of bytes that are there
+    reason: why the others are not
+    erased: its erased start
+    """
+
+    def __init__(self, device: Device, size: int, present: int, reason: str, erased: ErasedStart | None = None) -> None:
+        super().__init__(device._file, device.start, size)
+        self._present, self._reason, self._erased = present, reason, erased
+        self._lock = threading.Lock()
+
+    def _check(self, doing: str, offset: int, length: int) -> None:
+        super()._check(doing, offset, length)
+        what = f"{doing} {length} bytes at {self.start + offset}"
+        if offset + length > self._present:
+            raise DeviceError(self.path, f"{what}: {self._reason}", errno.EIO)
+        if self._erased is not None:
+            with self._lock:
+                if offset // SMALL_BLOCK_SIZE in self._erased:
+                    raise DeviceError(self.path, f"{what}: the start of the device was erased", errno.EIO)
+
+
+def _metadata(found: Identity, super_block: SuperBlock, report: Callable[[str, bool], None]) -> Device:
+    meta, size = found.meta, super_block.total_meta_blocks * LARGE_BLOCK_SIZE
+    if meta.reaches(size):
+        return meta
+    report(f"{meta.path}: it has only {meta.size} of {size} bytes of metadata: blocks beyond its end are lost", True)
+    return _Incomplete(meta, size, meta.size, "the device was cut short")
+
+
+def _data(found: Identity, super_block: SuperBlock, report: Callable[[str, bool], None], refusal: Exception) -> Device:
+    data, size = found.data, super_block.total_data_blocks * SMALL_BLOCK_SIZE
+    if data is None:
+        report(f"{found.meta.path}: there is no data device: names and attributes can be read, but no contents", False)
+        return _Incomplete(found.meta, size or 1 << 63, 0, "the data device of this volume is missing")
+    erased = None
+    if found.data_super is None:
+        erased = None if found.proof is Proof.SUPER_BLOCK else ErasedStart(data)
+        is_overwritten = erased is not None and erased.is_overwritten
+        text = "any contents may be overwritten" if is_overwritten else "contents are right if this is the data device"
+        report(f"{_damage_of(data, 'super block of the data device')}: {text}", is_overwritten)
+    elif found.is_outdated or super_block.fmt_vers != found.data_super.fmt_vers:
+        report(str(refusal), found.is_outdated)
+    if not data.reaches(size):
+        report(f"{data.path}: it has only {data.size} of {size} bytes of data: contents beyond its end are lost", True)
+    return _Incomplete(data, max(size, data.size), data.size, "the device was cut short", erased)
+
+
+def _readable(device: Device) -> SuperBlock | None:
+    """Return the result of `intact_super_block`, None also if the block cannot be read."""
+    with suppress(DeviceError):
+        return intact_super_block(device)
+    return None
 
 
 def _zeroed(value: Any) -> Any:
@@ -107,42 +191,13 @@ def _zeroed(value: Any) -> Any:
     return [_zeroed(element) for element in value] if isinstance(value, list) else 0
 
 
-class MissingDevice(Device):
-    """Stands for a data device that is not there: every read fails."""
-
-    def __init__(self, meta: Device, size: int) -> None:
-        super().__init__(meta._file, 0, size)
-
-    def _check(self, doing: str, offset: int, length: int) -> None:
-        raise DeviceError(self.path, f"{doing} contents: the data device of this volume is missing", errno.EIO)
-
-
-def _data_part(device: Device, super_block: SuperBlock) -> Device:
-    """Return the part with data of the only device, or a `MissingDevice` if it has only metadata."""
-    start, size = super_block.total_meta_blocks * LARGE_BLOCK_SIZE, _data_size(super_block)
-    return device.part(start, size) if device.reaches(start + size) else MissingDevice(device, size)
-
-
-def _belongs_elsewhere(data: Device, super_block: SuperBlock) -> bool:
-    """Return True if the device has an intact super block that is not that of the data device of the volume."""
-    try:
-        found = read_super_block(data)
-    except (VolumeError, DeviceError):
-        return False
-    return found.is_meta or (found.fsid, found.uuid) != (super_block.fsid, super_block.uuid)
-
-
 def _damage_of(device: Device, what: str) -> str:
     """Return the damage of a super block, empty if it is intact."""
-    raw = b""
-    with suppress(DeviceError):
-        raw = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
     try:
-        SuperBlock.parse(raw, f"{device.path}: {what}")
+        block = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
+        SuperBlock.parse(block, f"{device.path}: {what}")
+    except DeviceError as error:
+        return f"{error}: this is the {what}"
     except BlockError as error:
-        return str(error)
+        return str(error) if any(block) else f"{device.path}: {what}: it has only zeros"
     return ""
-
-
-def _data_size(super_block: SuperBlock) -> int:
-    return super_block.total_data_blocks * SMALL_BLOCK_SIZE

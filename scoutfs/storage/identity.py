@@ -7,7 +7,7 @@ has the fsid and its own position.  A data device has nothing else that names th
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import islice
@@ -30,6 +30,7 @@ from scoutfs.storage.volume import SUPER_OFFSET, VolumeError, check_same_volume,
 _SEARCHED_BLOCKS = 1 << 14
 """Number of 64 KiB blocks that are searched for metadata before a device counts as something else."""
 _MAGICS = frozenset(Magic)
+_ReadSuper = Callable[[Device], SuperBlock | None]
 
 
 class Proof(Enum):
@@ -66,34 +67,11 @@ class Identity:
         """True if the data is a part of the device that has the metadata."""
         return self.data is not None and self.data.start > 0
 
-
-def identify(devices: Sequence[Device]) -> Identity:
-    """Return the roles of one device, or of two in any order.  Writes nothing.
-
-    Raises VolumeError if there is no metadata device, or if anything shows that the devices do not belong together.
-    Raises DeviceError if a super block cannot be read.
-    """
-    if len(devices) == 1:
-        return _of_one(devices[0])
-    first, second = devices
-    if first.is_same_as(second):
-        text = f"this is the same device as {first.path}: give a volume on one device only once"
-        raise VolumeError(f"{second.path}: {text}")
-    found = [(device, intact_super_block(device)) for device in devices]
-    (meta, meta_super), (data, data_super) = sorted(found, key=lambda each: _rank(*each))
-    if meta_super is not None and data_super is not None:
-        check_same_volume(meta, meta_super, data, data_super)
-        if meta_super.is_meta == data_super.is_meta:
-            role = "metadata" if data_super.is_meta else "data"
-            text = f"this is a {role} device, and so is {meta.path}: give one device of each kind"
-            raise VolumeError(f"{data.path}: {text}")
-    fsid = _fsid(meta, meta_super)
-    if data_super is not None and data_super.fsid != fsid:
-        text = f"its metadata has the fsid {fsid:#x}, but {data.path} has {data_super.fsid:#x}"
-        raise VolumeError(f"{meta.path}: {text}: the two devices are of different volumes")
-    if data_super is None and (known := _of_one(meta)).data_super is not None:
-        raise VolumeError(f"{known.meta.path}: this volume is on one device: leave {data.path} out")
-    return Identity(fsid, meta, meta_super, data, data_super, _proof(data, fsid, meta_super))
+    @property
+    def is_outdated(self) -> bool:
+        """True if `data` is an earlier copy of the data device."""
+        meta, data = self.meta_super, self.data_super
+        return meta is not None and data is not None and data.generation < meta.generation
 
 
 def intact_super_block(device: Device) -> SuperBlock | None:
@@ -111,6 +89,35 @@ def intact_super_block(device: Device) -> SuperBlock | None:
             if error.field == "fmt_vers":
                 return read_super_block(device)
     return None
+
+
+def identify(devices: Sequence[Device], read_super: _ReadSuper = intact_super_block) -> Identity:
+    """Return the roles of one device, or of two in any order.  Writes nothing.
+
+    Raises VolumeError if there is no metadata device, or if anything shows that the devices do not belong together.
+    Raises the errors of `read_super`.
+    """
+    if len(devices) == 1:
+        return _of_one(devices[0], read_super)
+    first, second = devices
+    if first.is_same_as(second):
+        text = f"this is the same device as {first.path}: give a volume on one device only once"
+        raise VolumeError(f"{second.path}: {text}")
+    found = [(device, read_super(device)) for device in devices]
+    (meta, meta_super), (data, data_super) = sorted(found, key=lambda each: _rank(*each))
+    if meta_super is not None and data_super is not None:
+        check_same_volume(meta, meta_super, data, data_super)
+        if meta_super.is_meta == data_super.is_meta:
+            role = "metadata" if data_super.is_meta else "data"
+            text = f"this is a {role} device, and so is {meta.path}: give one device of each kind"
+            raise VolumeError(f"{data.path}: {text}")
+    fsid = _fsid(meta, meta_super)
+    if data_super is not None and data_super.fsid != fsid:
+        text = f"its metadata has the fsid {fsid:#x}, but {data.path} has {data_super.fsid:#x}"
+        raise VolumeError(f"{meta.path}: {text}: the two devices are of different volumes")
+    if data_super is None and _of_one(meta, read_super).data_super is not None:
+        raise VolumeError(f"{meta.path}: this volume is on one device: leave {data.path} out")
+    return Identity(fsid, meta, meta_super, data, data_super, _proof(data, data_super, fsid, meta_super))
 
 
 def metadata_fsid(device: Device) -> int | None:
@@ -131,8 +138,8 @@ def _rank(device: Device, super_block: SuperBlock | None) -> int:
     return 1 if metadata_fsid(device) is not None else 2
 
 
-def _of_one(device: Device) -> Identity:
-    meta_super = intact_super_block(device)
+def _of_one(device: Device, read_super: _ReadSuper) -> Identity:
+    meta_super = read_super(device)
     if meta_super is not None and not meta_super.is_meta:
         text = "this is the data device of a volume on two devices: give its metadata device as well"
         raise DataDeviceOnly(f"{device.path}: {text}")
@@ -145,12 +152,11 @@ def _of_one(device: Device) -> Identity:
         raw = SuperBlockStruct.parse(_read(data, SUPER_OFFSET, SMALL_BLOCK_SIZE))
         if meta_super is None and (raw.hdr.magic, raw.hdr.fsid, raw.total_meta_blocks) != (Magic.SUPER, fsid, blocks):
             continue
-        data_super, proof = intact_super_block(data), _proof(data, fsid, meta_super)
-        is_own = data_super is None or (data_super.fsid == fsid and not data_super.is_meta)
-        if is_own and proof is not Proof.NONE:
+        data_super = read_super(data)
+        proof = _proof(data, data_super, fsid, meta_super)
+        fits = data_super is None and meta_super is not None and _has_size_of_data(data, meta_super)
+        if fits or proof is not Proof.NONE:
             return Identity(fsid, device.part(0, split), meta_super, data, data_super, proof)
-        if data_super is None and meta_super is not None and _has_size_of_data(data, meta_super):
-            return Identity(fsid, device.part(0, split), meta_super, data)
     return Identity(fsid, device, meta_super)
 
 
@@ -186,9 +192,9 @@ def _first_fsid(device: Device, blknos: Iterable[int]) -> int | None:
     return next((fsid for fsid in found if fsid is not None), None)
 
 
-def _proof(data: Device, fsid: int, meta_super: SuperBlock | None) -> Proof:
-    if (found := intact_super_block(data)) is not None:
-        return Proof.SUPER_BLOCK if found.fsid == fsid else Proof.NONE
+def _proof(data: Device, data_super: SuperBlock | None, fsid: int, meta_super: SuperBlock | None) -> Proof:
+    if data_super is not None:
+        return Proof.SUPER_BLOCK if data_super.fsid == fsid and not data_super.is_meta else Proof.NONE
     block, of_metadata = _read(data, SUPER_OFFSET, SMALL_BLOCK_SIZE), metadata_fsid(data)
     raw = SuperBlockStruct.parse(block)
     is_named = raw.hdr.fsid == fsid or (meta_super is not None and raw.uuid == meta_super.uuid)

@@ -159,6 +159,22 @@ class Volume:
         """Write a quorum block; it is on stable storage when this returns.  Raises DeviceError."""
         self.meta.write(QUORUM_OFFSET + block.slot * SMALL_BLOCK_SIZE, block.build(), durable=True)
 
+    def raise_generation(self, generation: int) -> bool:
+        """Write `SuperBlock.generation` to the data device durably; return False if that is not possible.
+
+        Only the first sector of the block changes, so a power failure cannot tear it.
+        """
+        try:
+            found = read_super_block(self.data)
+            if found.is_meta or found.fsid != self.fsid or generation >> 64:
+                return False
+            if found.generation < generation:
+                found.raw.id = generation
+                self.data.write(SUPER_OFFSET, found.build(), durable=True)
+        except (VolumeError, DeviceError):
+            return False
+        return True
+
     @property
     def descriptors(self) -> tuple[int, ...]:
         """Open file descriptors, which a forked child has to keep when it closes all others."""
@@ -231,6 +247,13 @@ def check_same_volume(meta: Device, meta_super: SuperBlock, data: Device, data_s
         )
 
 
+def outdated_text(meta: Device, data: Device) -> str:
+    """Return the message for a data device with a lower `SuperBlock.generation` than the metadata device."""
+    text = f"this is an earlier copy of the data device of {meta.path}, such as a snapshot"
+    advice = "give the present one; if that is lost, 'fsck.scoutfs -y --accept-data-device' takes this one"
+    return f"{data.path}: {text}, so files that were written since have wrong contents: {advice}"
+
+
 def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> None:
     """Check two verified super blocks against each other and against their devices."""
     meta_place, data_place = _place(meta), _place(data)
@@ -244,6 +267,8 @@ def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: 
             f"{data_place}: fmt_vers: {data_super.fmt_vers}, but {meta.path} has {meta_super.fmt_vers}:"
             " a change of the format version was interrupted, run change-format-version again"
         )
+    if data_super.generation < meta_super.generation:
+        raise VolumeError(outdated_text(meta, data))
     _check_totals(meta, meta_super, meta, data)
     _check_totals(data, data_super, meta, data)
 

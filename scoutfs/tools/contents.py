@@ -14,7 +14,7 @@ from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, DeviceError, read_quorum_block
 from scoutfs.storage.device import ALIGNMENT
 from scoutfs.storage.identity import Identity, identify
-from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.storage.volume import SUPER_OFFSET, outdated_text
 
 _TIMEOUT = 60
 """Timeout of blkid in seconds."""
@@ -24,14 +24,19 @@ _HEADERS_MAX = 16
 """Maximum number of headers of one format; LUKS has most of them."""
 
 
-def identify_for_writing(devices: Sequence[Device]) -> Identity:
+def identify_for_writing(devices: Sequence[Device], *, accept_outdated: bool = False) -> Identity:
     """Return the result of `identify` if a command may write to the devices.  Raises ScoutfsError.
 
-    Every command that changes an unmounted volume calls this before its first write.  No option overrides it.
+    Every command that changes an unmounted volume calls this before its first write.
+
+    accept_outdated: take an earlier copy of the data device
     """
     for device in devices:
         refuse_signatures(device)
-    return identify(devices)
+    found = identify(devices)
+    if found.is_outdated and not accept_outdated:
+        raise ScoutfsError(outdated_text(found.meta, found.data or found.meta), errno.EINVAL)
+    return found
 
 
 def refuse_signatures(device: Device) -> None:

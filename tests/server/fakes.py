@@ -40,7 +40,7 @@ class FakeVolume:
     def __init__(self, config: QuorumConfig) -> None:
         self.volume = memory_volume()
         self.meta, self.data = self.volume.meta, self.volume.data
-        self.super = self.volume.super
+        self.super, self.raise_generation = self.volume.super, self.volume.raise_generation
         self.super.raw.qconf = QuorumConfigStruct.parse(QuorumConfigStruct.build(config_to_struct(config)))
         self.meta.write(SUPER_OFFSET, self.super.build())
         self.fsid, self.fmt_vers, self.uuid = self.super.fsid, self.super.fmt_vers, self.super.uuid

@@ -27,6 +27,7 @@ DEVICES = (*itertools.chain(*VOLUMES), *COPIES, *FOREIGN, *OVERWRITTEN)
 COMMANDS = {
     "fsck -p": ["fsck", "-p"],
     "fsck -y": ["fsck", "-y", "--offline", "--accept-data-device"],
+    "trim": ["trim"],
     "undo": ["undo", "../undo"],
     "change-format-version": ["change-format-version", "--offline"],
     "change-quorum-config": ["change-quorum-config", "--offline", "-Q0,127.0.0.1,6001"],
@@ -96,6 +97,9 @@ def _may_write(command: str, paths: tuple[str, ...]) -> set[str]:
     match command.split()[0]:
         case "fsck":
             return metas if names in VOLUMES or names[::-1] in VOLUMES else set()
+        case "trim":
+            # New volumes have nothing but zeros to discard.
+            return set()
         case "undo":
             return metas if sorted(names) in (["A.meta"], ["A.data", "A.meta"]) else set()
         case "change-format-version":
@@ -124,7 +128,8 @@ def test_every_writing_command_on_every_pairing(devices, command, capsys):
         changed = {path for path in paths if Image.of_file(Path(path)) != before[path]}
         assert changed == _may_write(command, paths), (paths, said)
         # At boot, -p gets the data device alone, and must not prevent the mount.
-        assert changed or status or "nothing was checked" in said.err, (paths, said)
+        is_trimmed = command == "trim" and _may_write("fsck", paths)
+        assert changed or status or is_trimmed or "nothing was checked" in said.err, (paths, said)
         for path in changed:
             _store(path, before[path])
 

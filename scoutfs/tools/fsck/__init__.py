@@ -61,7 +61,7 @@ device.  Two devices can be given in any order.  A DEVICE can be a regular file.
       --offline    repair although mounts are recorded: confirm that none of them runs on any host.
                    If one does, the repair destroys the volume.  No server will fence them afterwards
       --accept-data-device
-                   confirm that the device without a super block is the data device of this volume
+                   take a device without a super block, or an earlier copy, for the data device
   -f           do not warn if the volume seems to be in use
   -v           show all findings, not only the first of each kind
   -C[FD]       show progress even if standard error is not a terminal; with FD, write lines
@@ -208,7 +208,10 @@ def _repair(request: _Request, outcome: Outcome, automatic: bool, io: SystemIO |
     reason = "" if request.offline else reason_not_to_repair(outcome)
     if reason:
         return Repaired(outcome, outcome, reason=reason)
-    with open_devices(request.paths, io, writable=True) as found, _progress(request, found.meta.path) as progress:
+    with (
+        open_devices(request.paths, io, writable=True, accept_outdated=request.accept_data_device) as found,
+        _progress(request, found.meta.path) as progress,
+    ):
         meta, data = found.meta, found.data
         if data is None:
             return Repaired(outcome, outcome, reason="give the data device as well: a repair needs both")
@@ -217,7 +220,9 @@ def _repair(request: _Request, outcome: Outcome, automatic: bool, io: SystemIO |
         if outcome.super_block is not None and read_super_block(meta).raw.hdr.seq != outcome.super_block.raw.hdr.seq:
             raise ScoutfsError(f"{meta.path}: the volume has changed since the check: it is in use", errno.EBUSY)
         undo = Path(request.undo) if request.undo else None
-        return repair_volume(meta, data, outcome, now=time.time_ns(), automatic=automatic, undo=undo, progress=progress)
+        return repair_volume(
+            meta, data, outcome, now=time.time_ns(), identity=found, automatic=automatic, undo=undo, progress=progress
+        )
 
 
 def _status(outcome: Outcome, result: Repaired | None) -> int:

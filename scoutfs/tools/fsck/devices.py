@@ -16,7 +16,9 @@ from scoutfs.tools.contents import identify_for_writing
 
 
 @contextmanager
-def open_devices(paths: Sequence[str], io: SystemIO | None = None, *, writable: bool = False) -> Iterator[Identity]:
+def open_devices(
+    paths: Sequence[str], io: SystemIO | None = None, *, writable: bool = False, accept_outdated: bool = False
+) -> Iterator[Identity]:
     """Open one device, or two in any order, and yield them in their roles.
 
     Raises ScoutfsError: as `identify` and `identify_for_writing` do, and with EBUSY if a device is to be writable and
@@ -25,7 +27,7 @@ def open_devices(paths: Sequence[str], io: SystemIO | None = None, *, writable: 
     sharing = Sharing.EXCLUSIVE if writable else Sharing.NONE
     with ExitStack() as stack:
         devices = [stack.enter_context(Device.open(path, writable=writable, sharing=sharing, io=io)) for path in paths]
-        yield identify_for_writing(devices) if writable else identify(devices)
+        yield identify_for_writing(devices, accept_outdated=accept_outdated) if writable else identify(devices)
 
 
 def reason_not_to_accept(found: Identity, *, automatic: bool) -> str:

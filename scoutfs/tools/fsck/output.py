@@ -37,6 +37,7 @@ _REASONS = {
     Reason.CHANGED_ATTRIBUTES: "damaged attributes were changed or removed",
     Reason.CHANGED_NAME: "a name of the file was changed or removed",
     Reason.LOST_FOUND: "the file had no name",
+    Reason.OVERWRITTEN: "the data device has lost contents of the file, or may have",
 }
 _WIDTH = 110
 _BAR = 40
@@ -70,10 +71,10 @@ def repair_lines(path: str, result: Repaired) -> Iterator[str]:
     No file is left out: after the repair, nothing else knows them.
     """
     lines, seen = [], Counter[Reason]()
+    for ino, reasons, name in result.files():
+        seen.update(list(reasons))
+        yield f"inode {ino} {shown_name(name) or '(no path)'}: {', '.join(_code(reason) for reason in reasons)}"
     for rebuilt in result.rebuilt:
-        for ino, reasons, name in rebuilt.named:
-            seen.update(list(reasons))
-            yield f"inode {ino} {shown_name(name) or '(no path)'}: {', '.join(_code(reason) for reason in reasons)}"
         lines += [text.format(rebuilt.counts[name]) for name, text in _COUNTS.items() if rebuilt.counts.get(name)]
     for reason, meaning in _REASONS.items():
         if seen[reason]:
@@ -85,9 +86,10 @@ def repair_lines(path: str, result: Repaired) -> Iterator[str]:
     elif not found:
         lines.append(f"{path}: the records of all mounts were removed")
     elif left:
-        lines.append(f"{path}: {found - left} of {found} {errors} repaired, {left} left")
+        lines.append(f"{path}: {max(found - left, 0)} of {found} {errors} repaired, {left} left")
     else:
         lines.append(f"{path}: {found} {errors} repaired, no damage is left")
+    lines += [f"{path}: {text}" for text in result.advice]
     if result.reason:
         lines.append(f"{path}: {result.reason}")
     yield from lines
@@ -118,11 +120,12 @@ def _code(reason: Reason) -> str:
 
 
 def _repair(result: Repaired) -> dict[str, Any]:
-    files = [file for rebuilt in result.rebuilt for file in rebuilt.named]
+    files = list(result.files())
     return {
         "changed": result.changed,
         "errors_left": result.after.report.errors,
         "reason": result.reason or None,
+        "advice": result.advice,
         **{
             _code(reason): sorted({file.ino for file in files if reason in file.reasons})
             for reason in (Reason.LOST_FOUND, Reason.LOST_ATTRIBUTES, Reason.LOST_DATA)

@@ -17,12 +17,9 @@ from typing import Any, NamedTuple, NoReturn
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
-from scoutfs.format.block import SMALL_BLOCK_SIZE, Magic
-from scoutfs.format.superblock import SuperBlockStruct, SuperFlag
 from scoutfs.ioctl.client import MountedFile, MountedVolume
 from scoutfs.metadata.damaged import Report
-from scoutfs.storage.device import Device
-from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.storage.identity import DataDeviceOnly
 from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.reading.mounts import Mounted, commit, on_mount
 
@@ -236,27 +233,12 @@ def numbers(text: str, count: int, what: str) -> tuple[int, ...]:
 
 def _open(device: str, metadata: str | None, report: Report) -> Filesystem:
     """Open a volume; the two devices may be given in any order."""
-    if metadata is None:
-        if _has_metadata(device) is False:
-            text = "this is the data device of a volume on two devices"
-            raise ScoutfsError(f"{device}: {text}: give the metadata device as well, one of them with -m")
-        return Filesystem.open(device, cache_bytes=CACHE_BYTES, report_damage=report)
-    if _has_metadata(metadata) is False or (_has_metadata(device) and not _has_metadata(metadata)):
-        device, metadata = metadata, device
-    return Filesystem.open(device, metadata, cache_bytes=CACHE_BYTES, report_damage=report)
+    try:
+        return Filesystem.open(device, metadata, cache_bytes=CACHE_BYTES, report_damage=report)
+    except DataDeviceOnly as error:
+        raise ScoutfsError(f"{error}, one of them with -m") from error
 
 
 def _print_damage(text: str, lost: bool) -> None:
     sys.stdout.flush()
     print(f"scoutfs: {text}", file=sys.stderr)
-
-
-def _has_metadata(path: str) -> bool | None:
-    """Return True for a device with metadata, False for a data device, None if its super block does not tell."""
-    with Device.open(path) as device:
-        if not device.reaches(SUPER_OFFSET + SMALL_BLOCK_SIZE):
-            raise ScoutfsError(f"{path}: not a ScoutFS volume: it has only {device.size} bytes")
-        parsed = SuperBlockStruct.parse(device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
-    if parsed.hdr.magic != Magic.SUPER:
-        return None
-    return bool(parsed.flags & SuperFlag.IS_META_BDEV)

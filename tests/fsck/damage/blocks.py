@@ -49,7 +49,7 @@ def truncated_data_device(c: Corruption) -> None:
     c.change_super(lambda parsed: parsed.update({"total_data_blocks": parsed.total_data_blocks + 1}), device="data")
 
 
-@damage("super-reserved")
+@damage("data-outdated")
 def super_id(c: Corruption) -> None:
     c.change_super(lambda parsed: parsed.update({"id": 1}))
 

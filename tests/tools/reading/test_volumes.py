@@ -39,7 +39,7 @@ def test_the_devices_can_be_given_in_any_order(rich: Commands) -> None:
 
 def test_the_data_device_alone_is_refused(rich: Commands) -> None:
     done = rich.run("ls", str(rich.data))
-    text = "this is the data device of a volume on two devices: give the metadata device as well"
+    text = "this is the data device of a volume on two devices: give its metadata device as well"
     assert (done.status, done.err) == (1, f"scoutfs: ls: {rich.data}: {text}, one of them with -m\n")
 
 

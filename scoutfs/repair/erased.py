@@ -1,0 +1,65 @@
+"""Devices whose start was overwritten: a super block to begin the repair with, and the files that had data there."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+from functools import partial
+
+from scoutfs.format.block import Ref
+from scoutfs.format.extent import ExtentFlag
+from scoutfs.format.keys import FsType, Key, Zone
+from scoutfs.format.superblock import SuperBlock
+from scoutfs.metadata.blocks import BlockReader
+from scoutfs.metadata.btree import Root
+from scoutfs.metadata.snapshot import Roots, Snapshot
+from scoutfs.repair.doubts import Named, Reason
+from scoutfs.repair.rebuild import COUNTER_MAX, paths_of
+from scoutfs.storage.damaged import ErasedStart, rootless_super_block
+from scoutfs.storage.device import Device
+from scoutfs.storage.identity import Identity, Proof
+
+_UNREADABLE = Root(Ref(1, 0), 1)
+"""Root that refers to the place of the super block, so that a check finds it damaged."""
+_FLAGS_AT = 8
+
+
+def searching_super_block(found: Identity) -> SuperBlock:
+    """Return a super block for a volume that has lost it, with which a rebuild searches the whole device for items.
+
+    Its log trees and its records of free space are unreadable, and its seq is unknown.
+    """
+    raw = rootless_super_block(found).raw
+    raw.logs_root = _UNREADABLE.fields()
+    raw.meta_alloc[0].root = _UNREADABLE.fields()
+    raw.seq = COUNTER_MAX
+    if found.data_super is None:
+        raw.uuid = uuid.uuid4().bytes
+    return SuperBlock.parse(SuperBlock(raw).build())
+
+
+def doubtful_blocks(found: Identity) -> Callable[[int], bool] | None:
+    """Return a test for blocks of the data device that may have lost their contents, None if all are right.
+
+    If it is False for a block, it is False for all later ones.
+    """
+    if found.is_outdated:
+        return lambda blkno: True
+    if found.data is None or found.proof is Proof.SUPER_BLOCK:
+        return None
+    erased = ErasedStart(found.data)
+    return lambda blkno: erased.is_overwritten or blkno in erased
+
+
+def files_in(meta: Device, super_block: SuperBlock, is_doubtful: Callable[[int], bool]) -> Named:
+    """Return the files of an undamaged volume that have data in doubtful blocks.  Reads all its items."""
+    roots = Roots(Root.of(super_block.raw.fs_root), Root.of(super_block.raw.logs_root))
+    items, named = Snapshot(BlockReader(meta, super_block.fsid), roots), Named()
+    for sort_key, value in items.items(Key(Zone.FS).sort_bytes, Key(Zone.FS + 1).sort_bytes):
+        key = Key.from_sort_bytes(sort_key)
+        if key.type == FsType.DATA_EXTENT and not value[_FLAGS_AT] & ExtentFlag.UNWRITTEN:
+            blkno = int.from_bytes(value[:_FLAGS_AT], "little")
+            if blkno and is_doubtful(blkno):
+                named.add(key.first, Reason.OVERWRITTEN)
+    named.find_paths(partial(paths_of, items))
+    return named

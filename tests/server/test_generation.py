@@ -1,0 +1,52 @@
+"""Generations of the data device: an earlier copy is recognised, and the right device is never refused."""
+
+from __future__ import annotations
+
+import pytest
+from trio.testing import MockClock
+
+from scoutfs.format.superblock import SuperBlock
+from scoutfs.storage import Volume, VolumeError
+from scoutfs.tools import fsck
+from tests.memory import Image, MemoryIO
+from tests.server.mounts import Server, copied, new_images
+
+SUPER = 65536
+
+
+def _open(meta: Image, data: Image) -> None:
+    Volume.open("data", "meta", io=MemoryIO({"meta": meta, "data": data})).close()
+
+
+async def test_a_copy_from_before_a_mount_has_joined_is_refused(autojump_clock: MockClock, capsys) -> None:
+    images = new_images()
+    async with Server(images).running() as server:
+        await server.mounted(1)
+        before = copied(images)
+        await server.mounted(2)
+    _open(images["meta"], images["data"])
+    # as after a crash between the two writes
+    _open(before["meta"], images["data"])
+    with pytest.raises(VolumeError, match="data: this is an earlier copy of the data device of meta"):
+        _open(images["meta"], before["data"])
+
+    mixed = {"meta": images["meta"], "data": before["data"]}
+    unchanged = copied(mixed)
+    assert fsck.main(["-y", "--offline", "meta", "data"], io=MemoryIO(mixed)) == 8
+    assert "--accept-data-device" in capsys.readouterr().err
+    assert mixed == unchanged
+    assert fsck.main(["-y", "--offline", "--accept-data-device", "meta", "data"], io=MemoryIO(mixed)) & 1
+    _open(mixed["meta"], mixed["data"])
+
+
+async def test_a_data_device_that_cannot_be_written_stays_valid(autojump_clock: MockClock, monkeypatch) -> None:
+    images = new_images()
+
+    def refuse(offset: int, data: bytes) -> None:
+        raise PermissionError(1, "read-only")
+
+    monkeypatch.setattr(images["data"], "write", refuse)
+    async with Server(images).running() as server:
+        await server.mounted(1)
+    assert SuperBlock.parse(images["meta"].read(SUPER, 4096)).raw.mounted_clients.height
+    _open(images["meta"], images["data"])
