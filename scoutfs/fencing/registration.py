@@ -17,7 +17,7 @@ import signal
 import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from pathlib import Path
 from typing import Any
@@ -242,9 +242,7 @@ class Registration:
         process = Process.of(pid)
         if process is None or process in self.record.processes:
             return
-        old = self.record
-        processes = (*old.processes, process)
-        self.record = MountRecord(old.fsid, old.rid, old.host, processes, old.slot, old.mount_point, old.devices)
+        self.record = replace(self.record, processes=(*self.record.processes, process))
         os.pwrite(self._fd, self.record.build(), 0)
 
     def release(self, *, clean: bool) -> None:
