@@ -26,7 +26,7 @@ class ControlFile:
         self._node = node
         self._contents: bytes | None = None
 
-    async def read(self, offset: int, size: int) -> bytes:
+    async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0) -> bytes:
         """Return a part of the contents, which are generated when a read starts at offset 0 and constant until then.
 
         A read at the end returns the lines that were added since: `tail -f` reads so.
@@ -42,7 +42,9 @@ class ControlFile:
                 contents = self._contents = newer
         return contents[offset : offset + size]
 
-    async def write(self, offset: int, data: Buffer, *, pages: bool = False, flags: int | None = None) -> int:
+    async def write(
+        self, offset: int, data: Buffer, *, pages: bool = False, flags: int | None = None, pid: int = 0
+    ) -> int:
         """Process the data of one write(2); the offset is ignored."""
         if self._node.write is None:
             raise pyfuse3.FUSEError(errno.EACCES)

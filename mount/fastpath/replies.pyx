@@ -9,7 +9,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_FromStringAndSize
 from libc.stdint cimport INT64_MAX
 from libc.string cimport memset
-from posix.fcntl cimport O_ACCMODE, O_APPEND, O_DSYNC, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY
+from posix.fcntl cimport O_ACCMODE, O_APPEND, O_DSYNC, O_RDONLY, O_RDWR, O_WRONLY
 from posix.stat cimport S_ISDIR, S_ISGID, S_ISREG, S_ISUID, struct_stat
 
 from scoutfs.format.layout cimport LOCK_BITS, Time
@@ -81,32 +81,31 @@ cdef class Replies:
         memset(&stat, 0, sizeof(stat))
         stat.st_ino, stat.st_mode, stat.st_nlink = ino, inode.mode, inode.nlink
         stat.st_uid, stat.st_gid, stat.st_size, stat.st_blksize = inode.uid, inode.gid, inode.size, BLOCK
+        if S_ISREG(inode.mode):
+            stat.st_size = known.replied_size(inode.size)
         stat.st_blocks = (inode.online_blocks + inode.offline_blocks) * SECTORS
         stat.st_atim.tv_sec, stat.st_atim.tv_nsec = inode.atime.seconds, inode.atime.nanoseconds
         stat.st_mtim.tv_sec, stat.st_mtim.tv_nsec = inode.mtime.seconds, inode.mtime.nanoseconds
         stat.st_ctim.tv_sec, stat.st_ctim.tv_nsec = inode.ctime.seconds, inode.ctime.nanoseconds
         return pyfuse3.attributes_from_stat(PyBytes_FromStringAndSize(<char*>&stat, sizeof(stat)), timeout)
 
-    cdef tuple opened(self, uint64_t ino, InodeItem* inode, int flags, object ctx, Held own):
+    cdef tuple opened(self, uint64_t ino, InodeItem* inode, int flags, object ctx):
         """Open a file that was just created, as `ReadWriteFiles._opened` does."""
-        if self._is_contended(self._groups[ino >> LOCK_BITS].lost_at):
-            return self._files._opened(inode_of(ino, inode), flags, ctx)
         cdef int access = flags & O_ACCMODE
         cdef bint appends = flags & O_APPEND != 0, syncs = flags & O_DSYNC != 0, changes = access != O_RDONLY
         cdef bint direct_io = appends or access == O_WRONLY, is_mapped = access == O_RDWR and not direct_io
-        cdef bint keep_cache = not is_mapped and own.generation != 0 and not flags & O_TRUNC
         cdef CachedInode known = self._inodes[ino]
         cdef FileState state = FileState()
         known.proved, known._file = True, state
-        state.opens, state.writers, state.changers, state.appenders = 1, is_mapped, changes, appends
+        state.opens, state.writers, state.changers = 1, is_mapped, changes
         file = ReadWriteOpenFile.__new__(ReadWriteOpenFile)
         file.ino, file.pid, file._known, file._writer = ino, ctx.pid, None, opener(ctx, inode.mode)
         file._runner, file._buffers = self._files.runner, self._files._buffers
         file._prefetcher, file._preallocation = self._files._prefetcher, self._files._preallocation
         file._appends, file._syncs, file._changes = appends, syncs, changes
-        file.direct_io, file.may_be_mapped, file.keep_cache = direct_io, is_mapped, keep_cache
+        file.direct_io, file.may_be_mapped = direct_io, is_mapped
         # handle, direct_io, keep_cache, nonseekable, noflush: keywords take three times as long
-        return file, pyfuse3.FileInfo(0, direct_io, keep_cache, False, not is_mapped)
+        return file, pyfuse3.FileInfo(0, direct_io, True, False, not is_mapped)
 
     cdef int close(self, object file) except -1:
         """Close any open file, see `KernelInodeCache.closed`."""
@@ -118,7 +117,8 @@ cdef class Replies:
         known._file.opens -= 1
         known._file.writers -= <bint>file.may_be_mapped
         known._file.changers -= <bint>file._changes
-        known._file.appenders -= <bint>file._appends
+        if not known._file.changers:
+            known._file.write_end = 0
         return 0
 
     cdef int forget(self, object ino, long long count) except -1:

@@ -90,7 +90,7 @@ cdef class FastPath:
 
     cdef Items _items
     cdef Replies _replies
-    cdef object _operations, _files, _client, _cache, _groups, _sizes, _directories, _histograms
+    cdef object _operations, _files, _client, _cache, _groups, _directories, _histograms
     cdef dict _inodes, _cached_directories, _handlers, _open
     cdef double[BOUNDS_MAX] _bounds
 
@@ -98,7 +98,7 @@ cdef class FastPath:
         cache = files._cache
         self._operations, self._open, self._files, self._client = operations, operations._open, files, files._client
         self._items, self._replies = Items(files._client, now), Replies(files, clock)
-        self._cache, self._inodes, self._groups, self._sizes = cache, cache._inodes, cache._groups, cache.sizes
+        self._cache, self._inodes, self._groups = cache, cache._inodes, cache._groups
         self._directories, self._cached_directories = cache.directories, cache.directories._cached
         self._histograms = operations.latencies._histograms
         for bucket, bound in enumerate(BOUNDS):
@@ -137,6 +137,7 @@ cdef class FastPath:
         cdef InodeItem inode
         cdef Entry entry
         cdef Held lock, own
+        cdef CachedInode known
         if _is_control(dir_ino, name) or name == b"." or name == b"..":
             return None
         try:
@@ -147,6 +148,9 @@ cdef class FastPath:
                 return self._replies.negative_entry(dir_ino, name, lock)
             own = items.inode_lock(entry.ino, READ)
             if not items.read_inode(entry.ino, &inode) or self._groups[dir_ino >> LOCK_BITS].taken_at != NEVER_AT:
+                return None
+            known = self._inodes.get(entry.ino)
+            if known is not None and known._file is not None and known._file.lookers is not None:
                 return None
             check_usual(entry.ino, &inode)
             return self._replies.entry(dir_ino, name, lock, entry.ino, &inode, own)
@@ -159,10 +163,6 @@ cdef class FastPath:
         cdef CachedInode known = self._inodes.get(ino)
         if known is None:
             return None
-        file = known._file
-        if file is not None and (file.outdated is not None or self._sizes._asking_threads):
-            # the kernel may need another size
-            return None
         try:
             items.begin()
             if not items.inode_lock(ino, READ).generation or not items.read_inode(ino, &inode):
@@ -172,8 +172,9 @@ cdef class FastPath:
             return None
         if ino == ROOT:
             self._files._root = inode_of(ino, &inode)
-        if file is not None:
-            self._cache.answered(ino, ctx.pid)
+        if known._file is not None and known.size >= 0 and (known.doubts or known.size != <long long>inode.size):
+            # the kernel may need another size
+            return None
         known.proved = known.kept = True
         return self._replies.attributes(known, ino, &inode, KEPT_FOR)
 
@@ -216,7 +217,7 @@ cdef class FastPath:
         except GENERAL:
             return None
         attributes = self._replies.entry(dir_ino, name, lock, ino, &inode, own)
-        file, info = self._replies.opened(ino, &inode, flags, ctx, own)
+        file, info = self._replies.opened(ino, &inode, flags, ctx)
         info.fh = handle = self._operations._next_handle
         self._operations._next_handle, self._open[handle] = handle + 1, file
         return info, attributes
@@ -354,7 +355,8 @@ cdef class FastPath:
         if type(file) is not ReadWriteOpenFile or not self._client.has_room() or self._cache.pages.past._newer:
             return None
         ino = file.ino
-        pages = self._cache.known(ino).contents()
+        known = self._cache.known(ino)
+        pages = known.contents()
         if file.direct_io and pages.page_end:
             return None
         try:
@@ -380,6 +382,7 @@ cdef class FastPath:
         for blkno, contents in writes:
             context.space.write(blkno, contents)
         self._apply()
+        known.size, pages.write_end = max(known.size, end), end
         if not file.direct_io:
             pages.add_pages(offset // BLOCK * BLOCK, (old + new) * BLOCK)
         return size

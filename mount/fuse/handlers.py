@@ -25,13 +25,15 @@ class OpenedFile(Protocol):
     ino: int
     pid: int
 
-    async def read(self, offset: int, size: int) -> Buffer:
+    async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0) -> Buffer:
         """Return up to `size` bytes, fewer only at the end of the file.
 
-        They are valid until the next call for any file.
+        They are valid until the next call for any file.  `pages`: they are for the page cache; `pid` is the caller.
         """
 
-    async def write(self, offset: int, data: Buffer, *, pages: bool = False, flags: int | None = None) -> int:
+    async def write(
+        self, offset: int, data: Buffer, *, pages: bool = False, flags: int | None = None, pid: int = 0
+    ) -> int:
         """Write bytes and return their number.  `pages`: the kernel writes back dirty pages of a mapping."""
 
     def close(self) -> None:
@@ -52,6 +54,9 @@ class Reading(Protocol):
     """Requests that change nothing."""
 
     async def lookup(self, dir_ino: int, name: bytes, ctx: Any) -> pyfuse3.EntryAttributes: ...
+    def lookup_probed(self, ctx: Any) -> pyfuse3.EntryAttributes | None:
+        """Return the file whose size the caller probes, if that is a thread of this process; otherwise None."""
+
     def forget(self, ino: int, count: int) -> None: ...
     async def getattr(self, ino: int, ctx: Any) -> pyfuse3.EntryAttributes: ...
     async def readlink(self, ino: int, ctx: Any) -> bytes: ...

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import os
-import random
 import struct
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -25,16 +24,12 @@ except ImportError:
 _HEADER = struct.Struct("<IiQ")
 _INVAL_INODE = struct.Struct("<Qqq")
 _INVAL_ENTRY = struct.Struct("<QII")
-_STORE = struct.Struct("<QQI4x")
 _PRUNE = struct.Struct("<IIQ")
-_CODE_INVAL_INODE, _CODE_INVAL_ENTRY, _CODE_STORE, _CODE_INC_EPOCH, _CODE_PRUNE = 2, 3, 4, 8, 9
+_CODE_INVAL_INODE, _CODE_INVAL_ENTRY, _CODE_INC_EPOCH, _CODE_PRUNE = 2, 3, 8, 9
 _EXPIRE_ONLY = 1
 _PRUNED_AT_ONCE, _EXPIRED_AT_ONCE = 500, 1000
 _NO_INO = 2**64 - 1
 _OFFSET_MAX = 2**63 - 1
-
-SIZE_UNKNOWN = 1 << 60
-"""Smallest size in bytes that the kernel uses for an open file after its lock was revoked."""
 
 THREADS = 64
 """Maximum number of notifications that block at the same time."""
@@ -47,7 +42,7 @@ class Notifications:
 
     fd: None sends nothing, as if the kernel had nothing cached
     drop_unused: makes the kernel evict all unused inodes of the mount
-    size_of: see `known_size`
+    probe_size: returns the size that the kernel uses for a file, see `scoutfs.mount.host.syscalls.probe_size`
     revalidate: makes the kernel look up the cached path of an inode again
     """
 
@@ -55,11 +50,11 @@ class Notifications:
         self,
         fd: int | None,
         drop_unused: Callable[[], None] = lambda: None,
-        size_of: Callable[[int, range], int | None] = lambda ino, expected: expected.start,
+        probe_size: Callable[[bytes, bool, Callable[[], None]], int | None] = lambda name, locks_inode, end: None,
         revalidate: Callable[[int], None] = lambda ino: None,
     ) -> None:
         self._revalidate = revalidate
-        self._fd, self._drop_unused, self._size_of = fd, drop_unused, size_of
+        self._fd, self._drop_unused, self.probe_size = fd, drop_unused, probe_size
 
     @cached_property
     def supports_epochs(self) -> bool:
@@ -94,30 +89,11 @@ class Notifications:
         """
         return self._send(_CODE_INVAL_INODE, _INVAL_INODE.pack(ino, -1, 0)) != errno.ENOENT
 
-    def forget_size(self, ino: int) -> None:
-        """Make the kernel use a size from `SIZE_UNKNOWN` on for a file until it receives the attributes again.
-
-        Does not block.
-        """
-        # The kernel extends a file for a byte that it is told to store.  The page is a random one: if a program could
-        # request the same page, its lock would block this.
-        start = SIZE_UNKNOWN + random.randrange(SIZE_UNKNOWN >> 12 << 12)
-        self._send(_CODE_STORE, _STORE.pack(ino, start, 1) + b"\0")
-        self._send(_CODE_INVAL_INODE, _INVAL_INODE.pack(ino, start, 1))
-
     def invalidate_pages(self, ino: int, start: int, length: int) -> None:
         """Invalidate pages of a file; dirty ones are written back first.  Blocks on pending requests."""
         if start + length > _OFFSET_MAX:
             length = 0  # up to the end
         self._send(_CODE_INVAL_INODE, _INVAL_INODE.pack(ino, start, length))
-
-    def known_size(self, ino: int, expected: range) -> int | None:
-        """Return the size in bytes that the kernel uses for a file, None if it cannot be read.
-
-        If the size is not `expected` the kernel has to request it first, which blocks on pages beyond a new end.  So
-        call this in a thread.
-        """
-        return self._size_of(ino, expected)
 
     def evict_unused_inodes(self) -> None:
         """Evict all unused inodes of the mount with their pages; dirty ones are written back first."""

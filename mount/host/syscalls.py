@@ -12,6 +12,7 @@ import errno
 import os
 import socket
 import struct
+from collections.abc import Callable
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.mount.options import MountFlag, MountOptions
@@ -28,9 +29,9 @@ _SYS_OPEN_TREE, _SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT, _SYS_FSPICK = 428, 430
 _AT_FDCWD, _OPEN_TREE_CLONE, _FSPICK_CLOEXEC, _FSCONFIG_CMD_RECONFIGURE = -100, 1, 1, 7
 _FSOPEN_CLOEXEC, _FSMOUNT_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 1, 6
 _HELPER_SECONDS = 30
-_AT_EMPTY_PATH, _AT_STATX_FORCE_SYNC, _AT_STATX_DONT_SYNC = 0x1000, 0x2000, 0x4000
-_STATX_WANTED, _STATX_SIZE_AT, _STATX_DEVICE_AT, _STATX_LENGTH = 0x200, 40, 136, 256
-"""Mask for the size, and the offsets of size and device in the result of statx(2)."""
+_AT_STATX_DONT_SYNC = 0x4000
+_STATX_WANTED, _STATX_SIZE_AT, _STATX_LENGTH = 0x200, 40, 256
+"""Mask for the size, its offset in the result of statx(2), and the length of that."""
 
 
 class _FileHandle(ctypes.Structure):
@@ -148,8 +149,7 @@ def open_dentry(directory: str, name: bytes) -> int | None:
     None if there is no such name, or if only root could have the descriptor.  Blocks on requests that hold the inode
     lock of the directory, unless the kernel has the dentry already.
     """
-    # a detached clone, as in `known_size`
-    tree = _libc().syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC)
+    tree = _clone(directory)
     flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
     with contextlib.suppress(OSError):
         if tree < 0:
@@ -162,49 +162,33 @@ def open_dentry(directory: str, name: bytes) -> int | None:
     return None
 
 
-def known_size(directory: str, device: str, ino: int, expected: range) -> int | None:
-    """Return the size in bytes that the kernel uses for a file of the mount at `directory`, None if it cannot be read.
+def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[], None]) -> int | None:
+    """Look up a file in the mount at `directory`; return the size that the kernel uses afterwards, None after an error.
 
-    device: number of the mount in the mount table
-    expected: if the size is not in this range, the kernel has to request it first
+    name: path within the mount
+    locks_inode: call chown(2) without owner and group first, which sends a SETATTR under the inode lock
+    end: makes further lookups of the name fail; the kernel then drops the dentry, which would keep the inode cached
     """
-    if not hasattr(_libc(), "statx"):
-        # the C library is older than statx(2)
-        return None
-    # a detached clone of the mount: umount(2) of the real one does not fail with EBUSY meanwhile
-    tree = _libc().syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC)
-    if tree < 0:
-        return None
-    try:
-        root = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=tree)
-    except OSError:
-        return None
-    finally:
-        os.close(tree)
-    try:
-        file = _libc().open_by_handle_at(root, ctypes.byref(_FileHandle(ino)), os.O_PATH | os.O_CLOEXEC)
-    finally:
-        os.close(root)
-    if file < 0:
-        return None
-    try:
-        size = _size(file, device, _AT_STATX_DONT_SYNC)
-        if size is None or size in expected or _size(file, device, _AT_STATX_FORCE_SYNC) is None:
-            return size
-        # the kernel may have ignored the size in the reply
-        return _size(file, device, _AT_STATX_DONT_SYNC)
-    finally:
-        os.close(file)
-
-
-def _size(file: int, device: str, flag: int) -> int | None:
-    """Return the size of a file on a device, None if it is on another: the directory may be another mount by now."""
+    tree = _clone(directory)
+    path = os.path.join(os.fsencode(directory) if tree < 0 else b"/proc/self/fd/%d" % tree, name)
     attributes = ctypes.create_string_buffer(_STATX_LENGTH)
-    if _libc().statx(file, b"", _AT_EMPTY_PATH | flag, _STATX_WANTED, attributes) != 0:
-        return None
-    (size,) = struct.unpack_from("=Q", attributes, _STATX_SIZE_AT)
-    major, minor = struct.unpack_from("=II", attributes, _STATX_DEVICE_AT)
-    return int(size) if f"{major}:{minor}" == device else None
+    try:
+        if locks_inode:
+            with contextlib.suppress(OSError):
+                os.chown(path, -1, -1)
+        if _libc().statx(_AT_FDCWD, path, _AT_STATX_DONT_SYNC, _STATX_WANTED, attributes) != 0:
+            return None
+        return int(struct.unpack_from("=Q", attributes, _STATX_SIZE_AT)[0])
+    finally:
+        end()
+        os.path.lexists(path)
+        if tree >= 0:
+            os.close(tree)
+
+
+def _clone(directory: str) -> int:
+    """Return a descriptor of a detached clone of a mount, -1 without the rights: its use makes no umount(2) fail."""
+    return int(_libc().syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC))
 
 
 def detach(directory: str, *, lazy: bool = False, force: bool = False) -> None:

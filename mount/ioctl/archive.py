@@ -10,14 +10,13 @@ import trio
 from scoutfs.files.acl import Access
 from scoutfs.files.data import archive
 from scoutfs.files.data.move_blocks import Move, move_blocks
+from scoutfs.files.data.writing import SIZE_MAX
 from scoutfs.files.errors import NotFound, Refused, Stale, WrongType
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.mount.ioctl.call import Answer, Call
 from scoutfs.mount.readwrite.staging_waiters import Waits
 
-PATIENCE = 1.0
-"""Timeout in seconds for invalidating pages: a reader may keep pages locked until the next request is done."""
 WAITING_AT_ONCE = 1000
 """Maximum number of rows in one reply."""
 _ERRNO_MAX = 4095
@@ -28,7 +27,7 @@ async def release(call: Call) -> Answer:
     ino, offset, length = await _file(call), call.number("offset"), call.number("length")
     data_version, end = call.number("data_version"), offset + length
     # dirty pages of a mapping change the data version when they are written back
-    await call.operating.cache.pages.drop(ino, PATIENCE)
+    await call.operating.cache.pages.drop(ino)
     try:
         while (offset := await call.operating.run(archive.release, ino, offset, end - offset, data_version)) < end:
             await trio.lowlevel.checkpoint()  # lets other tasks run
@@ -44,12 +43,12 @@ async def stage(call: Call) -> Answer:
     ino, offset, data_version = await _file(call), call.number("offset"), call.number("data_version")
     operating, rest = call.operating, memoryview(call.payload)
     # the kernel may have cached zeros for a hole
-    async with _changing(call, ino):
+    async with _changing(call, ino, start=offset, end=offset + len(rest)):
         while True:
             await call.client.wait_for_room()
             done = await operating.run(archive.stage, ino, offset, rest, data_version, operating.preallocation())
             offset, rest = offset + done, rest[done:]
-            operating.cache.pages.wake_waiters()
+            operating.cache.pages.wake_waiters(ino)
             if not rest:
                 break
     return {"staged": len(call.payload)}
@@ -61,10 +60,10 @@ async def punch_offline(call: Call) -> Answer:
     data_version, end = call.number("data_version"), offset + length
     if call.number("flags", 0):
         raise Refused("'flags' has to be 0")
-    async with _changing(call, ino):
+    async with _changing(call, ino, start=offset, end=end):
         while True:
             offset = await call.operating.run(archive.punch_offline, ino, offset, end - offset, data_version)
-            call.operating.cache.pages.wake_waiters()
+            call.operating.cache.pages.wake_waiters(ino)
             if offset >= end:
                 break
             await trio.lowlevel.checkpoint()
@@ -87,10 +86,9 @@ async def move(call: Call) -> Answer:
     wanted = Move(
         from_ino, call.number("from_offset"), length, ino, call.number("offset"), staged, call.number("data_version", 0)
     )
-    patience = PATIENCE if staged else float("inf")
     for each in (from_ino, ino):
-        await cache.pages.drop(each, patience)
-    async with _changing(call, from_ino, ino, patience=patience):
+        await cache.pages.drop(each)
+    async with _changing(call, from_ino, ino):
         while done < length:
             part = wanted._replace(
                 from_offset=wanted.from_offset + done, to_offset=wanted.to_offset + done, length=length - done
@@ -98,7 +96,7 @@ async def move(call: Call) -> Answer:
             done += await call.operating.run(move_blocks, part)
             for each in (from_ino, ino):
                 cache.moved(each)
-            cache.pages.wake_waiters()
+                cache.pages.wake_waiters(each)
             await trio.lowlevel.checkpoint()
     # after a crash before this commit the blocks would belong to the other file again
     await call.client.sync()
@@ -109,7 +107,7 @@ async def waiting(call: Call) -> Answer:
     """List the requests that wait for staging, after a block of an inode."""
     found = [
         {"ino": ino, "block": block, "ops": int(ops)}
-        for ino, block, ops in call.operating.waiters.behind(call.number("ino"), call.number("block"))
+        for ino, block, ops in call.operating.staging.waiters.behind(call.number("ino"), call.number("block"))
     ]
     while len(found) > WAITING_AT_ONCE:
         await call.more({"waiting": found[:WAITING_AT_ONCE]})
@@ -133,24 +131,25 @@ async def fail_waiting(call: Call) -> Answer:
     if not count:
         return {"waiters": 0}
     first, last = offset // BLOCK_SIZE, (offset + count - 1) // BLOCK_SIZE
-    found = call.operating.waiters.fail(ino, first, last, Waits(ops), number)
-    call.operating.cache.pages.wake_waiters()
+    found = call.operating.staging.waiters.fail(ino, first, last, Waits(ops), number)
+    call.operating.cache.pages.wake_waiters(ino)
     return {"waiters": found}
 
 
 @asynccontextmanager
-async def _changing(call: Call, *inos: int, patience: float = PATIENCE) -> AsyncIterator[None]:
-    """Invalidate the kernel's pages and attributes of changed files, also if the change has failed halfway."""
+async def _changing(call: Call, *inos: int, start: int = 0, end: int = SIZE_MAX) -> AsyncIterator[None]:
+    """Invalidate the kernel's attributes of changed files and their pages from byte `start` to `end`.
+
+    This is done also if the change has failed halfway, or if the request is cancelled.
+    """
     cache = call.operating.cache
     try:
         yield
         for ino in inos:
-            await cache.pages.drop(ino, patience)
+            await cache.pages.drop(ino, start, end)
     except BaseException:
-        # also if the request is cancelled
-        with trio.CancelScope(shield=True):
-            for ino in inos:
-                await cache.pages.drop(ino, PATIENCE)
+        for ino in inos:
+            cache.pages.invalidate_after_reply(ino, start, end)
         raise
     finally:
         for ino in inos:

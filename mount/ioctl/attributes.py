@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
 from scoutfs.files.inode import Inode
-from scoutfs.mount.ioctl.archive import PATIENCE
 from scoutfs.mount.ioctl.call import Answer, Call
 
 TIME_MAX = (1 << 63) - 1
@@ -34,7 +33,7 @@ async def change(call: Call) -> Answer:
     )
     if new.retention:
         # dirty pages of a mapping could not be written back after retention is set
-        await call.operating.cache.pages.drop(ino, PATIENCE)
+        await call.operating.cache.pages.drop(ino)
     await call.operating.run(set_attr_x, ino, new, call.caller)
     call.operating.cache.changed(ino)
     return {}

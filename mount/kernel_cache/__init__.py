@@ -1,5 +1,15 @@
 """Coherency of the kernel's caches with cluster locks: inodes, pages, file sizes, dentries, listings (spec 05 §10).
 
+The invariants, and what keeps each:
+
+* The kernel has pages, attributes, dentries and listings only while this mount holds their lock: the steps below.
+* It never has a cached page together with a size that is not the file's.  No page is read while its size is in doubt,
+  and no reply has a greater size while the old last page is cached (`file_size`).
+* It has the size of the file when OPEN, or GETATTR of an open file, is answered (`file_size`).
+* It has pages that a mapping can change only under the lock for writing (`pages`).
+* No page is older than a write that has returned (`stale_ranges`).
+* No invalidation that the mount waits for blocks on a request that waits for the archive (`pages`).
+
 One cluster lock covers 1024 inodes.  While this mount holds the lock for reading, the kernel may cache whatever it
 covers.  Replies carry a long timeout (`inodes.KEPT`); the end of validity is a notification, not the timeout:
 
@@ -15,13 +25,12 @@ The server revokes a lock when another mount needs it.  The steps, in this order
 
 1. Expire the dentries (`KernelInodeCache.forget_names`) while the lock still serves requests.
 2. Lower the mode and wait until no local request holds the lock in an incompatible mode.
-3. Wait until the callers of recent GETATTR requests have consumed their replies.
-4. Invalidate the pages (`PageCacheInvalidator.give_up`).  Dirty pages of mappings return as WRITE requests.
-5. Expire the dentries that were cached since step 1, then invalidate the attributes.
-6. Commit the open transaction, drop the cached items, and answer the server.
-7. In the background: prune unused inodes, and repeat notifications that may have arrived too early.
+3. Invalidate the pages (`PageCacheInvalidator.give_up`).  Dirty pages of mappings return as WRITE requests.
+4. Expire the dentries that were cached since step 1, then invalidate the attributes.
+5. Commit the open transaction, drop the cached items, and answer the server.
+6. In the background: prune unused inodes, and repeat notifications that may have arrived too early.
 
-For a downgrade from WRITE to READ only step 4 is due, and only for files that are open for reading and writing: a store
+For a downgrade from WRITE to READ only step 3 is due, and only for files that are open for reading and writing: a store
 to a mapped page sends no request.
 
 The order and two rules avoid deadlocks.  The kernel keeps pages locked while a READ or a WRITE of them is pending, and
@@ -35,13 +44,11 @@ notification, and the notification waits for the request.
 * Pages: byte ranges of pending READs are left out, since these pages hold no data yet.  A request whose pages block an
   invalidation runs under the old mode: this is legal until the server has our answer.
 
-A notification has no effect on a reply that the kernel has not consumed yet.  Therefore step 3 waits, notifications are
-repeated after a while (`inodes.FOLLOW_UPS`), and a lock that was revoked recently counts as contended: some replies
-under it carry no timeout.  File sizes need more: if an inode is invalidated while a GETATTR is pending, the kernel
-passes the attributes on to the caller, but keeps its own old size.  `file_size` delays replies until it has the new
-one.
+FUSE does not acknowledge replies, and a notification has no effect on a dentry, a listing or a new inode that the
+kernel has yet to take from a reply.  Therefore these notifications are repeated (`inodes.FOLLOW_UPS`), and a lock that
+was revoked recently counts as contended: such replies under it carry no timeout.  Pages and sizes depend on neither.
 
-Modules: `inodes` is the entry point, with the lookup counts and steps 1 to 5; `inode_state` has the state of one inode;
+Modules: `inodes` is the entry point, with the lookup counts and steps 1 to 4; `inode_state` has the state of one inode;
 `pages`, `file_size`, `dentries` and `listings` have one cache each; `directories` has the entries of directories that
 are listed repeatedly; `stale_ranges` tracks direct I/O past cached pages;
 `eviction` makes the kernel drop unused inodes, which would otherwise keep other mounts from deleting files.

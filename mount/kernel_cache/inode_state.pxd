@@ -2,13 +2,17 @@
 
 
 cdef class FileState:
-    cdef public int opens, writers, changers, appenders
-    cdef public double truncated
-    cdef public object moves, page_start, page_end, reading, writing, staging, unwritten, outdated, shortened
+    cdef public int opens, writers, changers, failed_writer
+    cdef public object moves, page_start, page_end, write_end, size_of_pages, lookers
+    cdef public object reading, writing, staging, unwritten
 
 
 cdef class CachedInode:
-    cdef public long long lookups
+    cdef public long long lookups, size
     cdef public unsigned long long listed_in
+    cdef public unsigned int doubts
     cdef public bint unlinked, kept, proved, set_ids
     cdef public FileState _file
+
+    cpdef long long replied_size(self, long long size) except? -1
+    cpdef expect_size(self, long long size)

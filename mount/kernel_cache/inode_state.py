@@ -7,12 +7,10 @@ Cython compiles this module with the types in `inode_state.pxd`, so that the fas
 from __future__ import annotations
 
 import stat
-from math import inf
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from scoutfs.files.inode import Inode
-    from scoutfs.mount.kernel_cache.file_size import Outdated, Shortened
 
 
 class CachedInode:
@@ -24,12 +22,15 @@ class CachedInode:
     kept: the kernel may have its attributes cached
     proved: the kernel has sent a request that names the inode, so notifications reach it
     set_ids: the last reply had a mode with S_ISUID or S_ISGID
+    size, doubts: the kernel's size of a regular file, -1 before the first reply, and the number of reasons to doubt it
+        since it was confirmed; see `file_size`
     """
 
-    __slots__ = ("_file", "kept", "listed_in", "lookups", "proved", "set_ids", "unlinked")
+    __slots__ = ("_file", "doubts", "kept", "listed_in", "lookups", "proved", "set_ids", "size", "unlinked")
 
     def __init__(self) -> None:
-        self.lookups = self.listed_in = 0
+        self.lookups = self.listed_in = self.doubts = 0
+        self.size = -1
         self.unlinked = self.kept = self.proved = self.set_ids = False
         self._file: FileState | None = None
 
@@ -48,10 +49,37 @@ class CachedInode:
         """True if it is open for writing, with or without reading."""
         return self._file is not None and self._file.changers > 0
 
-    def replied(self, inode: Inode) -> None:
-        """Record the attributes that a reply contains."""
+    @property
+    def has_pages(self) -> bool:
+        """True if the kernel may have pages of it, or waits for some."""
+        return self._file is not None and bool(self._file.page_end or self._file.reading)
+
+    @property
+    def is_watched(self) -> bool:
+        """True if the kernel must not cache its dentries, see `FileState.lookers`."""
+        return self._file is not None and self._file.lookers is not None
+
+    def replied(self, inode: Inode) -> int:
+        """Record the attributes that a reply contains; return the size for it."""
         self.unlinked = not inode.nlink
         self.set_ids = inode.is_regular and bool(inode.mode & (stat.S_ISUID | stat.S_ISGID))
+        return self.replied_size(inode.size) if inode.is_regular else inode.size
+
+    def replied_size(self, size: int) -> int:
+        """Record that a reply is about a regular file of `size` bytes; return the size for it.
+
+        A direct write counts only when it has invalidated the older pages.  Its system call has not returned before.
+        """
+        self.expect_size(size)
+        if self._file is not None and self._file.size_of_pages is not None:
+            return min(size, self._file.size_of_pages)
+        return size
+
+    def expect_size(self, size: int) -> None:
+        """Record that the kernel is about to receive a size."""
+        if self.size != size and self.size >= 0:
+            self.doubts += 1
+        self.size = size
 
     @property
     def file(self) -> FileState | None:
@@ -88,27 +116,28 @@ class CachedInode:
 class FileState:
     """State of a file's pages in the kernel, and its open handles.  Byte ranges go from a start to an end.
 
-    opens, writers, changers, appenders: number of open handles: all, O_RDWR, any with write access, and O_APPEND
+    opens, writers, changers: number of open handles: all, those that can be mapped for writing, any with write access
     page_start, page_end: range that contains all cached pages
     reading: ranges of pending reads, whose pages are locked and hold no data yet
     writing: ranges of pending writes, whose pages may be locked
     staging: ranges whose requests wait until offline data is staged
     unwritten: ranges of writes that are not finished
     moves: number of times that blocks were moved, which the inode need not show
-    truncated: time of the last reply to a truncate, infinite while one is pending
-    outdated, shortened: set while the kernel's size may be wrong, see `file_size`
+    write_end: end of the last write, to which the kernel may yet extend its size; 0 if it has certainly done so
+    size_of_pages: end of the file in the cached pages while a direct write extends it, otherwise None
+    failed_writer: thread whose write with O_DIRECT has failed last, or 0
+    lookers: threads that have looked the file up while a request waits for staging, see `readwrite.staging`
     """
 
     def __init__(self) -> None:
-        self.opens = self.writers = self.changers = self.appenders = 0
-        self.moves = self.page_start = self.page_end = 0
-        self.truncated = -inf
+        self.opens = self.writers = self.changers = self.failed_writer = 0
+        self.moves = self.page_start = self.page_end = self.write_end = 0
         self.reading: tuple[tuple[int, int], ...] = ()
         self.writing: tuple[tuple[int, int], ...] = ()
         self.staging: tuple[tuple[int, int], ...] = ()
         self.unwritten: tuple[tuple[int, int], ...] = ()
-        self.outdated: Outdated | None = None
-        self.shortened: Shortened | None = None
+        self.size_of_pages: int | None = None
+        self.lookers: dict[int, bytes] | None = None
 
     def add_pages(self, start: int, end: int) -> None:
         """Record that the kernel may have cached these bytes."""
@@ -129,16 +158,21 @@ class FileState:
         """
         at, end = self.page_start, self.page_end
         self.page_start = self.page_end = 0
-        pieces = []
-        for start, stop in sorted(self.staging + (self.reading if written else self.reading + self.writing)):
-            if at < min(start, end):
-                pieces.append((at, min(start, end) - at))
-            at = max(at, stop)
-        if at < end:
-            pieces.append((at, end - at))
-        return pieces
+        return outside(at, end, self.staging + (self.reading if written else self.reading + self.writing))
 
     def waits_between(self, start: int, end: int, *, staging: bool) -> bool:
         """Return True if a request for any of these bytes is pending; with `staging` only one blocked on staging."""
         waiting = self.staging if staging else self.staging + self.reading + self.writing
         return any(at < end and start < stop for at, stop in waiting)
+
+
+def outside(start: int, end: int, ranges: tuple[tuple[int, int], ...]) -> list[tuple[int, int]]:
+    """Return the (start, length) of the parts of a byte range that are in none of `ranges`."""
+    pieces = []
+    for begin, stop in sorted(ranges):
+        if start < min(begin, end):
+            pieces.append((start, min(begin, end) - start))
+        start = max(start, stop)
+    if start < end:
+        pieces.append((start, end - start))
+    return pieces

@@ -6,7 +6,7 @@ The package's docstring explains the order of steps when a lock is revoked (spec
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -23,7 +23,6 @@ from scoutfs.locks.messages import may_read
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.host.malloc import return_freed_memory
-from scoutfs.mount.host.schedstat import schedstat_of
 from scoutfs.mount.kernel_cache.dentries import CachedDentries
 from scoutfs.mount.kernel_cache.directories import DirectoryCache
 from scoutfs.mount.kernel_cache.eviction import InodeEviction
@@ -38,8 +37,6 @@ CONTENDED = 10.0
 """Seconds after a revocation during which a lock counts as contended: rules are stricter, and cost requests."""
 CONSUMED = 1.0
 """Seconds after which the kernel has certainly processed a reply."""
-SCHEDSTAT_PAUSE = 0.001
-"""Seconds between two checks that a caller has processed its reply."""
 FOLLOW_UPS = (0.005, 0.05, 0.5, 5.0)
 """Delays in seconds after which a notification is repeated that the kernel may have received before the reply."""
 KNOWN_MAX, DROPPED_AT_ONCE = 110_000, 10_000
@@ -68,12 +65,10 @@ class _Group:
     names_lost_at: last expiry of the dentries
     """
 
-    __slots__ = ("lost_at", "named_at", "names_lost_at", "replied", "taken_at")
+    __slots__ = ("lost_at", "named_at", "names_lost_at", "taken_at")
 
     def __init__(self) -> None:
         self.lost_at = self.names_lost_at = self.named_at = self.taken_at = NEVER
-        self.replied: dict[int, float] = {}
-        """Threads with a recent reply that contains attributes of an open file, by time, the latest last."""
 
 
 class _Repeated(NamedTuple):
@@ -87,17 +82,11 @@ class _Repeated(NamedTuple):
 class KernelInodeCache:
     """Inodes that the kernel has cached.  To be used in one event loop.
 
-    `pages` invalidates their pages, and `sizes` tracks the file sizes that the kernel uses. For `schedstat_of` see
-    `scoutfs.mount.host.schedstat`.
+    `pages` invalidates their pages, and `sizes` tracks the file sizes that the kernel uses.
     """
 
-    def __init__(
-        self,
-        client: VolumeClient,
-        notifications: Notifications,
-        schedstat_of: Callable[[int], bytes | None] = schedstat_of,
-    ) -> None:
-        self._client, self._notifications, self._schedstat_of = client, notifications, schedstat_of
+    def __init__(self, client: VolumeClient, notifications: Notifications) -> None:
+        self._client, self._notifications = client, notifications
         self._inodes: dict[int, CachedInode] = {}
         self._groups = defaultdict[int, _Group](_Group)
         self._follow_ups: list[tuple[float, _Repeated]] = []
@@ -161,34 +150,28 @@ class KernelInodeCache:
         else:
             found.unlinked = True
 
-    def opened(self, ino: int, *, writes: bool, changes: bool = False, appends: bool = False) -> bool:
-        """Record an open file handle; return True if the kernel may keep the cached pages of the file.
+    def opened(self, ino: int, *, writes: bool, changes: bool = False) -> None:
+        """Record an open file handle.
 
-        writes: the handle is O_RDWR, so that a writable mapping is possible
+        writes: a writable mapping is possible
         changes: the handle has write access, O_WRONLY included
-        appends: the handle is O_APPEND
         """
         found = self.known(ino)
         found.proved = True
         file = found.contents()
-        file.appenders += appends
-        if not file.opens and self._is_contended(self._group(ino).lost_at):
-            # the kernel may have received the size just before the revocation, and have ignored it
-            self.sizes.changed(ino)
         file.opens += 1
         file.writers += writes
         file.changers += changes
-        # pages that were read under a READ lock must not be stored to through a mapping
-        return not (writes and file.writers == 1) and self._client.generation(ino) != 0
 
-    def closed(self, ino: int, *, writes: bool, changes: bool = False, appends: bool = False) -> None:
+    def closed(self, ino: int, *, writes: bool, changes: bool = False) -> None:
         """Record that a file handle was closed; the arguments are those of `opened`."""
         found = self._inodes[ino]
         file = found.contents()
         file.opens -= 1
         file.writers -= writes
         file.changers -= changes
-        file.appenders -= appends
+        if not file.changers:
+            file.write_end = 0
         self._drop_if_unused(ino, found)
 
     def moved(self, ino: int) -> None:
@@ -200,10 +183,12 @@ class KernelInodeCache:
     def changed(self, ino: int) -> None:
         """Invalidate the attributes of an inode that was changed without a request of the kernel."""
         found = self._inodes.get(ino)
-        if found is not None and found.is_open:
-            self.sizes.changed(ino)
         if found is not None and found.kept:
             self._invalidate_attributes(ino, found)
+
+    def uncached(self, ino: int) -> None:
+        """Keep the kernel from caching the access control list in the pending reply: it was read without the lock."""
+        self._notifications.invalidate_attributes(ino)
 
     def written(self, ino: int) -> None:
         """Invalidate the mode of a program that was written to: it may have lost its set-id bits.
@@ -257,13 +242,12 @@ class KernelInodeCache:
         found.kept = True
         return KEPT
 
-    def remember_entry(self, inode: Inode, generation: int | None = None) -> float:
-        """Count a reply that introduces an inode, as `remember` does; return the timeout for its attributes.
+    def remember_entry(self, inode: Inode, generation: int | None = None) -> tuple[int, float]:
+        """Count a reply that introduces an inode, as `remember` does; return its size and its timeout for attributes.
 
         generation: see `attribute_timeout`
         """
-        self.remember(inode.ino).replied(inode)
-        return self.attribute_timeout(inode.ino, generation, named=False)
+        return self.remember(inode.ino).replied(inode), self.attribute_timeout(inode.ino, generation, named=False)
 
     def introduced(self, dir_ino: int, ino: int, *, keeps: bool) -> None:
         """Record that a reply has a dentry in the directory `dir_ino`.
@@ -273,20 +257,6 @@ class KernelInodeCache:
         self._inodes[ino].listed_in = dir_ino
         if keeps:
             self.directories.settle(dir_ino, ino)
-
-    def answered(self, ino: int, pid: int) -> None:
-        """Record that the thread `pid` receives attributes that it has asked for.
-
-        Call this just before the reply is written.
-        """
-        found = self._inodes.get(ino)
-        if found is None or not found.is_open:
-            return
-        replied, now = self._group(ino).replied, trio.current_time()
-        while replied and replied[first := next(iter(replied))] < now - CONSUMED:
-            del replied[first]
-        replied.pop(pid, None)
-        replied[pid] = now
 
     def name_timeout(
         self, dir_ino: int, name: bytes, generation: int | None = None, *, is_directory: bool = False
@@ -429,7 +399,6 @@ class KernelInodeCache:
             if (found := self._inodes.get(ino)) is not None and (lost or found.has_writers)
         ]
         group = self._group(first)
-        await self._replies_processed(group)
         for ino, found in inodes:
             if lost and ino in self._listings:
                 found.add_pages(0, LISTING_SIZE)
@@ -438,24 +407,11 @@ class KernelInodeCache:
             await self.forget_names(lock.start)
             self._forget(group, inodes)
             self._unused.forget([ino for ino, found in inodes if not found.is_open and ino != ROOT_INO])
-        self.pages.wake_waiters()
+        self.pages.wake_waiters(first)
 
-    async def _replies_processed(self, group: _Group) -> None:
-        """Wait until the callers of recent GETATTR requests have processed their replies.
-
-        If the inode is invalidated before, the kernel ignores the size in the reply, and the caller reads up to the old
-        end.
-        """
-        now = trio.current_time()
-        replied, group.replied = group.replied, {}
-        schedstats = {pid: self._schedstat_of(pid) for pid, since in replied.items() if now - since < CONSUMED}
-        with trio.move_on_after(CONSUMED):
-            while schedstats := {
-                pid: schedstat
-                for pid, schedstat in schedstats.items()
-                if schedstat and self._schedstat_of(pid) == schedstat
-            }:
-                await trio.sleep(SCHEDSTAT_PAUSE)
+    async def expire_dentries(self, names: Iterable[tuple[int, bytes]]) -> None:
+        """Expire dentries, each given by its directory and name.  Blocks on the inode locks of the directories."""
+        await self._blocking_notifications.expire_dentries(names)
 
     async def run(self) -> None:
         """Send deferred notifications for as long as the mount lives."""
@@ -501,17 +457,14 @@ class KernelInodeCache:
         now = trio.current_time()
         missed = []
         for ino, found in inodes:
-            if found.is_open:
-                self.sizes.changed(ino)
+            if found.file is not None:
+                found.file.size_of_pages = None
             if found.kept:
                 found.kept = False
                 self.directories.outdate(ino)
                 if not self._notifications.invalidate_attributes(ino) and found.lookups:
                     missed.append(ino)
         if missed:
-            # Only inodes that the kernel did not know.  If a known inode is invalidated while the kernel requests its
-            # attributes, the kernel passes them on without using them: a mapping of a file that has grown would end at
-            # the old end.
             self._repeat_later(_Repeated(inos=missed))
         if listings := self._listings.lose((ino for ino, _ in inodes), now - CONSUMED):
             self._repeat_later(_Repeated(listings=listings))

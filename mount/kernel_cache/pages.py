@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from functools import partial
 from typing import TypeVar
 
 import trio
@@ -23,7 +24,7 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import may_read, serves
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications
-from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState
+from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState, outside
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 
 PATIENCE = 0.002
@@ -42,15 +43,17 @@ class _Group:
     admits_readers: False while readers have to wait, so that the invalidation can finish
     admitted: number of requests that run under the revoked lock
     revocations: number of times that all pages under the lock were invalidated
+    changed: set when offline data may have been staged
     """
 
-    __slots__ = ("admits_readers", "admitted", "invalidating", "revocations", "revoked")
+    __slots__ = ("admits_readers", "admitted", "changed", "invalidating", "revocations", "revoked")
 
     def __init__(self) -> None:
         self.revoked: RevokedLock | None = None
         self.invalidating: Sequence[tuple[int, int, int]] = ()
         self.admits_readers = False
         self.admitted = self.revocations = 0
+        self.changed: trio.Event | None = None
 
     def waits_for(self, mode: LockMode, ino: int, start: int, end: int, *, reads: bool) -> bool:
         """Return True if an invalidation may block on this request, and the old mode of the lock serves it.
@@ -80,8 +83,7 @@ class PageCacheInvalidator:
     ) -> None:
         self._client, self._known, self._inodes, self._notifications = client, known, inodes, notifications
         self._groups = defaultdict[int, _Group](_Group)
-        self._stale: list[tuple[int, int, int]] = []
-        self._interrupted: list[tuple[int, object]] = []
+        self._deferred: list[Callable[[], Awaitable[None]]] = []
         self._changed, self._woken = trio.Event(), trio.Event()
         self.past = StaleRanges()
 
@@ -89,17 +91,12 @@ class PageCacheInvalidator:
 
     def reading(self, ino: int) -> AbstractAsyncContextManager[HeldLock]:
         """Hold the lock of a file for a read that keeps no pages locked."""
-        return self._client.locked(self._request(ino))
+        return self._client.locked(inode_request(ino // LOCK_GROUP, LockMode.READ))
 
     @asynccontextmanager
-    async def locked(self, ino: int, start: int, end: int, *, perhaps: bool = False) -> AsyncIterator[HeldLock]:
-        """Hold the lock of a file for a READ whose pages the kernel keeps locked.
-
-        `perhaps`: the request may be direct I/O.  Then the kernel may have other pages of these bytes, which are
-        invalidated if the lock was revoked in the meantime.
-        """
-        file, group = self._known(ino).contents(), self._group(ino)
-        revocations = group.revocations
+    async def locked(self, ino: int, start: int, end: int) -> AsyncIterator[HeldLock]:
+        """Hold the lock of a file for a READ whose pages the kernel keeps locked."""
+        file = self._known(ino).contents()
         request = self._request(ino)
         if self._client.is_free(request):
             async with self._client.locked(request) as held:
@@ -109,8 +106,6 @@ class PageCacheInvalidator:
             self._wake()
             normally = self._client.locked(request)
             taken = await self._unless_revoked(ino, request.mode, normally.__aenter__, start, end, reads=True)
-            if perhaps and group.revocations != revocations:
-                self.invalidate_after_reply(ino, start, end)
         if isinstance(taken, _Revoked):
             async with self._admitted(ino, taken.lock.held(request.mode)) as held:
                 yield held
@@ -266,22 +261,26 @@ class PageCacheInvalidator:
         self._changed.set()
         self._changed = trio.Event()
 
-    async def drop(self, ino: int, patience: float = float("inf")) -> None:
-        """Invalidate the pages of a file that is changed without a request of the kernel.
+    async def drop(self, ino: int, start: int = 0, end: int = SIZE_MAX) -> None:
+        """Invalidate pages of a file; dirty pages are written back first.  The caller must not hold a lock.
 
-        Dirty pages are written back first.
-
-        After `patience` seconds the rest runs in the background: a request that waits for the caller may keep pages
-        locked.
+        Pages of requests that wait for staging are left out: they are locked until the archive has done its work.
         """
         found = self._inodes.get(ino)
-        pages = [] if found is None else found.take_pages(written=True)
-        if found is not None and pages:
-            # they stay cached until the notification returns, so a revocation has to invalidate them too
-            for start, length in pages:
-                found.add_pages(start, start + length)
-            with trio.move_on_after(patience):
-                await self._notifications.invalidate_pages([(ino, *piece) for piece in pages])
+        if found is None or not found.has_pages:
+            return
+        file = found.contents()
+        cached = [*file.reading, *([(file.page_start, file.page_end)] if file.page_end else [])]
+        start, end = max(start, min(at for at, _ in cached)), min(end, max(stop for _, stop in cached))
+        while pieces := outside(start, end, file.staging):
+            dropped = trio.Event()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._drop, [(ino, *piece) for piece in pieces], dropped)
+                while not (dropped.is_set() or any(file.waits_between(at, at + n, staging=True) for at, n in pieces)):
+                    await self._changed.wait()
+                if dropped.is_set():
+                    return
+                nursery.cancel_scope.cancel()
 
     async def invalidate_older_pages(self, ino: int, writer: object) -> None:
         """Invalidate pages that may be older than the direct writes of `writer`.
@@ -290,18 +289,18 @@ class PageCacheInvalidator:
         must not hold a lock.  If the call is cancelled it returns normally, and the rest runs in the background: the
         data is written.
         """
-        found = self._known(ino)
-        blocks = [(start // BLOCK_SIZE * BLOCK_SIZE, end) for start, end in self.past.of(ino, writer)]
-        older = [(ino, start, end - start) for start, end in blocks if found.may_have(start, end)]
         try:
-            if older:
-                await self._notifications.invalidate_pages(older)
-        except trio.Cancelled:
-            self._interrupted.append((ino, writer))
-            self._stale += older
-            self._woken.set()
-            return
+            await self._drop_older_pages(ino, writer)
+        except* trio.Cancelled:
+            self._defer(partial(self._drop_older_pages, ino, writer))
+
+    async def _drop_older_pages(self, ino: int, writer: object) -> None:
+        for start, end in self.past.of(ino, writer):
+            await self.drop(ino, start // BLOCK_SIZE * BLOCK_SIZE, end)
         self.past.dropped(ino, writer)
+        found = self._inodes.get(ino)
+        if found is not None and found.file is not None:
+            found.file.size_of_pages = None
 
     @contextmanager
     def staging(self, ino: int, start: int, end: int) -> Iterator[None]:
@@ -311,23 +310,20 @@ class PageCacheInvalidator:
         """
         file = self._known(ino).contents()
         file.staging += ((start, end),)
-        if self._group(ino).revoked is not None:
-            self._wake()
+        self._wake()
         try:
             yield
         finally:
             file.staging = _without(file.staging, (start, end))
 
-    @contextmanager
-    def waiting(self, ino: int, start: int, end: int) -> Iterator[None]:
-        """Exclude bytes from invalidation: a request without a lock keeps their pages locked."""
-        with _pending_read(self._known(ino).contents(), start, end):
-            self._wake()
-            yield
-
     def invalidate_after_reply(self, ino: int, start: int, end: int) -> None:
         """Invalidate pages that were excluded, as soon as the request is answered that keeps them locked."""
-        self._stale.append((ino, start, end - start))
+        if (found := self._inodes.get(ino)) is not None:
+            found.add_pages(start, end)
+            self._defer(partial(self.drop, ino, start, end))
+
+    def _defer(self, invalidate: Callable[[], Awaitable[None]]) -> None:
+        self._deferred.append(invalidate)
         self._woken.set()
 
     # -- revoked locks -------------------------------------------------------------------------------------------------
@@ -384,25 +380,29 @@ class PageCacheInvalidator:
             dropped.set()
             self._wake()
 
-    async def wait_for_revocation(self, seconds: float) -> None:
-        """Wait until a lock was revoked, at most for `seconds`."""
-        with trio.move_on_after(seconds):
-            await self._changed.wait()
+    def next_change(self, ino: int) -> trio.Event:
+        """Return the event that the next `wake_waiters` for the lock of an inode sets."""
+        group = self._group(ino)
+        if group.changed is None:
+            group.changed = trio.Event()
+        return group.changed
 
-    def wake_waiters(self) -> None:
-        """Wake the tasks in `wait_for_revocation`: this mount may have done what they wait for."""
-        self._wake()
+    def wake_waiters(self, ino: int) -> None:
+        """Wake the requests that wait for staging under the lock of an inode: it was revoked, or used for a change."""
+        group = self._group(ino)
+        if group.changed is not None:
+            group.changed.set()
+            group.changed = None
 
     async def run(self) -> None:
         """Invalidate pages that were excluded or deferred, for as long as the mount lives."""
-        while True:
-            await self._woken.wait()
-            self._woken = trio.Event()
-            stale, self._stale = self._stale, []
-            interrupted, self._interrupted = self._interrupted, []
-            await self._notifications.invalidate_pages(stale)
-            for ino, writer in interrupted:
-                self.past.dropped(ino, writer)
+        async with trio.open_nursery() as nursery:
+            while True:
+                await self._woken.wait()
+                self._woken = trio.Event()
+                deferred, self._deferred = self._deferred, []
+                for invalidate in deferred:
+                    nursery.start_soon(invalidate)
 
     def _group(self, ino: int) -> _Group:
         return self._groups[ino // LOCK_GROUP]

@@ -72,6 +72,10 @@ class ReadOnlyFiles(RefusingChanges):
         """False: the kernel must not cache listings, because no notification would end that."""
         return False
 
+    def lookup_probed(self, ctx: Any) -> pyfuse3.EntryAttributes | None:
+        """Return None: there are no probes."""
+        return None
+
     async def lookup(self, parent: int, name: bytes, ctx: Any) -> pyfuse3.EntryAttributes:
         try:
             inode = await self._reader.ask(ctx.pid, self._reader.files.lookup, parent, name)

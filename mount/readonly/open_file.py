@@ -38,7 +38,7 @@ class OpenFile:
         self._generation = reader.generation
         self._extents = KnownExtents()
 
-    async def read(self, offset: int, size: int) -> Buffer:
+    async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0) -> Buffer:
         """Return up to `size` bytes from `offset` on, fewer only at the end of the file; holes are zeros.
 
         The data is valid until the next call of this method for any file.
@@ -72,7 +72,9 @@ class OpenFile:
             self._buffers.hand_out(buffer)
             return buffer[skipped : skipped + length]
 
-    async def write(self, offset: int, data: Buffer, *, pages: bool = False, flags: int | None = None) -> int:
+    async def write(
+        self, offset: int, data: Buffer, *, pages: bool = False, flags: int | None = None, pid: int = 0
+    ) -> int:
         """Raise OSError (EBADF): the file is open for reading."""
         raise OSError(errno.EBADF, os.strerror(errno.EBADF))
 

@@ -110,10 +110,11 @@ class Lister:
         """Add an entry with attributes to the reply; return False if there is no room for it."""
         ino, next_pos, _, name = decode(encoded)
         cache, entry = self._cache, seen.entry
-        if timeout and not cache.keep_listed(dir_ino, name):
+        if timeout and (cache.known(ino).is_watched or not cache.keep_listed(dir_ino, name)):
             timeout = 0.0
         entry.entry_timeout = timeout
-        entry.attr_timeout = attr_timeout = cache.remember_entry(seen.inode, seen.generation)
+        entry.st_size, attr_timeout = cache.remember_entry(seen.inode, seen.generation)
+        entry.attr_timeout = attr_timeout
         fits: bool = pyfuse3.readdir_reply(token, name, entry, next_pos)
         if fits:
             cache.introduced(dir_ino, ino, keeps=attr_timeout > 0 and timeout > 0)

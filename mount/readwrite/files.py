@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Awaitable, Callable
@@ -15,6 +16,7 @@ from scoutfs.files.acl import ACL_NAMES, remove_attribute, set_attribute
 from scoutfs.files.attributes import NewAttributes, prepare_write, set_attributes
 from scoutfs.files.caller import ROOT, Caller, Capability
 from scoutfs.files.data.allocation import Preallocation
+from scoutfs.files.data.extents import check_online
 from scoutfs.files.errors import Exists, IsADirectory, NotPermitted, Stale, Unsupported, WrongType
 from scoutfs.files.inode import Inode
 from scoutfs.files.namespace.create import create, symlink
@@ -34,11 +36,10 @@ from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.lookup import FileLookup, read_lock
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
+from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 
 Result = TypeVar("Result")
 
-PATIENCE = 1.0
-"""Seconds for the write-back of dirty mapped pages before a time is set."""
 FALLOC_FL_KEEP_SIZE = 1
 """The only flag of fallocate(2) that the original supports (spec 06 §5.9)."""
 _NO_ATTRIBUTES = NewAttributes()
@@ -61,13 +62,15 @@ class ReadWriteFiles(FileLookup):
         acl: bool,
         preallocation: Callable[[], Preallocation] = Preallocation,
     ) -> None:
-        super().__init__(client, cache, root, report, acl=acl)
         self.runner = OperationRunner(client, cache, log, preallocation)
+        super().__init__(client, cache, self.runner.staging, root, report, acl=acl)
         self._preallocation = preallocation
         self._buffers = ReplyBuffers()
         self._prefetcher = Prefetcher(self._buffers, client.dirty_data.read_into)
 
     async def setattr(self, ino: int, attr: Any, fields: Any, ctx: Any) -> pyfuse3.EntryAttributes:
+        if self._cache.sizes.is_probe(ctx.pid):
+            return self._probed(ctx, locks_inode=True)
         new = _new_attributes(attr, fields)
         if not (fields.update_size or new == _NO_ATTRIBUTES or _changes_owner(new) or self._has_stored_pages(ino, new)):
             run = partial(self._client.run, set_attributes, ino, new, ROOT)
@@ -79,16 +82,32 @@ class ReadWriteFiles(FileLookup):
             run = partial(through.run, set_attributes, ino, new, caller)
             return await self._as_owner(ctx, run, capability)
 
-        if fields.update_size:
+        if fields.update_size and self._undoes_failed_write(ino, attr.st_size, ctx.pid):
+            inode = await self.inode(ino)
+            if inode.size != attr.st_size:
+                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+        elif fields.update_size:
             and_then = None if new == _NO_ATTRIBUTES else change
-            inode = await self.runner.truncate(ino, attr.st_size, changer(ctx), and_then)
+            inode = await self.runner.truncate(ino, attr.st_size, changer(ctx), ctx.pid, and_then)
         elif new == _NO_ATTRIBUTES:
             inode = await self._change_nothing(ino, change, ctx)
         else:
             if self._has_stored_pages(ino, new):
-                await self._cache.pages.drop(ino, PATIENCE)
+                await self._cache.pages.drop(ino)
             inode = await change(self._client)
         return self._attributes(inode)
+
+    def _undoes_failed_write(self, ino: int, size: int, pid: int) -> bool:
+        """Return True for the truncate to its own size that the kernel requests when a write with O_DIRECT has failed.
+
+        That size may be stale, and the truncate would then drop what other mounts have appended.
+        """
+        found = self._cache.known(ino)
+        file = found.contents()
+        if not pid or file.failed_writer != pid:
+            return False
+        file.failed_writer = 0
+        return size == found.size or found.doubts > 0
 
     def _has_stored_pages(self, ino: int, new: NewAttributes) -> bool:
         """Return True if mappings may have dirty pages whose write-back would overwrite a new mtime."""
@@ -173,7 +192,8 @@ class ReadWriteFiles(FileLookup):
             if not _may_open_own(entry, flags, ctx):
                 # The kernel takes the file for a new one and checks no permission, so it has to start over.
                 raise Stale(f"inode {entry.st_ino} was there already")
-            file, info = await self.open(entry.st_ino, flags, ctx)
+            # the kernel holds the lock of the directory, so there is no waiting for staging
+            file, info = await self.open(entry.st_ino, flags | os.O_NONBLOCK, ctx)
         except BaseException:
             self._cache.forget(entry.st_ino, 1)
             raise
@@ -183,10 +203,34 @@ class ReadWriteFiles(FileLookup):
         """Open a regular file; the caller sets the handle in the returned information."""
         if flags & os.O_TRUNC:
             self.gate.check()
-            await self.runner.truncate(ino, 0, changer(ctx), opens=True)
-        if flags & os.O_APPEND and self._cache.sizes.is_outdated(ino, ctx.pid):
-            await self.refresh_size(ino)
-        return self._opened(await self.inode(ino), flags, ctx)
+            # the kernel sets its size to 0 before open(2) returns
+            inode = await self.runner.truncate(ino, 0, changer(ctx), ctx.pid)
+        else:
+            inode = await self.inode(ino)
+            if inode.offline_blocks and flags & os.O_APPEND and flags & os.O_ACCMODE and not flags & os.O_NONBLOCK:
+                # The append would wait with the inode lock.  Here the kernel holds no lock.
+                self.gate.check()
+                inode = await self._staging.once_staged(Waits.WRITE, KernelLocks(ctx.pid), partial(self._online, ino))
+            inode = await self.with_confirmed_size(inode)
+        found = self._cache.known(ino)
+        # pages that were read under a READ lock must not be stored to through a mapping
+        drops = flags & os.O_ACCMODE == os.O_RDWR and not found.has_writers and found.has_pages
+        if drops:
+            self.gate.check()
+        file, info = self._opened(inode, flags, ctx)
+        try:
+            if drops:
+                await self._cache.pages.drop(ino)
+        except BaseException:
+            file.close()
+            raise
+        return file, info
+
+    async def _online(self, ino: int) -> Inode:
+        """Return an inode.  Raises OfflineError if a write to it would have to wait."""
+        client = self._client
+        await client.ask(read_lock(ino), check_online, await self.inode(ino), client.total_data_blocks)
+        return await self.inode(ino)
 
     async def fallocate(self, ino: int, mode: int, offset: int, length: int, ctx: Any) -> None:
         if mode & ~FALLOC_FL_KEEP_SIZE:
@@ -211,7 +255,8 @@ class ReadWriteFiles(FileLookup):
         file = ReadWriteOpenFile(
             self.runner, self._buffers, self._prefetcher, inode, flags, ctx.pid, writer, self._preallocation
         )
-        info = pyfuse3.FileInfo(direct_io=file.direct_io, keep_cache=file.keep_cache)
+        # the kernel's own invalidation would block on the pages of requests that wait for staging
+        info = pyfuse3.FileInfo(direct_io=file.direct_io, keep_cache=True)
         if KNOWS_NOFLUSH and not file.may_be_mapped:
             # with Linux 6.1, close(2) and the end of the process would otherwise block on writes in progress
             info.noflush = True

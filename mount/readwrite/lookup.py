@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pyfuse3
@@ -28,14 +29,13 @@ from scoutfs.mount.control import tree
 from scoutfs.mount.fuse.attributes import attributes_of, negative_dentry
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.root import RootDirectory
+from scoutfs.mount.kernel_cache.file_size import ATTEMPTS
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.directory import Lister, OpenDirectory
+from scoutfs.mount.readwrite.staging import StagingWaits
 
 SOON = 0.2
 """Seconds in which a working server answers, however busy it is."""
-
-SIZE_ATTEMPTS = 20
-"""Maximum number of attempts to make the kernel receive the size of a file."""
 
 _XATTR_PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")
 _ACL_NAMES = (ACCESS_NAME, DEFAULT_NAME)
@@ -54,11 +54,18 @@ class FileLookup:
     """
 
     def __init__(
-        self, client: VolumeClient, cache: KernelInodeCache, root: RootDirectory, report: Report, *, acl: bool
+        self,
+        client: VolumeClient,
+        cache: KernelInodeCache,
+        staging: StagingWaits,
+        root: RootDirectory,
+        report: Report,
+        *,
+        acl: bool,
     ) -> None:
         self.gate = client.gate
         self._client, self._cache, self._report, self._acl = client, cache, report, acl
-        self._root, self._root_acl = root.inode, root.acl
+        self._staging, self._root, self._root_acl = staging, root.inode, root.acl
         self._lister = Lister(client, cache, report)
 
     async def lookup(self, parent_ino: int, name: bytes, ctx: Any) -> pyfuse3.EntryAttributes:
@@ -71,6 +78,7 @@ class FileLookup:
             inode = await client.ask(read_lock(ino), read_inode, ino, client.fmt_vers)
             if inode is not None:
                 self._cache.entries_used(parent_ino)
+                self._staging.looked_up(ino, ctx.pid)
                 timeout = self._cache.name_timeout(parent_ino, name, generation, is_directory=inode.is_directory)
                 return self._entry(inode, parent_ino, timeout)
             if ino == gone:
@@ -82,17 +90,23 @@ class FileLookup:
     def forget(self, ino: int, count: int) -> None:
         self._cache.forget(ino, count)
 
+    def lookup_probed(self, ctx: Any) -> pyfuse3.EntryAttributes | None:
+        """Return the file whose size the caller probes (`kernel_cache.file_size`); None for all other callers."""
+        inode = self._cache.sizes.probed(ctx.pid)
+        if inode is None:
+            return None
+        self._cache.remember(inode.ino)
+        self._cache.directories.outdate(inode.ino)
+        return attributes_of(inode, 0)
+
     async def getattr(self, ino: int, ctx: Any) -> pyfuse3.EntryAttributes:
-        if ino == ROOT_INO and self.gate.is_open:
-            return await self._root_attributes()
-        if (held := self._cache.sizes.held(ino, ctx.pid)) is not None:
-            return attributes_of(held, 0)
-        inode = await self.inode(ino)
-        if self._cache.sizes.is_outdated(ino, ctx.pid):
-            inode = await self.refresh_size(ino)
         if ino == ROOT_INO:
-            self._root = inode
-        self._cache.answered(ino, ctx.pid)
+            return await self._root_attributes(ctx)
+        if self._cache.sizes.is_probe(ctx.pid):
+            return self._probed(ctx)
+        inode = await self.inode(ino)
+        if self._cache.known(ino).is_open:
+            inode = await self.with_confirmed_size(inode)
         return self._attributes(inode)
 
     async def readlink(self, ino: int, ctx: Any) -> bytes:
@@ -103,12 +117,13 @@ class FileLookup:
 
     async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
         self._check_attribute(name)
-        if ino == ROOT_INO and name == ACCESS_NAME and self.gate.is_open:
-            value = await self._root_access_list()
+        if ino == ROOT_INO and name == ACCESS_NAME:
+            value = await self._root_access_list(ctx)
+        elif self._cache.sizes.is_probe(ctx.pid):
+            # its chown(2) changes nothing, so there are no capabilities to drop
+            value = None
         else:
             value = await self._client.ask(read_lock(ino), find_xattr, ino, name)
-            if ino == ROOT_INO and name == ACCESS_NAME:
-                self._root_acl = value
         if value is None:
             raise NoAttribute(f"inode {ino} has no attribute {name!r}")
         return value
@@ -138,13 +153,18 @@ class FileLookup:
         """Return an inode that the kernel knows.  Raises OSError (ESTALE) if it is gone."""
         return _existing(ino, await self._client.ask(read_lock(ino), read_inode, ino, self._client.fmt_vers))
 
-    async def refresh_size(self, ino: int) -> Inode:
-        """Return an inode after the kernel has received its size, if that is possible."""
-        for _ in range(SIZE_ATTEMPTS):
+    async def with_confirmed_size(self, inode: Inode) -> Inode:
+        """Return an inode that was just read, or its later state, once the kernel has its size.
+
+        If the kernel does not take the size, only reads through the page cache fail.
+        """
+        ino, sizes, fmt_vers = inode.ino, self._cache.sizes, self._client.fmt_vers
+        for _ in range(ATTEMPTS):
+            if not inode.is_regular or sizes.is_confirmed(inode):
+                break
             async with self._client.locked(read_lock(ino)) as held:
-                inode = _existing(ino, await held.ask(read_inode, ino, self._client.fmt_vers))
-                if await self._cache.sizes.refresh(inode):
-                    break
+                await sizes.confirm(_existing(ino, await held.ask(read_inode, ino, fmt_vers)))
+                inode = _existing(ino, await held.ask(read_inode, ino, fmt_vers))
         return inode
 
     async def _find(self, find: _Find, ino: int, offset: int, if_all_is_data: int | None) -> int | None:
@@ -166,33 +186,48 @@ class FileLookup:
         if ino >= tree.FIRST_INO:
             raise DamagedItem(f"inode number {ino} is out of range: it stands for control files of the mount")
         entry = attributes_of(inode, 0)
-        entry.attr_timeout = timeout = self._cache.remember_entry(inode)
-        entry.entry_timeout = name_timeout
+        entry.st_size, timeout = self._cache.remember_entry(inode)
+        if self._cache.known(ino).is_watched:
+            name_timeout = 0.0
+        entry.attr_timeout, entry.entry_timeout = timeout, name_timeout
         self._cache.introduced(dir_ino, ino, keeps=timeout > 0 and name_timeout > 0)
         return entry
 
     def _attributes(self, inode: Inode) -> pyfuse3.EntryAttributes:
         """Return the attributes of an inode that the kernel knows."""
         entry = attributes_of(inode, 0)
-        self._cache.known(inode.ino).replied(inode)
+        entry.st_size = self._cache.known(inode.ino).replied(inode)
         entry.attr_timeout = self._cache.attribute_timeout(inode.ino, named=True)
         return entry
 
-    async def _root_attributes(self) -> pyfuse3.EntryAttributes:
-        with trio.move_on_after(SOON):
-            try:
-                self._root = await self.inode(ROOT_INO)
-            except ScoutfsError as error:
-                self._report("reading the root directory", error)
-        return self._attributes(self._root)
+    def _probed(self, ctx: Any, *, locks_inode: bool = False) -> pyfuse3.EntryAttributes:
+        """Return the reply to a probe of the size.  Raises OSError (EAGAIN) if its lock is not held any more."""
+        inode = self._cache.sizes.probed(ctx.pid, locks_inode=locks_inode)
+        if inode is None:
+            raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+        return attributes_of(inode, 0)
 
-    async def _root_access_list(self) -> bytes | None:
-        with trio.move_on_after(SOON):
+    async def _root_attributes(self, ctx: Any) -> pyfuse3.EntryAttributes:
+        with self._root_timeout(ctx):
+            self._root = await self.inode(ROOT_INO)
+            return self._attributes(self._root)
+        return attributes_of(self._root, 0)
+
+    async def _root_access_list(self, ctx: Any) -> bytes | None:
+        with self._root_timeout(ctx):
+            self._root_acl = await self._client.ask(read_lock(ROOT_INO), find_xattr, ROOT_INO, ACCESS_NAME)
+            return self._root_acl
+        self._cache.uncached(ROOT_INO)
+        return self._root_acl
+
+    @contextmanager
+    def _root_timeout(self, ctx: Any) -> Iterator[None]:
+        """Leave a `with` that reads the root directory if that fails or takes long."""
+        with trio.move_on_after(0 if self._cache.sizes.is_probe(ctx.pid) else SOON):
             try:
-                self._root_acl = await self._client.ask(read_lock(ROOT_INO), find_xattr, ROOT_INO, ACCESS_NAME)
+                yield
             except ScoutfsError as error:
                 self._report("reading the root directory", error)
-        return self._root_acl
 
     def _check_attribute(self, name: bytes) -> None:
         if not name.startswith(_XATTR_PREFIXES) and not (self._acl and name in _ACL_NAMES):

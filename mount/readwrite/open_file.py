@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -17,7 +16,7 @@ from scoutfs.files.caller import Caller
 from scoutfs.files.change import WriteBatch
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extent_map import KnownExtents, Piece, read_map
-from scoutfs.files.data.writing import SIZE_MAX, write
+from scoutfs.files.data.writing import write
 from scoutfs.files.errors import NotPermitted, OfflineError, TruncatePending
 from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode
 from scoutfs.files.items import Items, fs_key
@@ -25,28 +24,29 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.format.keys import FsType
 from scoutfs.mount.fuse.binding import KNOWS_PAGES
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
-from scoutfs.mount.fuse.notify import SIZE_UNKNOWN
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
 from scoutfs.mount.host.signals import PendingSignal, interruptible, pending_signal
-from scoutfs.mount.kernel_cache.file_size import PATIENCE, READAHEAD_PATIENCE, FileSizeCoherency, OutdatedSize
+from scoutfs.mount.kernel_cache.file_size import ATTEMPTS
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
-from scoutfs.mount.readwrite.staging_waiters import Waits
+from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 
-_Result = TypeVar("_Result")
+
+class _UnconfirmedSize(Exception):
+    """The kernel may have another size than the file, so it must not get pages."""
 
 
 class ReadWriteOpenFile:
     """Open regular file.
 
     flags: flags of open(2)
-    pid: thread that opened the file; pyfuse3 does not pass on the callers of READ and WRITE
+    pid: thread that opened the file
     writer: credentials of that thread
 
-    With `direct_io` the kernel passes each read(2) and write(2) on unchanged, and caches no pages.  This is used for
+    With `direct_io` the kernel passes each read(2) and write(2) on unchanged, and caches pages only for mappings.  This
+    is used for
 
     * O_APPEND: only the holder of the lock knows the end of the file;
-    * files with offline data: a read of whole pages would block on data that the caller did not request;
     * O_WRONLY: through the page cache, one write may become several requests, and a crash may lose some of them.
 
     A file that may already be mapped uses the page cache even with O_WRONLY, so that both see the same pages.  If it is
@@ -54,7 +54,7 @@ class ReadWriteOpenFile:
     """
 
     __slots__ = (
-        *("ino", "pid", "direct_io", "may_be_mapped", "keep_cache", "_appends", "_syncs", "_changes", "_writer"),
+        *("ino", "pid", "direct_io", "may_be_mapped", "_appends", "_syncs", "_changes", "_writer"),
         *("_runner", "_buffers", "_prefetcher", "_preallocation", "_known", "_inode", "_extents"),
     )
 
@@ -74,16 +74,12 @@ class ReadWriteOpenFile:
         access = flags & os.O_ACCMODE
         self._appends = bool(flags & os.O_APPEND)
         self._syncs = bool(flags & os.O_DSYNC)
-        is_mapped = runner.cache.known(self.ino).has_writers
-        self.direct_io = self._appends or (access == os.O_WRONLY and not is_mapped) or inode.offline_blocks > 0
+        self.direct_io = self._appends or (access == os.O_WRONLY and not runner.cache.known(self.ino).has_writers)
         # with an unpatched pyfuse3, the kernel itself drops set-id bits and capabilities for writes to cached pages
         self._writer = writer if self.direct_io or KNOWS_PAGES else None
         self.may_be_mapped = access == os.O_RDWR and not self.direct_io
         self._changes = access != os.O_RDONLY
-        may_stay = runner.cache.opened(
-            self.ino, writes=self.may_be_mapped, changes=self._changes, appends=self._appends
-        )
-        self.keep_cache = may_stay and not flags & os.O_TRUNC
+        runner.cache.opened(self.ino, writes=self.may_be_mapped, changes=self._changes)
         self._known: tuple[bytes, int] | None = None
         # both are set with the first read
         self._inode: Inode
@@ -92,55 +88,56 @@ class ReadWriteOpenFile:
     def close(self) -> None:
         """Release the file in the kernel cache state, and drop prefetched data."""
         self._prefetcher.forget(self)
-        self._runner.cache.closed(self.ino, writes=self.may_be_mapped, changes=self._changes, appends=self._appends)
+        self._runner.cache.closed(self.ino, writes=self.may_be_mapped, changes=self._changes)
 
-    async def read(self, offset: int, size: int) -> Buffer:
+    async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0) -> Buffer:
         """Return up to `size` bytes from `offset` on, fewer only at the end of the file; holes are zeros.
 
+        pages: the bytes are for the page cache, whose pages are locked meanwhile
+        pid: thread of the caller
+
         The result is valid until the next read of any file.  A read of offline data blocks until the data is staged or
-        the thread that opened the file is interrupted, as in the original (spec 06 §5.8).
+        the caller is interrupted, as in the original (spec 06 §5.8).
         """
         # the kernel invalidates the access time
         self._runner.cache.directories.outdate(self.ino)
-        try:
-            return await self._read_online(offset, size)
-        except OfflineError as error:
-            if not self.direct_io and size > BLOCK_SIZE:
-                # the file was opened before the release.  This is read-ahead: the kernel requests the pages that a
-                # caller needs again, one by one
-                raise
-            missing = error
-        return await self._when_staged(missing, Waits.READ, offset, size, partial(self._read_online, offset, size))
+        if pages and size > BLOCK_SIZE:
+            # Readahead may fail: the kernel then requests the pages that a caller needs, one by one.
+            return await self._read_pages(offset, size, attempts=1)
+        locks = KernelLocks(pid, _whole_blocks(offset, size) if pages else None)
+        attempt = partial(self._read_pages if pages else self._read_direct, offset, size)
+        return await self._runner.staging.once_staged(Waits.READ, locks, attempt)
 
-    async def write(self, offset: int, data: Buffer, *, pages: bool = False, flags: int | None = None) -> int:
+    async def write(
+        self, offset: int, data: Buffer, *, pages: bool = False, flags: int | None = None, pid: int = 0
+    ) -> int:
         """Write bytes, at the end of the file in append mode; return how many, fewer only after a failure.
 
         offset: position in bytes
         pages: the bytes are dirty pages of a mapping.  Errors are raised then even after a part was written, since the
             kernel ignores the number; O_DSYNC does not apply, a program syncs a mapping itself.
         flags: current flags of the file; None for those it was opened with
+        pid: thread of the caller
         """
         if not data:
             return 0
-        appends, syncs, direct = self._modes(flags, offset)
-        if not syncs or pages:
-            try:
-                return self._try_write(offset, data, pages=pages, appends=appends, direct=direct)
-            except (trio.WouldBlock, NotPermitted, OfflineError, TruncatePending):
-                pass
-        self._runner.client.gate.check()
-        missing = None
+        appends, syncs, direct = (False, False, False) if pages else self._modes(flags)
         try:
-            done = await self._write_online(offset, data, pages=pages, appends=appends, direct=direct)
-        except OfflineError as error:
-            missing = error
-        if missing is not None:
+            if not syncs:
+                with suppress(trio.WouldBlock, NotPermitted, OfflineError, TruncatePending):
+                    return self._try_write(offset, data, pages=pages, appends=appends, direct=direct)
+            self._runner.client.gate.check()
+            locks = KernelLocks(pid, None if direct else _whole_blocks(offset, len(data)), inode=not pages)
             attempt = partial(self._write_online, offset, data, pages=pages, appends=appends, direct=direct)
-            done = await self._when_staged(missing, Waits.WRITE, offset, len(data), attempt)
-        if syncs and not pages:
+            done = await self._runner.staging.once_staged(Waits.WRITE, locks, attempt)
+        except BaseException as error:
+            if flags is not None and flags & os.O_DIRECT and not isinstance(error, trio.WouldBlock):
+                self._runner.cache.known(self.ino).contents().failed_writer = pid
+            raise
+        if syncs:
             # A caller that gets EINTR now writes the same bytes again: only a fatal signal is worth that.
             with trio.CancelScope(shield=True):
-                await interruptible(self.pid, self._runner.client.sync, _is_ending)
+                await interruptible(pid or self.pid, self._runner.client.sync, _is_ending)
         return done
 
     def _try_write(self, offset: int, data: Buffer, *, pages: bool, appends: bool, direct: bool) -> int:
@@ -149,60 +146,31 @@ class ReadWriteOpenFile:
         cache, client = runner.cache, runner.client
         file = cache.known(self.ino).contents()
         end = offset + len(data)
-        if not client.has_room() or (direct and file.may_have(offset, SIZE_MAX if appends else end)):
+        if (
+            not client.has_room()
+            or (direct and file.may_have(offset, end))
+            or (appends and (file.page_end or not direct))
+        ):
             # cached pages have to be invalidated
             raise trio.WouldBlock
         stale = None if direct else cache.pages.past
         at = None if appends else offset
         found = client.try_run(_write_all, stale, self.ino, at, data, self._writer, self._preallocation(), pages=pages)
-        if found != offset:
-            self._check_offset(offset, found)
+        cache.sizes.written(self.ino, offset, found, len(data))
         cache.written(self.ino)
         if not direct:
             file.add_pages(offset // BLOCK_SIZE * BLOCK_SIZE, -(-end // BLOCK_SIZE) * BLOCK_SIZE)
         return len(data)
 
-    def _modes(self, flags: int | None, offset: int) -> tuple[bool, bool, bool]:
+    def _modes(self, flags: int | None) -> tuple[bool, bool, bool]:
         """Return True for a write to the end of the file, for one to be synced, and for one past the page cache.
 
-        fcntl(2) and pwritev2(2) may have changed the flags since the file was opened.  Through the page cache, the
-        kernel must find the bytes at its own offset.
+        fcntl(2) and pwritev2(2) may have changed the flags since the file was opened.
         """
         if flags is None:
             return self._appends, self._syncs, self.direct_io
-        appends, syncs = bool(flags & os.O_APPEND), bool(flags & os.O_DSYNC)
-        if appends and offset >= SIZE_UNKNOWN:
-            # the kernel does not know the end of the file
-            return True, syncs, True
         # the kernel does not invalidate pages that were read during an asynchronous write
-        return self.direct_io and appends, syncs, self.direct_io or bool(flags & os.O_DIRECT)
-
-    async def _when_staged(
-        self, error: OfflineError, op: Waits, offset: int, size: int, attempt: Callable[[], Awaitable[_Result]]
-    ) -> _Result:
-        """Retry `attempt` until the offline data that it needs is staged; return its result.
-
-        error: first failure of `attempt`
-        """
-        runner, waiter = self._runner, None
-        start, end = _whole_blocks(offset, size)
-        try:
-            while True:
-                waiter = runner.missing(error, op, waiter)
-                # staging through another mount needs the lock, and the kernel keeps these pages locked meanwhile
-                with nullcontext() if self.direct_io else runner.cache.pages.staging(self.ino, start, end):
-                    await runner.wait_for_staging()
-                try:
-                    result = await attempt()
-                except OfflineError as again:
-                    error = again
-                    continue
-                if op is Waits.WRITE and not self.direct_io:
-                    runner.cache.pages.invalidate_after_reply(self.ino, start, end)
-                return result
-        finally:
-            if waiter is not None:
-                runner.waiters.remove(waiter)
+        return bool(flags & os.O_APPEND), bool(flags & os.O_DSYNC), self.direct_io or bool(flags & os.O_DIRECT)
 
     async def _write_online(self, offset: int, data: Buffer, *, pages: bool, appends: bool, direct: bool) -> int:
         cache = self._runner.cache
@@ -220,7 +188,7 @@ class ReadWriteOpenFile:
         cache.known(self.ino).add_pages(start, end)
         try:
             done = await cache.pages.write(
-                self.ino, start, end, lambda through: self._write(through, offset, data, pages=pages)
+                self.ino, start, end, lambda through: self._write(through, offset, data, pages=pages, appends=appends)
             )
         except NotPermitted:
             # invalidate the pages: only this mount would see the rejected data
@@ -228,6 +196,13 @@ class ReadWriteOpenFile:
             raise
         # the lock may have been revoked meanwhile, which drops the record of cached pages
         cache.known(self.ino).add_pages(start, end)
+        if appends and cache.known(self.ino).doubts:
+            # The pages may be at another offset than the data.  A partly written one may be locked, and is not
+            # valid then.
+            first, last = -(-offset // BLOCK_SIZE), (offset + len(data)) // BLOCK_SIZE
+            with trio.CancelScope(shield=True):  # the data is written
+                await cache.pages.drop(self.ino, first * BLOCK_SIZE, last * BLOCK_SIZE)
+            cache.pages.invalidate_after_reply(self.ino, start, end)
         return done
 
     async def _write(
@@ -263,74 +238,45 @@ class ReadWriteOpenFile:
                     break
                 raise
             self._runner.cache.written(self.ino)
-            self._check_offset(offset + len(data) - len(rest), at_last)
+            if not pages:
+                if past is not None:
+                    self._runner.cache.sizes.growing(self.ino)
+                self._runner.cache.sizes.written(self.ino, offset + len(data) - len(rest), at_last, length)
             rest = rest[length:]
             # another mount may have appended data meanwhile
             at = None if appends else at_last + length
         return len(data) - len(rest)
 
-    def _check_offset(self, offset: int, found: int) -> None:
-        """Record a stale file size in the kernel if an append went to another offset than the kernel assumes.
-
-        The kernel computes the new size from its own offset.
-        """
-        if found != offset:
-            self._runner.cache.sizes.changed(self.ino)
-            if not self.direct_io:
-                self._runner.cache.pages.invalidate_after_reply(self.ino, *_whole_blocks(offset, SIZE_UNKNOWN))
-
     # -- reading -------------------------------------------------------------------------------------------------------
 
-    async def _read_online(self, offset: int, size: int) -> Buffer:
-        """Read online data.  A short reply is delayed until the kernel has the current file size."""
-        cache = self._runner.cache
-        reads_ahead = size > BLOCK_SIZE and not self.direct_io
-        for patience in READAHEAD_PATIENCE if reads_ahead else PATIENCE:
-            try:
-                return await self._read_once(offset, size)
-            except OutdatedSize as error:
-                outdated = error
-            # a revocation or a truncation must not block on these pages
-            with cache.pages.waiting(self.ino, *_whole_blocks(offset, size)):
-                await cache.sizes.wait(self.ino, outdated, patience)
-            if not outdated.seen:
-                break
-        if reads_ahead or (outdated.seen and cache.sizes.is_forgotten(self.ino)):
-            # after failed readahead, the kernel requests the pages that a caller needs again, one by one
-            raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
-        cache.sizes.accept(self.ino, outdated)
-        return await self._read_once(offset, size, anyway=True)
+    async def _read_direct(self, offset: int, size: int) -> Buffer:
+        async with self._runner.cache.pages.reading(self.ino) as held:
+            return await self._read(held, offset, size, pages=False)
 
-    async def _read_once(self, offset: int, size: int, *, anyway: bool = False) -> Buffer:
-        """Read once.  Raises OutdatedSize if the kernel needs the current file size first, unless `anyway` is True."""
-        first, end = _whole_blocks(offset, size)
-        cache = self._runner.cache
-        if self.direct_io and (first, end) != (offset, offset + size):
-            async with cache.pages.reading(self.ino) as held:
-                answer, buffer = await self._read(held, offset, size, anyway=True)
-        else:
-            await cache.pages.wait_for_pending_writes(self.ino, first, end)
-            # a request for whole pages may be for a private mapping, even of a file with direct I/O
-            async with cache.pages.locked(self.ino, first, end, perhaps=self.direct_io) as held:
-                cache.known(self.ino).add_pages(first, end)
-                answer, buffer = await self._read(held, offset, size, anyway=anyway)
-        if buffer is not None:
-            self._buffers.hand_out(buffer)
-        return answer
+    async def _read_pages(self, offset: int, size: int, attempts: int = ATTEMPTS) -> Buffer:
+        """Read for the page cache, once the kernel has the size.  Raises OSError (EAGAIN) if it does not take it."""
+        cache, (start, end) = self._runner.cache, _whole_blocks(offset, size)
+        for _ in range(attempts):
+            await cache.pages.wait_for_pending_writes(self.ino, start, end)
+            async with cache.pages.locked(self.ino, start, end) as held:
+                cache.known(self.ino).add_pages(start, end)
+                with suppress(_UnconfirmedSize):
+                    return await self._read(held, offset, size, pages=True)
+                await cache.sizes.confirm(self._inode)
+                with suppress(_UnconfirmedSize):
+                    return await self._read(held, offset, size, pages=True)
+        raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-    async def _read(self, held: HeldLock, offset: int, size: int, *, anyway: bool) -> tuple[Buffer, memoryview | None]:
-        """Return the data, and the buffer that contains it if the buffer must be kept until the reply is sent."""
+    async def _read(self, held: HeldLock, offset: int, size: int, *, pages: bool) -> Buffer:
+        """Return the data; the reply must follow without a checkpoint."""
         while True:
-            try:
-                pieces, length, view = await held.ask(self._pieces, offset, size, anyway)
-            except OutdatedSize as outdated:
-                if await self._runner.cache.sizes.look(self._inode, outdated):
-                    continue
-                raise
+            pieces, length, view = await held.ask(self._pieces, offset, size, pages)
+            if pages and not self._runner.cache.sizes.is_confirmed(self._inode):
+                raise _UnconfirmedSize
             if view is None:
-                return b"", None
+                return b""
             if len(pieces) == 1 and not pieces[0].blkno and length <= len(ZEROS):
-                return ZEROS[:length], None
+                return ZEROS[:length]
             first, skipped = divmod(offset, BLOCK_SIZE)
             buffer = await self._prefetcher.take(self, view, first, pieces)
             if buffer is not None:
@@ -341,17 +287,18 @@ class ReadWriteOpenFile:
                     buffer = self._buffers.take(total)
                     is_current = await held.read_blocks(pieces, buffer[:total])
             if is_current:
-                return buffer[skipped : skipped + length], buffer
+                self._buffers.hand_out(buffer)
+                return buffer[skipped : skipped + length]
             # a concurrent truncation or move on this mount has taken some of the blocks: look up the extents again
 
-    def _pieces(self, items: Items, offset: int, size: int, anyway: bool) -> tuple[list[Piece], int, FileView | None]:
+    def _pieces(self, items: Items, offset: int, size: int, pages: bool) -> tuple[list[Piece], int, FileView | None]:
         """Return the pieces of a byte range, the number of bytes that the file has in it, and a view if there are any.
 
         The cached extents are valid while the inode item is unchanged and this mount has moved no blocks.  A move may
         leave the item unchanged, but only within one transaction of this mount.  Prefetched data also needs the same
         grant of the lock: another mount may have overwritten blocks and died before its commit.
         """
-        if not self.direct_io:
+        if pages:
             self._runner.cache.pages.past.in_pages(self.ino, offset, offset + size)
         value = items.lookup(fs_key(self.ino, FsType.INODE))
         if value is None:
@@ -363,8 +310,6 @@ class ReadWriteOpenFile:
             self._inode, self._known = decode_inode(self.ino, value, client.fmt_vers), known
             self._extents = KnownExtents()
         stop = min(offset + size, self._inode.size)
-        if stop < offset + size and not anyway:
-            FileSizeCoherency.check(file, self._inode.size)
         if stop <= offset:
             return [], 0, None
         first, last = offset // BLOCK_SIZE, (stop - 1) // BLOCK_SIZE

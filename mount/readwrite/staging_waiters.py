@@ -20,17 +20,30 @@ class Waits(IntFlag):
     CHANGE_SIZE = 4
 
 
+class KernelLocks(NamedTuple):
+    """Locks that the kernel holds until a request is answered.
+
+    pid: thread of the caller, 0 if there is none
+    pages: start and end of the bytes whose pages cannot be invalidated
+    inode: the caller holds the inode lock
+    """
+
+    pid: int = 0
+    pages: tuple[int, int] | None = None
+    inode: bool = False
+
+
 class Waiter:
     """Request that is blocked on block `block` of inode `ino`; `error` is the errno that ends it, or 0."""
 
-    __slots__ = ("block", "error", "ino", "op")
+    __slots__ = ("block", "error", "ino", "locks", "op")
 
-    def __init__(self, ino: int, block: int, op: Waits) -> None:
-        self.ino, self.block, self.op = ino, block, op
+    def __init__(self, ino: int, block: int, op: Waits, locks: KernelLocks) -> None:
+        self.ino, self.block, self.op, self.locks = ino, block, op, locks
         self.error = 0
 
     def check(self) -> None:
-        """Raise OSError if the archive has reported an error."""
+        """Raise OSError if the request has to fail."""
         if self.error:
             raise OSError(self.error, os.strerror(self.error))
 
@@ -49,13 +62,16 @@ class DataWaiters:
     def __init__(self) -> None:
         self._waiters: set[Waiter] = set()
 
-    def add(self, error: OfflineError, op: Waits, known: Waiter | None = None) -> Waiter:
+    def __iter__(self) -> Iterator[Waiter]:
+        return iter(self._waiters)
+
+    def add(self, error: OfflineError, op: Waits, locks: KernelLocks, known: Waiter | None = None) -> Waiter:
         """Add or update a request that failed with `error`.  Raises OSError if the archive has reported an error.
 
         known: result of an earlier call for the same request
         """
         if known is None:
-            known = Waiter(error.ino, 0, op)
+            known = Waiter(error.ino, 0, op, locks)
             self._waiters.add(known)
         known.block = error.offset // BLOCK_SIZE
         known.check()

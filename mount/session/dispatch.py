@@ -19,6 +19,7 @@ import trio
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import Capability
 from scoutfs.files.errors import FileError
+from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.namespace.rename import Names
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.superblock import ROOT_INO
@@ -229,7 +230,7 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
 
     async def lookup(self, parent_inode: int, name: bytes, ctx: Any = None) -> pyfuse3.EntryAttributes:
         if parent_inode >= control.FIRST_INO:
-            return self._control.lookup(parent_inode, name)
+            return self.files.lookup_probed(ctx) or self._control.lookup(parent_inode, name)
         if name == control.NAME and parent_inode == ROOT_INO:
             return self._control.root()
         return await self.files.lookup(parent_inode, name, ctx)
@@ -304,16 +305,21 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
         return info
 
     async def read(self, fh: int, off: int, size: int) -> Buffer:
-        if fh in self._listed:
-            raise pyfuse3.FUSEError(errno.EISDIR)
-        return await self._open[fh].read(off, size)
+        """Read for the released binding, which does not tell direct reads from those for the page cache."""
+        return await self._readable(fh).read(off, size, pages=not (off | size) % BLOCK_SIZE)
+
+    async def read_pages(self, fh: int, off: int, size: int, ctx: Any) -> Buffer:
+        return await self._readable(fh).read(off, size, pages=True, pid=ctx.pid)
+
+    async def read_direct(self, fh: int, off: int, size: int, ctx: Any) -> Buffer:
+        return await self._readable(fh).read(off, size, pid=ctx.pid)
 
     async def write(self, fh: int, off: int, buf: Buffer) -> int:
         return await self._open[fh].write(off, buf)
 
-    async def write_with_flags(self, fh: int, off: int, buf: Buffer, flags: int) -> int:
+    async def write_with_flags(self, fh: int, off: int, buf: Buffer, flags: int, ctx: Any) -> int:
         """Write with the current flags of the file, which fcntl(2) and pwritev2(2) may have changed since open(2)."""
-        return await self._open[fh].write(off, buf, flags=flags)
+        return await self._open[fh].write(off, buf, flags=flags, pid=ctx.pid)
 
     async def write_pages(self, fh: int, off: int, buf: Buffer) -> int:
         """Write back dirty pages of a mapping.  The kernel does not retry a failed write-back."""
@@ -422,6 +428,11 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
     async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:
         _check_changeable(inode)
         await self.files.removexattr(inode, name, ctx)
+
+    def _readable(self, fh: int) -> ControlFile | OpenedFile:
+        if fh in self._listed:
+            raise pyfuse3.FUSEError(errno.EISDIR)
+        return self._open[fh]
 
     def _handle(self, opened: _Opened, table: dict[int, _Opened]) -> int:
         handle = self._next_handle

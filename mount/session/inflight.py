@@ -19,6 +19,8 @@ import trio
 
 from scoutfs.log import Log
 from scoutfs.mount.host.signals import PendingSignal, pending_signal
+from scoutfs.mount.host.threads import has_ended, is_in_page_fault
+from scoutfs.mount.session.latencies import kind_of
 
 POLL_INTERVAL = 0.05
 """Seconds between two polls of the blocked requests."""
@@ -110,14 +112,18 @@ class InflightRequests:
             return False
         request.next_check = now + min(age, CALLER_INTERVAL)
         signal = self._pending(request.pid)
-        return signal is PendingSignal.FATAL or (signal is PendingSignal.CAUGHT and age >= CAUGHT_AFTER)
+        fills_pages = request.name == "read_pages"
+        if signal is PendingSignal.CAUGHT:
+            return age >= CAUGHT_AFTER and not (fills_pages and is_in_page_fault(request.pid))
+        # a killed caller does not wait for its readahead
+        return signal is PendingSignal.FATAL or (fills_pages and request.pid > 0 and has_ended(request.pid))
 
 
 def shown(name: str, arguments: tuple[Any, ...]) -> str:
     """Return a request as text for the log; written data is replaced by its length, since it may be confidential."""
-    if name in ("write", "write_with_flags", "write_pages", "setxattr"):
+    name = kind_of(name)
+    if name in ("write", "write_pages", "setxattr"):
         number, where, contents, *_ = arguments
-        name = name.removesuffix("_with_flags")
         return f"{name}({number}, {where!r}, {len(contents)} bytes)"
     # a directory that was never opened has an object with its inode in place of a handle
     values = [getattr(argument, "inode", argument) for argument in arguments]

@@ -15,6 +15,11 @@ BOUNDS = (
 """Upper bounds of the buckets in seconds; the last bucket has none."""
 
 
+def kind_of(handler: str) -> str:
+    """Return the kind of request that a handler answers: the binding has several for some."""
+    return {"write_with_flags": "write", "read_pages": "read", "read_direct": "read"}.get(handler, handler)
+
+
 def _new_histogram() -> list[float]:
     """Return the counts of all buckets, and after them the sum of all latencies."""
     return [0] * (len(BOUNDS) + 1) + [0.0]
@@ -35,9 +40,12 @@ class RequestLatencies:
 
     def fields(self) -> dict[str, Any]:
         """Return the histograms for `.scoutfs/metrics`."""
+        sums = defaultdict[str, list[float]](_new_histogram)
+        for name, histogram in self._histograms.items():
+            kind = kind_of(name)
+            sums[kind] = [one + other for one, other in zip(sums[kind], histogram)]
         kinds = {
-            # a detail of the binding
-            name.removesuffix("_with_flags"): {"counts": histogram[:-1], "total_secs": round(histogram[-1], 6)}
-            for name, histogram in sorted(self._histograms.items())
+            kind: {"counts": histogram[:-1], "total_secs": round(histogram[-1], 6)}
+            for kind, histogram in sorted(sums.items())
         }
         return {"bounds_secs": BOUNDS, "kinds": kinds}

@@ -158,9 +158,9 @@ class Attached:
             return syscalls.open_dentry(self.directory, control.NAME) if self.is_mounted() else None
         return None
 
-    def known_size(self, ino: int, expected: range) -> int | None:
-        """Return the size that the kernel uses for a file, see `syscalls.known_size`."""
-        return syscalls.known_size(self.directory, self.device, ino, expected)
+    def probe_size(self, name: bytes, locks_inode: bool, end: Callable[[], None]) -> int | None:
+        """Return the size that the kernel uses for the file `name` in `.scoutfs`, see `syscalls.probe_size`."""
+        return syscalls.probe_size(self.directory, control.NAME + b"/" + name, locks_inode, end)
 
 
 @dataclass(frozen=True, slots=True)

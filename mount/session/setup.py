@@ -263,7 +263,7 @@ class _MountProcess:
             volume_options = LiveVolumeOptions(self._volume, connected.ask)
             if not self._options.read_only:
                 notifications = Notifications(
-                    attached.fuse, attached.drop_unused, attached.known_size, attached.revalidate
+                    attached.fuse, attached.drop_unused, attached.probe_size, attached.revalidate
                 )
                 writing = WritableVolume(
                     self._volume, connected, notifications, options, self._log, is_synced=attached.is_fuseblk

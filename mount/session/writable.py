@@ -141,6 +141,8 @@ class WritableVolume:
             await nursery.start(self._client.serve)
             nursery.start_soon(self._background.run)
             nursery.start_soon(self._cache.run)
+            if self._files is not None:
+                nursery.start_soon(self._files.runner.staging.run)
             if not self._is_synced:
                 nursery.start_soon(self._commit_often)
             task_status.started()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import trio
 import trio.testing
@@ -19,14 +19,12 @@ class Kernel:
     """Recorder of notifications.
 
     unknown: inodes that the kernel does not know yet
-    without_size: inodes whose size the kernel was told to forget
     locked: inodes whose pages are locked by pending requests
     """
 
     def __init__(self) -> None:
         self.told: list[tuple[object, ...]] = []
         self.unknown: set[int] = set()
-        self.without_size: set[int] = set()
         self.locked: set[int] = set()
         self.locked_from = 0
         self.waits = trio.Event()
@@ -50,11 +48,8 @@ class Kernel:
             trio.from_thread.run(self.until_unlocked, ino)
         self.told.append(("pages", ino, start, length))
 
-    def forget_size(self, ino: int) -> None:
-        self.without_size.add(ino)
-
-    def known_size(self, ino: int, expected: range) -> int:
-        return expected.start
+    def probe_size(self, name: bytes, locks_inode: bool, end: Callable[[], None]) -> None:
+        """Return None, as if the mount point were gone."""
 
     def prune_inodes(self, inos: list[int]) -> None:
         self.told.append(("unused", *inos))

@@ -63,7 +63,7 @@ async def serve(fuse: int) -> None:
     view = FakeMount()
     kind = OlderKernel if "older-kernel" in sys.argv else Notifications
     attached = Attached(sys.argv[1], fuse, mounted_at(sys.argv[1]).device)
-    cache = KernelInodeCache(client, kind(fuse, attached.drop_unused, attached.known_size))
+    cache = KernelInodeCache(client, kind(fuse, attached.drop_unused, attached.probe_size))
     root = RootDirectory(client.world.inode(1))
 
     def log(level: int, text: str) -> None:
@@ -83,6 +83,7 @@ async def serve(fuse: int) -> None:
     pyfuse3.init(operations, f"/dev/fd/{fuse}", set())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cache.run)
+        nursery.start_soon(operations.files.runner.staging.run)
         nursery.start_soon(operations.inflight.watch)
         nursery.start_soon(obey, client, cache)
         print("mounted", flush=True)

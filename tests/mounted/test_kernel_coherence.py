@@ -19,8 +19,6 @@ from pathlib import Path
 import pyfuse3
 import pytest
 
-from scoutfs.host.mount_table import mounted_at
-from scoutfs.mount.host import syscalls
 from tests.mounted.cluster import wait_until
 from tests.mounted.memory import MemoryMount, memory_mount
 
@@ -99,8 +97,7 @@ def test_a_read_during_an_append_elsewhere_returns_the_old_data(mount: MemoryMou
         mount.tell("hold back")
         reader = threading.Thread(target=lambda: answers.append(os.pread(file.fileno(), 100, 100)))
         reader.start()
-        # the kernel does not know the size, so it requests the page without asking for that
-        wait_until(lambda: "read(" in mount.control("requests"), "reading the page")
+        wait_until(lambda: "getattr(" in mount.control("requests"), "asking for the size")
         other_mount(mount, ino, "write", ino, 200, "z" * 100)
         mount.tell("release")
         reader.join(30)
@@ -108,7 +105,7 @@ def test_a_read_during_an_append_elsewhere_returns_the_old_data(mount: MemoryMou
 
 
 def test_what_another_mount_appends_can_be_read_through_a_mapping(mount: MemoryMount):
-    """A page fault behind the end that the kernel knows sends no request, but SIGBUS."""
+    """A page fault behind the kernel's size gives SIGBUS, so a fault for any other page has to bring the size."""
     path, ino = make(mount, "file", "x" * 100)
     read = """
 import ctypes, os, sys
@@ -117,6 +114,7 @@ libc.mmap.restype = ctypes.c_void_p
 libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
 at = libc.mmap(None, 1 << 20, 1, 1, os.open(sys.argv[1], os.O_RDONLY), 0)
 for offset in 0, 8192:
+    ctypes.string_at(at, 1)
     print(ctypes.string_at(at + offset, 1).decode(), flush=True)
     input()
 """
@@ -133,30 +131,28 @@ for offset in 0, 8192:
         reader.wait(20)
 
 
-def test_a_mount_can_be_unmounted_while_the_kernel_asks_for_a_size(mount: MemoryMount, tmp_path: Path):
+def test_a_file_whose_size_was_probed_is_deleted(mount: MemoryMount):
+    """The dentry of a probe must not keep the inode cached."""
     path, ino = make(mount, "file", "contents")
-    bound = tmp_path / "bound"
-    bound.mkdir()
-    subprocess.run(["mount", "--bind", mount.directory, bound], check=True)
-    found = mounted_at(str(bound))
-    assert found is not None
-    sizes: list[int | None] = []
-    asking = threading.Thread(
-        target=lambda: sizes.append(syscalls.known_size(str(bound), found.device, ino, range(0))), daemon=True
-    )
-    with open(path):
-        mount.tell("lose", ino, NULL)
-        mount.tell("hold back")
-        try:
-            asking.start()
-            wait_until(lambda: "getattr" in mount.control("requests"), "asking for the size")
-        finally:
-            unmounted = subprocess.run(["umount", bound], capture_output=True, text=True)
-            subprocess.run(["umount", "-l", bound], capture_output=True)
-            mount.tell("grant", ino)
-            mount.tell("release")
-        asking.join(30)
-    assert (unmounted.stderr, sizes) == ("", [8])
+    with open(path, "rb", buffering=0) as file:
+        other_mount(mount, ino, "truncate", ino, 3)
+        assert os.pread(file.fileno(), 8, 0) == b"con"
+    path.unlink()
+    wait_until(lambda: not mount.tell("exists", ino), "its deletion")
+
+
+def test_a_failed_direct_write_drops_nothing_that_another_mount_has_appended(tmp_path: Path):
+    """After the failure the kernel requests a truncate to the size that it knows."""
+    with memory_mount(tmp_path / "mnt", 100) as mount:
+        path, ino = make(mount, "file", "x" * 4096)
+        with open(os.open(path, os.O_RDWR | os.O_DIRECT), "r+b", buffering=0) as file:
+            other_mount(mount, ino, "write", ino, 4096, "y" * 4096)
+            with open(mount.directory / "filler", "wb", buffering=0) as filler, contextlib.suppress(OSError):
+                while filler.write(bytes(4096)):
+                    pass
+            with mmap.mmap(-1, 4096) as page, pytest.raises(OSError, match="No space"):
+                os.pwrite(file.fileno(), page, 1 << 20)
+        assert path.read_text() == "x" * 4096 + "y" * 4096
 
 
 def test_names_created_and_removed_by_another_mount(mount: MemoryMount):
@@ -423,8 +419,10 @@ def test_a_read_of_offline_data_blocks(mount: MemoryMount):
     other_mount(mount, ino, "archive", ino, 12288)
     assert path.stat().st_blocks == 24
     reader = subprocess.Popen(["cat", path], stdout=subprocess.PIPE)
-    writer = subprocess.Popen(["dd", f"of={path}", "conv=notrunc", "status=none"], stdin=subprocess.PIPE)
-    killed = subprocess.Popen(["cat", path])
+    # each uses another page: the kernel sends only one request for a page
+    write = ["dd", f"of={path}", "bs=4096", "seek=1", "conv=notrunc", "status=none"]
+    writer = subprocess.Popen(write, stdin=subprocess.PIPE)
+    killed = subprocess.Popen(["dd", f"if={path}", "bs=4096", "skip=2"])
     writer.stdin.write(b"written")
     writer.stdin.close()
     waiting = {reader.pid, writer.pid, killed.pid}
@@ -436,7 +434,7 @@ def test_a_read_of_offline_data_blocks(mount: MemoryMount):
     other_mount(mount, ino, "stage", ino, "a" * 4096 + "b" * 5000)
     assert writer.wait(10) == 0
     assert len(reader.communicate(timeout=10)[0]) == 9096
-    assert path.read_text() == "written" + "a" * 4089 + "b" * 5000
+    assert path.read_text() == "a" * 4096 + "written" + "b" * 4993
 
 
 def test_a_private_mapping_of_an_append_only_descriptor_is_coherent(mount: MemoryMount):

@@ -7,8 +7,7 @@ from itertools import islice
 
 from scoutfs.files.change import WriteBatch
 from scoutfs.files.data.extents import DataExtent, read_extents
-from scoutfs.files.errors import OfflineError
-from scoutfs.files.inode import BLOCK_SIZE, Inode
+from scoutfs.files.inode import Inode
 from scoutfs.files.items import key_of
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.keys import FsType, Zone
@@ -49,16 +48,6 @@ def remove_extents(batch: WriteBatch, inode: Inode, first: int, limit: int) -> t
         if extent.blkno:
             batch.free(extent.blkno + start - extent.start, extent.end - start)
     return inode, len(found) <= limit
-
-
-def check_online(batch: WriteBatch, inode: Inode, end: int) -> None:
-    """Raise OfflineError for the first offline blocks before byte `end`, if any; and as reading items does."""
-    if not inode.offline_blocks or end <= 0:
-        return
-    last = (end - 1) // BLOCK_SIZE
-    for extent in read_extents(batch, inode.ino, batch.space.total_blocks, 0, last):
-        if extent.offline:
-            raise OfflineError(inode.ino, extent.start * BLOCK_SIZE, extent.length * BLOCK_SIZE)
 
 
 def _find(batch: WriteBatch, ino: int, start: int) -> Find:

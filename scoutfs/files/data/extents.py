@@ -106,6 +106,16 @@ def read_extents(
             return
 
 
+def check_online(items: Items, inode: Inode, total_data_blocks: int, end: int | None = None) -> None:
+    """Raise OfflineError if a file has offline data before byte `end`, by default its size; and as `read_extents`."""
+    end = inode.size if end is None else end
+    if not inode.offline_blocks or end <= 0:
+        return
+    for extent in read_extents(items, inode.ino, total_data_blocks, 0, (end - 1) // BLOCK_SIZE):
+        if extent.offline:
+            raise OfflineError(inode.ino, extent.start * BLOCK_SIZE, extent.length * BLOCK_SIZE)
+
+
 def read_data(volume: Volume, items: Items, inode: Inode, offset: int, size: int) -> bytes:
     """Return up to `size` bytes of a regular file from `offset` on, fewer only at end of file; holes read as zeros.
 

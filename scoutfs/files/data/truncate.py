@@ -5,8 +5,8 @@ from __future__ import annotations
 from scoutfs.files.attributes import written_by
 from scoutfs.files.caller import Caller
 from scoutfs.files.change import WriteBatch
-from scoutfs.files.data.extent_changes import check_online, extent_at, remove_extents, set_extent
-from scoutfs.files.data.extents import DataExtent
+from scoutfs.files.data.extent_changes import extent_at, remove_extents, set_extent
+from scoutfs.files.data.extents import DataExtent, check_online
 from scoutfs.files.data.writing import SIZE_MAX, changed_contents, check_changeable, clear_behind_end, read_block
 from scoutfs.files.errors import FileTooLarge, NoSpace, Refused
 from scoutfs.files.inode import BLOCK_SIZE, Inode
@@ -30,7 +30,7 @@ def set_size(batch: WriteBatch, ino: int, size: int, caller: Caller) -> Inode:
     if size > SIZE_MAX:
         raise FileTooLarge(f"inode {ino} cannot have {size} bytes")
     if size != inode.size:
-        check_online(batch, inode, size)
+        check_online(batch, inode, batch.space.total_blocks, size)
     if size > inode.size:
         clear_behind_end(batch, inode)
     inode = _clear_tail(batch, inode, size)

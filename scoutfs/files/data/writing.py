@@ -9,8 +9,8 @@ from scoutfs.files.attributes import written_by
 from scoutfs.files.caller import Caller
 from scoutfs.files.change import WriteBatch
 from scoutfs.files.data.allocation import DEFAULT_PREALLOCATION, Preallocation, allocate
-from scoutfs.files.data.extent_changes import check_online, extent_at, set_extent
-from scoutfs.files.data.extents import BLOCK_MAX, DataExtent
+from scoutfs.files.data.extent_changes import extent_at, set_extent
+from scoutfs.files.data.extents import BLOCK_MAX, DataExtent, check_online
 from scoutfs.files.errors import (
     FileTooLarge,
     IsADirectory,
@@ -77,7 +77,7 @@ def write(
     data = data[: SIZE_MAX - offset]
     if not pages and not batch.quotas.no_rules:
         check_quota(batch, QuotaOp.DATA, Attributes(inode.proj, inode.uid, inode.gid))
-    check_online(batch, inode, inode.size)
+    check_online(batch, inode, batch.space.total_blocks)
     if not pages:
         batch.need_space()
     if offset // BLOCK_SIZE > inode.size // BLOCK_SIZE:

@@ -172,7 +172,8 @@ class Binding:
 
         async def request(*arguments: Any) -> Any:
             self.handled[name] += 1
-            reply = immediate(name, *arguments)
+            # the fast path needs no caller for a write
+            reply = immediate(name, *(arguments[:-1] if name == "write_with_flags" else arguments))
             if reply is None:
                 self.handled[name] -= 1
                 return await handler(*arguments)
@@ -314,14 +315,14 @@ class Player:
             offset = self.sides[1].size(handle)
         data = self.random.randbytes(self.random.choice((1, 100, 4096, 5000, 8192, 20_000)))
         flags = self.random.choice((os.O_RDWR, os.O_RDWR, os.O_WRONLY, os.O_APPEND | os.O_WRONLY))
-        return lambda side: side.operations.write_with_flags(handle, offset, data, flags)
+        return lambda side: side.operations.write_with_flags(handle, offset, data, flags, CALLERS[0])
 
     def append(self, caller: Any, name: bytes) -> Call | None:
         if not self.handles:
             return None
         handle, size = self.random.choice(self.handles[-3:]), self.random.choice((1, 512, 4096, 4096, 4096, 10_000))
         offset, data = self.sides[1].size(handle), self.random.randbytes(size)
-        return lambda side: side.operations.write_with_flags(handle, offset, data, os.O_RDWR)
+        return lambda side: side.operations.write_with_flags(handle, offset, data, os.O_RDWR, CALLERS[0])
 
     def move_blocks(self, caller: Any, name: bytes) -> Call | None:
         """Let the last blocks of a file count as moved from another one in this transaction."""
@@ -493,7 +494,7 @@ async def test_each_frequent_request_takes_the_fast_path() -> None:
             await handle.mkdir(1, name, 0o755, caller)
             info, entry = await handle.create(1, name + b"!", stat.S_IFREG | 0o644, os.O_CREAT | os.O_WRONLY, caller)
             side.client.ino_pools.step()
-            await handle.write_with_flags(info.fh, 0, b"contents", os.O_WRONLY)
+            await handle.write_with_flags(info.fh, 0, b"contents", os.O_WRONLY, CALLERS[0])
             await handle.release(info.fh)
             await handle.lookup(1, name + b"!", caller)
             await handle.getattr(entry.st_ino, caller)
@@ -521,7 +522,7 @@ async def test_an_append_to_invalid_preallocated_blocks_writes_nothing(blkno: in
             flags = os.O_CREAT | os.O_WRONLY
             info, entry = await side.operations.create(1, b"file", stat.S_IFREG | 0o644, flags, CALLERS[0])
             await side.client.run(_put, entry.st_ino, DataExtent(0, 8, blkno, ExtentFlag.UNWRITTEN))
-            await refused(errno.EIO, side.operations.write_with_flags(info.fh, 0, bytes(8192), os.O_WRONLY))
+            await refused(errno.EIO, side.operations.write_with_flags(info.fh, 0, bytes(8192), os.O_WRONLY, CALLERS[0]))
             assert side.client.dirty_data.count == 0
 
 

@@ -72,11 +72,10 @@ async def test_readers_continue_as_soon_as_their_data_is_staged(tmp_path: Path):
 
         for offset in (0, 15 * BLOCK + 7):
             nursery.start_soon(read, offset)
-        await until(lambda: len(list(mount.runner.waiters.behind(0, 0))) == 2)
+        await until(lambda: len(list(mount.runner.staging.waiters.behind(0, 0))) == 2)
         waiting = [{"ino": ino, "block": block, "ops": 1} for block in (0, 15)]
         assert await program.ask("data_waiting", ino=0, block=0) == {"errno": 0, "waiting": waiting}
         assert await program.ask("data_waiting", ino=ino, block=0) == {"errno": 0, "waiting": waiting[1:]}
-        # shorter than the polling interval
         with trio.fail_after(5):
             first = CONTENTS[: 10 * BLOCK]
             staged = await program.ask("stage", first, ino=ino, offset=0, data_version=version(mount, ino))
@@ -107,8 +106,8 @@ async def test_waiting_readers_get_the_error_that_the_archive_sends(tmp_path: Pa
 
         nursery.start_soon(fails, "read", lambda: opened(mount, ino).read(5 * BLOCK, 10))
         nursery.start_soon(fails, "write", lambda: opened(mount, ino, os.O_WRONLY).write(0, b"x"))
-        nursery.start_soon(fails, "truncate", lambda: mount.runner.truncate(ino, 7 * BLOCK, ROOT))
-        await until(lambda: sum(bin(one.ops).count("1") for one in mount.runner.waiters.behind(0, -1)) == 3)
+        nursery.start_soon(fails, "truncate", lambda: mount.runner.truncate(ino, 7 * BLOCK, ROOT, 0))
+        await until(lambda: sum(bin(one.ops).count("1") for one in mount.runner.staging.waiters.behind(0, -1)) == 3)
         everything = {"ino": ino, "data_version": 1, "offset": 0, "count": len(CONTENTS)}
         for number, (op, name) in enumerate(((1, "read"), (2, "write"), (4, "truncate")), 1):
             answer = await program.ask("data_wait_err", **everything, ops=op, err=-number)

@@ -1,9 +1,11 @@
-"""Reads near the end of files whose size the kernel has cached."""
+"""No page and no descriptor reaches a kernel that may have another size than the file."""
 
 from __future__ import annotations
 
 import errno
 import os
+import threading
+from collections.abc import Callable
 from types import SimpleNamespace
 
 import pytest
@@ -15,167 +17,132 @@ import trio  # noqa: E402
 from scoutfs.files.caller import ROOT  # noqa: E402
 from scoutfs.files.data.truncate import set_size  # noqa: E402
 from scoutfs.format.payloads import LockMode  # noqa: E402
-from scoutfs.mount.fuse.notify import SIZE_UNKNOWN, Notifications  # noqa: E402
+from scoutfs.mount.control.tree import FIRST_INO  # noqa: E402
+from scoutfs.mount.fuse.notify import Notifications  # noqa: E402
+from scoutfs.mount.kernel_cache import file_size  # noqa: E402
 from tests.mount.mounted_in_memory import CALLER, Mounted, refused  # noqa: E402
 
-TO_SIZE = SimpleNamespace(
-    update_size=True, update_mode=False, update_uid=False, update_gid=False, update_atime=False, update_mtime=False
-)
+FIELDS = {f"update_{name}": False for name in ("size", "mode", "uid", "gid", "atime", "mtime")}
 
 
 class Kernel(Notifications):
-    """A kernel that uses `size` for each file, and a new size after a request only if it `learns`."""
+    """A kernel with one file of `size` bytes, which ignores the next `ignored` replies to LOOKUP."""
 
-    def __init__(self, size: int | None) -> None:
-        super().__init__(None)
-        self.size, self.learns, self.looks = size, 0, 0
+    def __init__(self) -> None:
+        super().__init__(None, probe_size=self._probe)
+        self.size, self.ignored, self.probes = 10_000, 0, list[bool]()
+        self.mounted = Mounted(self)
+        self.ino = self.handle = 0
+        self.on_invalidation: Callable[[], None] = lambda: None
 
-    def forget_size(self, ino: int) -> None:
-        if self.size is not None:
-            self.size = SIZE_UNKNOWN
-
-    def known_size(self, ino: int, expected: range) -> int | None:
-        self.looks += 1
-        if self.size is not None and self.size not in expected and self.learns:
-            self.size = self.learns
+    def _probe(self, name: bytes, locks_inode: bool, end: Callable[[], None]) -> int:
+        self.probes.append(locks_inode)
+        caller, operations = SimpleNamespace(pid=threading.get_native_id()), self.mounted.operations
+        try:
+            entry = trio.from_thread.run(operations.lookup, FIRST_INO, name, caller)
+            if self.ignored:
+                self.ignored -= 1
+            else:
+                self.size = entry.st_size
+                if locks_inode:
+                    trio.from_thread.run(operations.setattr, self.ino, None, SimpleNamespace(**FIELDS), None, caller)
+        except pyfuse3.FUSEError:
+            pass
+        end()
         return self.size
 
+    def invalidate_pages(self, ino: int, start: int, length: int) -> None:
+        self.on_invalidation()
 
-async def opened(kernel: Kernel) -> tuple[Mounted, int, int]:
-    mounted = Mounted(kernel)
-    ino, handle = await mounted.new()
-    await mounted.operations.write(handle, 0, b"x" * 10_000)
-    return mounted, ino, handle
+    async def change_elsewhere(self, size: int) -> None:
+        await self.mounted.client.lose(self.ino, LockMode.NULL)
+        self.mounted.other_mount(set_size, self.ino, size, ROOT)
+        self.mounted.client.grant(self.ino)
 
-
-async def truncate(mounted: Mounted, ino: int, size: int) -> None:
-    await mounted.operations.setattr(ino, SimpleNamespace(st_size=size), TO_SIZE, None, CALLER)
-
-
-async def test_the_end_of_a_file_is_read_without_polling_the_kernel():
-    kernel = Kernel(10_000)
-    mounted, ino, handle = await opened(kernel)
-    assert await mounted.operations.read(handle, 0, 12_288) == b"x" * 10_000
-    await truncate(mounted, ino, 20_000)
-    assert len(await mounted.operations.read(handle, 8192, 16_384)) == 11_808
-    assert kernel.looks == 0
+    async def read(self, offset: int = 0, size: int = 4096) -> int:
+        return len(await self.mounted.operations.read_pages(self.handle, offset, size, CALLER))
 
 
-async def test_a_read_after_a_truncate_waits_until_the_kernel_has_the_new_size():
-    kernel = Kernel(10_000)
-    mounted, ino, handle = await opened(kernel)
-    await truncate(mounted, ino, 5000)
-    answers = []
-
-    async def read(offset: int, size: int) -> None:
-        answer = bytes(await mounted.operations.read(handle, offset, size))
-        answers.append((kernel.size, answer))
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(read, 0, 12_288)
-        nursery.start_soon(read, 4096, 4096)
-        while kernel.looks < 4:
-            await trio.sleep(0.001)
-        assert not answers
-        kernel.size = 5000
-    assert sorted(answers) == [(5000, b"x" * 904), (5000, b"x" * 5000)]
-    looks = kernel.looks
-    assert len(await mounted.operations.read(handle, 4096, 4096)) == 904
-    assert kernel.looks == looks
+@pytest.fixture
+async def kernel() -> Kernel:
+    """Return a kernel whose file was written and closed, and is open for reading."""
+    kernel = Kernel()
+    operations = kernel.mounted.operations
+    kernel.ino, handle = await kernel.mounted.new(flags=os.O_WRONLY)
+    await operations.write(handle, 0, b"x" * kernel.size)
+    await operations.release(handle)
+    kernel.handle = (await operations.open(kernel.ino, os.O_RDONLY, CALLER)).fh
+    return kernel
 
 
-async def test_the_kernel_asks_for_the_size_of_a_file_that_another_mount_has_truncated():
-    kernel = Kernel(10_000)
-    mounted, ino, handle = await opened(kernel)
-    await mounted.client.lose(ino, LockMode.NULL)
-    mounted.other_mount(set_size, ino, 5000, ROOT)
-    mounted.client.grant(ino)
-    kernel.learns = 5000
-    assert await mounted.operations.read(handle, 4096, 4096) == b"x" * 904
-    assert kernel.size == 5000
+async def test_a_file_whose_size_is_unchanged_needs_no_probe(kernel: Kernel):
+    await kernel.change_elsewhere(10_000)
+    await kernel.mounted.operations.getattr(kernel.ino, CALLER)
+    await kernel.mounted.operations.open(kernel.ino, os.O_RDONLY, CALLER)
+    assert (await kernel.read(8192), kernel.probes) == (1808, [])
 
 
-async def test_a_caller_can_read_up_to_a_size_that_another_mount_has_changed():
-    """The reply alone is not sufficient: the kernel ignores its size if the inode is invalidated meanwhile."""
-    kernel = Kernel(10_000)
-    mounted, ino, _ = await opened(kernel)
-    assert (await mounted.operations.getattr(ino, CALLER)).st_size == 10_000
-    assert kernel.looks == 0
-    await mounted.client.lose(ino, LockMode.NULL)
-    mounted.other_mount(set_size, ino, 20_000, ROOT)
-    mounted.client.grant(ino)
-    kernel.learns = 20_000
-    assert (await mounted.operations.getattr(ino, CALLER)).st_size == 20_000
-    assert kernel.size == 20_000
-    looks = kernel.looks
-    assert (await mounted.operations.getattr(ino, CALLER)).st_size == 20_000
-    assert kernel.looks == looks
+@pytest.mark.parametrize("size", [10, 20_000])
+@pytest.mark.parametrize("request_", ["read", "getattr", "open", "lookup, then read"])
+async def test_the_kernel_has_a_new_size_before_the_reply(kernel: Kernel, request_: str, size: int):
+    operations = kernel.mounted.operations
+    await kernel.change_elsewhere(size)
+    kernel.ignored = 2
+    if request_ == "getattr":
+        assert (await operations.getattr(kernel.ino, CALLER)).st_size == size
+    elif request_ == "open":
+        await operations.open(kernel.ino, os.O_RDONLY, CALLER)
+    else:
+        if request_ != "read":
+            # the kernel ignores this reply
+            await operations.lookup(1, b"file", CALLER)
+        assert await kernel.read() == min(size, 4096)
+    assert kernel.size == size
+    probes = len(kernel.probes)
+    await kernel.read()
+    assert len(kernel.probes) == probes
 
 
-async def test_the_kernel_requests_pages_behind_the_old_end_of_an_open_file():
-    """Otherwise a program that reads there through a mapping receives SIGBUS."""
-    kernel = Kernel(10_000)
-    mounted, ino, _ = await opened(kernel)
-    await mounted.client.lose(ino, LockMode.NULL)
-    assert kernel.size == SIZE_UNKNOWN
-    mounted.client.grant(ino)
-    # the offset of an append is the size that the kernel knows
-    kernel.learns = 10_000
-    handle = (await mounted.operations.open(ino, os.O_WRONLY | os.O_APPEND, CALLER)).fh
-    assert kernel.size == 10_000
-    await mounted.client.lose(ino, LockMode.NULL)
-    assert kernel.size == 10_000
-    mounted.client.grant(ino)
-    await mounted.operations.release(handle)
-    await mounted.client.lose(ino, LockMode.NULL)
-    assert kernel.size == SIZE_UNKNOWN
+async def test_a_read_after_a_truncate_waits_until_the_kernel_has_processed_it(kernel: Kernel):
+    fields = SimpleNamespace(**{**FIELDS, "update_size": True})
+    await kernel.mounted.operations.setattr(kernel.ino, SimpleNamespace(st_size=10), fields, None, CALLER)
+    assert (await kernel.read(), kernel.size) == (10, 10)
 
 
-async def test_attributes_do_not_wait_for_a_size_that_the_file_no_longer_has():
-    mounted, ino, _ = await opened(kernel := Kernel(10_000))
-    await mounted.operations.open(ino, os.O_WRONLY | os.O_APPEND, CALLER)
-    await mounted.client.lose(ino, LockMode.NULL)
-    mounted.other_mount(set_size, ino, 20_000, ROOT)
-    mounted.client.grant(ino)
-    with trio.fail_after(5):
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(mounted.operations.getattr, ino, CALLER)
-            while kernel.looks < 2:
-                await trio.sleep(0.001)
-            mounted.other_mount(set_size, ino, 5000, ROOT)
+async def test_a_read_fails_if_the_kernel_keeps_its_old_size(kernel: Kernel, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(file_size, "PROBE_TIMEOUT", 0.01)
+    await kernel.change_elsewhere(10)
+    kernel.ignored = 1000
+    await refused(errno.EAGAIN, kernel.read())
+    operations = kernel.mounted.operations
+    assert (await operations.getattr(kernel.ino, CALLER)).st_size == 10
+    assert await operations.read_direct(kernel.handle, 0, 4096, CALLER) == b"x" * 10
 
 
-async def test_an_append_at_another_end_than_the_kernels_checks_the_size():
-    kernel = Kernel(10_000)
-    mounted, ino, _ = await opened(kernel)
-    handle = (await mounted.operations.open(ino, os.O_WRONLY | os.O_APPEND, CALLER)).fh
-    await mounted.operations.write(handle, 10_000, b"x" * 10)
-    assert (await mounted.operations.getattr(ino, CALLER)).st_size == 10_010
-    assert kernel.looks == 0
-    # another mount has appended data before
-    kernel.learns = 10_030
-    await mounted.operations.write(handle, 10_000, b"x" * 20)
-    assert (await mounted.operations.getattr(ino, CALLER)).st_size == 10_030
-    assert kernel.size == 10_030
+async def test_an_append_behind_the_end_is_finished_before_the_size_counts(kernel: Kernel):
+    """The kernel extends its size from its own offset when the writer runs again, at any time after the reply."""
+    operations = kernel.mounted.operations
+    handle = (await operations.open(kernel.ino, os.O_WRONLY | os.O_APPEND, CALLER)).fh
+    await kernel.change_elsewhere(0)
+    await operations.write(handle, 10_000, b"log")
+    assert (await kernel.read(), kernel.size, kernel.probes[0]) == (3, 3, True)
 
 
-@pytest.mark.parametrize("size", [10_000, None])
-async def test_attributes_are_returned_even_if_the_kernel_keeps_its_old_size(size, autojump_clock):
-    mounted, ino, _ = await opened(Kernel(size))
-    await mounted.client.lose(ino, LockMode.NULL)
-    mounted.other_mount(set_size, ino, 20_000, ROOT)
-    mounted.client.grant(ino)
-    with trio.fail_after(30):
-        assert (await mounted.operations.getattr(ino, CALLER)).st_size == 20_000
+async def test_no_reply_has_the_size_of_an_append_while_the_old_last_page_is_cached(kernel: Kernel):
+    operations, sizes = kernel.mounted.operations, []
+    handle = (await operations.open(kernel.ino, os.O_WRONLY | os.O_APPEND, CALLER)).fh
+    await kernel.read(8192)
+
+    async def ask() -> None:
+        sizes.append((await operations.getattr(kernel.ino, CALLER)).st_size)
+        sizes.append((await operations.lookup(1, b"file", CALLER)).st_size)
+
+    kernel.on_invalidation = lambda: trio.from_thread.run(ask)
+    await operations.write(handle, 10_000, b"log")
+    await ask()
+    assert sizes == [10_000, 10_000, 10_003, 10_003]
 
 
-@pytest.mark.parametrize("size", [10_000, None])
-async def test_a_read_does_not_wait_forever_for_the_kernels_size(size, autojump_clock):
-    """Readahead is refused, so that the kernel asks again for pages that a program needs."""
-    kernel = Kernel(size)
-    mounted, ino, handle = await opened(kernel)
-    await truncate(mounted, ino, 5000)
-    with trio.fail_after(30):
-        await refused(errno.EAGAIN, mounted.operations.read(handle, 0, 12_288))
-        assert await mounted.operations.read(handle, 4096, 4096) == b"x" * 904
-        assert await mounted.operations.read(handle, 0, 12_288) == b"x" * 5000
+async def test_only_a_probe_resolves_its_name(kernel: Kernel):
+    name = b"size-%d" % threading.get_native_id()
+    await refused(errno.ENOENT, kernel.mounted.operations.lookup(FIRST_INO, name, CALLER))

@@ -10,9 +10,8 @@ from scoutfs.files.store import index_request, inode_request
 from scoutfs.format.keys import InodeIndexType
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
-from scoutfs.mount.kernel_cache.inodes import CONSUMED, CONTENDED, FOLLOW_UPS, KEPT, LISTING_SIZE, KernelInodeCache
-from tests.mount.kernel_world import DIRECTORY, INO, Kernel, World
-from tests.mount.memory_client import MemoryClient
+from scoutfs.mount.kernel_cache.inodes import CONSUMED, CONTENDED, FOLLOW_UPS, KEPT, LISTING_SIZE
+from tests.mount.kernel_world import DIRECTORY, INO, World
 
 
 @pytest.fixture
@@ -51,34 +50,9 @@ async def test_a_downgrade_to_reading_invalidates_nothing(world):
     assert await world.lose(INO) == [("pages", INO, 0, 8192), ("attributes", INO)]
 
 
-async def test_a_reply_with_a_file_size_is_processed_before_the_invalidation(autojump_clock):
-    """The kernel ignores a reply that it has not processed when the inode is invalidated."""
-    turns, looks = {41: b"1", 42: None}, []
-
-    def schedstat_of(pid: int) -> bytes | None:
-        looks.append(pid)
-        return turns[pid]
-
-    client, kernel = MemoryClient(), Kernel()
-    cache = KernelInodeCache(client, kernel, schedstat_of)
-    cache.remember(INO)
-    cache.opened(INO, writes=False)
-    for pid in (41, 42):
-        cache.answered(INO, pid)
-    assert cache.attribute_timeout(INO, client.generation(INO), named=True) == KEPT
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(client.lose, INO, LockMode.NULL)
-        await trio.sleep(CONSUMED / 2)
-        assert kernel.told == []
-        assert set(looks) == {41, 42}
-        turns[41] = b"2"
-    assert kernel.told == [("attributes", INO)]
-
-
 async def test_a_downgrade_to_reading_invalidates_pages_of_writable_mappings(world):
     world.cache.remember(INO)
-    assert not world.cache.opened(INO, writes=True)
-    assert world.cache.opened(INO, writes=True)
+    world.cache.opened(INO, writes=True)
     world.cache.known(INO).add_pages(4096, 8192)
     world.cache.known(INO).add_pages(12288, 16384)
     assert await world.lose(INO, LockMode.READ) == [("pages", INO, 4096, 12288)]

@@ -187,7 +187,7 @@ async def test_an_append_ignores_the_offset_of_the_kernel(mounted):
     [
         (os.O_RDONLY, False, True),
         (os.O_WRONLY, True, True),
-        (os.O_RDWR, False, False),
+        (os.O_RDWR, False, True),
         (os.O_WRONLY | os.O_APPEND, True, True),
         (os.O_RDWR | os.O_APPEND, True, True),
     ],
@@ -220,20 +220,21 @@ async def test_flags_of_an_open_file_may_change(mounted):
     """fcntl(2) changes them for all writes, pwritev2(2) for one."""
     ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_APPEND)
     operations = mounted.operations
-    await operations.write_with_flags(handle, 0, b"begins", os.O_WRONLY | os.O_APPEND)
-    await operations.write_with_flags(handle, 1, b"E", os.O_WRONLY)
-    await operations.write_with_flags(handle, 0, b", ends", os.O_WRONLY | os.O_APPEND)
+    await operations.write_with_flags(handle, 0, b"begins", os.O_WRONLY | os.O_APPEND, CALLER)
+    await operations.write_with_flags(handle, 1, b"E", os.O_WRONLY, CALLER)
+    await operations.write_with_flags(handle, 0, b", ends", os.O_WRONLY | os.O_APPEND, CALLER)
     assert mounted.world.contents(ino) == b"bEgins, ends"
     commits = mounted.client.commits
-    await operations.write_with_flags(handle, 0, b".", os.O_WRONLY | os.O_APPEND | os.O_DSYNC)
+    await operations.write_with_flags(handle, 0, b".", os.O_WRONLY | os.O_APPEND | os.O_DSYNC, CALLER)
     assert mounted.client.commits == commits + 1
 
 
-async def test_writes_through_the_page_cache_use_the_offset_of_the_kernel(mounted):
+async def test_an_append_through_the_page_cache_overwrites_nothing(mounted):
+    """fcntl(2) has set O_APPEND, and the kernel has a stale size."""
     ino, handle = await mounted.new(flags=os.O_RDWR)
-    await mounted.operations.write_with_flags(handle, 0, b"begins", os.O_RDWR)
-    await mounted.operations.write_with_flags(handle, 1, b"E", os.O_RDWR | os.O_APPEND)
-    assert mounted.world.contents(ino) == b"bEgins"
+    await mounted.operations.write_with_flags(handle, 0, b"begins", os.O_RDWR, CALLER)
+    await mounted.operations.write_with_flags(handle, 1, b"E", os.O_RDWR | os.O_APPEND, CALLER)
+    assert mounted.world.contents(ino) == b"beginsE"
 
 
 async def test_an_append_in_parts_overwrites_nothing(mounted):

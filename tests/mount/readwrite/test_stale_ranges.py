@@ -158,11 +158,11 @@ async def test_direct_writes_through_a_file_that_may_be_mapped_invalidate_cached
     flags = os.O_RDWR | os.O_DIRECT
     ino, writes = await mounted.new(flags=flags)
     reads = (await mounted.operations.open(ino, os.O_RDONLY, CALLER)).fh
-    await mounted.operations.write_with_flags(writes, 0, bytes(2 * BLOCK), flags)
+    await mounted.operations.write_with_flags(writes, 0, bytes(2 * BLOCK), flags, CALLER)
     assert kernel.told == []
     await mounted.operations.read(reads, 0, 2 * BLOCK)
-    await mounted.operations.write_with_flags(writes, BLOCK, b"x" * BLOCK, flags)
+    await mounted.operations.write_with_flags(writes, BLOCK, b"x" * BLOCK, flags, CALLER)
     assert kernel.told == [("pages", ino, BLOCK, BLOCK)]
     # without O_DIRECT the kernel keeps the pages locked until the reply
-    await mounted.operations.write_with_flags(writes, BLOCK, b"x" * BLOCK, os.O_RDWR)
+    await mounted.operations.write_with_flags(writes, BLOCK, b"x" * BLOCK, os.O_RDWR, CALLER)
     assert len(kernel.told) == 1

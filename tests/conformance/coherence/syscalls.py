@@ -1,0 +1,74 @@
+"""System calls that Python lacks, or wraps together with others: `mmap.mmap` calls fstat(2), which refreshes a size."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import struct
+
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.mmap.restype = ctypes.c_ssize_t
+_MS_SYNC = 4
+_IO_URING_SETUP, _IO_URING_ENTER = 425, 426
+_IORING_OP_READ, _IORING_ENTER_GETEVENTS, _IORING_OFF_SQES = 22, 1, 0x10000000
+
+
+def _call(function: str, *arguments: int) -> int:
+    """Call a function of the C library with integers and addresses.  Raises OSError."""
+    result = getattr(_libc, function)(*map(ctypes.c_long, arguments))
+    if result == -1:
+        raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
+    return result
+
+
+def map_file(fd: int, length: int, protection: int, flags: int) -> int:
+    """Return the address of a new mapping of the first `length` bytes of a file."""
+    return _call("mmap", 0, length, protection, flags, fd, 0)
+
+
+def unmap(address: int, length: int) -> None:
+    """Remove a mapping."""
+    _call("munmap", address, length)
+
+
+def sync_mapping(address: int, length: int) -> None:
+    """Write the changed pages of a mapping, and wait for that."""
+    _call("msync", address, length, _MS_SYNC)
+
+
+def write_from(fd: int, address: int, length: int) -> int:
+    """Write from an address; the call ends at the first page for which an access would raise SIGBUS."""
+    return _call("write", fd, address, length)
+
+
+def fallocate(fd: int, mode: int, offset: int, length: int) -> None:
+    """Allocate blocks; unlike posix_fallocate(3), this never falls back to writing."""
+    _call("fallocate", fd, mode, offset, length)
+
+
+def has_io_uring() -> bool:
+    """Return True if this process may use io_uring."""
+    try:
+        with open("/dev/zero", "rb") as zeros:
+            return read_by_io_uring(zeros.fileno(), 1, 0) == b"\0"
+    except OSError:
+        return False
+
+
+def read_by_io_uring(fd: int, length: int, offset: int) -> bytes:
+    """Return the result of one IORING_OP_READ in a new ring; the structures are those of <linux/io_uring.h>."""
+    parameters, buffer = (ctypes.c_uint32 * 30)(), ctypes.create_string_buffer(length)
+    ring = _call("syscall", _IO_URING_SETUP, 1, ctypes.addressof(parameters))
+    try:
+        tail, array, completions = parameters[11], parameters[16], parameters[25]
+        with mmap.mmap(ring, array + 4) as queues, mmap.mmap(ring, 64, offset=_IORING_OFF_SQES) as entry:
+            struct.pack_into("=BxxxiQQI", entry, 0, _IORING_OP_READ, fd, offset, ctypes.addressof(buffer), length)
+            struct.pack_into("=I", queues, tail, 1)
+            _call("syscall", _IO_URING_ENTER, ring, 1, 1, _IORING_ENTER_GETEVENTS, 0, 0)
+            [result] = struct.unpack_from("=8xi", queues, completions)
+    finally:
+        os.close(ring)
+    if result < 0:
+        raise OSError(-result, os.strerror(-result))
+    return buffer.raw[:result]

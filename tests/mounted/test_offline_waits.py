@@ -1,0 +1,159 @@
+"""A program that waits for an offline file stops no other program, and can be killed."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from scoutfs.ioctl.client import MountedVolume
+from tests.budget import SEED, budget, soak
+from tests.mounted.cluster import Cluster, wait_until
+
+TIMEOUT = 20
+DATA = Path("/bin/dash").read_bytes()
+_MAP = "import mmap; f = open('f', '%s'); m = mmap.mmap(f.fileno(), 0, mmap.MAP_%s, %d); assert m[:4] == b'\\x7fELF'"
+WAITERS = {
+    "read": ["cmp", "f", "/bin/dash"],
+    "inherited": ["cmp", "-", "/bin/dash"],
+    "direct": ["dd", "if=f", "of=/dev/null", "iflag=direct", "bs=64k", "status=none"],
+    "copy": ["cp", "f", "copy"],
+    "private": [sys.executable, "-ISc", _MAP % ("rb", "PRIVATE", 1)],
+    "shared": [sys.executable, "-ISc", _MAP % ("rb", "SHARED", 1)],
+    "writable": [sys.executable, "-ISc", _MAP % ("r+b", "SHARED", 3)],
+    "exec": ["sh", "-c", "exec ./f -c :"],
+    "append": ["sh", "-c", "echo more >>f"],
+    "overwrite": ["dd", "if=/bin/dash", "of=f", "bs=100", "count=1", "conv=notrunc", "status=none"],
+    "truncate": [sys.executable, "-ISc", "import os; os.ftruncate(os.open('f', os.O_WRONLY), 5000)"],
+}
+"""Programs that wait for `f`, which is also their standard input, and succeed once it is staged."""
+_MEMORY = "cat /proc/{pid}/cmdline >/dev/null"
+UNHINDERED = f"stat f; ls -l; cat neighbour; echo x >>neighbour; touch new; rm new; {_MEMORY}; getfattr -d f; : <f"
+"""Commands that need no lock that a waiter has."""
+CHANGES = {
+    "setxattr": "setfattr -n user.state -v staging f",
+    "fchmod": f"{sys.executable} -ISc 'import os; os.fchmod(0, 0o750)' <f",
+    "link": "ln f other",
+    "rename": "mv f g && mv g f",
+    "unlink": "rm f",
+    "replace": "echo new >n && mv n f",
+    "empty": "truncate -s 0 f",
+}
+
+
+class Archive:
+    """Offline files in new directories of a volume with two mounts."""
+
+    def __init__(self, mounts: list[Path]) -> None:
+        self.mounts, self.count, self.started = mounts, 0, list[subprocess.Popen[bytes]]()
+
+    def start(self, waiter: str) -> subprocess.Popen[bytes]:
+        """Make an offline file on the first mount, and return a program that waits for it."""
+        self.count += 1
+        here = self.directory(0)
+        here.mkdir()
+        (here / "neighbour").write_text("x")
+        (here / "f").write_bytes(DATA)
+        (here / "f").chmod(0o755)
+        os.link(here / "f", here / "kept")
+        with open(here / "f", "rb") as before:
+            self.ino = os.fstat(before.fileno()).st_ino
+            with MountedVolume.at(here) as mount:
+                self.version = mount.ask("get_attr_x", ino=self.ino)["data_version"]
+                mount.ask("release", ino=self.ino, offset=0, length=1 << 30, data_version=self.version)
+            process = self.run(WAITERS[waiter], 0, stdin=before)
+        wait_until(self.is_awaited, f"{waiter} to wait")
+        return process
+
+    def directory(self, mount: int) -> Path:
+        return self.mounts[mount] / str(self.count)
+
+    def run(self, command: list[str] | str, mount: int, **options) -> subprocess.Popen[bytes]:
+        command = ["sh", "-ec", command] if isinstance(command, str) else command
+        self.started.append(subprocess.Popen(command, cwd=self.directory(mount), stdout=subprocess.DEVNULL, **options))
+        return self.started[-1]
+
+    def is_awaited(self) -> bool:
+        with MountedVolume.at(self.mounts[0]) as mount:
+            return any(row["ino"] == self.ino for row in mount.ask("data_waiting", ino=0, block=0)["waiting"])
+
+    def stage(self, mount: int) -> None:
+        with MountedVolume.at(self.mounts[mount]) as socket:
+            socket.ask("stage", payload=DATA, ino=self.ino, offset=0, data_version=self.version)
+
+
+@pytest.fixture
+def archive(cluster: Cluster) -> Iterator[Archive]:
+    volume = cluster.volume(1, loop=False)
+    mounts = [cluster.mount(volume, 0, "wait=30"), cluster.mount(volume, None, "wait=30", name="other")]
+    found = Archive([mount.directory for mount in mounts])
+    try:
+        yield found
+        assert [mount.read("errors") for mount in mounts] == ["", ""]
+    finally:
+        for process in found.started:
+            process.kill()
+            process.poll()
+
+
+def test_other_programs_go_on_and_waiters_can_be_killed(archive: Archive):
+    for number, waiter in enumerate(WAITERS):
+        first = archive.start(waiter)
+        with open(archive.directory(0) / "f", "rb") as file:
+            second = archive.run(WAITERS[waiter], 0, stdin=file)
+        for mount in (0, 1):
+            assert archive.run(UNHINDERED.format(pid=second.pid), mount).wait(TIMEOUT) == 0, waiter
+        for process in (second, first):
+            assert process.poll() is None, waiter
+            process.kill()
+            assert process.wait(TIMEOUT) == -signal.SIGKILL, waiter
+        wait_until(lambda: not archive.is_awaited(), f"the end of the wait of {waiter}")
+        archive.stage(number % 2)
+        assert (archive.directory(0) / "f").read_bytes() == DATA, waiter
+
+
+@soak
+@pytest.mark.timeout(budget(300, 1200))
+def test_the_file_and_its_names_can_be_changed_beside_a_waiter(archive: Archive):
+    table = [(waiter, change, mount) for waiter in WAITERS for change in CHANGES for mount in (0, 1)]
+    random.Random(SEED).shuffle(table)
+    # each way to wait once, and each change beside a waiter that holds the inode lock
+    short = [next(row for row in table if row[0] == waiter) for waiter in WAITERS]
+    short += [(("overwrite", "truncate")[number % 2], change, 0) for number, change in enumerate(CHANGES)]
+    for number, row in enumerate(budget(short, table)):
+        waiter, change, mount = row
+        process = archive.start(waiter)
+        status = archive.run(CHANGES[change], mount, stderr=subprocess.DEVNULL).wait(TIMEOUT)
+        if change == "empty" and waiter == "exec" and status:
+            # Text file busy
+            change = "none"
+        else:
+            assert status == 0, row
+        if change == "empty":
+            process.wait(TIMEOUT)
+            continue
+        archive.stage(number % 2)
+        assert process.wait(TIMEOUT) == 0, row
+        expected = {"append": DATA + b"more\n", "truncate": DATA[:5000]}.get(waiter, DATA)
+        assert (archive.directory(1) / "kept").read_bytes() == expected, row
+
+
+def test_a_caught_signal_does_not_end_a_program_in_a_page_fault(archive: Archive):
+    timer = "import signal; signal.signal(signal.SIGALRM, lambda *_: None); signal.setitimer(0, 0.01, 0.01); "
+    archive.start("read").kill()
+    process = archive.run([sys.executable, "-ISc", timer + _MAP % ("rb", "PRIVATE", 1)], 0)
+    requests = archive.mounts[0] / ".scoutfs" / "requests"
+
+    def has_waited() -> bool:
+        assert process.poll() is None
+        return any(float(line.split()[0]) > 2.5 for line in requests.read_text().splitlines())
+
+    wait_until(has_waited, "a wait beyond the time after which caught signals interrupt")
+    archive.stage(1)
+    assert process.wait(TIMEOUT) == 0
