@@ -135,9 +135,7 @@ def revalidate(directory: str, ino: int) -> None:
             stack.callback(os.close, fd)
             return fd
 
-        # a detached clone of the mount: umount(2) of the real one does not fail with EBUSY meanwhile
-        flags = _OPEN_TREE_CLONE | os.O_CLOEXEC
-        tree = closed_later(_libc().syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(directory), flags))
+        tree = closed_later(_clone(directory))
         root = closed_later(os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=tree))
         file = closed_later(_libc().open_by_handle_at(root, ctypes.byref(_FileHandle(ino)), os.O_PATH | os.O_CLOEXEC))
         os.lstat(os.readlink(f"/proc/self/fd/{file}").lstrip("/"), dir_fd=root)
@@ -169,6 +167,9 @@ def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[],
     locks_inode: call chown(2) without owner and group first, which sends a SETATTR under the inode lock
     end: makes further lookups of the name fail; the kernel then drops the dentry, which would keep the inode cached
     """
+    if not hasattr(_libc(), "statx"):
+        # the C library is older than statx(2)
+        return None
     tree = _clone(directory)
     path = os.path.join(os.fsencode(directory) if tree < 0 else b"/proc/self/fd/%d" % tree, name)
     attributes = ctypes.create_string_buffer(_STATX_LENGTH)

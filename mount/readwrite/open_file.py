@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -101,7 +102,7 @@ class ReadWriteOpenFile:
         """
         # the kernel invalidates the access time
         self._runner.cache.directories.outdate(self.ino)
-        if pages and size > BLOCK_SIZE:
+        if pages and size > mmap.PAGESIZE:
             # Readahead may fail: the kernel then requests the pages that a caller needs, one by one.
             return await self._read_pages(offset, size, attempts=1)
         locks = KernelLocks(pid, _whole_blocks(offset, size) if pages else None)
@@ -156,7 +157,8 @@ class ReadWriteOpenFile:
         stale = None if direct else cache.pages.past
         at = None if appends else offset
         found = client.try_run(_write_all, stale, self.ino, at, data, self._writer, self._preallocation(), pages=pages)
-        cache.sizes.written(self.ino, offset, found, len(data))
+        if not pages:
+            cache.sizes.written(self.ino, offset, found, len(data))
         cache.written(self.ino)
         if not direct:
             file.add_pages(offset // BLOCK_SIZE * BLOCK_SIZE, -(-end // BLOCK_SIZE) * BLOCK_SIZE)
