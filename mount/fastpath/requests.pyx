@@ -150,8 +150,9 @@ cdef class FastPath:
             if not items.read_inode(entry.ino, &inode) or self._groups[dir_ino >> LOCK_BITS].taken_at != NEVER_AT:
                 return None
             known = self._inodes.get(entry.ino)
-            if known is not None and known._file is not None and known._file.lookers is not None:
-                return None
+            if known is not None and known._file is not None:
+                if known._file.lookers is not None or _is_doubted(known, &inode):
+                    return None
             check_usual(entry.ino, &inode)
             return self._replies.entry(dir_ino, name, lock, entry.ino, &inode, own)
         except GENERAL:
@@ -172,7 +173,7 @@ cdef class FastPath:
             return None
         if ino == ROOT:
             self._files._root = inode_of(ino, &inode)
-        if known._file is not None and known.size >= 0 and (known.doubts or known.size != <long long>inode.size):
+        if known._file is not None and _is_doubted(known, &inode):
             # the kernel may need another size
             return None
         known.proved = known.kept = True
@@ -617,3 +618,8 @@ cdef Time _time_of(object nanoseconds) except *:
     time.seconds, time.nanoseconds = divmod(nanoseconds, <object>NANOSECONDS)
     time.padding = 0
     return time
+
+
+cdef bint _is_doubted(CachedInode known, InodeItem* inode) noexcept:
+    """Return True for a regular file of which the kernel may have another size, see `kernel_cache.file_size`."""
+    return known.size >= 0 and (known.doubts != 0 or known.size != <long long>inode.size)

@@ -41,8 +41,6 @@ AUTO_INVAL_DATA = 1 << 12
 
 Useless if the kernel is told which pages to drop: when the lock of the file is revoked.
 """
-EXPLICIT_INVAL_DATA = 1 << 25
-"""The kernel keeps the pages of a file whose size has changed.  Its own invalidation would block on locked pages."""
 
 UNWANTED = 0 if KNOWS_PAGES else ASYNC_DIO
 WANTED = DONT_MASK | PARALLEL_DIROPS | (HANDLE_KILLPRIV_V2 if KNOWS_PAGES else 0)
@@ -79,9 +77,9 @@ async def negotiate_init(fuse: int, *, keeps_pages: bool) -> bool:
                     await trio.lowlevel.wait_readable(kernel)
                     ours.send(os.read(kernel, _LARGEST))
                     await trio.lowlevel.wait_readable(ours)
-                    answer = with_flags(ours.recv(_LARGEST), WANTED, without=UNWANTED)
-                    if keeps_pages:
-                        answer = with_flags(answer, EXPLICIT_INVAL_DATA, without=AUTO_INVAL_DATA)
+                    answer = with_flags(
+                        ours.recv(_LARGEST), WANTED, without=UNWANTED | (AUTO_INVAL_DATA if keeps_pages else 0)
+                    )
                     os.write(kernel, with_background(answer, MAX_BACKGROUND))
                     is_connected = True
                 nursery.cancel_scope.cancel()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -61,18 +62,31 @@ def has_ended(tid: int) -> bool:
 
 def blocked_threads() -> set[BlockedThread]:
     """Return the threads that sleep uninterruptibly, except those that wait for a page and can be killed.  Blocks."""
-    found = set()
+    # readers wait for pages killably, writers do not: that shows when a fatal signal has no effect
+    return {
+        thread
+        for thread in _sleeping()
+        if not _waits_for_page(thread.tid) or pending_signal(thread.tid) is PendingSignal.FATAL
+    }
+
+
+def page_waiters() -> list[BlockedThread]:
+    """Return the threads that wait for a locked page of any file.  Blocks."""
+    return [thread for thread in _sleeping() if _waits_for_page(thread.tid)]
+
+
+def _sleeping() -> Iterator[BlockedThread]:
     for pid in filter(str.isdigit, _names("/proc")):
         for tid in map(int, _names(f"/proc/{pid}/task")):
             status = _read(tid, "status")
-            if b"\nState:\tD" not in status:
-                continue
-            # readers wait for pages killably, writers do not: that shows when a fatal signal has no effect
-            place = _read(tid, "wchan")
-            if (b"folio" not in place and b"page" not in place) or pending_signal(tid) is PendingSignal.FATAL:
+            if b"\nState:\tD" in status:
                 switches = b"".join(line for line in status.splitlines() if b"ctxt_switches" in line)
-                found.add(BlockedThread(tid, switches, system_call(tid)))
-    return found
+                yield BlockedThread(tid, switches, system_call(tid))
+
+
+def _waits_for_page(tid: int) -> bool:
+    place = _read(tid, "wchan")
+    return b"folio" in place or b"page" in place
 
 
 def _names(directory: str) -> list[str]:

@@ -131,9 +131,7 @@ async def fail_waiting(call: Call) -> Answer:
     if not count:
         return {"waiters": 0}
     first, last = offset // BLOCK_SIZE, (offset + count - 1) // BLOCK_SIZE
-    found = call.operating.staging.waiters.fail(ino, first, last, Waits(ops), number)
-    call.operating.cache.pages.wake_waiters(ino)
-    return {"waiters": found}
+    return {"waiters": await call.operating.staging.fail(ino, first, last, Waits(ops), number)}
 
 
 @asynccontextmanager

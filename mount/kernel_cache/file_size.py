@@ -12,6 +12,10 @@ While the size is in doubt or is not that of the file, no READ for the page cach
 file is answered.  Their handlers hold the lock of the file and call `confirm`, which *probes*: a thread of this process
 looks the file up under a name that only this thread can resolve, and reads the size that the kernel has afterwards.  A
 file whose size no other mount changes needs a probe only after a truncate.
+
+When the kernel takes a new size it clears the last page behind it, as soon as that page is unlocked.  Bytes that were
+written meanwhile would read as zeros.  So while a READ waits and the file is open for writing, the kernel is made to
+ignore the size in lookups, and gets it from a SETATTR: that holds the inode lock, which excludes writes.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ import trio
 
 from scoutfs.files.inode import Inode
 from scoutfs.mount.fuse.notify import Notifications
-from scoutfs.mount.kernel_cache.inode_state import CachedInode
+from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState
 
 PROBE_TIMEOUT = 0.25
 """Seconds for which a lock is held for probes: the request that makes the kernel ignore them may need another mode."""
@@ -37,6 +41,8 @@ PROBE_INTERVAL = 0.004
 A probe that brings a smaller size blocks on the pages behind it, which a pending READ keeps locked.  The next one finds
 the new size and does not block.
 """
+ORDERED_TIMEOUT = 0.06
+"""Seconds after which a lookup brings the size if the inode lock is not to be had: its holder blocks on the READ."""
 
 
 @dataclass(slots=True)
@@ -44,12 +50,14 @@ class _Probe:
     """Probe of a file.
 
     inode: the file, as it was when the probes began
+    is_late: it has started after `ORDERED_TIMEOUT`
     size, doubts: those of the `CachedInode` at the last reply to the probe; no size before the first
     is_applied: the kernel has received a reply that it cannot ignore
     has_ended: its name is not resolved any more
     """
 
     inode: Inode
+    is_late: bool
     size: int | None = None
     doubts: int = 0
     is_applied: bool = False
@@ -128,16 +136,24 @@ class FileSizeCoherency:
             with trio.move_on_after(PROBE_TIMEOUT):
                 async with trio.open_nursery() as nursery:
                     # A write changes the kernel's size when it ends, and makes it ignore replies.
-                    locks_inode, pause = file.write_end > 0, PROBE_INTERVAL
+                    locks_inode, pause = file.write_end > 0 or _needs_order(file), PROBE_INTERVAL
                     while True:
-                        nursery.start_soon(self._probe, inode, locks_inode, nursery.cancel_scope)
+                        probe = _Probe(inode, is_late=pause > ORDERED_TIMEOUT)
+                        nursery.start_soon(self._probe, probe, locks_inode, nursery.cancel_scope)
                         await trio.sleep(pause)
                         locks_inode, pause = False, 2 * pause
-            # If the inode lock was not to be had, it belongs to a later call, which blocks on a page of the caller.
-            file.write_end = 0
+            if not file.writes:
+                # the holder of the inode lock, if there is one, blocks on a page of the caller
+                file.write_end = 0
         finally:
             del self._confirming[ino]
             done.set()
+
+    def looked_up(self, ino: int) -> None:
+        """Make the kernel ignore the pending reply to a lookup if a new size in it must not overtake writes."""
+        found = self._known(ino)
+        if found.doubts and found.file is not None and _needs_order(found.file):
+            self._notifications.invalidate_attributes(ino)
 
     def is_probe(self, pid: int) -> bool:
         """Return True for the thread of a probe.  Its requests must not wait for a lock: one is held for them."""
@@ -155,11 +171,13 @@ class FileSizeCoherency:
         probe.size, probe.doubts, probe.is_applied = found.size, found.doubts, locks_inode
         if locks_inode:
             found.contents().write_end = 0
+        elif not probe.is_late or found.contents().writes:
+            self.looked_up(probe.inode.ino)
         return probe.inode._replace(size=found.size)
 
-    async def _probe(self, inode: Inode, locks_inode: bool, probing: trio.CancelScope) -> None:
+    async def _probe(self, probe: _Probe, locks_inode: bool, probing: trio.CancelScope) -> None:
         """Run one probe, and cancel `probing` if the kernel has the size."""
-        probe, found = _Probe(inode), self._known(inode.ino)
+        found = self._known(probe.inode.ino)
         try:
             size = await trio.to_thread.run_sync(
                 self._ask, probe, locks_inode, abandon_on_cancel=True, limiter=self._threads
@@ -183,3 +201,8 @@ class FileSizeCoherency:
             return self._notifications.probe_size(b"size-%d" % thread, locks_inode, probe.end)
         finally:
             del self._probes[thread]
+
+
+def _needs_order(file: FileState) -> bool:
+    """Return True if the kernel would apply a new size late, on a locked page, while the file can be written."""
+    return file.changers > 0 and bool(file.reading or file.staging)

@@ -120,17 +120,18 @@ class FileState:
     page_start, page_end: range that contains all cached pages
     reading: ranges of pending reads, whose pages are locked and hold no data yet
     writing: ranges of pending writes, whose pages may be locked
-    staging: ranges whose requests wait until offline data is staged
+    staging: ranges whose requests wait until offline data is staged, or until the kernel has the size
     unwritten: ranges of writes that are not finished
     moves: number of times that blocks were moved, which the inode need not show
     write_end: end of the last write, to which the kernel may yet extend its size; 0 if it has certainly done so
     size_of_pages: end of the file in the cached pages while a direct write extends it, otherwise None
+    writes: number of WRITE requests of programs that wait in this mount
     failed_writer: thread whose write with O_DIRECT has failed last, or 0
     lookers: threads that have looked the file up while a request waits for staging, see `readwrite.staging`
     """
 
     def __init__(self) -> None:
-        self.opens = self.writers = self.changers = self.failed_writer = 0
+        self.opens = self.writers = self.changers = self.writes = self.failed_writer = 0
         self.moves = self.page_start = self.page_end = self.write_end = 0
         self.reading: tuple[tuple[int, int], ...] = ()
         self.writing: tuple[tuple[int, int], ...] = ()

@@ -247,7 +247,9 @@ class KernelInodeCache:
 
         generation: see `attribute_timeout`
         """
-        return self.remember(inode.ino).replied(inode), self.attribute_timeout(inode.ino, generation, named=False)
+        size = self.remember(inode.ino).replied(inode)
+        self.sizes.looked_up(inode.ino)
+        return size, self.attribute_timeout(inode.ino, generation, named=False)
 
     def introduced(self, dir_ino: int, ino: int, *, keeps: bool) -> None:
         """Record that a reply has a dentry in the directory `dir_ino`.

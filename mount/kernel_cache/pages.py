@@ -304,9 +304,9 @@ class PageCacheInvalidator:
 
     @contextmanager
     def staging(self, ino: int, start: int, end: int) -> Iterator[None]:
-        """Exclude bytes from invalidation: a request keeps their pages locked until offline data is staged.
+        """Exclude bytes from invalidation: a request keeps their pages locked until something else has happened.
 
-        Another mount can stage the data only after it has the lock.
+        That is the staging of offline data, for which another mount needs the lock, or a probe of the size.
         """
         file = self._known(ino).contents()
         file.staging += ((start, end),)

@@ -175,17 +175,32 @@ class ReadWriteOpenFile:
         return bool(flags & os.O_APPEND), bool(flags & os.O_DSYNC), self.direct_io or bool(flags & os.O_DIRECT)
 
     async def _write_online(self, offset: int, data: Buffer, *, pages: bool, appends: bool, direct: bool) -> int:
+        file = self._runner.cache.known(self.ino).contents()
+        file.writes += not pages
+        try:
+            if direct:
+                return await self._write_direct(offset, data, appends=appends)
+            return await self._write_pages(offset, data, pages=pages, appends=appends)
+        finally:
+            file.writes -= not pages
+
+    async def _write_direct(self, offset: int, data: Buffer, *, appends: bool) -> int:
+        cache, this = self._runner.cache, object()
+        try:
+            done = await self._write(self._runner.client, offset, data, past=this, appends=appends)
+        except BaseException:
+            # nothing was written, though a failed attempt may have recorded the range
+            cache.pages.past.dropped(self.ino, this)
+            raise
+        if appends and cache.known(self.ino).doubts:
+            # the kernel is about to extend its size from a stale offset, which would expose pages of zeros
+            with trio.CancelScope(shield=True):
+                await cache.pages.drop(self.ino)
+        await cache.pages.invalidate_older_pages(self.ino, this)
+        return done
+
+    async def _write_pages(self, offset: int, data: Buffer, *, pages: bool, appends: bool) -> int:
         cache = self._runner.cache
-        if direct:
-            this = object()
-            try:
-                done = await self._write(self._runner.client, offset, data, past=this, appends=appends)
-            except BaseException:
-                # nothing was written, though a failed attempt may have recorded the range
-                cache.pages.past.dropped(self.ino, this)
-                raise
-            await cache.pages.invalidate_older_pages(self.ino, this)
-            return done
         start, end = _whole_blocks(offset, len(data))
         cache.known(self.ino).add_pages(start, end)
         try:
@@ -261,12 +276,19 @@ class ReadWriteOpenFile:
         for _ in range(attempts):
             await cache.pages.wait_for_pending_writes(self.ino, start, end)
             async with cache.pages.locked(self.ino, start, end) as held:
-                cache.known(self.ino).add_pages(start, end)
+                found = cache.known(self.ino)
+                has_writers = found.has_writers
+                found.add_pages(start, end)
                 with suppress(_UnconfirmedSize):
                     return await self._read(held, offset, size, pages=True)
-                await cache.sizes.confirm(self._inode)
-                with suppress(_UnconfirmedSize):
-                    return await self._read(held, offset, size, pages=True)
+                # the probes may wait for a write that invalidates pages
+                with cache.pages.staging(self.ino, start, end):
+                    await cache.sizes.confirm(self._inode)
+                # a new writer needs another mode of the lock
+                if has_writers or not found.has_writers:
+                    found.add_pages(start, end)
+                    with suppress(_UnconfirmedSize):
+                        return await self._read(held, offset, size, pages=True)
         raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
     async def _read(self, held: HeldLock, offset: int, size: int, *, pages: bool) -> Buffer:

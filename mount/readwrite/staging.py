@@ -19,7 +19,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import nullcontext
 from itertools import islice
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -33,7 +33,7 @@ from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
-from scoutfs.mount.host.threads import BlockedThread, blocked_threads, system_call
+from scoutfs.mount.host.threads import BlockedThread, blocked_threads, is_in_page_fault, page_waiters, system_call
 from scoutfs.mount.kernel_cache.inode_state import FileState
 from scoutfs.mount.kernel_cache.inodes import NAMES_PATIENCE, KernelInodeCache
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waiter, Waits
@@ -48,6 +48,11 @@ LOOKERS_MAX = LINKS_MAX = 1000
 Result = TypeVar("Result")
 
 
+class _Failure(NamedTuple):
+    blocks: range
+    number: int
+
+
 class StagingWaits:
     """Requests of a mount that wait for offline data.  To be used in one event loop."""
 
@@ -55,6 +60,10 @@ class StagingWaits:
         self._client, self._cache, self._log = client, cache, log
         self.waiters = DataWaiters()
         self._watched: dict[int, FileState] = {}
+        self._failed: dict[int, dict[int, _Failure]] = {}
+        """Errors for the next requests of threads, by watched file."""
+        self._yielding: set[int] = set()
+        """Files on which the last search has found a blocked thread that is no writer."""
         self._watch_begun = trio.Event()
 
     async def once_staged(self, op: Waits, locks: KernelLocks, attempt: Callable[[], Awaitable[Result]]) -> Result:
@@ -68,9 +77,10 @@ class StagingWaits:
                 try:
                     return await attempt()
                 except OfflineError as error:
-                    if waiter is None:
+                    if waiter is None and error.ino not in self._yielding:
                         self._log(logging.WARNING, f"{error}; a request is blocked until the data is staged")
                     waiter = self.waiters.add(error, op, locks, waiter)
+                self._fail_early(waiter)
                 # staging through another mount needs the lock, whose revocation must not block on these pages
                 with nullcontext() if locks.pages is None else pages.staging(waiter.ino, *locks.pages):
                     await self._watch(waiter)
@@ -81,6 +91,20 @@ class StagingWaits:
                 if locks.pages is not None and op is not Waits.READ:
                     # they were left out when the lock was revoked
                     pages.invalidate_after_reply(waiter.ino, *locks.pages)
+
+    async def fail(self, ino: int, first: int, last: int, ops: Waits, number: int) -> int:
+        """Fail waiting requests as `DataWaiters.fail` does, and the threads that wait for their pages in the kernel."""
+        file = self._watched.get(ino)
+        if file is not None and ops & Waits.READ:
+            # they send requests of their own when the page is unlocked, and a page fault is tried twice
+            threads = await trio.to_thread.run_sync(page_waiters)
+            tids = [thread.tid for thread in threads] + [
+                waiter.locks.pid for waiter in self.waiters if waiter.ino == ino and is_in_page_fault(waiter.locks.pid)
+            ]
+            self._failed[ino] = dict.fromkeys(tids, _Failure(range(first, last + 1), number))
+        found = self.waiters.fail(ino, first, last, ops, number)
+        self._cache.pages.wake_waiters(ino)
+        return found
 
     def looked_up(self, ino: int, pid: int) -> None:
         """Record that the thread `pid` resolves a name of a watched file."""
@@ -103,12 +127,24 @@ class StagingWaits:
             # a program that has given way usually calls again at once
             for ino in self._watched.keys() - waited_for - {waiter.ino for waiter in self.waiters}:
                 self._watched.pop(ino).lookers = None
+                self._failed.pop(ino, None)
+            self._yielding.clear()
             found, begun = set[BlockedThread](), trio.current_time()
             if self._obstacles():
                 found = await trio.to_thread.run_sync(blocked_threads, abandon_on_cancel=True)
                 pause = max(SCAN_INTERVAL, (trio.current_time() - begun) / SCAN_SHARE)
                 self._give_way(found & before)
             before = found
+
+    def _fail_early(self, waiter: Waiter) -> None:
+        """Raise OSError for a request whose thread was waiting in the kernel when others had to fail."""
+        failed, pid = self._failed.get(waiter.ino, {}), waiter.locks.pid
+        if waiter.op is Waits.READ and pid in failed and waiter.block in failed[pid].blocks:
+            waiter.error = (failed[pid] if is_in_page_fault(pid) else failed.pop(pid)).number
+        elif waiter.locks.inode and waiter.ino in self._yielding:
+            # the blocked thread is behind all writers in the queue of the inode lock
+            waiter.error = errno.EINTR
+        waiter.check()
 
     async def _wait(self, waiter: Waiter) -> None:
         """Wait until the block of a waiter is not offline, or the file has another size.
@@ -156,18 +192,20 @@ class StagingWaits:
             if not waiter.locks.inode and not (waiter.locks.pages and system_call(waiter.locks.pid)[:1].isdigit()):
                 # a page fault cannot fail without SIGBUS
                 continue
-            for thread in blocked:
-                if thread.tid not in callers and (
-                    lookers.get(thread.tid) in (thread.call, b"") or thread.uses_descriptor_of(ino)
-                ):
-                    self._log(
-                        logging.WARNING,
-                        f"inode {ino}: thread {waiter.locks.pid} waits for offline data and blocks thread "
-                        f"{thread.tid}, so its call fails with EINTR; stage the file and try again",
-                    )
-                    waiter.error = errno.EINTR
-                    self._cache.pages.wake_waiters(ino)
-                    break
+            others = [thread for thread in blocked if thread.tid not in callers]
+            by_name = [thread for thread in others if lookers.get(thread.tid) in (thread.call, b"")]
+            thread = next(iter(by_name or (thread for thread in others if thread.uses_descriptor_of(ino))), None)
+            if thread is None:
+                continue
+            if by_name:
+                self._yielding.add(ino)
+            self._log(
+                logging.WARNING,
+                f"inode {ino}: thread {waiter.locks.pid} waits for offline data and blocks thread {thread.tid}, so its "
+                "call fails with EINTR; stage the file and try again",
+            )
+            waiter.error = errno.EINTR
+            self._cache.pages.wake_waiters(ino)
 
 
 def _size_if_offline(items: Items, ino: int, block: int, client: VolumeClient) -> int | None:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import random
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -37,3 +41,36 @@ def test_all_ways_to_read_agree_with_the_model(cluster: Cluster, kind: str, coun
     if done.returncode:
         pytest.fail(done.stdout + done.stderr, pytrace=False)
     assert [mount.read("errors") for mount in mounts] == [""] * count
+
+
+@soak
+def test_readers_get_no_zeros_beside_an_appender_while_another_mount_rewrites(cluster: Cluster):
+    """At the end of an append the kernel extends its size from its own offset, which is stale after the rewrite."""
+    volume = cluster.volume(1, loop=False)
+    mounts = cluster.mount(volume, 0, "wait=30"), cluster.mount(volume, None, "wait=30", name="other")
+    here, there = (mount.directory / "log" for mount in mounts)
+    here.write_bytes(b"x" * 5000)
+    ended, lengths = threading.Event(), random.Random(SEED)
+
+    def append() -> None:
+        with open(here, "ab", buffering=0) as file:
+            while not ended.is_set():
+                file.write(b"a" * lengths.randint(1, 3000))
+
+    def read(reopens: bool) -> None:
+        with open(here, "rb", buffering=0) as file:
+            while not ended.is_set():
+                data = here.read_bytes() if reopens else os.pread(file.fileno(), 1 << 20, 0)
+                assert data.find(0) == -1, f"of {len(data)} bytes"
+
+    with ThreadPoolExecutor(4) as threads:
+        running = [threads.submit(append), *(threads.submit(read, reopens) for reopens in (False, True, True))]
+        try:
+            for _ in range(budget(25, 1000)):
+                there.write_bytes(b"c" * lengths.randint(1, 30_000))
+                # returns when the other mount has had the lock
+                here.stat()
+        finally:
+            ended.set()
+        for thread in running:
+            thread.result()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import signal
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs.ioctl.client import MountedVolume
+from scoutfs.mount.host.threads import blocked_threads, page_waiters
 from tests.budget import SEED, budget, soak
 from tests.mounted.cluster import Cluster, wait_until
 
@@ -157,3 +159,21 @@ def test_a_caught_signal_does_not_end_a_program_in_a_page_fault(archive: Archive
     wait_until(has_waited, "a wait beyond the time after which caught signals interrupt")
     archive.stage(1)
     assert process.wait(TIMEOUT) == 0
+
+
+def test_one_error_of_the_archive_ends_all_programs_that_wait_for_a_page(archive: Archive):
+    processes = [archive.start("private"), *(archive.run(WAITERS[kind], 0) for kind in ("read", "read", "shared"))]
+    pids = {process.pid for process in processes[1:]}
+    wait_until(lambda: pids <= {thread.tid for thread in page_waiters()}, "all to wait")
+    with MountedVolume.at(archive.mounts[0]) as mount:
+        mount.ask("data_wait_err", ino=archive.ino, offset=0, count=1 << 30, ops=1, err=-errno.EIO)
+    assert [process.wait(TIMEOUT) for process in processes] == [-signal.SIGBUS, 2, 2, -signal.SIGBUS]
+
+
+def test_many_waiting_writers_give_way_together(archive: Archive):
+    writers = [archive.start("overwrite"), *(archive.run(WAITERS["overwrite"], 0) for _ in range(40))]
+    pids = {writer.pid for writer in writers}
+    wait_until(lambda: len(pids & {thread.tid for thread in blocked_threads()}) >= 39, "the others to block")
+    assert archive.run("rm f", 0).wait(TIMEOUT) == 0
+    archive.stage(1)
+    assert {writer.wait(TIMEOUT) for writer in writers} == {0}
