@@ -5,8 +5,8 @@ from __future__ import annotations
 import errno
 import os
 from bisect import bisect_left
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing, suppress
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -17,7 +17,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extent_map import read_pieces
 from scoutfs.files.errors import DamagedItem, NoAttribute, NotFound
 from scoutfs.files.filesystem import Filesystem
-from scoutfs.files.inode import Inode
+from scoutfs.files.inode import BLOCK_SIZE, Inode
 from scoutfs.files.namespace.directory import POSITION_END, DirectoryEntry, list_directory, unlisted
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME
 from scoutfs.format.dirent import FIRST_POS, LAST_POS
@@ -30,6 +30,7 @@ from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.fuse.root import RootDirectory, root_directory
 from scoutfs.mount.readonly.erofs import RefusingChanges
+from scoutfs.mount.readonly.file_size import KernelFileSize
 from scoutfs.mount.readonly.open_file import OpenFile
 from scoutfs.mount.readonly.volume_reader import VolumeReader
 from scoutfs.storage.device import DeviceError
@@ -66,6 +67,7 @@ class ReadOnlyFiles(RefusingChanges):
         self._buffers = ReplyBuffers()
         self._prefetcher = Prefetcher(self._buffers, partial(read_pieces, reader.files.volume.data))
         self._versions: dict[int, tuple[int, int, int]] = {}
+        self._sizes: dict[int, KernelFileSize] = {}
 
     @property
     def keeps_listings(self) -> bool:
@@ -81,16 +83,17 @@ class ReadOnlyFiles(RefusingChanges):
             inode = await self._reader.ask(ctx.pid, self._reader.files.lookup, parent, name)
         except NotFound:
             return negative_dentry(self._reader.timeout)
-        return self._entry(inode)
+        return await self._entry(inode)
 
     def forget(self, ino: int, count: int) -> None:
         """Drop the version of an inode that the kernel has evicted with its pages."""
         self._versions.pop(ino, None)
+        self._sizes.pop(ino, None)
 
     async def getattr(self, ino: int, ctx: Any) -> pyfuse3.EntryAttributes:
         if ino == ROOT_INO:
-            return self._entry((await self._last_known_root(ctx.pid)).inode)
-        return self._entry(await self._inode(ino, ctx.pid))
+            return await self._entry((await self._last_known_root(ctx.pid)).inode)
+        return await self._entry(await self._inode(ino, ctx.pid))
 
     async def readlink(self, ino: int, ctx: Any) -> bytes:
         return await self._reader.ask(ctx.pid, self._reader.files.readlink, ino)
@@ -114,10 +117,10 @@ class ReadOnlyFiles(RefusingChanges):
         inode = await self._inode(ino, ctx.pid)
         if not inode.is_regular:
             raise OSError(errno.EISDIR if inode.is_directory else errno.ENXIO, "not a regular file")
-        # with the page cache, a read could block on offline data that the caller has not asked for (spec 06 §11.2)
-        direct_io = inode.offline_blocks > 0
-        file = OpenFile(self._reader, self._buffers, self._prefetcher, inode, ctx.pid, self._log)
-        return file, pyfuse3.FileInfo(direct_io=direct_io, keep_cache=not direct_io and self._is_unchanged(inode))
+        if (kernel_size := self._sizes.get(ino)) is not None:
+            await kernel_size.drop_padding(inode.size)
+        file = OpenFile(self._reader, self._buffers, self._prefetcher, ino, kernel_size, ctx.pid, self._log)
+        return file, pyfuse3.FileInfo(keep_cache=self._is_unchanged(inode))
 
     async def find_data(self, ino: int, offset: int, ctx: Any) -> int | None:
         return await self._reader.ask(ctx.pid, self._reader.files.find_data, ino, offset)
@@ -129,7 +132,7 @@ class ReadOnlyFiles(RefusingChanges):
         inode = await self._inode(ino, ctx.pid)
         if not inode.is_directory:
             raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-        return OpenDirectory(self._reader, ino, ctx.pid, self._report)
+        return OpenDirectory(self._reader, ino, ctx.pid, self._report, self._before_attributes)
 
     async def _last_known_root(self, pid: int) -> RootDirectory:
         try:
@@ -145,12 +148,27 @@ class ReadOnlyFiles(RefusingChanges):
             # the kernel has a stale dentry: ESTALE makes it look up the path again
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE)) from error
 
-    def _entry(self, inode: Inode) -> pyfuse3.EntryAttributes:
+    async def _entry(self, inode: Inode) -> pyfuse3.EntryAttributes:
         if inode.ino >= tree.FIRST_INO:
             raise DamagedItem(
                 f"inode number {inode.ino} is out of range: such numbers belong to the control files of the mount"
             )
+        await self._before_attributes(inode)
         return attributes_of(inode, self._reader.timeout)
+
+    async def _before_attributes(self, inode: Inode) -> None:
+        if inode.ino in self._sizes:
+            await self._sizes[inode.ino].before_attributes(inode.size)
+        elif inode.is_regular and not self._reader.unchanging:
+            self._sizes[inode.ino] = KernelFileSize(inode.ino, inode.size, self._last_byte)
+
+    async def _last_byte(self, ino: int, size: int) -> bytes | None:
+        file = OpenFile(self._reader, self._buffers, self._prefetcher, ino, None, 0, self._log)
+        with closing(file), suppress(ScoutfsError, OSError):
+            # as readahead, which does not wait for offline data
+            rest = bytes(await file.read(size - 1, 2 * BLOCK_SIZE, pages=True))
+            return rest if len(rest) == 1 else None
+        return None
 
     def _is_unchanged(self, inode: Inode) -> bool:
         """Return True if the file has not changed since the last open, so that its cached pages are valid."""
@@ -179,7 +197,15 @@ class _Chunk:
 class OpenDirectory:
     """An open directory; cookies are positions (spec 06 §3.3), so no entry is repeated or missed."""
 
-    def __init__(self, reader: VolumeReader, ino: int, pid: int, report: Report) -> None:
+    def __init__(
+        self,
+        reader: VolumeReader,
+        ino: int,
+        pid: int,
+        report: Report,
+        before_attributes: Callable[[Inode], Awaitable[None]],
+    ) -> None:
+        self._before_attributes = before_attributes
         self._reader, self.ino, self.pid, self._report = reader, ino, pid, report
         self._chunk = _Chunk(0, [], 0)
         self._generation = -1
@@ -198,6 +224,8 @@ class OpenDirectory:
                 count = MOST_LISTED if start else FIRST_LISTED
                 self._chunk = await self._reader.ask(self.pid, self._read, start, count)
             for entry, inode in self._chunk.from_position(start):
+                if inode is not None:
+                    await self._before_attributes(inode)
                 next_pos = min(entry.next_pos, POSITION_END)
                 if not pyfuse3.readdir_reply(token, entry.name, _attributes(entry, inode, timeout), next_pos):
                     return

@@ -6,22 +6,37 @@ import errno
 import logging
 import os
 from collections.abc import Callable
+from typing import NamedTuple
 
 import trio
 
 from scoutfs.files.data.extent_map import ExtentMap, KnownExtents, Piece, read_map, read_pieces
 from scoutfs.files.errors import NotFound, OfflineError
-from scoutfs.files.inode import BLOCK_SIZE, Inode
+from scoutfs.files.inode import BLOCK_SIZE, read_inode
+from scoutfs.files.items import Items
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
+from scoutfs.mount.readonly.file_size import KernelFileSize
 from scoutfs.mount.readonly.volume_reader import VolumeReader
+
+_NO_THREAD = 0
+"""Caller of the queries of a read.  The session interrupts reads: it can tell a page fault, which must not fail."""
+
+
+class _Version(NamedTuple):
+    """State of a file in the roots of `generation`, or in later ones."""
+
+    generation: int
+    size: int
+    extents: KnownExtents
 
 
 class OpenFile:
-    """An open regular file with its inode and known extents in memory: most reads access only the data device.
+    """An open regular file with its size and known extents in memory.
 
-    `pid` is the thread that opened it, because pyfuse3 does not pass on the caller of a read.
+    pid: thread that opened it
+    kernel_size: None if no mount is expected to change the file
     """
 
     def __init__(
@@ -29,46 +44,53 @@ class OpenFile:
         reader: VolumeReader,
         buffers: ReplyBuffers,
         prefetcher: Prefetcher,
-        inode: Inode,
+        ino: int,
+        kernel_size: KernelFileSize | None,
         pid: int,
         log: Callable[[int, str], None],
     ) -> None:
-        self._reader, self._buffers, self._inode, self.pid, self._log = reader, buffers, inode, pid, log
-        self.ino, self._prefetcher = inode.ino, prefetcher
-        self._generation = reader.generation
-        self._extents = KnownExtents()
+        self._reader, self._buffers, self.pid, self._log = reader, buffers, pid, log
+        self.ino, self._prefetcher, self._kernel_size = ino, prefetcher, kernel_size
+        self._version = _Version(-1, 0, KnownExtents())
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0) -> Buffer:
         """Return up to `size` bytes from `offset` on, fewer only at the end of the file; holes are zeros.
 
-        The data is valid until the next call of this method for any file.
+        The data is valid until the next call of this method for any file.  `pages`: it is for the page cache.
 
-        Offline data blocks the read as in the original (spec 06 §5.8), until another mount has staged it or the thread
-        that opened the file is interrupted.  Raises OfflineError if no mount can stage it.
+        Offline data blocks the read as in the original (spec 06 §5.8), until another mount has staged it.  Raises
+        OfflineError for readahead, and if no mount can stage it; OSError (EAGAIN) as `KernelFileSize` does.
         """
+        reader, kernel_size = self._reader, self._kernel_size if pages else None
+        in_flight = kernel_size.in_flight if kernel_size else 0
+        first, skipped = divmod(offset, BLOCK_SIZE)
         while True:
-            generation = await self._reader.fresh(self.pid)
-            if generation != self._generation:
-                await self._reload(generation)
-            stop = min(offset + size, self._inode.size)
-            if stop <= offset:
-                return b""
-            first, last = offset // BLOCK_SIZE, (stop - 1) // BLOCK_SIZE
-            extents = self._extents
-            known = extents.find(first, last)
-            if known is None:
-                known = await self._reader.ask(self.pid, self._read_map, first, last, extents.ahead(first))
-                extents.add(known)
+            generation = await reader.fresh(_NO_THREAD)
             try:
-                pieces = known.pieces(first, last)
+                version, known, pieces, length = await self._locate(generation, offset, size)
+                buffer = None
+                if known is not None and (length > len(ZEROS) or any(piece.blkno for piece in pieces)):
+                    view = FileView(version.generation, known, version.size)
+                    buffer = await self._prefetcher.take(self, view, first, pieces) or await self._read_pieces(pieces)
+                    if not reader.unchanging:
+                        # no lock keeps the blocks, but they are reused only after the commit that frees them
+                        version, _, *now = await self._locate(await reader.latest(), offset, size)
+                        if now != [pieces, length]:
+                            continue
             except OfflineError as error:
-                await self._wait_for_staging(error, generation)
+                # after failed readahead, the kernel requests the pages that a caller needs, one by one
+                if reader.unchanging or (pages and size > BLOCK_SIZE):
+                    raise
+                self._log(logging.WARNING, f"{error}; read blocked until another mount stages them")
+                await reader.wait_for_change(_NO_THREAD, generation)
                 continue
-            skipped, length = offset - first * BLOCK_SIZE, stop - offset
-            if len(pieces) == 1 and not pieces[0].blkno and length <= len(ZEROS):
+            if kernel_size is not None:
+                if length < size and version.generation != reader.generation:
+                    # the kernel may have received a later size
+                    continue
+                kernel_size.before_pages(version.size, offset, size, in_flight)
+            if buffer is None:
                 return ZEROS[:length]
-            view = FileView(generation, known, self._inode.size)
-            buffer = await self._prefetcher.take(self, view, first, pieces) or await self._read_pieces(pieces)
             self._buffers.hand_out(buffer)
             return buffer[skipped : skipped + length]
 
@@ -82,10 +104,44 @@ class OpenFile:
         """Drop prefetched data."""
         self._prefetcher.forget(self)
 
-    def _read_map(self, first: int, last: int, ahead: int) -> ExtentMap:
+    async def _locate(
+        self, generation: int, offset: int, size: int
+    ) -> tuple[_Version, ExtentMap | None, list[Piece], int]:
+        """Return the version of the file, and the map, pieces and length of a byte range.  Raises OfflineError."""
+        reader, version = self._reader, self._version
+        if version.generation < generation:
+            try:
+                inode = await reader.ask(_NO_THREAD, reader.files.inode, self.ino)
+            except NotFound as error:
+                raise OSError(errno.ESTALE, os.strerror(errno.ESTALE)) from error
+            self._version = version = _Version(generation, inode.size, KnownExtents())
+        stop = min(offset + size, version.size)
+        if stop <= offset:
+            return version, None, [], 0
+        first, last = offset // BLOCK_SIZE, (stop - 1) // BLOCK_SIZE
+        known = version.extents.find(first, last)
+        if known is None:
+            current, known = await reader.ask(_NO_THREAD, self._read_map, first, last, version.extents.ahead(first))
+            if current != version.size:
+                # the map is from later roots: blocks that a truncation has freed would look like a hole
+                self._version = _Version(generation, current, KnownExtents())
+                self._version.extents.add(known)
+                return await self._locate(generation, offset, size)
+            version.extents.add(known)
+        return version, known, known.pieces(first, last), stop - offset
+
+    def _read_map(self, first: int, last: int, ahead: int) -> tuple[int, ExtentMap]:
+        """Return the size of the file and a map, both from the same roots."""
         files = self._reader.files
         blocks = files.volume.data.size // BLOCK_SIZE
-        return files.forest.run(lambda items: read_map(items, self._inode.ino, blocks, first, last, ahead))
+
+        def read(items: Items) -> tuple[int, ExtentMap]:
+            inode = read_inode(items, self.ino, files.volume.fmt_vers)
+            if inode is None:
+                raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+            return inode.size, read_map(items, self.ino, blocks, first, last, ahead)
+
+        return files.forest.run(read)
 
     async def _read_pieces(self, pieces: list[Piece]) -> memoryview:
         """Return a buffer that begins with the blocks of the pieces."""
@@ -99,16 +155,3 @@ class OpenFile:
                 read_pieces, device, pieces, contents, limiter=self._reader.data_threads, abandon_on_cancel=True
             )
         return buffer
-
-    async def _reload(self, generation: int) -> None:
-        try:
-            self._inode = await self._reader.ask(self.pid, self._reader.files.inode, self._inode.ino)
-        except NotFound as error:
-            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE)) from error
-        self._generation, self._extents = generation, KnownExtents()
-
-    async def _wait_for_staging(self, error: OfflineError, generation: int) -> None:
-        if self._reader.unchanging:
-            raise error
-        self._log(logging.WARNING, f"{error}; read blocked until another mount stages them")
-        await self._reader.wait_for_change(self.pid, generation)

@@ -1,7 +1,8 @@
 """Queries of the files of a volume from an event loop.
 
 Queries that the cache can answer run immediately; the others run in a worker thread, one at a time.  The roots are
-polled at most once a second, when a query needs them: from a server, or from the super block for a mount without one.
+polled once a second if a query needs them, and after reads of file data: from a server, or from the super block for a
+mount without one.
 """
 
 from __future__ import annotations
@@ -83,6 +84,10 @@ class VolumeReader:
         self._roots: Roots | None = None
         self._given: Roots | None = None
         self._poll_at = 0.0
+        self._fetches = 0
+        """Number of requests for roots that were begun."""
+        self._answered = 0
+        """Value of `_fetches` for the latest request that was answered."""
         self._inline = False
         self._asker = 0
         self._turn = trio.CapacityLimiter(1)
@@ -149,6 +154,14 @@ class VolumeReader:
             await self._renew(pid)
         return self.generation
 
+    async def latest(self) -> int:
+        """Return the generation of roots that were requested after this call; concurrent callers share a request."""
+        begun = self._fetches
+        async with self._polling:
+            if self._answered <= begun:
+                await self._fetch()
+        return self.generation
+
     async def wait_for_change(self, pid: int, generation: int) -> None:
         """Wait until the generation is no longer `generation`.  Raises OSError (EINTR)."""
 
@@ -174,7 +187,9 @@ class VolumeReader:
                 await self._fetch()
 
     async def _fetch(self) -> Roots:
+        self._fetches = number = self._fetches + 1
         roots = await self._source.roots()
+        self._answered = max(self._answered, number)
         self._poll_at = trio.current_time() + LOOK_INTERVAL
         if self._roots is None:
             self._roots = roots

@@ -163,10 +163,10 @@ async def test_pages_stay_cached_until_the_contents_change(volume, autojump_cloc
     assert (await always.open(ino, os.O_RDONLY, CALLER)).keep_cache
 
 
-async def test_files_with_offline_data_bypass_the_page_cache(volume):
+async def test_offline_data_cannot_be_read_without_a_cluster(volume):
     operations = make(volume).operations
     info = await operations.open(await found(operations, "archive/rel_mid"), os.O_RDONLY, CALLER)
-    assert (info.direct_io, info.keep_cache) == (True, False)
+    assert (info.direct_io, info.keep_cache) == (False, True)
     await refused(errno.ENODATA, operations.read(info.fh, 0, 65536))
 
 

@@ -219,3 +219,16 @@ async def test_waiting_for_a_change(autojump_clock):
     world.interrupted.add(7)
     with pytest.raises(OSError, match="Interrupted"):
         await world.reader.wait_for_change(7, 1)
+
+
+async def test_latest_roots_come_from_a_later_request_that_is_shared(autojump_clock):
+    world = World()
+    world.source.answer = None
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(world.reader.latest)
+        await trio.sleep(0.1)
+        for _ in range(5):
+            nursery.start_soon(world.reader.latest)
+        await trio.sleep(0.1)
+        world.source.answer = world.roots
+    assert world.source.asked == 2
