@@ -114,20 +114,25 @@ def test_a_mount_without_a_cluster_writes_nothing_and_needs_no_server(built: Bui
     devices = [built.volume.device, str(built.volume.metadev)]
     for device in devices:
         os.chmod(device, 0o444)
-    before = [(os.stat(device).st_mtime_ns, os.stat(device).st_blocks) for device in devices]
+
+    def states() -> list[tuple[int, int]]:
+        return [(os.stat(device).st_mtime_ns, os.stat(device).st_blocks) for device in devices]
+
+    before = states()
     mount = built.mount("ro", "norecovery", "wait=5")
     assert mount.read("pids").split() == ["mount", str(mount.pids["mount"])]
     assert (mount.read("connection"), mount.read("waiting")) == ("server none\nterm 0\n", "")
     assert os.statvfs(mount.directory).f_blocks > 0
     with pytest.raises(OSError, match=os.strerror(errno.EROFS)):
         (mount.directory / "new").touch()
-    assert built.cluster.records() == []
+    assert (built.cluster.records(), states()) == ([], before)
     # a cluster can mount the same volume at the same time
     member = built.mount(FAST, "wait=20", slot=0)
     assert os.listdir(member.directory) == os.listdir(mount.directory) == ["f"]
     member.umount()
+    before = states()
     mount.umount()
-    assert [(os.stat(device).st_mtime_ns, os.stat(device).st_blocks) for device in devices[:1]] == before[:1]
+    assert states()[:1] == before[:1]
 
 
 def test_a_remount_cannot_join_the_cluster(built: Built):

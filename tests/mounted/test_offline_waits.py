@@ -149,7 +149,7 @@ def test_the_file_and_its_names_can_be_changed_beside_a_waiter(archive: Archive)
 def test_a_caught_signal_does_not_end_a_program_in_a_page_fault(archive: Archive):
     timer = "import signal; signal.signal(signal.SIGALRM, lambda *_: None); signal.setitimer(0, 0.01, 0.01); "
     archive.start("read").kill()
-    process = archive.run([sys.executable, "-ISc", timer + _MAP % ("rb", "PRIVATE", 1)], 0)
+    process = archive.run([sys.executable, "-ISc", timer + _MAP % ("rb", "PRIVATE", 1) + "; signal.alarm(0)"], 0)
     requests = archive.mounts[0] / ".scoutfs" / "requests"
 
     def has_waited() -> bool:

@@ -61,7 +61,8 @@ async def test_a_mount_is_recorded_before_its_greeting_response_and_removed_befo
 async def test_a_mount_that_does_not_reconnect_is_fenced_and_reclaimed(autojump_clock: MockClock) -> None:
     volume = memory_volume()
     async with serving(volume=volume) as world:
-        one, two = [await world.mounted(rid, OTHER) for rid in (1, 2)]
+        # a volume of 128 MiB has no room for a second mount that is no member
+        one, two = await world.mounted(1, OTHER), await world.mounted(2)
         for peer in (one, two):
             trees = LogTrees.parse((await peer.call(Command.GET_LOG_TREES)).payload)
             assert trees.data_avail.total_len > 0
