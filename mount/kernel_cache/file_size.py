@@ -34,7 +34,7 @@ from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState
 PROBE_TIMEOUT = 0.25
 """Seconds for which a lock is held for probes: the request that makes the kernel ignore them may need another mode."""
 ATTEMPTS = 8
-"""Number of times that a request takes the lock for probes, before it gives up."""
+"""Number of times that the probes of a request may time out, before it gives up."""
 PROBE_INTERVAL = 0.004
 """Seconds until the second probe starts; doubled for each further one.
 
@@ -70,11 +70,14 @@ class _Probe:
 class FileSizeCoherency:
     """Tracking of the sizes that the kernel uses.  To be used in one event loop.
 
-    `known` returns the state of an inode and creates it if there is none.
+    known: returns the state of an inode and creates it if there is none
+    generation: returns that of the lock of an inode, 0 while the lock is being revoked
     """
 
-    def __init__(self, known: Callable[[int], CachedInode], notifications: Notifications) -> None:
-        self._known, self._notifications = known, notifications
+    def __init__(
+        self, known: Callable[[int], CachedInode], generation: Callable[[int], int], notifications: Notifications
+    ) -> None:
+        self._known, self._generation, self._notifications = known, generation, notifications
         self._confirming: dict[int, trio.Event] = {}
         self._probes: dict[int, _Probe] = {}
         """Running probes by thread ID."""
@@ -119,21 +122,22 @@ class FileSizeCoherency:
 
     # -- probes --------------------------------------------------------------------------------------------------------
 
-    async def confirm(self, inode: Inode) -> None:
+    async def confirm(self, inode: Inode) -> bool:
         """Try for `PROBE_TIMEOUT` to make the kernel use the size of an inode that was just read under its lock.
 
-        The caller holds the lock meanwhile.  Then it reads the inode again and calls `is_confirmed`.
+        The caller holds the lock meanwhile.  Then it reads the inode again and calls `is_confirmed`.  Returns True after
+        a timeout; the probes also end if the lock has to be released first.
         """
         ino = inode.ino
         if ino in self._confirming:
             await self._confirming[ino].wait()
-            return
+            return False
         found = self._known(ino)
         found.expect_size(inode.size)
         file = found.contents()
         self._confirming[ino] = done = trio.Event()
         try:
-            with trio.move_on_after(PROBE_TIMEOUT):
+            with trio.move_on_after(PROBE_TIMEOUT) as timeout:
                 async with trio.open_nursery() as nursery:
                     # A write changes the kernel's size when it ends, and makes it ignore replies.
                     locks_inode, pause = file.write_end > 0 or _needs_order(file), PROBE_INTERVAL
@@ -142,9 +146,14 @@ class FileSizeCoherency:
                         nursery.start_soon(self._probe, probe, locks_inode, nursery.cancel_scope)
                         await trio.sleep(pause)
                         locks_inode, pause = False, 2 * pause
-            if not file.writes:
+                        if file.writes and not self._generation(ino):
+                            # the writer holds the inode lock and waits for the next grant
+                            nursery.cancel_scope.cancel()
+                            break
+            if timeout.cancelled_caught and not file.writes:
                 # the holder of the inode lock, if there is one, blocks on a page of the caller
                 file.write_end = 0
+            return timeout.cancelled_caught
         finally:
             del self._confirming[ino]
             done.set()

@@ -159,11 +159,10 @@ class FileLookup:
         If the kernel does not take the size, only reads through the page cache fail.
         """
         ino, sizes, fmt_vers = inode.ino, self._cache.sizes, self._client.fmt_vers
-        for _ in range(ATTEMPTS):
-            if not inode.is_regular or sizes.is_confirmed(inode):
-                break
+        attempts = ATTEMPTS
+        while attempts and inode.is_regular and not sizes.is_confirmed(inode):
             async with self._client.locked(read_lock(ino)) as held:
-                await sizes.confirm(_existing(ino, await held.ask(read_inode, ino, fmt_vers)))
+                attempts -= await sizes.confirm(_existing(ino, await held.ask(read_inode, ino, fmt_vers)))
                 inode = _existing(ino, await held.ask(read_inode, ino, fmt_vers))
         return inode
 

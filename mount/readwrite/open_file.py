@@ -273,7 +273,7 @@ class ReadWriteOpenFile:
     async def _read_pages(self, offset: int, size: int, attempts: int = ATTEMPTS) -> Buffer:
         """Read for the page cache, once the kernel has the size.  Raises OSError (EAGAIN) if it does not take it."""
         cache, (start, end) = self._runner.cache, _whole_blocks(offset, size)
-        for _ in range(attempts):
+        while attempts:
             await cache.pages.wait_for_pending_writes(self.ino, start, end)
             async with cache.pages.locked(self.ino, start, end) as held:
                 found = cache.known(self.ino)
@@ -283,7 +283,7 @@ class ReadWriteOpenFile:
                     return await self._read(held, offset, size, pages=True)
                 # the probes may wait for a write that invalidates pages
                 with cache.pages.staging(self.ino, start, end):
-                    await cache.sizes.confirm(self._inode)
+                    attempts -= await cache.sizes.confirm(self._inode)
                 # a new writer needs another mode of the lock
                 if has_writers or not found.has_writers:
                     found.add_pages(start, end)
