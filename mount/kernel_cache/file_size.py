@@ -78,7 +78,7 @@ class FileSizeCoherency:
         self, known: Callable[[int], CachedInode], generation: Callable[[int], int], notifications: Notifications
     ) -> None:
         self._known, self._generation, self._notifications = known, generation, notifications
-        self._confirming: dict[int, trio.Event] = {}
+        self._confirming: dict[int, tuple[trio.Event, trio.CancelScope]] = {}
         self._probes: dict[int, _Probe] = {}
         """Running probes by thread ID."""
         # a blocked probe ends only after a later one has succeeded
@@ -125,38 +125,50 @@ class FileSizeCoherency:
     async def confirm(self, inode: Inode) -> bool:
         """Try for `PROBE_TIMEOUT` to make the kernel use the size of an inode that was just read under its lock.
 
-        The caller holds the lock meanwhile.  Then it reads the inode again and calls `is_confirmed`.  Returns True after
-        a timeout; the probes also end if the lock has to be released first.
+        The caller holds the lock meanwhile.  Then it reads the inode again and calls `is_confirmed`.  Returns True
+        after a timeout; the probes also end if the lock has to be released first.
         """
         ino = inode.ino
         if ino in self._confirming:
-            await self._confirming[ino].wait()
-            return False
+            done, timeout = self._confirming[ino]
+            await done.wait()
+            return timeout.cancelled_caught
         found = self._known(ino)
         found.expect_size(inode.size)
         file = found.contents()
-        self._confirming[ino] = done = trio.Event()
+        file.probed_size = None
+        self._confirming[ino] = done, timeout = trio.Event(), trio.move_on_after(PROBE_TIMEOUT)
         try:
-            with trio.move_on_after(PROBE_TIMEOUT) as timeout:
+            with timeout:
                 async with trio.open_nursery() as nursery:
-                    # A write changes the kernel's size when it ends, and makes it ignore replies.
-                    locks_inode, pause = file.write_end > 0 or _needs_order(file), PROBE_INTERVAL
+                    pause, ordered = PROBE_INTERVAL, None
                     while True:
                         probe = _Probe(inode, is_late=pause > ORDERED_TIMEOUT)
-                        nursery.start_soon(self._probe, probe, locks_inode, nursery.cancel_scope)
+                        # A write changes the kernel's size when it ends, and makes it ignore replies.
+                        if (ordered is None or ordered.has_ended) and (file.write_end or _needs_order(file)):
+                            ordered = probe
+                        nursery.start_soon(self._probe, probe, probe is ordered, nursery.cancel_scope)
                         await trio.sleep(pause)
-                        locks_inode, pause = False, 2 * pause
+                        pause *= 2
                         if file.writes and not self._generation(ino):
                             # the writer holds the inode lock and waits for the next grant
                             nursery.cancel_scope.cancel()
                             break
-            if timeout.cancelled_caught and not file.writes:
-                # the holder of the inode lock, if there is one, blocks on a page of the caller
+            if timeout.cancelled_caught and not (file.writes or file.reading or file.staging):
+                # nothing delays the last write, so the inode lock belongs to a later call, such as lseek(2)
                 file.write_end = 0
             return timeout.cancelled_caught
         finally:
             del self._confirming[ino]
             done.set()
+
+    def awaits_write(self, inode: Inode) -> bool:
+        """Return True if the kernel may yet extend its size beyond that of a file, at the end of a write."""
+        return self._known(inode.ino).contents().write_end > inode.size
+
+    def is_taken(self, inode: Inode) -> bool:
+        """Return True if the last probe has found the size of a file, even if the file `awaits_write`."""
+        return self._known(inode.ino).contents().probed_size == inode.size
 
     def looked_up(self, ino: int) -> None:
         """Make the kernel ignore the pending reply to a lookup if a new size in it must not overtake writes."""
@@ -193,6 +205,7 @@ class FileSizeCoherency:
             )
         finally:
             probe.end()
+        found.contents().probed_size = size
         # Without any request the mount point is gone or covered.  What is left is the kernel's own handling of replies.
         if probe.size is None or (
             probe.doubts == found.doubts

@@ -124,6 +124,7 @@ class FileState:
     unwritten: ranges of writes that are not finished
     moves: number of times that blocks were moved, which the inode need not show
     write_end: end of the last write, to which the kernel may yet extend its size; 0 if it has certainly done so
+    probed_size: result of the last probe of the kernel's size, or None
     size_of_pages: end of the file in the cached pages while a direct write extends it, otherwise None
     writes: number of WRITE requests of programs that wait in this mount
     failed_writer: thread whose write with O_DIRECT has failed last, or 0
@@ -137,6 +138,7 @@ class FileState:
         self.writing: tuple[tuple[int, int], ...] = ()
         self.staging: tuple[tuple[int, int], ...] = ()
         self.unwritten: tuple[tuple[int, int], ...] = ()
+        self.probed_size: int | None = None
         self.size_of_pages: int | None = None
         self.lookers: dict[int, bytes] | None = None
 

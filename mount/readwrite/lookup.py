@@ -164,6 +164,8 @@ class FileLookup:
             async with self._client.locked(read_lock(ino)) as held:
                 attempts -= await sizes.confirm(_existing(ino, await held.ask(read_inode, ino, fmt_vers)))
                 inode = _existing(ino, await held.ask(read_inode, ino, fmt_vers))
+            if sizes.is_taken(inode):
+                break
         return inode
 
     async def _find(self, find: _Find, ino: int, offset: int, if_all_is_data: int | None) -> int | None:

@@ -104,7 +104,7 @@ class ReadWriteOpenFile:
         self._runner.cache.directories.outdate(self.ino)
         if pages and size > mmap.PAGESIZE:
             # Readahead may fail: the kernel then requests the pages that a caller needs, one by one.
-            return await self._read_pages(offset, size, attempts=1)
+            return await self._read_pages(offset, size, is_readahead=True)
         locks = KernelLocks(pid, _whole_blocks(offset, size) if pages else None)
         attempt = partial(self._read_pages if pages else self._read_direct, offset, size)
         return await self._runner.staging.once_staged(Waits.READ, locks, attempt)
@@ -270,9 +270,10 @@ class ReadWriteOpenFile:
         async with self._runner.cache.pages.reading(self.ino) as held:
             return await self._read(held, offset, size, pages=False)
 
-    async def _read_pages(self, offset: int, size: int, attempts: int = ATTEMPTS) -> Buffer:
+    async def _read_pages(self, offset: int, size: int, *, is_readahead: bool = False) -> Buffer:
         """Read for the page cache, once the kernel has the size.  Raises OSError (EAGAIN) if it does not take it."""
         cache, (start, end) = self._runner.cache, _whole_blocks(offset, size)
+        sizes, attempts = cache.sizes, 1 if is_readahead else ATTEMPTS
         while attempts:
             await cache.pages.wait_for_pending_writes(self.ino, start, end)
             async with cache.pages.locked(self.ino, start, end) as held:
@@ -281,21 +282,37 @@ class ReadWriteOpenFile:
                 found.add_pages(start, end)
                 with suppress(_UnconfirmedSize):
                     return await self._read(held, offset, size, pages=True)
+                if is_readahead and sizes.awaits_write(self._inode):
+                    # the end of that write may block on these pages
+                    break
                 # the probes may wait for a write that invalidates pages
                 with cache.pages.staging(self.ino, start, end):
-                    attempts -= await cache.sizes.confirm(self._inode)
-                # a new writer needs another mode of the lock
-                if has_writers or not found.has_writers:
-                    found.add_pages(start, end)
-                    with suppress(_UnconfirmedSize):
-                        return await self._read(held, offset, size, pages=True)
+                    has_timed_out = await sizes.confirm(self._inode)
+                attempts -= has_timed_out
+                if found.has_writers and not has_writers:
+                    # a new writer needs another mode of the lock
+                    continue
+                found.add_pages(start, end)
+                # A write that cannot end while this page is locked invalidates it next.  The page with the end of the
+                # file would show zeros if the guess is wrong, so it waits for other readers first.
+                is_last = start < self._inode.size < end
+                blocks_write = has_timed_out and not is_readahead and (not is_last or attempts < ATTEMPTS - 1)
+                with suppress(_UnconfirmedSize):
+                    data = await self._read(held, offset, size, pages=True, blocks_write=blocks_write)
+                    if blocks_write:
+                        cache.pages.invalidate_after_reply(self.ino, start, end)
+                    return data
         raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-    async def _read(self, held: HeldLock, offset: int, size: int, *, pages: bool) -> Buffer:
-        """Return the data; the reply must follow without a checkpoint."""
+    async def _read(self, held: HeldLock, offset: int, size: int, *, pages: bool, blocks_write: bool = False) -> Buffer:
+        """Return the data; the reply must follow without a checkpoint.
+
+        blocks_write: it is enough that the kernel has the size now, though a write may change it
+        """
+        sizes = self._runner.cache.sizes
         while True:
             pieces, length, view = await held.ask(self._pieces, offset, size, pages)
-            if pages and not self._runner.cache.sizes.is_confirmed(self._inode):
+            if pages and not (sizes.is_confirmed(self._inode) or (blocks_write and sizes.is_taken(self._inode))):
                 raise _UnconfirmedSize
             if view is None:
                 return b""
