@@ -88,7 +88,8 @@ class SuperBlock:
     def generation(self) -> int:
         """Field `id`: number of commits of our servers in which a mount has joined or left (spec 01 §3.3).
 
-        The data device gets the number first, so a lower one there shows an earlier copy of that device.
+        The data device gets the number first, so a lower one there shows an earlier copy of that device.  One that is
+        higher by two or more shows an earlier copy of the metadata device.
         """
         return int(self.raw.id)
 

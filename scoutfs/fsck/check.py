@@ -220,7 +220,7 @@ class _Check:
         if other is not None:
             where = f"super block of {self._data.path}"
             superblock.check(self._data, other, is_meta=False, report=report)
-            superblock.check_pair(self._super, other, where, report)
+            superblock.check_pair(self._meta, self._super, other, where, report)
             superblock.check_totals(other, where, self._meta, self._data, report)
 
     def _walk(self) -> None:

@@ -30,6 +30,7 @@ class Kind(Enum):
     SUPER_ROLE = "super-role"
     SUPER_MISMATCH = "super-mismatch"
     DATA_OUTDATED = "data-outdated"
+    META_OUTDATED = "meta-outdated"
     SUPER_TOTAL = "super-total"
     SUPER_RESERVED = "super-reserved"
     SUPER_COUNTER = "super-counter"

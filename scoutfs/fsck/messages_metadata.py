@@ -29,6 +29,11 @@ MESSAGES: Mapping[str, Message] = MappingProxyType(
             "The data device is an earlier copy, such as a snapshot: mounts refuse it. Files that were written since "
             "have wrong contents.",
         ),
+        "meta-outdated": error(
+            "its generation is {stored}, but the metadata device has only {expected}",
+            "The metadata device is an earlier copy, such as a snapshot: mounts refuse it. Its files may have wrong "
+            "contents, and the blocks of newer files count as free.",
+        ),
         "super-total": error(
             "{field} is {total}, but must be {limit}",
             "The device was truncated or belongs to another volume: mounts refuse it.",

@@ -17,7 +17,7 @@ from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
 from scoutfs.storage.device import Device
-from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.storage.volume import SUPER_OFFSET, is_earlier_metadata
 
 _COUNTER_MAX = 1 << 63
 _ZONE_BLOCKS_MIN = 1 << 20
@@ -64,8 +64,8 @@ def check_totals(super_block: SuperBlock, where: str, meta: Device, data: Device
             report.add(Kind.SUPER_TOTAL, where, field=field, total=total, limit=f"{least + 1} to {limit}")
 
 
-def check_pair(meta: SuperBlock, data: SuperBlock, where: str, report: Report) -> None:
-    """Check that the super block of the data device belongs to that of the metadata device."""
+def check_pair(device: Device, meta: SuperBlock, data: SuperBlock, where: str, report: Report) -> None:
+    """Check that the super block of the data device belongs to that of the metadata device `device`."""
     for field, stored, expected in (
         ("uuid", str(_uuid.UUID(bytes=data.uuid)), str(_uuid.UUID(bytes=meta.uuid))),
         ("fsid", f"{data.fsid:016x}", f"{meta.fsid:016x}"),
@@ -75,6 +75,8 @@ def check_pair(meta: SuperBlock, data: SuperBlock, where: str, report: Report) -
             report.add(Kind.SUPER_MISMATCH, where, field=field, stored=stored, expected=expected)
     if data.generation < meta.generation:
         report.add(Kind.DATA_OUTDATED, where, stored=data.generation, expected=meta.generation)
+    elif is_earlier_metadata(device, meta, data):
+        report.add(Kind.META_OUTDATED, where, stored=data.generation, expected=meta.generation)
 
 
 def check_counters(super_block: SuperBlock, report: Report) -> None:

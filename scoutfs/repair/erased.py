@@ -43,7 +43,7 @@ def doubtful_blocks(found: Identity) -> Callable[[int], bool] | None:
 
     If it is False for a block, it is False for all later ones.
     """
-    if found.is_outdated:
+    if found.outdated:
         return lambda blkno: True
     if found.data is None or found.proof is Proof.SUPER_BLOCK:
         return None

@@ -12,6 +12,7 @@ IN_PLACE = frozenset(
         Kind.SUPER_ROLE,
         Kind.SUPER_MISMATCH,
         Kind.DATA_OUTDATED,
+        Kind.META_OUTDATED,
         Kind.SUPER_RESERVED,
         Kind.NEXT_INO_LOW,
         Kind.INODE_COUNT,

@@ -20,6 +20,7 @@ from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
 from scoutfs.quorum.leaders import with_mounts_ended
 from scoutfs.storage.device import Device
+from scoutfs.storage.overlay import Overlay
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET, read_quorum_block
 
 _ZONE_OPTION = 1
@@ -123,7 +124,7 @@ def new_data_super_block(meta: Device, data: Device, new: SuperBlock) -> bytes |
     found = superblock.read(data, report)
     if found is not None:
         superblock.check(data, found, is_meta=False, report=report)
-        superblock.check_pair(new, found, "", report)
+        superblock.check_pair(Overlay(meta, {SUPER_OFFSET: new.build()}), new, found, "", report)
         superblock.check_totals(found, "", meta, data, report)
     if not report.counts:
         return None

@@ -170,8 +170,8 @@ def _data(found: Identity, super_block: SuperBlock, report: Callable[[str, bool]
         is_overwritten = erased is not None and erased.is_overwritten
         text = "any contents may be overwritten" if is_overwritten else "contents are right if this is the data device"
         report(f"{_damage_of(data, 'super block of the data device')}: {text}", is_overwritten)
-    elif found.is_outdated or super_block.fmt_vers != found.data_super.fmt_vers:
-        report(str(refusal), found.is_outdated)
+    elif found.outdated or super_block.fmt_vers != found.data_super.fmt_vers:
+        report(str(refusal), bool(found.outdated))
     if not data.reaches(size):
         report(f"{data.path}: it has only {data.size} of {size} bytes of data: contents beyond its end are lost", True)
     return _Incomplete(data, max(size, data.size), data.size, "the device was cut short", erased)

@@ -25,7 +25,7 @@ from scoutfs.format.block import (
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct
 from scoutfs.storage.creation import WRITTEN_BLOCKS, single_device_split
 from scoutfs.storage.device import Device, DeviceError
-from scoutfs.storage.volume import SUPER_OFFSET, VolumeError, check_same_volume, read_super_block
+from scoutfs.storage.volume import SUPER_OFFSET, VolumeError, check_same_volume, outdated_text, read_super_block
 
 _SEARCHED_BLOCKS = 1 << 14
 """Number of 64 KiB blocks that are searched for metadata before a device counts as something else."""
@@ -68,10 +68,11 @@ class Identity:
         return self.data is not None and self.data.start > 0
 
     @property
-    def is_outdated(self) -> bool:
-        """True if `data` is an earlier copy of the data device."""
-        meta, data = self.meta_super, self.data_super
-        return meta is not None and data is not None and data.generation < meta.generation
+    def outdated(self) -> str:
+        """Message if one of the devices is an earlier copy, otherwise empty."""
+        if self.meta_super is None or self.data is None or self.data_super is None:
+            return ""
+        return outdated_text(self.meta, self.meta_super, self.data, self.data_super)
 
 
 def intact_super_block(device: Device) -> SuperBlock | None:

@@ -247,11 +247,26 @@ def check_same_volume(meta: Device, meta_super: SuperBlock, data: Device, data_s
         )
 
 
-def outdated_text(meta: Device, data: Device) -> str:
-    """Return the message for a data device with a lower `SuperBlock.generation` than the metadata device."""
-    text = f"this is an earlier copy of the data device of {meta.path}, such as a snapshot"
+def is_earlier_metadata(meta: Device, meta_super: SuperBlock, data_super: SuperBlock) -> bool:
+    """Return True if `meta` is an earlier copy of the metadata device; raises VolumeError or DeviceError.
+
+    A crash between the two writes of a generation leaves the data device one ahead.  Mounts may have joined or left
+    since `meta_super` was read, so a larger difference counts only if a second read confirms it.
+    """
+    lowest = data_super.generation - 1
+    return meta_super.generation < lowest and read_super_block(meta).generation < lowest
+
+
+def outdated_text(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> str:
+    """Return the message for devices of which one is an earlier copy, otherwise an empty string."""
     advice = "give the present one; if that is lost, 'fsck.scoutfs -y --accept-data-device' takes this one"
-    return f"{data.path}: {text}, so files that were written since have wrong contents: {advice}"
+    if data_super.generation < meta_super.generation:
+        text = f"this is an earlier copy of the data device of {meta.path}, such as a snapshot"
+        return f"{data.path}: {text}, so files that were written since have wrong contents: {advice}"
+    if is_earlier_metadata(meta, meta_super, data_super):
+        text = f"this is an earlier copy of the metadata device of {data.path}, such as a snapshot"
+        return f"{meta.path}: {text}, so its files may have wrong contents, and a write destroys newer files: {advice}"
+    return ""
 
 
 def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> None:
@@ -267,8 +282,8 @@ def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: 
             f"{data_place}: fmt_vers: {data_super.fmt_vers}, but {meta.path} has {meta_super.fmt_vers}:"
             " a change of the format version was interrupted, run change-format-version again"
         )
-    if data_super.generation < meta_super.generation:
-        raise VolumeError(outdated_text(meta, data))
+    if text := outdated_text(meta, meta_super, data, data_super):
+        raise VolumeError(text)
     _check_totals(meta, meta_super, meta, data)
     _check_totals(data, data_super, meta, data)
 

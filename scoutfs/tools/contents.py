@@ -14,7 +14,7 @@ from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, DeviceError, read_quorum_block
 from scoutfs.storage.device import ALIGNMENT
 from scoutfs.storage.identity import Identity, identify
-from scoutfs.storage.volume import SUPER_OFFSET, outdated_text
+from scoutfs.storage.volume import SUPER_OFFSET
 
 _TIMEOUT = 60
 """Timeout of blkid in seconds."""
@@ -29,13 +29,13 @@ def identify_for_writing(devices: Sequence[Device], *, accept_outdated: bool = F
 
     Every command that changes an unmounted volume calls this before its first write.
 
-    accept_outdated: take an earlier copy of the data device
+    accept_outdated: take an earlier copy of one of the devices
     """
     for device in devices:
         refuse_signatures(device)
     found = identify(devices)
-    if found.is_outdated and not accept_outdated:
-        raise ScoutfsError(outdated_text(found.meta, found.data or found.meta), errno.EINVAL)
+    if found.outdated and not accept_outdated:
+        raise ScoutfsError(found.outdated, errno.EINVAL)
     return found
 
 

@@ -13,7 +13,7 @@ from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.identity import intact_super_block, metadata_fsid
-from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.storage.volume import SUPER_OFFSET, is_earlier_metadata, outdated_text
 from scoutfs.tools.arguments import Option, UsageError, scan
 from scoutfs.tools.contents import has_super_block, identify_for_writing, refuse_signatures
 from scoutfs.tools.offline import IsDead, check_unused, data_part, open_device, read_meta_super, run_offline_command
@@ -118,7 +118,7 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
             if data_part(meta, super_block) is not None:
                 raise ScoutfsError(f"{meta.path}: the volume is on one device, whose data part cannot be replaced")
             with open_device(request.paths[1], "data", io, read_only=request.check) as data:
-                _check_new(data, super_block, request)
+                _check_new(meta, data, super_block, request)
                 if not request.check:
                     data.write(SUPER_OFFSET, _data_super(super_block), durable=True)
                     print(_summary(meta, data, super_block))
@@ -126,7 +126,7 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
         print("All checks passed.")
 
 
-def _check_new(data: Device, super_block: SuperBlock, request: _Request) -> None:
+def _check_new(meta: Device, data: Device, super_block: SuperBlock, request: _Request) -> None:
     """Raise ScoutfsError if the new device is too small, or has contents that must not be overwritten."""
     total = super_block.total_data_blocks
     if not data.reaches(total * SMALL_BLOCK_SIZE):
@@ -141,6 +141,8 @@ def _check_new(data: Device, super_block: SuperBlock, request: _Request) -> None
         text = f"this is the {role} device of the volume {uuid.UUID(bytes=found.uuid)}: check the name of the device"
         erase = f"dd if=/dev/zero of={data.path} bs=128K count=1 conv=notrunc"
         raise ScoutfsError(f"{data.path}: {text}; if it is not needed any more, '{erase}' releases it", errno.EINVAL)
+    if found is not None and is_earlier_metadata(meta, super_block, found):
+        raise ScoutfsError(outdated_text(meta, super_block, data, found), errno.EINVAL)
     if not request.force and (has_super_block(data) or metadata_fsid(data) is not None):
         text = "appears to contain an existing ScoutFS superblock or metadata: if these are not needed any more, use -f"
         raise ScoutfsError(f"{data.path}: {text}", errno.EINVAL)

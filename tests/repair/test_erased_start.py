@@ -12,6 +12,7 @@ import pytest
 from scoutfs import cli
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.walk import walk
+from scoutfs.storage import Volume
 from tests import kernel_images
 from tests.budget import budget, soak
 from tests.sparse import data_segments
@@ -121,6 +122,30 @@ def test_a_data_device_with_other_contents_needs_a_confirmation(original, capsys
     assert "repair with -y --accept-data-device\n" in capsys.readouterr().out
     named = _repaired(capsys, "--accept-data-device", "m", "d")
     assert named.keys() == {path for path, (_, blkno) in original.items() if blkno < 2**63}
+
+
+def _with_data(original: dict[str, tuple[bytes, int]]) -> set[str]:
+    return {path for path, (_, blkno) in original.items() if blkno < 2**63}
+
+
+def test_earlier_metadata_needs_a_confirmation(original, capsys):
+    with Volume.open("d", "m") as volume:
+        assert volume.raise_generation(2)
+    assert cli.main(["trim", "m", "d"]) != 0
+    assert "earlier copy of the metadata device" in capsys.readouterr().err
+    assert _repaired(capsys, "--accept-data-device", "--undo", "undo", "m", "d").keys() == _with_data(original)
+    Volume.open("d", "m").close()
+    assert cli.main(["undo", "undo", "m", "d"]) == 0
+    assert cli.main(["fsck", "-n", "m", "d"]) == 4
+
+
+def test_a_new_super_block_has_the_generation_of_the_data(capsys):
+    with Volume.open("d", "m") as volume:
+        assert volume.raise_generation(7)
+    _erase("m", SUPER, 4096)
+    _repaired(capsys, "m", "d")
+    with Volume.open("d", "m") as volume:
+        assert volume.super.generation == 7
 
 
 @soak

@@ -7,6 +7,8 @@ from trio.testing import MockClock
 
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Volume, VolumeError
+from scoutfs.storage.damaged import open_readable
+from scoutfs.storage.volume import is_earlier_metadata
 from scoutfs.tools import fsck
 from tests.memory import Image, MemoryIO
 from tests.server.mounts import Server, copied, new_images
@@ -31,6 +33,31 @@ async def test_a_copy_from_before_a_mount_has_joined_is_refused(autojump_clock: 
         _open(images["meta"], before["data"])
 
     mixed = {"meta": images["meta"], "data": before["data"]}
+    unchanged = copied(mixed)
+    assert fsck.main(["-y", "--offline", "meta", "data"], io=MemoryIO(mixed)) == 8
+    assert "--accept-data-device" in capsys.readouterr().err
+    assert mixed == unchanged
+    assert fsck.main(["-y", "--offline", "--accept-data-device", "meta", "data"], io=MemoryIO(mixed)) & 1
+    _open(mixed["meta"], mixed["data"])
+
+
+async def test_metadata_that_is_two_generations_behind_is_refused(autojump_clock: MockClock, capsys) -> None:
+    images = new_images()
+    async with Server(images).running() as server:
+        await server.mounted(1)
+        before = copied(images)
+        await server.mounted(2)
+        await server.mounted(3)
+    mixed = {"meta": before["meta"], "data": images["data"]}
+    with pytest.raises(VolumeError, match="meta: this is an earlier copy of the metadata device of data"):
+        _open(mixed["meta"], mixed["data"])
+    warnings: list[str] = []
+    open_readable("data", "meta", report=lambda text, lost: warnings.append(text), io=MemoryIO(mixed)).close()
+    assert "earlier copy of the metadata device" in warnings[0]
+    # as if the mounts had joined between the reads of the two super blocks
+    with Volume.open("data", "meta", io=MemoryIO(images)) as volume:
+        assert not is_earlier_metadata(volume.meta, SuperBlock.parse(before["meta"].read(SUPER, 4096)), volume.super)
+
     unchanged = copied(mixed)
     assert fsck.main(["-y", "--offline", "meta", "data"], io=MemoryIO(mixed)) == 8
     assert "--accept-data-device" in capsys.readouterr().err

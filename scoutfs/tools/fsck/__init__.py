@@ -61,7 +61,7 @@ device.  Two devices can be given in any order.  A DEVICE can be a regular file.
       --offline    repair although mounts are recorded: confirm that none of them runs on any host.
                    If one does, the repair destroys the volume.  No server will fence them afterwards
       --accept-data-device
-                   take a device without a super block, or an earlier copy, for the data device
+                   take a data device without a super block, or an earlier copy of either device
   -f           do not warn if the volume seems to be in use
   -v           show all findings, not only the first of each kind
   -C[FD]       show progress even if standard error is not a terminal; with FD, write lines

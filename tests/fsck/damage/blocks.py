@@ -54,6 +54,11 @@ def super_id(c: Corruption) -> None:
     c.change_super(lambda parsed: parsed.update({"id": 1}))
 
 
+@damage("meta-outdated")
+def data_super_id(c: Corruption) -> None:
+    c.change_super(lambda parsed: parsed.update({"id": 2}), device="data")
+
+
 @damage("super-reserved")
 def super_tail(c: Corruption) -> None:
     c.change_small(SUPER, lambda data: data.__setitem__(2000, 1))
