@@ -92,6 +92,8 @@ class Reason(IntFlag):
     """The inode had no name."""
     OVERWRITTEN = 256
     """The file has data in a part of the data device that was erased or overwritten."""
+    UNPROVEN = 512
+    """The file has data, and the data device may be that of another volume."""
 
 
 class NamedFile(NamedTuple):

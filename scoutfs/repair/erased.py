@@ -15,9 +15,9 @@ from scoutfs.metadata.btree import Root
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.rebuild import COUNTER_MAX, paths_of
-from scoutfs.storage.damaged import ErasedStart, rootless_super_block
+from scoutfs.storage.damaged import rootless_super_block
 from scoutfs.storage.device import Device
-from scoutfs.storage.identity import Identity, Proof
+from scoutfs.storage.identity import Identity
 
 _UNREADABLE = Root(Ref(1, 0), 1)
 """Root that refers to the place of the super block, so that a check finds it damaged."""
@@ -38,21 +38,11 @@ def searching_super_block(found: Identity) -> SuperBlock:
     return SuperBlock.parse(SuperBlock(raw).build())
 
 
-def doubtful_blocks(found: Identity) -> Callable[[int], bool] | None:
-    """Return a test for blocks of the data device that may have lost their contents, None if all are right.
+def files_in(meta: Device, super_block: SuperBlock, is_doubtful: Callable[[int], bool], *, is_unproven: bool) -> Named:
+    """Return the files of an undamaged volume that have data in doubtful blocks.  Reads all its items.
 
-    If it is False for a block, it is False for all later ones.
+    is_unproven: True for all files with data, because the data device may be that of another volume
     """
-    if found.outdated:
-        return lambda blkno: True
-    if found.data is None or found.proof is Proof.SUPER_BLOCK:
-        return None
-    erased = ErasedStart(found.data)
-    return lambda blkno: erased.is_overwritten or blkno in erased
-
-
-def files_in(meta: Device, super_block: SuperBlock, is_doubtful: Callable[[int], bool]) -> Named:
-    """Return the files of an undamaged volume that have data in doubtful blocks.  Reads all its items."""
     roots = Roots(Root.of(super_block.raw.fs_root), Root.of(super_block.raw.logs_root))
     items, named = Snapshot(BlockReader(meta, super_block.fsid), roots), Named()
     for sort_key, value in items.items(Key(Zone.FS).sort_bytes, Key(Zone.FS + 1).sort_bytes):
@@ -61,5 +51,7 @@ def files_in(meta: Device, super_block: SuperBlock, is_doubtful: Callable[[int],
             blkno = int.from_bytes(value[:_FLAGS_AT], "little")
             if blkno and is_doubtful(blkno):
                 named.add(key.first, Reason.OVERWRITTEN)
+            if blkno and is_unproven:
+                named.add(key.first, Reason.UNPROVEN)
     named.find_paths(partial(paths_of, items))
     return named

@@ -15,7 +15,7 @@ from scoutfs.fsck.check import Outcome, Progress, check_volume
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
 from scoutfs.repair.doubts import Named, NamedFile
-from scoutfs.repair.erased import doubtful_blocks, files_in, searching_super_block
+from scoutfs.repair.erased import files_in, searching_super_block
 from scoutfs.repair.policy import IN_PLACE, MOUNTS, NOT_REPAIRED, WITHOUT_USER_DATA, errors_of
 from scoutfs.repair.rebuild import Rebuilt, rebuild
 from scoutfs.repair.small_blocks import (
@@ -27,6 +27,7 @@ from scoutfs.repair.small_blocks import (
     possible_totals,
 )
 from scoutfs.repair.transaction import Write, commit
+from scoutfs.storage.damaged import doubtful_blocks
 from scoutfs.storage.device import Device
 from scoutfs.storage.identity import Identity
 from scoutfs.storage.overlay import Overlay
@@ -82,6 +83,7 @@ def repair_volume(
     *,
     now: int,
     identity: Identity | None = None,
+    is_confirmed: bool = False,
     automatic: bool = False,
     undo: Path | None = None,
     progress: Callable[[Progress], None] = lambda progress: None,
@@ -92,12 +94,14 @@ def repair_volume(
     outcome: result of the check
     now: nanoseconds since the epoch
     identity: result of `identify` for the devices; without it, a lost super block is not replaced
+    is_confirmed: True if the administrator has confirmed that `data` is the data device
     automatic: repair only what has one right result and no user data
     undo: new file for the contents of all blocks that are overwritten
 
     Raises ScoutfsError; then the volume has the same files as before.
     """
     is_doubtful = doubtful_blocks(identity) if identity is not None else None
+    is_unproven = identity is not None and identity.is_unproven and not is_confirmed
     repair = _Repair(meta, data, identity, now, automatic, undo, progress)
     result = Repaired(outcome, outcome)
     # A second repair reuses blocks of the old trees, so that the first one cannot be taken back any more.
@@ -106,9 +110,11 @@ def repair_volume(
             break
     if is_doubtful is not None and result.changed:
         if result.after.super_block is not None and not errors_of(result.after.report.findings()) - NOT_REPAIRED:
-            result.overwritten = files_in(meta, result.after.super_block, is_doubtful)
+            result.overwritten = files_in(meta, result.after.super_block, is_doubtful, is_unproven=is_unproven)
         else:
             result.advice.append("files that had data at the start of the data device have lost it")
+        if is_unproven:
+            result.advice.append(f"only its size suggests that {data.path} is the data device: look at some files")
     return result
 
 

@@ -7,19 +7,23 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import cached_property
 from typing import Any
 
 from construct import Container
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, Magic
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import Device, DeviceError
 from scoutfs.storage.identity import Identity, Proof, identify, intact_super_block
+from scoutfs.storage.signatures import probe
 from scoutfs.storage.system import SystemIO
 from scoutfs.storage.volume import SUPER_OFFSET, Volume, VolumeError
 
 _DATA_START = DATA_START_BLKNO * SMALL_BLOCK_SIZE
+_PARTITION_ALIGNMENT = 1 << 20
 _ROOTS = (
     *("fs_root", "logs_root", "log_merge", "srch_root", "mounted_clients"),
     *("meta_alloc", "data_alloc", "server_meta_avail", "server_meta_freed"),
@@ -53,10 +57,26 @@ def open_readable(
         super_block = found.meta_super or rootless_super_block(found)
         meta = _metadata(found, super_block, report)
         data = _data(found, super_block, report, refusal)
+        is_doubtful = doubtful_blocks(found)
         opened.pop_all()
     if found.meta_super is None:
-        return RootlessVolume(meta, data, super_block, single_device=metadata_path is None)
-    return Volume(meta, data, super_block, single_device=metadata_path is None, is_whole=False)
+        volume: Volume = RootlessVolume(meta, data, super_block, single_device=metadata_path is None)
+    else:
+        volume = Volume(meta, data, super_block, single_device=metadata_path is None, is_whole=False)
+    volume.is_doubtful, volume.is_unproven = is_doubtful, found.is_unproven
+    return volume
+
+
+def doubtful_blocks(found: Identity) -> Callable[[int], bool] | None:
+    """Return a test for blocks of the data device that may have lost their contents, None if all are right.
+
+    If it is False for a block, it is False for all later ones.  It raises DeviceError.
+    """
+    if found.outdated:
+        return lambda blkno: True
+    if found.data is None or found.proof is Proof.SUPER_BLOCK:
+        return None
+    return ErasedStart(found.data).is_doubtful
 
 
 def rootless_super_block(found: Identity) -> SuperBlock:
@@ -121,6 +141,21 @@ class ErasedStart:
             self._is_known = not self._is_zero(self._end)
             self._end += not self._is_known
         return blkno < self._end
+
+    def is_doubtful(self, blkno: int) -> bool:
+        """Return True if the block of 4 KiB is erased, or if other contents may have overwritten it."""
+        return self.is_overwritten or blkno in self or self._is_followed_by_signature
+
+    @cached_property
+    def _is_followed_by_signature(self) -> bool:
+        """True if other contents begin where the zeros end or where a partition would; needs the end of the zeros."""
+        end = self._end * SMALL_BLOCK_SIZE
+        offsets = {end, end - end % _PARTITION_ALIGNMENT, _PARTITION_ALIGNMENT}
+        try:
+            return any(probe(self._data, self._data.start + at) for at in offsets if at < self._data.size)
+        except ScoutfsError:
+            # There are several signatures, or none can be ruled out.
+            return True
 
     def _is_zero(self, blkno: int) -> bool:
         offset = blkno * SMALL_BLOCK_SIZE

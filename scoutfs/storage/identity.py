@@ -68,6 +68,11 @@ class Identity:
         return self.data is not None and self.data.start > 0
 
     @property
+    def is_unproven(self) -> bool:
+        """True if `data` may be the device of another volume: its size is no proof."""
+        return self.data is not None and not self.is_single and self.proof is not Proof.SUPER_BLOCK
+
+    @property
     def outdated(self) -> str:
         """Message if one of the devices is an earlier copy, otherwise empty."""
         if self.meta_super is None or self.data is None or self.data_super is None:

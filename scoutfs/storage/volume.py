@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import uuid as _uuid
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Self
 
 from scoutfs.errors import ScoutfsError
@@ -40,6 +40,8 @@ class Volume:
     total_meta_blocks: number of 64 KiB metadata blocks in the last super block that was read
     uuid: 16 bytes
     is_whole: False if the data device is missing, truncated, or not checked; see `damaged.open_readable`
+    is_doubtful: result of `damaged.doubtful_blocks`
+    is_unproven: see `Identity.is_unproven`
     """
 
     def __init__(
@@ -56,6 +58,8 @@ class Volume:
         self.data_path = data.path
         self.single_device = single_device
         self.is_whole = is_whole
+        self.is_doubtful: Callable[[int], bool] | None = None
+        self.is_unproven = False
 
     @classmethod
     def open(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import subprocess
 from collections.abc import Sequence
 
@@ -14,12 +13,9 @@ from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, DeviceError, read_quorum_block
 from scoutfs.storage.device import ALIGNMENT
 from scoutfs.storage.identity import Identity, identify
+from scoutfs.storage.signatures import TIMEOUT, find_program, probe
 from scoutfs.storage.volume import SUPER_OFFSET
 
-_TIMEOUT = 60
-"""Timeout of blkid in seconds."""
-_NOTHING_FOUND = 2
-_AMBIVALENT = 8
 _HEADERS_MAX = 16
 """Maximum number of headers of one format; LUKS has most of them."""
 
@@ -80,49 +76,18 @@ def check_empty(device: Device) -> None:
         raise ScoutfsError("\n".join([text, *running_mounts(device)]), errno.EINVAL)
 
 
-def probe(device: Device) -> dict[str, str]:
-    """Return the tags that blkid reports for the device: TYPE is a filesystem, PTTYPE a partition table.
-
-    ScoutFS is excluded, because not every blkid detects it; see `has_super_block`. Raises ScoutfsError with EPERM for
-    several signatures, with another errno if blkid fails.
-    """
-    path = _find("blkid")
-    if path is None:
-        text = "cannot check for existing contents: blkid (util-linux) is not installed"
-        raise ScoutfsError(f"{device.path}: {text}", errno.ENOENT)
-    command = [path, "-p", "-o", "export", os.path.abspath(device.path)]
-    try:
-        device.drop_cache()
-        done = subprocess.run(command, capture_output=True, timeout=_TIMEOUT, stdin=subprocess.DEVNULL)
-    except subprocess.TimeoutExpired as error:
-        raise ScoutfsError(f"{device.path}: blkid did not finish within {_TIMEOUT} s", errno.ETIMEDOUT) from error
-    except OSError as error:
-        raise ScoutfsError(f"{device.path}: {path}: {error.strerror}", error.errno or errno.EIO) from error
-    if done.returncode == _NOTHING_FOUND:
-        return {}
-    if done.returncode == _AMBIVALENT:
-        text = "appears to contain several superblocks or partition tables"
-        raise ScoutfsError(f"{device.path}: {text}", errno.EPERM)
-    if done.returncode:
-        text = done.stderr.decode(errors="replace").strip() or f"exit status {done.returncode}"
-        raise ScoutfsError(f"{device.path}: blkid failed: {' '.join(text.split())}", errno.EIO)
-    lines = [line.partition("=") for line in done.stdout.decode(errors="replace").splitlines()]
-    found = {name: value for name, equals, value in lines if equals}
-    return {} if found.get("TYPE", "").startswith("scoutfs_") else found
-
-
 def wipe_signatures(device: Device) -> None:
     """Erase the magic numbers of other filesystems and of partition tables, like `wipefs -a`.
 
     Erases nothing if wipefs is not installed or fails.  Raises DeviceError.
     """
-    path = _find("wipefs")
+    path = find_program("wipefs")
     # some formats have a second header, which shows only after the first one is erased
     for _ in range(_HEADERS_MAX if path is not None else 0):
         command = [str(path), "--no-act", "--noheadings", "--output", "OFFSET,LENGTH", os.path.abspath(device.path)]
         device.drop_cache()
         try:
-            done = subprocess.run(command, capture_output=True, timeout=_TIMEOUT, stdin=subprocess.DEVNULL, text=True)
+            done = subprocess.run(command, capture_output=True, timeout=TIMEOUT, stdin=subprocess.DEVNULL, text=True)
             found = [(int(offset, 0), int(length)) for offset, length in map(str.split, done.stdout.splitlines())]
         except (OSError, ValueError, subprocess.TimeoutExpired):
             return
@@ -141,10 +106,6 @@ def _check_signatures(device: Device) -> None:
         raise ScoutfsError(f"{device.path}: appears to contain an existing {kind} superblock", errno.EPERM)
     if kind := found.get("PTTYPE"):
         raise ScoutfsError(f"{device.path}: appears to contain a partition table ({kind})", errno.EPERM)
-
-
-def _find(program: str) -> str | None:
-    return shutil.which(program, path=os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/sbin"]))
 
 
 def has_super_block(device: Device) -> bool:

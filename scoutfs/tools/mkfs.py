@@ -21,8 +21,9 @@ from scoutfs.format.superblock import FORMAT_VERSION_MAX
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO
 from scoutfs.storage.creation import DATA_BLOCKS_MIN, META_BLOCKS_MIN, NewVolume, single_device_split, write_volume
+from scoutfs.storage.signatures import probe
 from scoutfs.tools.arguments import BadValue, Option, UsageError, parse_number, parse_size, run_command, scan
-from scoutfs.tools.contents import probe, refuse_contents, running_mounts, wipe_signatures
+from scoutfs.tools.contents import refuse_contents, running_mounts, wipe_signatures
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
 from scoutfs.tools.offline import parse_format_version
 from scoutfs.tools.quorum_slots import add_slot, check_slots, slot_lines, slot_warnings

@@ -61,6 +61,16 @@ def _rescued(devices: list[str], target: str = "out") -> tuple[dict[str, bytes],
     return copied, {entry["path"] for entry in map(json.loads, errors) if entry["what"] in ("read", "contents")}
 
 
+def _with_data(original: dict[str, tuple[bytes, int]]) -> set[str]:
+    return {path for path, (_, blkno) in original.items() if blkno < 2**63}
+
+
+def _listed(what: str) -> set[str]:
+    """Return the paths that `_rescued` has listed for a reason."""
+    entries = map(json.loads, Path("out.json").read_text().splitlines())
+    return {entry["path"] for entry in entries if entry["what"] == what}
+
+
 def _repaired(capsys, *arguments: str) -> dict[str, list[str]]:
     """Repair; return the reasons for each file of the report."""
     capsys.readouterr()
@@ -105,7 +115,11 @@ def test_the_start_of_the_data(original, erased, capsys):
     assert reported == lost
     assert cli.main(["fsck", "-p", "--offline", "m", "d"]) == 4
     assert "repair with -y\n" in capsys.readouterr().out
-    assert _repaired(capsys, "d", "m") == {path: ["overwritten"] for path in lost}
+    assert _listed("unproven") == _with_data(original) - lost
+    named = _repaired(capsys, "--undo", "undo", "d", "m")
+    assert named == {path: ["overwritten"] * (path in lost) + ["unproven"] for path in _with_data(original)}
+    assert cli.main(["undo", "undo", "m", "d"]) == 0
+    assert _repaired(capsys, "--accept-data-device", "d", "m") == {path: ["overwritten"] for path in lost}
     assert cli.main(["fsck", "-n", "m", "d"]) == 0
 
 
@@ -118,19 +132,32 @@ def test_the_super_block_of_the_data_on_one_device(capsys):
 def test_a_data_device_with_other_contents_needs_a_confirmation(original, capsys):
     with open("d", "r+b") as file:
         file.write(b"other" * 20_000)
+    reported = _rescued(["m", "d"])[1]
+    assert _listed("overwritten") | reported == _with_data(original)
     assert cli.main(["fsck", "-y", "--offline", "m", "d"]) == 4
     assert "repair with -y --accept-data-device\n" in capsys.readouterr().out
     named = _repaired(capsys, "--accept-data-device", "m", "d")
     assert named.keys() == {path for path, (_, blkno) in original.items() if blkno < 2**63}
 
 
-def _with_data(original: dict[str, tuple[bytes, int]]) -> set[str]:
-    return {path for path, (_, blkno) in original.items() if blkno < 2**63}
+@pytest.mark.parametrize(("layout", "offset"), [("one", MIB), ("two", MIB // 2)])
+def test_a_signature_behind_the_zeros(original, layout, offset, capsys):
+    devices, start = (["m", "d"], 0) if layout == "two" else (["m"], _joined())
+    _erase(devices[-1], start, offset)
+    with open(devices[-1], "r+b") as file:
+        file.seek(start + offset)
+        file.write(bytes(1024) + b"\1\0\0\0\xff".ljust(3062, b"\0") + b"SWAPSPACE2")
+    reported = _rescued(devices)[1]
+    assert _listed("overwritten") == _with_data(original) - reported != set()
+    assert _repaired(capsys, "--accept-data-device", *devices).keys() == _with_data(original)
 
 
 def test_earlier_metadata_needs_a_confirmation(original, capsys):
     with Volume.open("d", "m") as volume:
         assert volume.raise_generation(2)
+    _rescued(["m", "d"])
+    assert _listed("overwritten") == _with_data(original)
+    capsys.readouterr()
     assert cli.main(["trim", "m", "d"]) != 0
     assert "earlier copy of the metadata device" in capsys.readouterr().err
     assert _repaired(capsys, "--accept-data-device", "--undo", "undo", "m", "d").keys() == _with_data(original)

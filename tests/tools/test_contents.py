@@ -15,8 +15,8 @@ from crc32c import crc32c
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.storage import Device, DeviceError
-from scoutfs.tools import contents
-from scoutfs.tools.contents import check_empty, has_super_block, probe, running_mounts
+from scoutfs.storage.signatures import probe
+from scoutfs.tools.contents import check_empty, has_super_block, running_mounts
 from tests.faults import BadSectors
 from tests.images import load, unpack
 from tests.loops import loop_device, needs_loop_devices
@@ -167,7 +167,7 @@ def test_blkid_that_is_ambivalent(file, fake_blkid):
 
 
 def test_blkid_that_hangs(file, fake_blkid, monkeypatch):
-    monkeypatch.setattr(contents, "_TIMEOUT", 0.2)
+    monkeypatch.setattr("scoutfs.storage.signatures.TIMEOUT", 0.2)
     fake_blkid("import time; time.sleep(60)")
     assert refusal(file) == (f"{file}: blkid did not finish within 0.2 s", errno.ETIMEDOUT)
 

@@ -36,7 +36,7 @@ listed in the file of --errors, with the values of attributes that could not be 
 
 Of a damaged volume, everything is copied that can be read.  Files whose names are lost get into `lost+found`, under
 their inode numbers.  The list also has all files and directories that may be older than the last commit or
-incomplete.
+incomplete, and the files whose contents the data device may have lost.
 
 Run the same command again to continue an interrupted copy or to retry failed files.  A file gets its final name only
 when it is complete.  Files that exist with the right size and time are not copied again; only their other attributes

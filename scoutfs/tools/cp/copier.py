@@ -24,7 +24,7 @@ from scoutfs.tools.cp.progress import Advance
 from scoutfs.tools.cp.report import Report
 from scoutfs.tools.reading.describe import type_name
 from scoutfs.tools.reading.names import shown
-from scoutfs.tools.reading.problems import MAY_BE_OLDER
+from scoutfs.tools.reading.problems import MAY_BE_OLDER, OVERWRITTEN, UNPROVEN
 
 PARTIAL = b".partial"
 """Suffix of incomplete copies."""
@@ -163,6 +163,14 @@ class Copier:
     def _report_doubt(self, visited: Visited) -> None:
         if visited.inode.ino != LOST_FOUND_INO and self._files.may_be_older(visited.inode.ino):
             self._report.add(visited.path, "older", MAY_BE_OLDER)
+        volume = self._files.volume
+        if volume.is_doubtful is not None and visited.inode.is_regular:
+            extents = self._files.extents(visited.inode.ino)
+            lowest = min((extent.blkno for extent in extents if extent.blkno and not extent.unwritten), default=0)
+            if lowest and volume.is_doubtful(lowest):
+                self._report.add(visited.path, "overwritten", OVERWRITTEN)
+            elif lowest and volume.is_unproven:
+                self._report.add(visited.path, "unproven", UNPROVEN)
 
     def _apply(self, visited: Visited, path: bytes) -> None:
         settings, report = self._settings, self._report

@@ -221,7 +221,15 @@ def _repair(request: _Request, outcome: Outcome, automatic: bool, io: SystemIO |
             raise ScoutfsError(f"{meta.path}: the volume has changed since the check: it is in use", errno.EBUSY)
         undo = Path(request.undo) if request.undo else None
         return repair_volume(
-            meta, data, outcome, now=time.time_ns(), identity=found, automatic=automatic, undo=undo, progress=progress
+            meta,
+            data,
+            outcome,
+            now=time.time_ns(),
+            identity=found,
+            is_confirmed=request.accept_data_device,
+            automatic=automatic,
+            undo=undo,
+            progress=progress,
         )
 
 

@@ -18,6 +18,7 @@ from scoutfs.repair.repair import Repaired
 from scoutfs.storage import Device
 from scoutfs.tools.json_output import json_line, json_name
 from scoutfs.tools.reading.names import shown as shown_name
+from scoutfs.tools.reading.problems import OVERWRITTEN, UNPROVEN
 
 SHOWN = 5
 """Number of findings of each kind that are shown without -v."""
@@ -37,7 +38,8 @@ _REASONS = {
     Reason.CHANGED_ATTRIBUTES: "damaged attributes were changed or removed",
     Reason.CHANGED_NAME: "a name of the file was changed or removed",
     Reason.LOST_FOUND: "the file had no name",
-    Reason.OVERWRITTEN: "the data device has lost contents of the file, or may have",
+    Reason.OVERWRITTEN: OVERWRITTEN,
+    Reason.UNPROVEN: UNPROVEN,
 }
 _WIDTH = 110
 _BAR = 40

@@ -13,6 +13,8 @@ from scoutfs.tools.reading.names import shown
 
 MAY_BE_OLDER = "the file may be older than the last commit, incomplete, or back from deletion"
 """Problem of a file for which `Filesystem.may_be_older` is True."""
+OVERWRITTEN = "the data device has lost contents of the file, or may have"
+UNPROVEN = "the identity of the data device is unproven: the file may have contents of another volume"
 
 _T = TypeVar("_T")
 
