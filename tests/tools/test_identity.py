@@ -175,3 +175,14 @@ def test_the_advice_for_a_signature_works(devices, capsys):
     assert advice == "wipefs -a A.data+swap"
     subprocess.run(advice.split(), check=True, capture_output=True, env={"PATH": "/usr/sbin:/sbin:/usr/bin"})
     assert cli.main(["fsck", "-y", "A.meta", "A.data+swap"]) == 1
+
+
+def test_earlier_metadata_does_not_prepare_the_present_data_device(tmp_path, capsys) -> None:
+    meta, data = str(tmp_path / "m"), str(tmp_path / "d")
+    sparse(meta, 1024 * MIB)
+    sparse(data, 256 * MIB)
+    assert cli.main(["mkfs", "-A", SLOT, meta, data]) == 0
+    with Volume.open(data, meta) as volume:
+        assert volume.raise_generation(2)
+    assert cli.main(["prepare-empty-data-device", "-f", meta, data]) != 0
+    assert "earlier copy of the metadata device" in capsys.readouterr().err
