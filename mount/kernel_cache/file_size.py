@@ -14,8 +14,9 @@ looks the file up under a name that only this thread can resolve, and reads the 
 file whose size no other mount changes needs a probe only after a truncate.
 
 When the kernel takes a new size it clears the last page behind it, as soon as that page is unlocked.  Bytes that were
-written meanwhile would read as zeros.  So while a READ waits and the file is open for writing, the kernel is made to
-ignore the size in lookups, and gets it from a SETATTR: that holds the inode lock, which excludes writes.
+written meanwhile would read as zeros.  So an open file gets a new size only from probes, whose end is known: it gets no
+greater one while a probe `is_overtaken`, and no direct write while one `is_applying`.  A SETATTR that extends the file
+clears the page from the old end on, so it is not answered while a READ waits.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import trio
 
 from scoutfs.files.inode import Inode
 from scoutfs.mount.fuse.notify import Notifications
-from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState
+from scoutfs.mount.kernel_cache.inode_state import CachedInode
 
 PROBE_TIMEOUT = 0.25
 """Seconds for which a lock is held for probes: the request that makes the kernel ignore them may need another mode."""
@@ -41,8 +42,6 @@ PROBE_INTERVAL = 0.004
 A probe that brings a smaller size blocks on the pages behind it, which a pending READ keeps locked.  The next one finds
 the new size and does not block.
 """
-ORDERED_TIMEOUT = 0.06
-"""Seconds after which a lookup brings the size if the inode lock is not to be had: its holder blocks on the READ."""
 
 
 @dataclass(slots=True)
@@ -50,17 +49,19 @@ class _Probe:
     """Probe of a file.
 
     inode: the file, as it was when the probes began
-    is_late: it has started after `ORDERED_TIMEOUT`
+    locks_inode: it brings the size with a SETATTR, after the end of all earlier writes
     size, doubts: those of the `CachedInode` at the last reply to the probe; no size before the first
     is_applied: the kernel has received a reply that it cannot ignore
+    is_confirmed: another probe has confirmed its size
     has_ended: its name is not resolved any more
     """
 
     inode: Inode
-    is_late: bool
+    locks_inode: bool
     size: int | None = None
     doubts: int = 0
     is_applied: bool = False
+    is_confirmed: bool = False
     has_ended: bool = False
 
     def end(self) -> None:
@@ -89,6 +90,11 @@ class FileSizeCoherency:
         found = self._known(inode.ino)
         return not found.doubts and found.size == inode.size
 
+    def is_expected(self, inode: Inode) -> bool:
+        """Return True if the kernel has the size of an inode, or takes it at the end of its own truncate."""
+        found = self._known(inode.ino)
+        return found.size == inode.size and found.doubts in (0, found.contents().own_doubts)
+
     # -- changes by this mount -----------------------------------------------------------------------------------------
 
     def written(self, ino: int, offset: int, found_at: int, length: int) -> None:
@@ -108,7 +114,8 @@ class FileSizeCoherency:
         """Record a truncate, immediately after its operation: the kernel has the old size until it is finished."""
         found = self._known(ino)
         found.expect_size(size)
-        found.contents().write_end = 0
+        file = found.contents()
+        file.write_end, file.own_doubts = 0, found.doubts
 
     def growing(self, ino: int) -> None:
         """Keep the present size in replies until the pages are invalidated: the last cached one ends in zeros.
@@ -141,13 +148,14 @@ class FileSizeCoherency:
         try:
             with timeout:
                 async with trio.open_nursery() as nursery:
+                    while self.is_overtaken(inode):
+                        await trio.sleep(PROBE_INTERVAL)
                     pause, ordered = PROBE_INTERVAL, None
                     while True:
-                        probe = _Probe(inode, is_late=pause > ORDERED_TIMEOUT)
                         # A write changes the kernel's size when it ends, and makes it ignore replies.
-                        if (ordered is None or ordered.has_ended) and (file.write_end or _needs_order(file)):
-                            ordered = probe
-                        nursery.start_soon(self._probe, probe, probe is ordered, nursery.cancel_scope)
+                        probe = _Probe(inode, _needs_inode_lock(found) and (ordered is None or ordered.has_ended))
+                        ordered = probe if probe.locks_inode else ordered
+                        nursery.start_soon(self._probe, probe, nursery.cancel_scope)
                         await trio.sleep(pause)
                         pause *= 2
                         if file.writes and not self._generation(ino):
@@ -170,10 +178,33 @@ class FileSizeCoherency:
         """Return True if the last probe has found the size of a file, even if the file `awaits_write`."""
         return self._known(inode.ino).contents().probed_size == inode.size
 
+    def is_overtaken(self, inode: Inode) -> bool:
+        """Return True if a file has grown since the kernel took its size from a probe that is still running.
+
+        That probe may block on the page of a READ, and invalidates all pages afterwards.
+        """
+        return any(
+            probe.is_confirmed and probe.inode.ino == inode.ino and (probe.size or 0) < inode.size
+            for probe in list(self._probes.values())
+        )
+
+    def is_applying(self, ino: int) -> bool:
+        """Return True if the kernel may yet clear the last page of a file for a probe.  May be called in a thread."""
+        return bool(self._probes) and any(
+            probe.inode.ino == ino and probe.size is not None and not probe.locks_inode
+            for probe in list(self._probes.values())
+        )
+
+    async def wait_until_applied(self, ino: int) -> None:
+        """Wait until no probe `is_applying`, for a write that holds the inode lock: earlier writes have ended."""
+        self._known(ino).contents().write_end = 0
+        while self.is_applying(ino):
+            await trio.sleep(PROBE_INTERVAL)
+
     def looked_up(self, ino: int) -> None:
-        """Make the kernel ignore the pending reply to a lookup if a new size in it must not overtake writes."""
+        """Make the kernel ignore the pending reply to a lookup if it may have a new size for an open file."""
         found = self._known(ino)
-        if found.doubts and found.file is not None and _needs_order(found.file):
+        if found.doubts and found.is_open:
             self._notifications.invalidate_attributes(ino)
 
     def is_probe(self, pid: int) -> bool:
@@ -189,20 +220,21 @@ class FileSizeCoherency:
         if probe is None or probe.has_ended:
             return None
         found = self._known(probe.inode.ino)
-        probe.size, probe.doubts, probe.is_applied = found.size, found.doubts, locks_inode
         if locks_inode:
-            found.contents().write_end = 0
-        elif not probe.is_late or found.contents().writes:
+            is_needed, found.contents().write_end = _needs_inode_lock(found), 0
+            if not is_needed:
+                return None
+        elif probe.locks_inode:
             self.looked_up(probe.inode.ino)
+        probe.size, probe.doubts = found.size, found.doubts
+        probe.is_applied |= locks_inode
         return probe.inode._replace(size=found.size)
 
-    async def _probe(self, probe: _Probe, locks_inode: bool, probing: trio.CancelScope) -> None:
+    async def _probe(self, probe: _Probe, probing: trio.CancelScope) -> None:
         """Run one probe, and cancel `probing` if the kernel has the size."""
         found = self._known(probe.inode.ino)
         try:
-            size = await trio.to_thread.run_sync(
-                self._ask, probe, locks_inode, abandon_on_cancel=True, limiter=self._threads
-            )
+            size = await trio.to_thread.run_sync(self._ask, probe, abandon_on_cancel=True, limiter=self._threads)
         finally:
             probe.end()
         found.contents().probed_size = size
@@ -213,18 +245,21 @@ class FileSizeCoherency:
             and size is not None
             and (probe.is_applied or probe.size <= size <= found.size)
         ):
-            found.doubts = 0
+            found.doubts = found.contents().own_doubts = 0
+            for other in list(self._probes.values()):
+                other.is_confirmed |= other.inode.ino == probe.inode.ino and other.size is not None
             probing.cancel()
 
-    def _ask(self, probe: _Probe, locks_inode: bool) -> int | None:
+    def _ask(self, probe: _Probe) -> int | None:
         thread = threading.get_native_id()
         self._probes[thread] = probe
         try:
-            return self._notifications.probe_size(b"size-%d" % thread, locks_inode, probe.end)
+            return self._notifications.probe_size(b"size-%d" % thread, probe.locks_inode, probe.end)
         finally:
             del self._probes[thread]
 
 
-def _needs_order(file: FileState) -> bool:
-    """Return True if the kernel would apply a new size late, on a locked page, while the file can be written."""
-    return file.changers > 0 and bool(file.reading or file.staging)
+def _needs_inode_lock(found: CachedInode) -> bool:
+    """Return True if a probe has to wait for the end of the last write, or may do so without harm to a READ."""
+    file = found.contents()
+    return file.write_end > found.size or (file.write_end > 0 and not (file.reading or file.staging))

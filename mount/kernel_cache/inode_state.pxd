@@ -3,7 +3,7 @@
 
 cdef class FileState:
     cdef public int opens, writers, changers, writes, failed_writer
-    cdef public object moves, page_start, page_end, write_end, probed_size, size_of_pages, lookers
+    cdef public object moves, page_start, page_end, write_end, own_doubts, probed_size, size_of_pages, lookers
     cdef public object reading, writing, staging, unwritten
 
 

@@ -124,6 +124,7 @@ class FileState:
     unwritten: ranges of writes that are not finished
     moves: number of times that blocks were moved, which the inode need not show
     write_end: end of the last write, to which the kernel may yet extend its size; 0 if it has certainly done so
+    own_doubts: `CachedInode.doubts` after the last truncate by this kernel
     probed_size: result of the last probe of the kernel's size, or None
     size_of_pages: end of the file in the cached pages while a direct write extends it, otherwise None
     writes: number of WRITE requests of programs that wait in this mount
@@ -133,7 +134,7 @@ class FileState:
 
     def __init__(self) -> None:
         self.opens = self.writers = self.changers = self.writes = self.failed_writer = 0
-        self.moves = self.page_start = self.page_end = self.write_end = 0
+        self.moves = self.page_start = self.page_end = self.write_end = self.own_doubts = 0
         self.reading: tuple[tuple[int, int], ...] = ()
         self.writing: tuple[tuple[int, int], ...] = ()
         self.staging: tuple[tuple[int, int], ...] = ()

@@ -37,6 +37,10 @@ class _UnconfirmedSize(Exception):
     """The kernel may have another size than the file, so it must not get pages."""
 
 
+class _SizeInTransit(Exception):
+    """The kernel may yet clear the last page for a size that it was given, so the file must not be written."""
+
+
 class ReadWriteOpenFile:
     """Open regular file.
 
@@ -151,6 +155,7 @@ class ReadWriteOpenFile:
             not client.has_room()
             or (direct and file.may_have(offset, end))
             or (appends and (file.page_end or not direct))
+            or (direct and cache.sizes.is_applying(self.ino))
         ):
             # cached pages have to be invalidated
             raise trio.WouldBlock
@@ -232,7 +237,7 @@ class ReadWriteOpenFile:
         pages: bool = False,
         appends: bool = False,
     ) -> int:
-        past_pages = self._runner.cache.pages.past
+        past_pages, sizes = self._runner.cache.pages.past, self._runner.cache.sizes
         rest = memoryview(data)
         at = None if appends else offset
         while rest:
@@ -249,7 +254,11 @@ class ReadWriteOpenFile:
                     self._preallocation(),
                     past=past,
                     pages=pages,
+                    must_wait=sizes.is_applying if past is not None and len(rest) == len(data) else None,
                 )
+            except _SizeInTransit:
+                await sizes.wait_until_applied(self.ino)
+                continue
             except (ScoutfsError, OSError, trio.Cancelled):
                 if len(rest) < len(data) and not pages:
                     break
@@ -257,8 +266,8 @@ class ReadWriteOpenFile:
             self._runner.cache.written(self.ino)
             if not pages:
                 if past is not None:
-                    self._runner.cache.sizes.growing(self.ino)
-                self._runner.cache.sizes.written(self.ino, offset + len(data) - len(rest), at_last, length)
+                    sizes.growing(self.ino)
+                sizes.written(self.ino, offset + len(data) - len(rest), at_last, length)
             rest = rest[length:]
             # another mount may have appended data meanwhile
             at = None if appends else at_last + length
@@ -268,7 +277,7 @@ class ReadWriteOpenFile:
 
     async def _read_direct(self, offset: int, size: int) -> Buffer:
         async with self._runner.cache.pages.reading(self.ino) as held:
-            return await self._read(held, offset, size, pages=False)
+            return await self._read(held, offset, size, None)
 
     async def _read_pages(self, offset: int, size: int, *, is_readahead: bool = False) -> Buffer:
         """Read for the page cache, once the kernel has the size.  Raises OSError (EAGAIN) if it does not take it."""
@@ -281,10 +290,15 @@ class ReadWriteOpenFile:
                 has_writers = found.has_writers
                 found.add_pages(start, end)
                 with suppress(_UnconfirmedSize):
-                    return await self._read(held, offset, size, pages=True)
+                    return await self._read(held, offset, size, sizes.is_confirmed)
                 if is_readahead and sizes.awaits_write(self._inode):
                     # the end of that write may block on these pages
                     break
+                if sizes.is_overtaken(self._inode) and not sizes.awaits_write(self._inode):
+                    # the kernel has a smaller size, so it shows no byte that the file lacks
+                    data = await self._read(held, offset, size, lambda inode: True)
+                    cache.pages.invalidate_after_reply(self.ino, start, end)
+                    return data
                 # the probes may wait for a write that invalidates pages
                 with cache.pages.staging(self.ino, start, end):
                     has_timed_out = await sizes.confirm(self._inode)
@@ -298,21 +312,21 @@ class ReadWriteOpenFile:
                 is_last = start < self._inode.size < end
                 blocks_write = has_timed_out and not is_readahead and (not is_last or attempts < ATTEMPTS - 1)
                 with suppress(_UnconfirmedSize):
-                    data = await self._read(held, offset, size, pages=True, blocks_write=blocks_write)
+                    has_size = sizes.is_taken if blocks_write else sizes.is_confirmed
+                    data = await self._read(held, offset, size, has_size)
                     if blocks_write:
                         cache.pages.invalidate_after_reply(self.ino, start, end)
                     return data
         raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-    async def _read(self, held: HeldLock, offset: int, size: int, *, pages: bool, blocks_write: bool = False) -> Buffer:
+    async def _read(self, held: HeldLock, offset: int, size: int, has_size: Callable[[Inode], bool] | None) -> Buffer:
         """Return the data; the reply must follow without a checkpoint.
 
-        blocks_write: it is enough that the kernel has the size now, though a write may change it
+        has_size: returns True if the kernel may get pages of an inode; None for a direct read
         """
-        sizes = self._runner.cache.sizes
         while True:
-            pieces, length, view = await held.ask(self._pieces, offset, size, pages)
-            if pages and not (sizes.is_confirmed(self._inode) or (blocks_write and sizes.is_taken(self._inode))):
+            pieces, length, view = await held.ask(self._pieces, offset, size, has_size is not None)
+            if has_size is not None and not has_size(self._inode):
                 raise _UnconfirmedSize
             if view is None:
                 return b""
@@ -400,12 +414,16 @@ def _write_some(
     *,
     past: object = None,
     pages: bool = False,
+    must_wait: Callable[[int], bool] | None = None,
 ) -> tuple[int, int]:
     """Write as `write` does, and update the stale page ranges; return the offset and the length of the written data.
 
     past: identifies a direct write; None for a write through the page cache
     pages: the data is dirty pages of a mapping
+    must_wait: returns True if the write to an inode has to raise _SizeInTransit
     """
+    if must_wait is not None and must_wait(ino):
+        raise _SizeInTransit
     if pages and offset is not None:
         return offset, _write_stored(batch, past_pages, ino, offset, data, preallocation)
     offset, length, _ = write(batch, ino, offset, data, writer, preallocation)

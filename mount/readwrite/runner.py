@@ -104,6 +104,7 @@ class OperationRunner:
             )
         except BaseException:
             # after a failure the kernel keeps the old size, but the file may have the new one
+            self.cache.known(ino).contents().own_doubts = 0
             self.cache.changed(ino)
             raise
 
