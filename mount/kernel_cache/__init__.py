@@ -46,7 +46,8 @@ notification, and the notification waits for the request.
 
 FUSE does not acknowledge replies, and a notification has no effect on a dentry, a listing or a new inode that the
 kernel has yet to take from a reply.  Therefore these notifications are repeated (`inodes.FOLLOW_UPS`), and a lock that
-was revoked recently counts as contended: such replies under it carry no timeout.  Pages and sizes depend on neither.
+was revoked recently counts as contended: such replies under it carry no timeout.  Pages and sizes depend on neither;
+docs/decisions/kept-by-the-kernel.md names the one case of a size that rests on a timeout.
 
 Modules: `inodes` is the entry point, with the lookup counts and steps 1 to 4; `inode_state` has the state of one inode;
 `pages`, `file_size`, `dentries` and `listings` have one cache each; `directories` has the entries of directories that

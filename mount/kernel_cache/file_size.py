@@ -11,7 +11,7 @@ so.  Therefore the mount follows the kernel's size:
 While the size is in doubt or is not that of the file, no READ for the page cache, no OPEN, and no GETATTR of an open
 file is answered.  Their handlers hold the lock of the file and call `confirm`, which *probes*: a thread of this process
 looks the file up under a name that only this thread can resolve, and reads the size that the kernel has afterwards.  A
-file whose size no other mount changes needs a probe only after a truncate.
+file whose size no other mount changes needs a probe only for the first READ after a truncate.
 
 When the kernel takes a new size it clears the last page behind it, as soon as that page is unlocked.  Bytes that were
 written meanwhile would read as zeros.  So an open file gets a new size only from probes, whose end is known: it gets no
