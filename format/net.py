@@ -43,6 +43,9 @@ class Command(IntEnum):
     FAREWELL = 19
 
 
+_COMMANDS = frozenset(Command)
+
+
 class NetError(IntEnum):
     """`error` of a header (spec 03 §1.3); an errno without a code is sent as EINVAL."""
 
@@ -73,6 +76,13 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    HAND_OVER = 1 << 61
+    PROOFS = 1 << 62
+    LEASES = 1 << 63
+
+
+EXTENSIONS = GreetingFlag.NONE
+"""Extensions that a client offers in its greeting; a server answers with those that it shares (spec 03 §3.1)."""
 
 
 NetHeader = FixedStruct(
@@ -147,7 +157,7 @@ class Header:
         seq, recv_seq, id, data_len, cmd, flags, error = _HEADER.unpack(data)
         if seq == 0 or id == 0:
             raise NetHeaderError(f"header with seq {seq} and id {id}: neither may be 0")
-        if cmd > Command.FAREWELL:
+        if cmd not in _COMMANDS:
             raise NetHeaderError(f"unknown command {cmd}")
         if flags & ~RESPONSE:
             raise NetHeaderError(f"unknown flags {flags:#x}")
@@ -188,5 +198,5 @@ class Greeting:
         if len(data) != NetGreeting.sizeof():
             raise FormatError(f"greeting of {len(data)} bytes, expected {NetGreeting.sizeof()}")
         raw = NetGreeting.parse(bytes(data))
-        flags = GreetingFlag(raw.flags & (GreetingFlag.FAREWELL | GreetingFlag.QUORUM))
+        flags = GreetingFlag(raw.flags & (GreetingFlag.FAREWELL | GreetingFlag.QUORUM | EXTENSIONS))
         return cls(raw.fsid, raw.fmt_vers, raw.server_term, raw.rid, flags)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from scoutfs.format.block import FormatError
-from scoutfs.format.net import MAX_DATA_LEN, Command, Greeting, Header, NetError
+from scoutfs.format.net import EXTENSIONS, MAX_DATA_LEN, Command, Greeting, GreetingFlag, Header, NetError
 from scoutfs.network.framing import Frame
 
 BATCH = 16
@@ -246,11 +246,13 @@ class ClientSession(Session):
     """Session of a client, for the life of the mount.
 
     server_term: term of the last server that accepted a greeting, 0 before the first
+    extensions: those that this server shares with the client
     """
 
     def __init__(self) -> None:
         super().__init__(next_seq=1)
         self.server_term = 0
+        self.extensions = GreetingFlag.NONE
         self._greeting_id = 0
 
     def greet(self, greeting: Greeting) -> bytes:
@@ -281,6 +283,7 @@ class ClientSession(Session):
             raise SessionError(f"the server uses format version {answer.fmt_vers}, this mount {greeting.fmt_vers}")
         if answer.server_term == 0:
             raise SessionError("the server sent the invalid term 0")
+        self.extensions = answer.flags & greeting.flags & EXTENSIONS
         is_new = answer.server_term != self.server_term
         if is_new:
             self._forget_responses()

@@ -13,7 +13,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from scoutfs.format.block import FormatError
-from scoutfs.format.net import Greeting, GreetingFlag, Header
+from scoutfs.format.net import EXTENSIONS, Greeting, GreetingFlag, Header
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.network.session import Request, ServerSession
 from scoutfs.server.mounted_clients import RecordedMount
@@ -77,6 +77,8 @@ class Client:
     parked_since: float | None = None
     recorded: bool = True
     """True if the volume records the mount; otherwise it only waits for the response to its farewell."""
+    extensions: GreetingFlag = GreetingFlag.NONE
+    """Extensions that the mount shares with this server."""
 
 
 class Farewell(NamedTuple):
@@ -173,7 +175,7 @@ class Clients:
         client = self.clients.get(rid)
         if client is None:
             member = bool(greeting.flags & GreetingFlag.QUORUM)
-            self.clients[rid] = Client(rid, member, peer, session, recorded=recorded)
+            self.clients[rid] = Client(rid, member, peer, session, None, recorded, greeting.flags & EXTENSIONS)
         else:
             client.session, client.address, client.parked_since = session, peer, None
         return Welcome(Verdict.ACCEPT, "", rid, session, first_contact=True)

@@ -15,7 +15,7 @@ import trio
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceRequests
-from scoutfs.format.net import Command, Greeting, NetError
+from scoutfs.format.net import EXTENSIONS, Command, Greeting, NetError
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.snapshot import Roots
@@ -224,7 +224,7 @@ class Service:
             older.close("a newer connection of the mount")
         self._connections[rid], self._rids[connection] = connection, rid
         self._log(logging.INFO, f"server accepted {connection}")
-        answer = Greeting(clients.fsid, clients.fmt_vers, clients.term, rid)
+        answer = Greeting(clients.fsid, clients.fmt_vers, clients.term, rid, Greeting.parse(frame.payload).flags & EXTENSIONS)
         connection.greet(greeting_response(frame.header, answer.build()))
         if welcome.first_contact:
             self._locks.greeted(rid)

@@ -29,7 +29,7 @@ from scoutfs.client.connection.discovery import (
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import FormatError
-from scoutfs.format.net import Command, Greeting, GreetingFlag
+from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.waiting import Offload
 from scoutfs.log import Log
@@ -199,6 +199,10 @@ class Client:
         """Address and term of the connected server, None while disconnected."""
         connection = self._connection
         return (connection.peer, self._session.server_term) if connection is not None and self.connected else None
+
+    def shares(self, extension: GreetingFlag) -> bool:
+        """Return True while connected to a server that has an extension.  Its requests must not be sent again."""
+        return self.connected and extension in self._session.extensions
 
     @property
     def waiting_since(self) -> float | None:
@@ -431,7 +435,7 @@ class Client:
         return accepted and trio.current_time() - started > RETRY_DELAY
 
     def _flags(self) -> GreetingFlag:
-        flags = GreetingFlag.QUORUM if self._member else GreetingFlag.NONE
+        flags = EXTENSIONS | GreetingFlag.QUORUM if self._member else EXTENSIONS
         return flags | GreetingFlag.FAREWELL if self._leaving else flags
 
     def _received(self, connection: Connection, greeting: Greeting, frame: Frame) -> None:
