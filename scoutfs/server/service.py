@@ -224,7 +224,8 @@ class Service:
             older.close("a newer connection of the mount")
         self._connections[rid], self._rids[connection] = connection, rid
         self._log(logging.INFO, f"server accepted {connection}")
-        answer = Greeting(clients.fsid, clients.fmt_vers, clients.term, rid, Greeting.parse(frame.payload).flags & EXTENSIONS)
+        shared = Greeting.parse(frame.payload).flags & EXTENSIONS
+        answer = Greeting(clients.fsid, clients.fmt_vers, clients.term, rid, shared)
         connection.greet(greeting_response(frame.header, answer.build()))
         if welcome.first_contact:
             self._locks.greeted(rid)
