@@ -65,7 +65,12 @@ class FenceTimeout(ScoutfsError):
 
 @dataclass(frozen=True, slots=True)
 class FenceView:
-    """Content of the directory of a request (spec 02 §6.3); `started` is monotonic seconds."""
+    """Content of the directory of a request (spec 02 §6.3).
+
+    started: monotonic seconds
+    fenced: the mount cannot write any more; unless it is also `dead`, it may still read
+    dead: the host of the mount has proved that it has ended; only the server knows this
+    """
 
     rid: int
     address: str
@@ -73,6 +78,7 @@ class FenceView:
     started: float
     fenced: bool = False
     error: bool = False
+    dead: bool = False
 
     def age(self, now: float) -> int:
         """Return the whole seconds since creation, the value of `elapsed_secs`."""
@@ -82,7 +88,7 @@ class FenceView:
 class _Request:
     def __init__(self, rid: int, address: str, reason: FenceReason, started: float) -> None:
         self.rid, self.address, self.reason, self.started = rid, address, reason, started
-        self.fenced = self.error = False
+        self.fenced = self.error = self.dead = False
         self.shown = False
         self.scope = trio.CancelScope()
         self.removed = False
@@ -95,7 +101,7 @@ class _Request:
         return self.removed
 
     def view(self) -> FenceView:
-        return FenceView(self.rid, self.address, str(self.reason), self.started, self.fenced, self.error)
+        return FenceView(self.rid, self.address, str(self.reason), self.started, self.fenced, self.error, self.dead)
 
 
 class FenceRequests:
@@ -250,7 +256,7 @@ class FenceRequests:
             if verdict.dead:
                 self._log(logging.INFO, f"fenced rid {request.rid:016x}: {verdict.text}")
                 request.shown = True
-                request.fenced = True
+                request.fenced = request.dead = True
                 self._publish()
                 return
             reason = verdict.text
