@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.mounted.cluster import Cluster, cluster_in
+from tests.mounted.hosts import Hosts, hosts_in
 
 _HERE = Path(__file__).parent
 
@@ -47,3 +48,17 @@ def clusters(tmp_path: Path) -> Iterator[Callable[[str], Cluster]]:
     with contextlib.ExitStack() as stack:
         enter = contextlib.contextmanager(cluster_in)
         yield lambda name: stack.enter_context(enter(tmp_path / name))
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    """Three separate hosts with fence daemons and a volume, which is not mounted yet."""
+    with hosts_in(tmp_path) as made:
+        yield made
+
+
+@pytest.fixture
+def make_hosts(tmp_path: Path) -> Iterator[Callable[..., Hosts]]:
+    """Factory of separate hosts, for scenarios that run concurrently: a name, then the arguments of `hosts_in`."""
+    with contextlib.ExitStack() as stack:
+        yield lambda name, *counts, **more: stack.enter_context(hosts_in(tmp_path / name, *counts, **more))

@@ -1,74 +1,117 @@
-"""Several simulated hosts: network namespaces at one bridge, each with its own run and state directories.
-
-They share the mount namespace and the devices.
-"""
+"""The separate hosts of `scoutfs cluster`, with the commands and mounts of tests."""
 
 from __future__ import annotations
 
 import contextlib
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
-from scoutfs.tools.cluster.network import IsolatedNetwork, ip
-from tests.mounted.cluster import Cluster, Volume, cluster_in
+from scoutfs.tools.cluster.hosts import SeparateHost, SeparateHosts
+from scoutfs.tools.cluster.local import make_volume, separate_slots
+from scoutfs.tools.cluster.network import IsolatedNetwork
+from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
+
+FAST = ("quorum_heartbeat_timeout_ms=2000", "tcp_keepalive_timeout_ms=4000")
+"""Mount options with the shortest timeouts."""
 
 
 class Hosts:
-    """Simulated hosts; `clusters` has the commands and mounts of each."""
+    """Hosts that share a new volume; host N has quorum slot N, and the last `clients` have none.
 
-    def __init__(self, directory: Path, count: int) -> None:
-        self._network = IsolatedNetwork(f"scoutfs-{secrets.token_hex(4)}")
-        self._stack = contextlib.ExitStack()
-        self.clusters: list[Cluster] = []
-        try:
-            self._make(directory, count)
-        except BaseException:
-            self.close()
-            raise
+    `hosts[nr]` is a `SeparateHost`, which has the faults.
 
-    def _make(self, directory: Path, count: int) -> None:
-        directory.mkdir(exist_ok=True)
-        self._stack.callback(self._network.delete)
-        self._network.create(count)
-        for nr in range(count):
-            cluster = self._stack.enter_context(contextlib.contextmanager(cluster_in)(directory / f"host{nr}"))
-            cluster.prefix = self._network.entering(nr)
-            cluster.network = f"/run/netns/{self._network.name}-{nr}"
-            self.clusters.append(cluster)
+    clusters: commands of each host
+    volumes: the volume with the devices of each host
+    mounts: the latest mount of each host
+    options: mount options of all mounts
+    """
 
+    def __init__(self, directory: Path, members: int, clients: int, options: Sequence[str]) -> None:
+        self.directory = directory
+        self.options = options
+        self.images = [directory / "meta.img", directory / "data.img"]
+        network = IsolatedNetwork(f"scoutfs-{secrets.token_hex(4)}", members + clients)
+        self.separate = SeparateHosts(directory / "hosts", network)
+        self.clusters = [_commands_of(host) for host in self.separate.hosts]
+        self.volumes: list[Volume] = []
+        self.mounts: dict[int, Mount] = {}
+        self._slots = separate_slots(members)
+
+    def create(self, *, fence_daemons: bool) -> None:
+        """Make the volume, and boot the hosts."""
+        self.directory.mkdir(exist_ok=True)
+        make_volume(*self.images, self._slots)
+        self.separate.create(self.images, fence_daemons=fence_daemons)
+        slots = {nr: f"{slot.address},{slot.port}" for nr, slot in self._slots.items()}
+        self.volumes = [Volume(host.storage.devices[1], slots, host.storage.devices[0]) for host in self]
+
+    def __getitem__(self, nr: int) -> SeparateHost:
+        return self.separate.hosts[nr]
+
+    def __iter__(self) -> Iterator[SeparateHost]:
+        return iter(self.separate.hosts)
+
+    @property
     def volume(self) -> Volume:
-        """Make a volume with a slot for each host, on a shared device."""
-        slots = {nr: f"{self._network.address(nr)},23450" for nr in range(len(self.clusters))}
-        return self.clusters[0].volume(slots, loop=False)
+        """The volume in its images, which no fault reaches."""
+        return Volume(str(self.images[1]), self.volumes[0].slots, str(self.images[0]))
 
-    def cut(self, nr: int) -> None:
-        """Disconnect a host."""
-        self._network.disconnect(nr)
+    def set_constants(self, constants: Mapping[str, float]) -> None:
+        """Change module constants, by their full names, in all later mounts."""
+        for cluster in self.clusters:
+            cluster.constants |= constants
 
-    def deafen(self, nr: int) -> None:
-        """Drop all packets to a host, but none from it."""
-        for other in range(len(self.clusters)):
-            if other != nr:
-                words = ("lladdr", "02:00:00:00:00:01", "dev", "eth0", "nud", "permanent")
-                ip(f"{self._network.name}-{other}", "neighbour", "replace", self._network.address(nr), *words)
+    def log_file(self, nr: int) -> Path:
+        """Return the log of all mounts of a host, which outlasts them."""
+        return self.directory / f"{nr}.log"
 
-    def heal(self, nr: int) -> None:
-        """Connect a host again."""
-        self._network.connect(nr)
+    def mount(self, nr: int, *more: str) -> Mount:
+        """Mount the volume on a host, always at the same directory, without waiting for a server."""
+        slot = nr if nr in self._slots else None
+        options = (*self.options, f"log={self.log_file(nr)}", *more)
+        self.mounts[nr] = self.clusters[nr].mount(self.volumes[nr], slot, *options, name="m")
+        return self.mounts[nr]
 
-    def run_directories(self) -> list[Path]:
-        return [cluster.directory / "run" for cluster in self.clusters]
+    def start(self, *more: str) -> list[int]:
+        """Mount all hosts; when all are usable, return their numbers: the leader, the followers, the clients."""
+        at_once(*(partial(self.mount, host.nr, *more) for host in self))
+        leader = self.await_leader(*self._slots)
+        self.clusters[0].await_usable(list(self.mounts.values()))
+        wait_until(lambda: self.mounts[leader].status["server_event"] == "3", "the record of the leader's fencing")
+        return [leader, *(host.nr for host in self if host.nr != leader)]
+
+    def await_leader(self, *members: int, timeout: float = 40.0) -> int:
+        """Wait until these members follow one of them, and return its number."""
+        leader = self.clusters[0].await_leader([self.mounts[nr] for nr in members], timeout)
+        return next(nr for nr in members if self.mounts[nr] is leader)
+
+    def fenced(self) -> list[int]:
+        """Return the host of each run of the fence command so far."""
+        return [fence.host for fence in self.separate.fences()]
 
     def close(self) -> None:
-        """End all mounts, then delete the namespaces."""
-        self._stack.close()
+        """End all processes and mounts, and remove the hosts.  The images and logs stay."""
+        for host in self:
+            host.power_off()
+        for cluster in self.clusters:
+            cluster.clean_up()
+        self.separate.remove()
 
 
 @contextlib.contextmanager
-def hosts_in(directory: Path, count: int) -> Iterator[Hosts]:
-    hosts = Hosts(directory, count)
-    try:
+def hosts_in(
+    directory: Path, members: int = 3, clients: int = 0, *, options: Sequence[str] = FAST, fence_daemons: bool = True
+) -> Iterator[Hosts]:
+    """Yield booted hosts without mounts."""
+    with contextlib.closing(Hosts(directory, members, clients, options)) as hosts:
+        hosts.create(fence_daemons=fence_daemons)
         yield hosts
-    finally:
-        hosts.close()
+
+
+def _commands_of(host: SeparateHost) -> Cluster:
+    cluster = Cluster(host.directory)
+    cluster.environment |= host.environment
+    cluster.prefix, cluster.network = host.prefix, str(host.namespace)
+    return cluster

@@ -67,12 +67,14 @@ def its_leader_is_cut_off(cluster: Cluster, directory: Path) -> None:
     follower = (leader + 1) % 3
     (directory / str(leader) / "file").write_text("hello")
     assert (directory / str(follower) / "file").read_text() == "hello"
+    inside = cluster.start("scoutfs", "cluster", "run", str(directory), "1", "ip", "-brief", "address")
+    assert "10.77.7.2/24" in inside.communicate(timeout=60)[0]
 
     command(cluster, "cut", directory, "leader")
-    # blocks until there is another server, which kills the old one first
+    # blocks until there is another server, which fences the old one first
     within(60, (directory / str(follower) / "later").touch)
     lost = members(cluster, directory)[leader]
-    assert (lost["is_cut"], lost["state"], lost["pids"]) == (True, "ended", [])
+    assert (lost["is_cut"], lost["faults"]) == (True, ["cut off", "fenced"])
 
     command(cluster, "heal", directory, str(leader))
     assert within(60, (directory / str(leader) / "file").read_text) == "hello"
@@ -86,9 +88,9 @@ def its_leader_is_cut_off(cluster: Cluster, directory: Path) -> None:
 
 
 def its_members_are_paused_and_killed(cluster: Cluster, directory: Path) -> None:
-    table = command(cluster, "up", "-o", SLOW, "2", directory).splitlines()
+    table = command(cluster, "up", "--one-host", "-o", SLOW, "2", directory).splitlines()
     assert [line.split()[0] for line in table] == ["DIRECTORY", f"{directory}/0", f"{directory}/1", "volume:"]
-    assert "its members share the network of this host" in command(cluster, "cut", directory, "0", status=1)
+    assert "this needs separate hosts" in command(cluster, "cut", directory, "0", status=1)
     assert "there is no member '2'" in command(cluster, "kill", directory, "2", status=1)
 
     before = members(cluster, directory)
@@ -116,7 +118,7 @@ def its_members_are_paused_and_killed(cluster: Cluster, directory: Path) -> None
 def it_is_interrupted(cluster: Cluster, directory: Path) -> None:
     for number, status in ((signal.SIGINT, 130), (signal.SIGTERM, 128 + signal.SIGTERM)):
         process = cluster.start("scoutfs", "cluster", "up", "--isolated", "3", str(directory))
-        wait_until(lambda: any((directory / "state" / "mounts").iterdir()), "the first mount process")
+        wait_until(lambda: any((directory / "hosts" / "0" / "state" / "mounts").iterdir()), "the first mount process")
         namespaces = namespaces_of(directory)
         process.send_signal(number)
         _, errors = process.communicate(timeout=60)

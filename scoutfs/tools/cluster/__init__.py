@@ -1,4 +1,4 @@
-"""`scoutfs cluster`: throw-away cluster on this host, and faults in it, for developers and CI."""
+"""`scoutfs cluster`: throw-away cluster on this machine, and faults in it, for developers and CI."""
 
 from __future__ import annotations
 
@@ -16,32 +16,44 @@ from typing import NoReturn
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
 from scoutfs.tools.arguments import CommandParser
-from scoutfs.tools.cluster.local import LocalCluster
+from scoutfs.tools.cluster.hosts import SeparateHost
+from scoutfs.tools.cluster.local import LocalCluster, reported
 from scoutfs.tools.cluster.status import leader_of, read_state, state_fields, state_text
+from scoutfs.tools.cluster.storage import StorageFault
 from scoutfs.tools.json_output import json_line
 
 _SUMMARIES = MappingProxyType(
     {
         "up": "make a volume, and mount it N times; return when all mounts are usable",
-        "status": "show roles, processes and connections of the members",
-        "kill": "kill members with SIGKILL, as if their hosts had crashed",
+        "status": "show roles, processes, faults and connections of the members",
+        "run": "run a command on the host of a member",
+        "kill": "kill the processes of members with SIGKILL",
         "pause": "stop the processes of members, as on an overloaded host",
-        "resume": "continue the processes of members",
-        "cut": "disconnect the network of members; needs a cluster of `up --isolated`",
-        "heal": "undo all of these: connect and resume members, and mount those again that have ended",
+        "freeze": "stop the processes and the network of hosts, as of paused virtual machines",
+        "resume": "end `pause` and `freeze`",
+        "power-off": "end all processes of hosts, without a word to the others",
+        "reboot": "power hosts off, boot them with a new boot ID, and mount them again",
+        "cut": "disconnect the network of hosts",
+        "drop-large": "drop the large packets of hosts, as a switch with a wrong MTU does",
+        "storage": "let the devices of hosts fail, hang or be read-only, or work again",
+        "heal": "undo all of these; reboot hosts that were fenced, and mount those again that have ended",
         "down": "kill all mounts of the volume, and delete everything",
     }
 )
 _DESCRIPTION = """\
-Make a throw-away cluster on this host, and break it on purpose.  The volume is in two sparse image files in DIR.  Each
-member is mounted at DIR/0, DIR/1 and so on, and can lead.  Needs root and FUSE.
+Make a throw-away cluster on this machine, and break it on purpose.  The volume is in two sparse image files in DIR.
+The members are mounted at DIR/0, DIR/1 and so on.  Needs root and FUSE.
+
+Each member gets a separate host: a network namespace, state directories, loop devices, and a fence daemon that makes
+the devices of other hosts read-only.  With --one-host, or without the rights for that, all members are on this host.
+Then the only faults are `kill` and `pause`, and a leader fences a member by killing it.
 
 commands:
 {summaries}
 
-N is the number of a member, or `leader` for the present leader.  The other members elect a new leader 10 seconds after
-the leader is lost; -o quorum_heartbeat_timeout_ms=2000 shortens that.  The new leader kills the old one if it was only
-paused or cut off.  `heal` mounts it again.  Avoid clusters of two: each member can lead alone, and may kill the other.
+N is the number of a member, `leader` for the present leader, or `all`.  The other members elect a new leader 10 seconds
+after the leader is lost; -o quorum_heartbeat_timeout_ms=2000 shortens that.  The new leader fences the old one, and
+`heal` mounts it again.  Avoid clusters of two: each member can lead alone, and may fence the other.
 """
 _EPILOG = """\
 exit status: 0 on success, 1 on failure, 64 for a wrong command line, 130 if interrupted; a failed or interrupted `up`
@@ -50,12 +62,15 @@ leaves nothing behind
 examples:
   scoutfs cluster up 3 /tmp/c
   echo hello > /tmp/c/0/file; cat /tmp/c/1/file
-  scoutfs cluster kill /tmp/c leader
-  scoutfs cluster heal /tmp/c 0 1 2
+  scoutfs cluster power-off /tmp/c leader
+  scoutfs cluster storage /tmp/c hangs 1
+  scoutfs cluster heal /tmp/c all
+  scoutfs cluster run /tmp/c 0 scoutfs status /tmp/c/0
   scoutfs cluster status --json /tmp/c | jq -r '.members[] | select(.role == "leader").directory'
   scoutfs cluster down /tmp/c
 """
-_LEADER = "leader"
+_LEADER, _ALL, _WORKS = "leader", "all", "works"
+_CLIENTS_MAX = 200
 
 
 def main(argv: Sequence[str]) -> int:
@@ -63,7 +78,7 @@ def main(argv: Sequence[str]) -> int:
     args = _parser().parse_args(argv)
     if os.geteuid() != 0:
         raise ScoutfsError("clusters need root: use sudo", errno.EPERM)
-    with _terminated_by_exception():
+    with _terminated_by_exception(), reported(args.directory):
         if args.action == "up":
             return _up(args)
         cluster = LocalCluster.at(args.directory)
@@ -73,15 +88,38 @@ def main(argv: Sequence[str]) -> int:
                 print(f"scoutfs: {cluster.directory}: not deleted: it is in use or has other files", file=sys.stderr)
         elif args.action == "status":
             _show(cluster, as_json=args.json)
+        elif args.action == "run":
+            words, environment = cluster.command(_members(cluster, [args.member])[0], [args.program, *args.words])
+            signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+            os.execvpe(words[0], words, environment)
+        elif args.action == "storage":
+            for nr in _members(cluster, args.members):
+                cluster.host(nr).storage.set_fault(None if args.fault == _WORKS else StorageFault(args.fault))
         else:
             _ACTIONS[args.action](cluster, _members(cluster, args.members))
     return 0
 
 
 def _up(args: argparse.Namespace) -> int:
-    cluster = LocalCluster.new(args.directory, args.count, options=args.options, isolated=args.isolated)
     with contextlib.ExitStack() as undo:
-        undo.callback(_clean_up, cluster)
+
+        def create(*, separate: bool) -> LocalCluster:
+            new = LocalCluster.new(
+                args.directory, args.count, clients=args.clients, options=args.options, separate=separate
+            )
+            undo.callback(_clean_up, new)
+            try:
+                new.create()
+            except ScoutfsError as error:
+                if not separate or args.isolated:
+                    raise
+                new.remove()
+                undo.pop_all()
+                print(f"scoutfs: no separate hosts, all members are on this one: {error}", file=sys.stderr)
+                return create(separate=False)
+            return new
+
+        cluster = create(separate=not args.one_host)
         cluster.start()
         undo.pop_all()
     _show(cluster, as_json=args.json)
@@ -106,6 +144,8 @@ def _show(cluster: LocalCluster, *, as_json: bool) -> None:
 
 def _members(cluster: LocalCluster, words: Sequence[str]) -> list[int]:
     """Return the numbers of the members that the command line names; raises ScoutfsError."""
+    if _ALL in words:
+        return list(cluster.numbers)
     members = []
     for word in words:
         if word == _LEADER:
@@ -115,8 +155,8 @@ def _members(cluster: LocalCluster, words: Sequence[str]) -> list[int]:
                 raise ScoutfsError(f"{cluster.directory}: {text}", errno.EAGAIN)
         else:
             nr = int(word) if word.isdecimal() else -1
-            if nr not in cluster.slots:
-                text = f"there is no member '{word}': name `leader`, or numbers from 0 to {max(cluster.slots)}"
+            if nr not in cluster.numbers:
+                text = f"there is no member '{word}': name `leader`, or numbers from 0 to {max(cluster.numbers)}"
                 raise ScoutfsError(f"{cluster.directory}: {text}", errno.EINVAL)
         if nr not in members:
             members.append(nr)
@@ -135,19 +175,31 @@ def _pause(cluster: LocalCluster, members: Sequence[int]) -> None:
 
 def _resume(cluster: LocalCluster, members: Sequence[int]) -> None:
     for nr in members:
+        if cluster.separate:
+            cluster.host(nr).resume()
         cluster.send_signal(nr, signal.SIGCONT)
 
 
-def _cut(cluster: LocalCluster, members: Sequence[int]) -> None:
-    if cluster.network is None:
-        text = "its members share the network of this host: make a cluster with `scoutfs cluster up --isolated`"
-        raise ScoutfsError(f"{cluster.directory}: {text}", errno.EOPNOTSUPP)
-    for nr in members:
-        cluster.network.disconnect(nr)
+def _on_hosts(fault: Callable[[SeparateHost], None]) -> Callable[[LocalCluster, Sequence[int]], None]:
+    def apply(cluster: LocalCluster, members: Sequence[int]) -> None:
+        for nr in members:
+            fault(cluster.host(nr))
+
+    return apply
 
 
 _ACTIONS = MappingProxyType[str, Callable[[LocalCluster, Sequence[int]], None]](
-    {"kill": _kill, "pause": _pause, "resume": _resume, "cut": _cut, "heal": LocalCluster.heal}
+    {
+        "kill": _kill,
+        "pause": _pause,
+        "freeze": _on_hosts(SeparateHost.freeze),
+        "resume": _resume,
+        "power-off": _on_hosts(SeparateHost.power_off),
+        "reboot": LocalCluster.reboot,
+        "cut": _on_hosts(SeparateHost.cut),
+        "drop-large": _on_hosts(SeparateHost.drop_large_packets),
+        "heal": LocalCluster.heal,
+    }
 )
 _TERMINATING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -170,11 +222,13 @@ def _terminated_by_exception() -> Iterator[None]:
 def _parser() -> argparse.ArgumentParser:
     parser = CommandParser(
         prog="scoutfs cluster",
-        usage="scoutfs cluster up [--isolated] [-o OPTIONS] [--json] N DIR\n"
+        usage="scoutfs cluster up [--isolated | --one-host] [--clients N] [-o OPTIONS] [--json] N DIR\n"
         "       scoutfs cluster status [--json] DIR\n"
-        "       scoutfs cluster kill|pause|resume|cut|heal DIR N...\n"
+        "       scoutfs cluster run DIR N PROGRAM [ARGUMENT...]\n"
+        f"       scoutfs cluster {'|'.join(_ACTIONS)} DIR N...\n"
+        f"       scoutfs cluster storage DIR {'|'.join([*StorageFault, _WORKS])} N...\n"
         "       scoutfs cluster down DIR",
-        description=_DESCRIPTION.format(summaries="\n".join(f"  {n:8}{text}" for n, text in _SUMMARIES.items())),
+        description=_DESCRIPTION.format(summaries="\n".join(f"  {n:12}{text}" for n, text in _SUMMARIES.items())),
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -184,8 +238,11 @@ def _parser() -> argparse.ArgumentParser:
     for name, text in _SUMMARIES.items():
         action = actions.add_parser(name, description=text, epilog=f"`{parser.prog} --help` shows examples.")
         if name == "up":
+            hosts = action.add_mutually_exclusive_group()
+            hosts.add_argument("--isolated", action="store_true", help="fail if separate hosts are not possible")
+            hosts.add_argument("--one-host", action="store_true", help="put all members on this host")
             action.add_argument(
-                "--isolated", action="store_true", help="give each member a network of its own, for `cut`"
+                "--clients", metavar="N", type=_clients, default=0, help="add N mounts that have no quorum slot"
             )
             action.add_argument(
                 "-o", dest="options", metavar="OPTIONS", default="", help="mount options of all members"
@@ -194,12 +251,24 @@ def _parser() -> argparse.ArgumentParser:
         if name in ("up", "status"):
             action.add_argument("--json", action="store_true", help="print the state as one JSON object")
         action.add_argument("directory", metavar="DIR", type=Path, help="directory of the cluster")
-        if name in _ACTIONS:
-            action.add_argument("members", metavar="N", nargs="+", help="number of a member, or `leader`")
+        if name == "run":
+            action.add_argument("member", metavar="N", help="number of a member, or `leader`")
+            action.add_argument("program", metavar="PROGRAM", help="program to run")
+            action.add_argument("words", metavar="ARGUMENT", nargs=argparse.REMAINDER, help="its arguments")
+        if name == "storage":
+            action.add_argument("fault", choices=[*map(str, StorageFault), _WORKS], help="what the devices do")
+        if name in _ACTIONS or name == "storage":
+            action.add_argument("members", metavar="N", nargs="+", help="number of a member, `leader`, or `all`")
     return parser
 
 
 def _count(text: str) -> int:
     if not text.isdecimal() or not 1 <= int(text) <= QUORUM_MAX_SLOTS:
         raise argparse.ArgumentTypeError(f"'{text}' is not a number of members from 1 to {QUORUM_MAX_SLOTS}")
+    return int(text)
+
+
+def _clients(text: str) -> int:
+    if not text.isdecimal() or int(text) > _CLIENTS_MAX:
+        raise argparse.ArgumentTypeError(f"'{text}' is not a number of clients from 0 to {_CLIENTS_MAX}")
     return int(text)

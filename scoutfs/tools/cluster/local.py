@@ -1,6 +1,6 @@
-"""Throw-away cluster on this host: a volume in image files, and a mount for each quorum slot.
+"""Throw-away cluster on this machine: a volume in image files, and its mounts, on separate hosts or on one.
 
-Everything is in one directory, also the registrations of the mounts, so that the host stays unchanged.  The file
+Everything is in one directory, also the registrations of the mounts, so that the machine stays unchanged.  The file
 `cluster.json` is created first and removed last: so `down` can clean up after a command that was killed.
 """
 
@@ -19,11 +19,11 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.registration import Host, Process, live_mounts
+from scoutfs.fencing.registration import Process
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import FORMAT_VERSION_MAX
@@ -31,6 +31,7 @@ from scoutfs.host.mount_table import mount_table
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.creation import NewVolume, write_volume
 from scoutfs.storage.device import Device
+from scoutfs.tools.cluster.hosts import POLL, SeparateHost, SeparateHosts, mount_processes, wait_for
 from scoutfs.tools.cluster.network import IsolatedNetwork
 
 IMAGE_SIZE = 64 << 30
@@ -44,24 +45,26 @@ _PORTS = range(20000, 32000)
 """Ports on loopback addresses, below those that Linux assigns to clients."""
 _INTERRUPTED_TIMEOUT = 5.0
 """Seconds that interrupted mounts may take to leave by themselves."""
-_END_TIMEOUT = 20.0
-_POLL = 0.02
 
 
 class LocalCluster:
-    """A cluster in `directory`; the member of quorum slot N is mounted at `directory`/N.
+    """A cluster in `directory`; mount N is at `directory`/N, and is the member of quorum slot N if there is one.
 
     slots: addresses of the quorum slots
-    options: mount options of all members
-    network: simulated hosts of the members, None if they use loopback addresses
+    clients: number of further mounts, which have no slot
+    options: mount options of all mounts
+    network: name of the network of separate hosts, None if all mounts are on this host
     """
 
     def __init__(
-        self, directory: Path, slots: Mapping[int, SlotAddress], options: str, network: IsolatedNetwork | None
+        self, directory: Path, slots: Mapping[int, SlotAddress], clients: int, options: str, network: str | None
     ) -> None:
         self.directory = directory
         self.slots = slots
-        self.network = network
+        self.numbers = range(len(slots) + clients)
+        self.separate = (
+            SeparateHosts(directory / "hosts", IsolatedNetwork(network, len(self.numbers))) if network else None
+        )
         self.meta_image = directory / "meta.img"
         self.data_image = directory / "data.img"
         self._run_directory = directory / "run"
@@ -69,21 +72,21 @@ class LocalCluster:
         self._options = options
 
     @classmethod
-    def new(cls, directory: Path, members: int, *, options: str = "", isolated: bool = False) -> LocalCluster:
-        """Reserve a missing or empty directory for a cluster; `start` makes the rest.  Raises ScoutfsError."""
+    def new(
+        cls, directory: Path, members: int, *, clients: int = 0, options: str = "", separate: bool = True
+    ) -> LocalCluster:
+        """Reserve a missing or empty directory for a cluster; `create` makes the rest.  Raises ScoutfsError."""
         directory = Path(os.path.realpath(directory))
-        network = IsolatedNetwork(f"scoutfs-{secrets.token_hex(4)}") if isolated else None
-        if network:
-            slots = {nr: SlotAddress(network.address(nr), _PORT) for nr in range(members)}
-        else:
-            slots = _free_slots(members)
+        network = f"scoutfs-{secrets.token_hex(4)}" if separate else None
+        slots = separate_slots(members) if separate else _free_slots(members)
         fields = {
             "slots": {nr: [address.address, address.port] for nr, address in slots.items()},
+            "clients": clients,
             "options": options,
-            "network": network and network.name,
+            "network": network,
         }
         description = directory / _DESCRIPTION
-        try:
+        with reported(directory):
             directory.mkdir(parents=True, exist_ok=True)
             if description.exists():
                 text = f"there is a cluster already: `scoutfs cluster down {directory}` removes it"
@@ -92,9 +95,7 @@ class LocalCluster:
                 raise ScoutfsError(f"{directory}: is not empty: name a new or an empty directory", errno.ENOTEMPTY)
             with description.open("x") as file:
                 json.dump(fields, file)
-        except OSError as error:
-            raise _failed(directory, error) from error
-        return cls(directory, slots, options, network)
+        return cls(directory, slots, clients, options, network)
 
     @classmethod
     def at(cls, directory: Path) -> LocalCluster:
@@ -103,8 +104,8 @@ class LocalCluster:
         try:
             fields = json.loads((directory / _DESCRIPTION).read_text())
             slots = {int(nr): SlotAddress(str(address), int(port)) for nr, (address, port) in fields["slots"].items()}
-            network = IsolatedNetwork(str(fields["network"])) if fields["network"] else None
-            return cls(directory, slots, str(fields["options"]), network)
+            network = str(fields["network"]) if fields["network"] else None
+            return cls(directory, slots, int(fields["clients"]), str(fields["options"]), network)
         except FileNotFoundError as error:
             text = f"there is no cluster here: `scoutfs cluster up 3 {directory}` makes one"
             raise ScoutfsError(f"{directory}: {text}", errno.ENOENT) from error
@@ -118,12 +119,30 @@ class LocalCluster:
         """Return the directory at which a member is mounted."""
         return self.directory / str(nr)
 
+    def host(self, nr: int) -> SeparateHost:
+        """Return the host of a mount.  Raises ScoutfsError if all mounts are on this host."""
+        if self.separate is None:
+            text = "this needs separate hosts, but all mounts of the cluster are on one: see `scoutfs cluster --help`"
+            raise ScoutfsError(f"{self.directory}: {text}", errno.EOPNOTSUPP)
+        return self.separate.hosts[nr]
+
+    def create(self) -> None:
+        """Make the volume and the hosts.  Raises ScoutfsError."""
+        with reported(self.directory):
+            make_volume(self.meta_image, self.data_image, self.slots)
+            if self.separate:
+                self.separate.create([self.meta_image, self.data_image])
+
     def start(self) -> None:
-        """Make the volume and mount all members; return when they are usable.  Raises ScoutfsError."""
-        if self.network:
-            self.network.create(len(self.slots))
-        self._make_volume()
-        self._mount(self.slots, wait=True)
+        """Make all mounts; return when they are usable.  Raises ScoutfsError."""
+        self.mount(self.numbers, wait=True)
+
+    def command(self, nr: int, words: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+        """Return the words and the environment of a command that runs on the host of a mount."""
+        if self.separate:
+            return [*self.host(nr).prefix, *words], {**os.environ, **self.host(nr).environment}
+        own = {"SCOUTFS_RUN_DIR": str(self._run_directory), "SCOUTFS_STATE_DIR": str(self._state_directory)}
+        return list(words), {**os.environ, **own}
 
     def processes(self, nr: int) -> list[Process]:
         """Return the running processes of a member."""
@@ -145,34 +164,45 @@ class LocalCluster:
         Its directory stays attached: so programs get errors, and write nothing into the directory below.
         """
         self.send_signal(nr, signal.SIGKILL)
-        self._await_end(lambda: self.processes(nr))
+        wait_for(lambda: not self.processes(nr), self._not_ended)
+
+    def reboot(self, members: Collection[int]) -> None:
+        """Power hosts off, boot them, and mount them without waiting for a leader.  Raises ScoutfsError or OSError."""
+        self._boot(members)
+        self.mount(members, wait=False)
 
     def heal(self, members: Collection[int]) -> None:
-        """Connect and resume members, and mount those again that have ended.  Raises ScoutfsError.
+        """End all faults of members, and mount those again that have ended.  Raises ScoutfsError or OSError.
 
-        Returns without waiting for a leader, except in a cluster of two.
+        Hosts that are off or fenced are booted.  Returns without waiting for a leader, except in a cluster of two.
         """
+        if self.separate:
+            hosts = [self.host(nr) for nr in members]
+            for host in hosts:
+                host.heal()
+            self._boot([host.nr for host in hosts if not host.is_on or host.storage.is_fenced])
         for nr in members:
-            if self.network:
-                self.network.connect(nr)
             for process in self.processes(nr):
                 process.send_signal(signal.SIGCONT)
         ended = [nr for nr in members if not self.processes(nr)]
-        self._detach([str(self.mount_point(nr)) for nr in ended])
-        self._mount(ended, wait=False)
+        for nr in ended:
+            self._detach(nr, [str(self.mount_point(nr))])
+        self.mount(ended, wait=False)
 
     def remove(self) -> None:
         """Kill all mounts of the volume, and remove everything; may be repeated.  Raises ScoutfsError."""
-        for _, process in self._all_processes():
-            process.send_signal(signal.SIGKILL)
-        source, below = str(self.data_image), f"{self.directory}/"
-        table = mount_table()
-        self._detach([entry.target for entry in table if entry.source == source or entry.target.startswith(below)])
-        self._await_end(self._all_processes)
-        if self.network:
-            self.network.delete()
-        try:
-            for nr in self.slots:
+        if self.separate:
+            with reported(self.directory):
+                self.separate.remove()
+        else:
+            for _, process in self._all_processes():
+                process.send_signal(signal.SIGKILL)
+            source, below = str(self.data_image), f"{self.directory}/"
+            table = mount_table()
+            self._detach(0, [each.target for each in table if each.source == source or each.target.startswith(below)])
+            wait_for(lambda: not self._all_processes(), self._not_ended)
+        with reported(self.directory):
+            for nr in self.numbers:
                 with contextlib.suppress(FileNotFoundError):
                     self.mount_point(nr).rmdir()
             for directory in (self._run_directory, self._state_directory):
@@ -180,35 +210,11 @@ class LocalCluster:
                     shutil.rmtree(directory)
             for file in (self.meta_image, self.data_image, self.directory / _DESCRIPTION):
                 file.unlink(missing_ok=True)
-        except OSError as error:
-            raise _failed(self.directory, error) from error
         # it may have files of others, or be a mount point
         with contextlib.suppress(OSError):
             self.directory.rmdir()
 
-    def _make_volume(self) -> None:
-        try:
-            for image in (self.meta_image, self.data_image):
-                with image.open("xb") as file:
-                    file.truncate(IMAGE_SIZE)
-        except OSError as error:
-            raise _failed(self.directory, error) from error
-        new = NewVolume(
-            fsid=secrets.randbits(64) or 1,
-            uuid=uuid.uuid4().bytes,
-            created=time.time_ns(),
-            fmt_vers=FORMAT_VERSION_MAX,
-            meta_blocks=IMAGE_SIZE // LARGE_BLOCK_SIZE,
-            data_blocks=IMAGE_SIZE // SMALL_BLOCK_SIZE,
-            slots=self.slots,
-        )
-        with (
-            Device.open(self.meta_image, writable=True, sharing=Sharing.EXCLUSIVE) as meta,
-            Device.open(self.data_image, writable=True, sharing=Sharing.EXCLUSIVE) as data,
-        ):
-            write_volume(meta, data, new)
-
-    def _mount(self, members: Collection[int], *, wait: bool) -> None:
+    def mount(self, members: Collection[int], *, wait: bool) -> None:
         """Mount members; with `wait` return when they are usable.  Raises ScoutfsError."""
         if len(self.slots) == 2:
             # Each of two members can lead alone.  If both start together, both may lead until one kills the other.
@@ -217,23 +223,31 @@ class LocalCluster:
         else:
             self._mount_concurrently(members, *([f"wait={START_TIMEOUT}"] if wait else []))
 
+    def _boot(self, members: Collection[int]) -> None:
+        hosts = [self.host(nr) for nr in members]
+        for host in hosts:
+            host.power_off()
+        if self.separate:
+            self.separate.boot(hosts)
+
     def _mount_concurrently(self, members: Collection[int], *options: str) -> None:
         """Mount members concurrently.  Raises ScoutfsError with the reason of the first that fails."""
         started: list[subprocess.Popen[str]] = []
         try:
             for nr in members:
                 self.mount_point(nr).mkdir(exist_ok=True)
-                words = [f"quorum_slot_nr={nr}", f'metadev_path="{self.meta_image}"', *options, self._options]
-                operands = ["-o", ",".join(filter(None, words)), str(self.data_image), str(self.mount_point(nr))]
-                prefix = self.network.entering(nr) if self.network else []
-                started.append(self._command("mount", operands, prefix))
+                meta, data = self.host(nr).storage.devices if self.separate else (self.meta_image, self.data_image)
+                slot = f"quorum_slot_nr={nr}" if nr in self.slots else ""
+                words = [slot, f'metadev_path="{meta}"', *options, self._options]
+                operands = ["-o", ",".join(filter(None, words)), str(data), str(self.mount_point(nr))]
+                started.append(self._start(nr, "mount", operands))
             running = list(started)
             while running:
                 # in the order in which they end: one failure may make all others wait in vain
                 for process in [process for process in running if process.poll() is not None]:
                     _check(process)
                     running.remove(process)
-                time.sleep(_POLL)
+                time.sleep(POLL)
         except OSError as error:
             raise _failed(self.directory, error) from error
         finally:
@@ -248,24 +262,22 @@ class LocalCluster:
             if time.monotonic() > deadline:
                 for _, process in self._all_processes():
                     process.send_signal(signal.SIGKILL)
-            time.sleep(_POLL)
+            time.sleep(POLL)
 
-    def _detach(self, targets: Sequence[str]) -> None:
-        """End mounts without a farewell."""
+    def _detach(self, nr: int, targets: Sequence[str]) -> None:
+        """End mounts on the host of mount `nr` without a farewell."""
         mounted = {entry.target for entry in mount_table()}
         attached = [target for target in targets if target in mounted]
         if attached:
-            _check(self._command("umount", ["-f", *attached]))
+            _check(self._start(nr, "umount", ["-f", *attached]))
 
-    def _command(self, name: str, arguments: Sequence[str], prefix: Sequence[str] = ()) -> subprocess.Popen[str]:
+    def _start(self, nr: int, name: str, arguments: Sequence[str]) -> subprocess.Popen[str]:
         """Start `mount.scoutfs` or `umount.scoutfs` of this installation, out of reach of Ctrl-C."""
+        module = f"scoutfs.mount.commands.{name}"
+        words, environment = self.command(nr, [sys.executable, "-P", "-m", module, *arguments])
         return subprocess.Popen(
-            [*prefix, sys.executable, "-P", "-m", f"scoutfs.mount.commands.{name}", *arguments],
-            env={
-                **os.environ,
-                "SCOUTFS_RUN_DIR": str(self._run_directory),
-                "SCOUTFS_STATE_DIR": str(self._state_directory),
-            },
+            words,
+            env=environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
@@ -276,17 +288,47 @@ class LocalCluster:
 
     def _all_processes(self) -> list[tuple[str, Process]]:
         """Return the running processes of all members, each with its mount point."""
-        records = live_mounts(self._state_directory / "mounts", Host.current().boot_id)
-        found = [(record.mount_point, process) for record in records for process in record.processes]
-        return [(mount_point, process) for mount_point, process in found if Process.of(process.pid) == process]
+        directories = [host.state_directory for host in self.separate.hosts] if self.separate else []
+        return [each for directory in directories or [self._state_directory] for each in mount_processes(directory)]
 
-    def _await_end(self, remaining: Callable[[], Collection[object]]) -> None:
-        deadline = time.monotonic() + _END_TIMEOUT
-        while remaining():
-            if time.monotonic() > deadline:
-                text = f"its processes have not ended {_END_TIMEOUT:.0f} s after SIGKILL: a device may hang"
-                raise ScoutfsError(f"{self.directory}: {text}", errno.ETIMEDOUT)
-            time.sleep(_POLL)
+    @property
+    def _not_ended(self) -> str:
+        return f"{self.directory}: its processes have not ended after SIGKILL: a device may hang"
+
+
+def make_volume(meta_image: Path, data_image: Path, slots: Mapping[int, SlotAddress]) -> None:
+    """Make a volume in two new sparse files.  Raises ScoutfsError or OSError."""
+    for image in (meta_image, data_image):
+        with image.open("xb") as file:
+            file.truncate(IMAGE_SIZE)
+    new = NewVolume(
+        fsid=secrets.randbits(64) or 1,
+        uuid=uuid.uuid4().bytes,
+        created=time.time_ns(),
+        fmt_vers=FORMAT_VERSION_MAX,
+        meta_blocks=IMAGE_SIZE // LARGE_BLOCK_SIZE,
+        data_blocks=IMAGE_SIZE // SMALL_BLOCK_SIZE,
+        slots=slots,
+    )
+    with (
+        Device.open(meta_image, writable=True, sharing=Sharing.EXCLUSIVE) as meta,
+        Device.open(data_image, writable=True, sharing=Sharing.EXCLUSIVE) as data,
+    ):
+        write_volume(meta, data, new)
+
+
+def separate_slots(count: int) -> dict[int, SlotAddress]:
+    """Return the quorum slots of members on separate hosts."""
+    return {nr: SlotAddress(IsolatedNetwork.address(nr), _PORT) for nr in range(count)}
+
+
+@contextlib.contextmanager
+def reported(directory: Path) -> Iterator[None]:
+    """Turn OSError into ScoutfsError, which names `directory` unless the error names a file."""
+    try:
+        yield
+    except OSError as error:
+        raise _failed(directory, error) from error
 
 
 def _check(process: subprocess.Popen[str]) -> None:

@@ -6,16 +6,20 @@ The bridge is in a namespace of its own, so nothing is visible outside.  All nam
 from __future__ import annotations
 
 import contextlib
-import errno
 import json
 import os
-import subprocess
 from pathlib import Path
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.tools.cluster.programs import run
+
+SMALL_PACKET = 300
+"""Size in bytes of IP packets that pass a port which drops large ones: heartbeats and locks do, commits do not."""
+CUT_OFF = "cut off"
 
 _NAMESPACES = Path("/run/netns")
-_TIMEOUT = 30.0
+_MTU = 1500
+_NO_HOST = "02:00:00:00:00:01"
+"""Ethernet address that no host has."""
 
 
 class IsolatedNetwork:
@@ -24,46 +28,68 @@ class IsolatedNetwork:
     Every method raises ScoutfsError if ip(8) fails.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, count: int) -> None:
         self.name = name
+        self.count = count
 
-    def create(self, count: int) -> None:
-        """Create the network with `count` hosts; `delete` also removes one that is incomplete."""
-        switch = self._namespace("switch")
-        _ip("netns", "add", switch)
-        ip(switch, "link", "add", "switch", "type", "bridge")
-        ip(switch, "link", "set", "switch", "up")
-        for nr in range(count):
-            host = self._namespace(nr)
-            _ip("netns", "add", host)
-            ip(switch, "link", "add", f"port{nr}", "type", "veth", "peer", "name", "eth0", "netns", host)
-            ip(switch, "link", "set", f"port{nr}", "master", "switch", "up")
-            ip(host, "address", "add", f"{self.address(nr)}/24", "dev", "eth0")
-            ip(host, "link", "set", "lo", "up")
-            ip(host, "link", "set", "eth0", "up")
+    def create(self) -> None:
+        """Create the network with all hosts switched off; `delete` also removes one that is incomplete."""
+        run("ip", "netns", "add", self._name("switch"))
+        self._ip("switch", "link add switch up type bridge")
+        for nr in range(self.count):
+            # segments that the kernel has joined would pass a port whatever its MTU is
+            self._ip("switch", f"link add port{nr} up master switch type veth peer name card{nr} gso_max_segs 1")
 
     @staticmethod
     def address(nr: int) -> str:
         """Return the address of a host."""
         return f"10.77.7.{nr + 1}"
 
-    def entering(self, nr: int) -> list[str]:
-        """Return the words before a command that is to run on a host."""
-        return ["nsenter", f"--net={_NAMESPACES / self._namespace(nr)}", "--"]
+    def namespace(self, nr: int) -> Path:
+        """Return the file of the namespace of a host, which exists while the host is switched on."""
+        return _NAMESPACES / self._name(nr)
+
+    def switch_on(self, nr: int) -> None:
+        """Give a host a new namespace, which knows no connection of an earlier one."""
+        run("ip", "netns", "add", self._name(nr))
+        self._ip("switch", f"link set card{nr} netns {self._name(nr)} name eth0")
+        self._ip(nr, f"address add {self.address(nr)}/24 dev eth0")
+        self._ip(nr, "link set lo up")
+        self.set_card(nr, up=True)
+
+    def switch_off(self, nr: int) -> None:
+        """Delete the namespace of a host; its peers are not told that their connections have ended."""
+        self._ip(nr, f"link set eth0 netns {self._name('switch')} name card{nr}")
+        run("ip", "netns", "delete", self._name(nr))
+
+    def set_card(self, nr: int, *, up: bool) -> None:
+        """Start or stop the network card of a host."""
+        self._ip(nr, f"link set eth0 {'up' if up else 'down'}")
 
     def disconnect(self, nr: int) -> None:
         """Cut a host off, as by an unplugged cable: it keeps its address."""
-        ip(self._namespace("switch"), "link", "set", f"port{nr}", "down")
+        self._ip("switch", f"link set port{nr} down")
+
+    def drop_large_packets(self, nr: int) -> None:
+        """Drop packets of more than `SMALL_PACKET` bytes from and to a host, as a switch with a wrong MTU does."""
+        self._ip("switch", f"link set port{nr} mtu {SMALL_PACKET}")
+
+    def deafen(self, nr: int) -> None:
+        """Drop all packets to a host, but none from it."""
+        for other in self._others(nr):
+            self._ip(other, f"neighbour replace {self.address(nr)} lladdr {_NO_HOST} dev eth0 nud permanent")
 
     def connect(self, nr: int) -> None:
-        """Connect a host again."""
-        ip(self._namespace("switch"), "link", "set", f"port{nr}", "up")
+        """End all faults of the network of a host."""
+        self._ip("switch", f"link set port{nr} up mtu {_MTU}")
+        for other in self._others(nr):
+            self._ip(other, f"neighbour flush to {self.address(nr)} nud permanent")
 
-    def disconnected(self) -> set[int]:
-        """Return the hosts that are cut off."""
-        links = json.loads(ip(self._namespace("switch"), "-json", "link", "show", "type", "veth"))
-        down = [link["ifname"] for link in links if "UP" not in link["flags"]]
-        return {int(name.removeprefix("port")) for name in down}
+    def faults(self, nr: int) -> list[str]:
+        """Return the faults of the port of a host, in words."""
+        (link,) = json.loads(self._ip("switch", f"-json link show port{nr}"))
+        found = {CUT_OFF: "UP" not in link["flags"], "large packets dropped": link["mtu"] < _MTU}
+        return [text for text, is_there in found.items() if is_there]
 
     def delete(self) -> None:
         """Delete the namespaces that exist."""
@@ -71,25 +97,13 @@ class IsolatedNetwork:
         with contextlib.suppress(FileNotFoundError):
             found = sorted(name for name in os.listdir(_NAMESPACES) if name.startswith(f"{self.name}-"))
         for name in found:
-            _ip("netns", "delete", name)
+            run("ip", "netns", "delete", name)
 
-    def _namespace(self, host: int | str) -> str:
+    def _others(self, nr: int) -> list[int]:
+        return [other for other in range(self.count) if other != nr and self.namespace(other).exists()]
+
+    def _name(self, host: int | str) -> str:
         return f"{self.name}-{host}"
 
-
-def ip(namespace: str, *words: str) -> str:
-    """Run ip(8) in a network namespace, and return its output.  Raises ScoutfsError."""
-    return _ip("-n", namespace, *words)
-
-
-def _ip(*words: str) -> str:
-    command = f"ip {' '.join(words)}"
-    try:
-        done = subprocess.run(["ip", *words], check=False, timeout=_TIMEOUT, capture_output=True, text=True)
-    except FileNotFoundError as error:
-        raise ScoutfsError("ip(8) is missing: install iproute2", errno.ENOENT) from error
-    except subprocess.TimeoutExpired as error:
-        raise ScoutfsError(f"{command}: no answer for {_TIMEOUT:.0f} s", errno.ETIMEDOUT) from error
-    if done.returncode:
-        raise ScoutfsError(f"{command}: {' '.join(done.stderr.split()) or 'failed'}", errno.EIO)
-    return done.stdout
+    def _ip(self, host: int | str, command: str) -> str:
+        return run("ip", "-n", self._name(host), *command.split())

@@ -13,6 +13,7 @@ from typing import Any
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.isolated import Isolated
 from scoutfs.tools.cluster.local import LocalCluster
+from scoutfs.tools.cluster.network import CUT_OFF
 from scoutfs.tools.json_output import json_address, json_name
 from scoutfs.tools.quorum.control import control_directory, read_mount
 from scoutfs.tools.quorum.live import MountView
@@ -31,18 +32,18 @@ class Condition(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class MemberState:
-    """State of the member in quorum slot `nr`.
+    """State of mount `nr`.
 
     pids: its running processes
     view: state that the mount publishes, None unless it is running
-    is_cut: True if its network is disconnected
+    faults: faults of its host, see `SeparateHost.faults`
     """
 
     nr: int
     condition: Condition
     pids: tuple[int, ...]
     view: MountView | None
-    is_cut: bool
+    faults: tuple[str, ...]
 
     @property
     def role(self) -> str | None:
@@ -64,21 +65,21 @@ class MemberState:
 
 def read_state(cluster: LocalCluster) -> list[MemberState]:
     """Return the state of all members.  Raises ScoutfsError."""
-    cut = cluster.network.disconnected() if cluster.network else set()
-    pids = {nr: tuple(process.pid for process in cluster.processes(nr)) for nr in cluster.slots}
-    paused = {nr for nr in cluster.slots if any(map(_is_stopped, pids[nr]))}
-    running = (nr for nr in cluster.slots if pids[nr] and nr not in paused)
+    pids = {nr: tuple(process.pid for process in cluster.processes(nr)) for nr in cluster.numbers}
+    paused = {nr for nr in cluster.numbers if any(map(_is_stopped, pids[nr]))}
+    running = (nr for nr in cluster.numbers if pids[nr] and nr not in paused)
     reads = {nr: Isolated(str(cluster.mount_point(nr)), _read, cluster.mount_point(nr)) for nr in running}
     deadline = time.monotonic() + _ANSWER_TIMEOUT
     members = []
-    for nr in cluster.slots:
+    for nr in cluster.numbers:
         condition, view = Condition.PAUSED if nr in paused else Condition.ENDED, None
         if nr in reads:
             try:
                 condition, view = Condition.RUNNING, reads[nr].result(deadline)
             except ScoutfsError:
                 condition = Condition.HANGS
-        members.append(MemberState(nr, condition, pids[nr], view, nr in cut))
+        faults = tuple(cluster.host(nr).faults()) if cluster.separate else ()
+        members.append(MemberState(nr, condition, pids[nr], view, faults))
     return members
 
 
@@ -96,8 +97,8 @@ def state_text(cluster: LocalCluster, members: Sequence[MemberState]) -> str:
         rows.append(
             (
                 str(cluster.mount_point(member.nr)),
-                str(cluster.slots[member.nr]),
-                f"{state}, cut off" if member.is_cut else state,
+                str(cluster.slots.get(member.nr, "-")),
+                ", ".join([state, *member.faults]),
                 "-" if member.term is None else str(member.term),
                 " ".join(map(str, member.pids)) or "-",
                 "; ".join(member.notes),
@@ -114,20 +115,26 @@ def state_fields(cluster: LocalCluster, members: Sequence[MemberState]) -> dict[
     found = json_name("directory", str(cluster.directory))
     found |= json_name("meta_device", str(cluster.meta_image)) | json_name("data_device", str(cluster.data_image))
     return found | {
+        "separate_hosts": cluster.separate is not None,
         "members": [
             json_name("directory", str(cluster.mount_point(member.nr)))
-            | {"slot": member.nr}
-            | json_address(cluster.slots[member.nr])
+            | {"slot": member.nr if member.nr in cluster.slots else None}
+            | (
+                json_address(cluster.slots[member.nr])
+                if member.nr in cluster.slots
+                else {"address": None, "port": None}
+            )
             | {
                 "state": str(member.condition),
                 "role": member.role,
                 "term": member.term,
                 "pids": list(member.pids),
-                "is_cut": member.is_cut,
+                "is_cut": CUT_OFF in member.faults,
+                "faults": list(member.faults),
                 "notes": list(member.notes),
             }
             for member in members
-        ]
+        ],
     }
 
 
