@@ -13,6 +13,7 @@ import errno
 import fcntl
 import json
 import os
+import re
 import signal
 import stat
 import time
@@ -311,6 +312,15 @@ class LocalFencer:
     def look(self, rid: int) -> Verdict:
         """Return the state of the mount `rid` without killing anything."""
         return self._examine(rid, lambda: True)
+
+    def dead_mounts(self) -> frozenset[int]:
+        """Return the rids of all mounts of the volume for which this host has proof that they are dead."""
+        try:
+            names = os.listdir(self._directory)
+        except OSError:
+            return frozenset()
+        found = (re.fullmatch(rf"{self._fsid:016x}\.([0-9a-f]{{16}})", name) for name in names)
+        return frozenset(rid for rid in (int(match[1], 16) for match in found if match) if self.look(rid).dead)
 
     def _examine(self, rid: int, given_up: Callable[[], bool]) -> Verdict:
         if rid == self._own_rid:

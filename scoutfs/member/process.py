@@ -204,7 +204,9 @@ class _Member:
     ) -> None:
         self._volume, self._config, self._slot, self._rid = volume, config, slot, rid
         self._options, self._make_server = options, make_server
-        self._registrations = registrations
+        self._fencer: LocalFencer | None = None
+        if options.local_fencing:
+            self._fencer = LocalFencer(fsid=volume.fsid, own_rid=rid, directory=registrations)
         self._counters = Counters()
         self._counted: dict[str, int] = self._counters.snapshot()
         self._outbox = Outbox()
@@ -267,6 +269,7 @@ class _Member:
             log=self._log,
             counters=self._counters,
             publish=self._publish,
+            dead=() if self._fencer is None else self._fencer.dead_mounts(),
         )
 
     async def _take_part(self) -> None:
@@ -337,11 +340,8 @@ class _Member:
     # -- the server --------------------------------------------------------------------------------------------------
 
     def _make_fences(self, nursery: trio.Nursery) -> FenceRequests:
-        fencer = None
-        if self._options.local_fencing:
-            fencer = LocalFencer(fsid=self._volume.fsid, own_rid=self._rid, directory=self._registrations)
         self._fences = FenceRequests(
-            nursery, self._log, fencer=fencer, daemon_runs=daemon.is_running, on_change=self._on_fences
+            nursery, self._log, fencer=self._fencer, daemon_runs=daemon.is_running, on_change=self._on_fences
         )
         return self._fences
 

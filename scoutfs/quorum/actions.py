@@ -19,7 +19,8 @@ class Send(NamedTuple):
 class WriteEvent(NamedTuple):
     """Update one event of our quorum block (spec 02 §5.2); answer with `wrote` or `write_failed`.
 
-    At most one update is in progress.  The block must belong to our mount.
+    At most one update is in progress.  The block must belong to our mount, except for BEGIN and the STOP of a dead
+    leader before it.
 
     rid: mount that the record names, 0 for our own
     """

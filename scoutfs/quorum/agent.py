@@ -11,7 +11,7 @@ import logging
 import random as _random
 import socket
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Protocol
 
 import trio
@@ -120,6 +120,7 @@ class Agent:
     sock: result of `bind_socket`; `run` closes it
     publish: receives every snapshot of the status, with times of trio's clock; must not block
     run_sync: runs blocking disk operations
+    dead: earlier mounts of this host that have certainly ended
     """
 
     def __init__(
@@ -138,6 +139,7 @@ class Agent:
         random: _random.Random | None = None,
         rules: Rules = STRICT_RULES,
         run_sync: RunSync = in_thread,
+        dead: Collection[int] = (),
     ) -> None:
         self._volume, self._slot, self._rid = volume, slot, rid
         self._addresses = {nr: (address.address, address.port) for nr, address in config.slots.items()}
@@ -146,6 +148,7 @@ class Agent:
         self._publish_status = publish
         self._random = random or _random.Random()
         self._rules, self._run_sync = rules, run_sync
+        self._dead = dead
         self._token: trio.lowlevel.TrioToken | None = None
         self._election: Election
         self._senders: SenderFilter
@@ -206,6 +209,7 @@ class Agent:
                 now=now,
                 random=self._random,
                 rules=self._rules,
+                dead=self._dead,
             )
             self._senders = SenderFilter(blocks, now)
             self._token = trio.lowlevel.current_trio_token()

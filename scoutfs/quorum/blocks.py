@@ -20,8 +20,7 @@ class QuorumBlockError(ScoutfsError):
 def update_block(volume: Volume, slot: int, event: Event, rid: int, term: int, *, named: int = 0) -> QuorumBlock:
     """Record `event` with `term` in the block of `slot`.  Blocks until the update is durable; returns the new block.
 
-    The record has the time of this host's monotonic clock.  Every event except BEGIN requires that the BEGIN record
-    names our mount.  Raises QuorumBlockError.
+    The record has the time of this host's monotonic clock.  Raises QuorumBlockError, also unless `may_record`.
 
     rid: our mount
     named: mount that the record names if not 0: an earlier leader of the slot
@@ -32,7 +31,7 @@ def update_block(volume: Volume, slot: int, event: Event, rid: int, term: int, *
     except (ScoutfsError, BlockError) as error:
         raise QuorumBlockError(f"error reading {update}: {error}", _errno_of(error)) from error
     owner = block.event(Event.BEGIN).rid
-    if event is not Event.BEGIN and owner != rid:
+    if not may_record(block, event, rid, named):
         raise QuorumBlockError(
             f"error updating {update}: the slot belongs to mount {owner:016x}, this is {rid:016x}: "
             "are several mounts configured with this slot?",
@@ -46,6 +45,12 @@ def update_block(volume: Volume, slot: int, event: Event, rid: int, term: int, *
     except (ScoutfsError, BlockError) as error:
         raise QuorumBlockError(f"error writing {update}: {error}", _errno_of(error)) from error
     return updated
+
+
+def may_record(block: QuorumBlock, event: Event, rid: int, named: int) -> bool:
+    """Return True if the mount `rid` may update a block: it owns it, takes it, or stops its dead leader `named`."""
+    stops_leader = event is Event.STOP and block.leader is not None and block.leader.rid == named
+    return event is Event.BEGIN or stops_leader or block.event(Event.BEGIN).rid == rid
 
 
 def _errno_of(error: ScoutfsError | BlockError) -> int:

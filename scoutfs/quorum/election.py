@@ -356,6 +356,7 @@ class Election(Campaign):
             return
         text = f"slot {later.slot} recorded a leader of term {later.term}, ours is {self.term}: no longer leader, "
         self._step_down(logging.WARNING, f"{text}shutting down the server", now)
+        self._update(Event.TERM, self.term)  # the successor then waits for our STOP, see `time_to_stop`
 
     def _resign_if_unreachable(self, blocks: Blocks) -> None:
         """Stop the server if a votes_to_win of members is alive but cannot connect to it.

@@ -6,12 +6,18 @@ are compared, never rids, times or the order of writes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
 
 Blocks = Mapping[int, QuorumBlock | None]
+
+TIME_TO_NOTICE = 1.5
+"""Seconds in which a live leader finds its successor in the blocks, which it reads once a second, and records that."""
+
+TIME_TO_STOP = 5.0
+"""Seconds in which a leader that has noticed its successor completes its last commit and records STOP."""
 
 
 class Leader(NamedTuple):
@@ -97,6 +103,32 @@ def previous_leaders(blocks: Blocks, rid: int, term: int) -> list[Leader]:
             continue
         found.setdefault(record.rid, Leader(slot, record.term, record.rid))
     return list(found.values())
+
+
+def time_to_stop(blocks: Blocks, leader: Leader) -> float:
+    """Return the seconds from the start of a server until it requests the fencing of a previous leader.
+
+    A leader records TERM after its ELECT only when it has learnt that it leads no more.  A leader whose slot has
+    another mount cannot record anything.
+    """
+    block = blocks[leader.slot]
+    if block is None or block.event(Event.BEGIN).rid != leader.rid:
+        return 0.0
+    return TIME_TO_STOP if block.event(Event.TERM).write_nr > block.event(Event.ELECT).write_nr else TIME_TO_NOTICE
+
+
+def dead_leader(blocks: Blocks, slot: int, dead: Collection[int]) -> Leader | None:
+    """Return the leader of `slot` if a new mount of the slot may record its STOP, because it is one of the `dead`.
+
+    STOP also hides an earlier leader that only the FENCE record names, so that one must be dead or fenced.
+    """
+    block = blocks.get(slot)
+    if block is None or (elect := block.leader) is None or elect.rid not in dead:
+        return None
+    fenced_below = greatest_fence(blocks)
+    if any(record.rid not in dead and record.term >= fenced_below for record in _unstopped_records(block)):
+        return None
+    return Leader(slot, elect.term, elect.rid)
 
 
 def later_leader(blocks: Blocks, term: int) -> Leader | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from random import Random
 
 from scoutfs.format.message import Message, MessageType
@@ -23,7 +23,7 @@ from scoutfs.quorum.actions import (
     Send,
 )
 from scoutfs.quorum.candidacy import Ballot, votes_to_win
-from scoutfs.quorum.leaders import Blocks, expects_leader, greatest_term
+from scoutfs.quorum.leaders import Blocks, dead_leader, expects_leader, greatest_term
 from scoutfs.quorum.led_server import LedServer
 from scoutfs.quorum.liveness import LeaderLease, QuorumBlockPolls, UnreachableMembers
 from scoutfs.quorum.own_block import QuorumBlockUpdates
@@ -44,6 +44,7 @@ class MemberState:
     blocks: quorum blocks of the present slots at the start, None for an unreadable one
     now: monotonic seconds, as in every later call
     random: source of the timeouts
+    dead: earlier mounts of this host that have certainly ended
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class MemberState:
         now: float,
         random: Random,
         rules: Rules = STRICT_RULES,
+        dead: Collection[int] = (),
     ) -> None:
         self.slot = slot
         self.others = tuple(sorted(nr for nr in present if nr != slot))
@@ -100,7 +102,10 @@ class MemberState:
         self._actions: list[Action] = []  # result of the current input
         own = blocks.get(slot)
         self._own_block_was_read = own is not None
-        if rules.remember_overwritten_leader and own is not None:
+        if (ended := dead_leader(blocks, slot, dead)) is not None:
+            self._block = QuorumBlockUpdates.after_death_of(ended)
+            self._report(logging.INFO, f"leader {ended.rid:016x} of term {ended.term} is dead: recording its STOP")
+        elif rules.remember_overwritten_leader and own is not None:
             self._block = QuorumBlockUpdates.taken_over(own, rid)
         own_slot = slot if rules.campaign_after_own_death else None
         self._expects_leader = expects_leader(blocks, own_slot)  # the first timeout is that of heartbeats

@@ -27,6 +27,11 @@ class QuorumBlockUpdates(NamedTuple):
     writing: bool = False
 
     @classmethod
+    def after_death_of(cls, leader: Leader) -> QuorumBlockUpdates:
+        """Return a queue that begins with the STOP of a dead leader, so that no server fences its host."""
+        return cls().update(Event.STOP, leader.term, leader.rid)
+
+    @classmethod
     def taken_over(cls, block: QuorumBlock, rid: int) -> QuorumBlockUpdates:
         """Return the queue of the mount `rid`, with the leader that an earlier mount left in `block`."""
         left = block.leader

@@ -6,14 +6,15 @@ Stricter than the original:
 * The server never gives up on an earlier leader of its own slot (W4): its STOP record would replace the record of that
   leader, and hide it from every later leader.
 
-A leader that may be alive first gets a moment to stop by itself: two candidates of one election can lead one after the
-other without any fault.
+A leader that may be alive first gets time to stop by itself.  Its request is withdrawn as soon as its block has a STOP,
+which the leader has recorded, or a new mount of its slot that has proof of its death.
 """
 
 from __future__ import annotations
 
 import errno
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 
@@ -21,18 +22,16 @@ import trio
 
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.requests import LEADERS_TIMEOUT, FenceError, FenceReason, FenceRequests, FenceTimeout
+from scoutfs.fencing.requests import LEADERS_TIMEOUT, FenceError, FenceReason, FenceRequests, FenceTimeout, FenceView
 from scoutfs.format.block import BlockError
-from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig
+from scoutfs.format.quorum import QuorumBlock, QuorumConfig
 from scoutfs.host.paths import mount_name
 from scoutfs.log import Log
-from scoutfs.quorum.leaders import Leader, later_leader, previous_leaders
+from scoutfs.quorum.leaders import Leader, later_leader, previous_leaders, time_to_stop
 from scoutfs.storage.volume import Volume
 
-STOP_TIMEOUT = 0.5
-"""Seconds that a leader gets to record its STOP before it is fenced, unless it is known to be dead."""
-
 _STOP_POLL_INTERVAL = 0.05
+_FENCE_POLL_INTERVAL = 0.25
 
 RETRY_INTERVAL = 5.0
 """Seconds between two attempts to fence an earlier leader of this slot."""
@@ -73,7 +72,7 @@ async def fence_previous_leaders(
     counters: Counters,
     *,
     wait_confirmed: Callable[[], Awaitable[None]] | None = None,
-    stop_timeout: float = STOP_TIMEOUT,
+    patience: Callable[[Blocks, Leader], float] = time_to_stop,
 ) -> Blocks:
     """Return the quorum blocks after every earlier leader is fenced, if there is no later one.
 
@@ -82,82 +81,110 @@ async def fence_previous_leaders(
     wait_confirmed: needed if the quorum block of this slot still names an earlier leader; returns when the block names
         this leader.  The blocks are read again after that: only then they show every later leader that has missed this
         one.
-    stop_timeout: seconds that earlier leaders get to stop by themselves
+    patience: returns the seconds that an earlier leader gets to stop by itself
 
     Raises ScoutfsError: EIO if a block cannot be read or a fence request fails, ETIMEDOUT if one is not answered,
     ESTALE if there is a later leader.
     """
-    requested: set[int] = set()
-    unfenced: list[Leader] = []
-    stop_deadline = trio.current_time() + stop_timeout
+    requests = _LeaderRequests(own, config, fsid, fences, log, counters)
+    started = trio.current_time()
     while True:
+        # only blocks that are read after the last fence show every leader that has missed this one
+        fenced = requests.fenced()
         blocks = await read_blocks()
         later = later_leader(blocks, own.term)
         if later is not None:
             text = f"slot {later.slot} has recorded a leader of term {later.term}, this one has {own.term}"
             raise ScoutfsError(text, errno.ESTALE)
-        leaders = [leader for leader in previous_leaders(blocks, own.rid, own.term) if leader.rid not in requested]
-        if not leaders and not unfenced:
+        leaders = [leader for leader in previous_leaders(blocks, own.rid, own.term) if leader.rid not in fenced]
+        requests.withdraw_all_but(leaders)
+        if not leaders:
             if wait_confirmed is None:
                 return blocks
             await wait_confirmed()
             wait_confirmed = None
             continue
-        stopping = set()
-        if trio.current_time() < stop_deadline:
-            stopping = {leader for leader in leaders if await _may_stop(own, leader, blocks, fences)}
+        interval = _FENCE_POLL_INTERVAL
         for leader in leaders:
-            if leader in stopping:
+            if requests.has(leader):
                 continue
-            address = config.slots[leader.slot]
-            name = mount_name(fsid, leader.rid)
-            text = f"at term {leader.term} in slot {leader.slot} with address {address}"
-            log(logging.INFO, f"fencing previous leader {name} {text}")
-            counters.add("quorum_fence_leader")
-            fences.start(leader.rid, address.address, FenceReason.QUORUM_BLOCK_LEADER)
-            requested.add(leader.rid)
-            unfenced.append(leader)
-        if stopping:
-            await trio.sleep(_STOP_POLL_INTERVAL)
-        else:
-            await _until_fenced(own, unfenced, config, fences, log, counters)
-            unfenced = []
-
-
-async def _may_stop(own: Leadership, leader: Leader, blocks: Blocks, fences: FenceRequests) -> bool:
-    """Return True if a leader may still record its STOP: it owns its quorum block, and is not known to be dead."""
-    owns_block = leader.slot != own.slot and blocks[leader.slot].event(Event.BEGIN).rid == leader.rid
-    return owns_block and not await fences.is_dead(leader.rid)
-
-
-async def _until_fenced(
-    own: Leadership, leaders: list[Leader], config: QuorumConfig, fences: FenceRequests, log: Log, counters: Counters
-) -> None:
-    while True:
-        started = trio.current_time()
-        try:
-            await fences.wait_all(LEADERS_TIMEOUT)
-            return
-        except (FenceError, FenceTimeout) as error:
-            views = fences.pending()
-            unfenced = {view.rid for view in views if view.error or not view.fenced}
-            if not unfenced:
-                return  # the last leader was fenced right at the timeout
-            counters.add("quorum_fence_error")
-            hidden = [leader for leader in leaders if leader.slot == own.slot and leader.rid in unfenced]
-            if not hidden:
-                raise
-            names = ", ".join(f"{leader.rid:016x} of term {leader.term}" for leader in hidden)
-            log(
-                logging.ERROR,
-                f"{error}: retrying, because an earlier mount of this slot, rid {names}, may still lead and giving up "
-                "would hide it from later leaders: make sure that it is dead, then write 1 to its 'fenced' file",
-            )
-        with trio.move_on_at(started + RETRY_INTERVAL):
-            while any(view.error or not view.fenced for view in fences.pending()):
+            if trio.current_time() < started + patience(blocks, leader) and not await fences.is_dead(leader.rid):
+                interval = _STOP_POLL_INTERVAL
+            else:
+                requests.start(leader)
+        requests.check(leaders)
+        if fenced == requests.fenced():
+            with trio.move_on_after(interval):
                 await fences.changed()
-        failed = {view.rid for view in fences.pending() if view.error}
-        for leader in leaders:
-            if leader.rid in failed:
-                fences.remove(leader.rid)
-                fences.start(leader.rid, config.slots[leader.slot].address, FenceReason.QUORUM_BLOCK_LEADER)
+
+
+class _LeaderRequests:
+    """Fence requests of one start for previous leaders."""
+
+    def __init__(
+        self, own: Leadership, config: QuorumConfig, fsid: int, fences: FenceRequests, log: Log, counters: Counters
+    ) -> None:
+        self._own, self._config, self._fsid = own, config, fsid
+        self._fences, self._log, self._counters = fences, log, counters
+        self._deadline = math.inf
+        self._retry_at: float | None = None
+
+    def has(self, leader: Leader) -> bool:
+        """Return True if there is a request for a leader."""
+        return any(view.rid == leader.rid for view in self._fences.pending())
+
+    def fenced(self) -> set[int]:
+        """Return the rids whose requests have succeeded."""
+        return {view.rid for view in self._fences.pending() if view.fenced and not view.error}
+
+    def start(self, leader: Leader) -> None:
+        """Request the fencing of a leader."""
+        address = self._config.slots[leader.slot]
+        text = f"at term {leader.term} in slot {leader.slot} with address {address}"
+        self._log(logging.INFO, f"fencing previous leader {mount_name(self._fsid, leader.rid)} {text}")
+        self._counters.add("quorum_fence_leader")
+        self._fences.start(leader.rid, address.address, FenceReason.QUORUM_BLOCK_LEADER)
+        self._deadline = trio.current_time() + LEADERS_TIMEOUT
+
+    def withdraw_all_but(self, leaders: list[Leader]) -> None:
+        """Withdraw the unfinished requests for mounts that have stopped; a fenced mount remains to be reclaimed."""
+        for view in self._unfinished():
+            if all(leader.rid != view.rid for leader in leaders):
+                self._log(logging.INFO, f"previous leader {view.rid:016x} has stopped: its fence request is withdrawn")
+                self._fences.remove(view.rid)
+
+    def check(self, leaders: list[Leader]) -> None:
+        """Raise FenceError or FenceTimeout if the start has to end; retry instead for a leader of the own slot.
+
+        Requests count in order of creation: an error is raised only when all earlier ones are fenced (spec 02 §6.2).
+        """
+        now, unfinished = trio.current_time(), self._unfinished()
+        if self._retry_at is not None:
+            if now >= self._retry_at:
+                self._retry([view for view in unfinished if view.error])
+            return
+        if not unfinished or not (unfinished[0].error or now >= self._deadline):
+            return
+        first = unfinished[0]
+        error = FenceError(first.rid) if first.error else FenceTimeout(first.rid, LEADERS_TIMEOUT)
+        self._counters.add("quorum_fence_error")
+        rids = {view.rid for view in unfinished}
+        hidden = [leader for leader in leaders if leader.slot == self._own.slot and leader.rid in rids]
+        if not hidden:
+            raise error
+        names = ", ".join(f"{leader.rid:016x} of term {leader.term}" for leader in hidden)
+        self._log(
+            logging.ERROR,
+            f"{error}: retrying, because an earlier mount of this slot, rid {names}, may still lead and giving up "
+            "would hide it from later leaders: make sure that it is dead, then write 1 to its 'fenced' file",
+        )
+        self._retry_at = self._deadline - LEADERS_TIMEOUT + RETRY_INTERVAL
+
+    def _retry(self, failed: list[FenceView]) -> None:
+        self._retry_at, self._deadline = None, trio.current_time() + LEADERS_TIMEOUT
+        for view in failed:
+            self._fences.remove(view.rid)
+            self._fences.start(view.rid, view.address, FenceReason.QUORUM_BLOCK_LEADER)
+
+    def _unfinished(self) -> list[FenceView]:
+        return [view for view in self._fences.pending() if view.error or not view.fenced]

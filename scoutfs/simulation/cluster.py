@@ -80,6 +80,8 @@ class Cluster:
         self.fencing = dict.fromkeys(self.slots, Fencing.WORKS)
         self._disk_busy_until = 0.0
         self.members: dict[int, Member] = {}
+        self.proofs: dict[int, set[int]] = {slot: set() for slot in self.slots}
+        """By slot: earlier mounts for which its host has proof that they are dead."""
         self.tracing = tell is not None
         self._tell = tell
         self._alive: dict[int, Member] = {}
@@ -114,6 +116,17 @@ class Cluster:
         self._alive[member.rid] = member
         member.boot()
         return member
+
+    def reboot(self, slot: int) -> None:
+        """End the mount of `slot` like a crash, but leave its host the proof of that."""
+        member = self.members.get(slot)
+        if member is not None:
+            member.crash("is rebooted")
+            self.proofs[slot].add(member.rid)
+
+    def is_alive(self, rid: int) -> bool:
+        """Return True if the process of a mount runs."""
+        return rid in self._alive
 
     def start_all(self) -> None:
         """Mount every slot that is not mounted."""

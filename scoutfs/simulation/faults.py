@@ -21,6 +21,8 @@ class Kind(StrEnum):
     """The mount of `slot` crashes; it is mounted again after `seconds`."""
     CRASH_AFTER = "crash after"
     """The mount of `slot` crashes after at most 12·`amount` actions or 5 s; it is mounted again `seconds` later."""
+    REBOOT = "reboot"
+    """Like CRASH, but the next mount of `slot` has proof that this one is dead."""
     UNMOUNT = "unmount"
     """`slot` is unmounted; it is mounted again once it has left, after `seconds` at the earliest."""
     FORCE_UNMOUNT = "forced unmount"
@@ -83,6 +85,7 @@ _TEXT: Mapping[Kind, str] = MappingProxyType(
     {
         Kind.CRASH: "slot {slot} crashes, mounted again after {s:.3f} s",
         Kind.CRASH_AFTER: "slot {slot} crashes after {n} more actions, mounted again after {s:.3f} s",
+        Kind.REBOOT: "the host of slot {slot} is rebooted, mounted again after {s:.3f} s",
         Kind.UNMOUNT: "slot {slot} is unmounted, mounted again after {s:.3f} s",
         Kind.FORCE_UNMOUNT: "slot {slot} is force-unmounted, mounted again after {s:.3f} s",
         Kind.PAUSE: "slot {slot} is paused for {s:.3f} s",
@@ -171,6 +174,11 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
         "replaced": Scenario(
             "slots are mounted elsewhere while their mounts are alive", {**_ALL, Kind.REPLACE: 8.0}, gap=3.0
         ),
+        "reboots": Scenario(
+            "hosts reboot and prove that their mounts are dead",
+            {**_ALL, Kind.REBOOT: 20.0, Kind.REPLACE: 2.0},
+            gap=1.5,
+        ),
         "mixed": Scenario("one member follows the rules of the original", _ALL, originals=1),
         "original": Scenario("all members follow the rules of the original", _ALL, originals=15),
     }
@@ -228,7 +236,7 @@ def _apply(cluster: Cluster, fault: Fault) -> None:
         _disk_fault(cluster, fault)
 
 
-_MOUNT_FAULTS = frozenset(_MOUNTS) | {Kind.REPLACE}
+_MOUNT_FAULTS = frozenset(_MOUNTS) | {Kind.REPLACE, Kind.REBOOT}
 _PROBABILITIES = {
     Kind.LOSS: "loss",
     Kind.CORRUPTION: "corruption",
@@ -252,6 +260,8 @@ def _mount_fault(cluster: Cluster, fault: Fault) -> None:
     match fault.kind:
         case Kind.CRASH:
             member.crash()
+        case Kind.REBOOT:
+            cluster.reboot(fault.slot)
         case Kind.CRASH_AFTER:
             member.actions_to_crash = int(12 * fault.amount)
             cluster.schedule.at(cluster.now + 5.0, _crash_now, member)

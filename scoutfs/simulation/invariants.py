@@ -173,6 +173,8 @@ class Invariants:
                 "I6", member, f"writes FENCE {action.term}, server of term {server.term} is {server.status.name}"
             )
         if action.event is Event.STOP:
+            if self._cluster.is_alive(action.rid):
+                self._fail("I7", member, f"writes STOP {action.term} for mount {action.rid:x}, which is alive")
             if server.status is not ServerStatus.DOWN:
                 self._fail("I7", member, f"writes STOP {action.term} while its server is {server.status.name}")
             if action.term != self._own_block(member).event(Event.ELECT).term and not self._is_shared(member):
@@ -198,12 +200,12 @@ class Invariants:
         self._check_leader_is_kept(member, old.leader, new.leader)
 
     def _check_leader_is_kept(self, member: Member, old: EventRecord | None, new: EventRecord | None) -> None:
-        """Check I5: a block keeps naming a leader until that has stopped or is fenced."""
+        """Check I5: a block keeps naming a leader until that has stopped, is fenced, or is proved dead."""
         if old is None or old.rid == member.rid or not member.rules.remember_overwritten_leader:
             return
         fenced_below = self._fenced_below(self._cluster.disk.blocks)
         fenced = old.rid in member.server.fenced or self._led[old.rid] < fenced_below
-        if not fenced and (new is None or new.rid != old.rid):
+        if not fenced and old.rid not in self._cluster.proofs[member.slot] and (new is None or new.rid != old.rid):
             self._fail(
                 "I5", member, f"its block no longer names leader {old.rid:x} of term {old.term}, which is not fenced"
             )

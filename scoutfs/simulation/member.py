@@ -19,6 +19,7 @@ from scoutfs.quorum.actions import (
     StopServer,
     WriteEvent,
 )
+from scoutfs.quorum.blocks import may_record
 from scoutfs.quorum.election import Election
 from scoutfs.quorum.leaders import Blocks
 from scoutfs.quorum.led_server import ServerStatus
@@ -240,6 +241,7 @@ class Member:
             now=self.now,
             random=random,
             rules=self.rules,
+            dead=() if self.original else self.cluster.proofs[self.slot],
         )
         if self.rules.check_senders:
             self._senders = SenderFilter(blocks, self.now)
@@ -405,7 +407,7 @@ class Member:
         path = cluster.paths[self.slot]
         done = cluster.update_time(self.slot)
         block = cluster.disk.blocks[self.slot]
-        stranger = action.event is not Event.BEGIN and block.event(Event.BEGIN).rid != self.rid
+        stranger = not may_record(block, action.event, self.rid, action.rid)
         unreadable = path.fails_to_read(self.slot, cluster.random)
         self._committed = False
         self._pending = block.updated(action.event, action.rid or self.rid, action.term, int(self.now * 1e9))

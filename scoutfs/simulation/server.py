@@ -5,9 +5,8 @@ from __future__ import annotations
 from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
-from scoutfs.format.quorum import Event
 from scoutfs.quorum.actions import StartServer
-from scoutfs.quorum.leaders import Blocks, Leader, later_leader, previous_leaders
+from scoutfs.quorum.leaders import Blocks, Leader, later_leader, previous_leaders, time_to_stop
 from scoutfs.quorum.led_server import ServerStatus
 
 if TYPE_CHECKING:
@@ -15,9 +14,6 @@ if TYPE_CHECKING:
 
 FENCE_WAIT = 15.0
 """Seconds that a new server waits for its fence requests."""
-
-STOPPING_TIME = 0.5
-"""Seconds that a previous leader has to stop before it is fenced."""
 
 _STOPPING_POLL = 0.05
 
@@ -60,10 +56,10 @@ class Server:
     __slots__ = (
         "_confirm",
         "_member",
-        "_patience_ends",
         "_requests",
         "_run",
         "_seen",
+        "_started",
         "_stopping",
         "fenced",
         "rules",
@@ -81,7 +77,7 @@ class Server:
         self.fenced: set[int] = set()
         self._stopping = False
         self._run = 0
-        self._patience_ends = 0.0
+        self._started = 0.0
         self._requests: dict[int, FenceResult] = {}
         self._confirm = False
         self._seen: Blocks = {}
@@ -94,7 +90,7 @@ class Server:
         self.fenced = set()
         self._stopping = False
         self._requests = {}
-        self._patience_ends = self._member.cluster.now + STOPPING_TIME
+        self._started = self._member.cluster.now
         self._confirm = action.confirm
         self._become(ServerStatus.STARTING)
         self._read(self._check_and_fence)
@@ -163,14 +159,9 @@ class Server:
         self._all_are_fenced()
 
     def _gives_time_to_stop(self, leaders: list[Leader], blocks: Blocks) -> bool:
-        """Return True if one of the leaders may still record STOP; the simulated hosts have no proof of death."""
-        if not self.rules.await_stop or self._member.cluster.now >= self._patience_ends:
-            return False
-        for leader in leaders:
-            block = blocks[leader.slot]
-            if leader.slot != self._member.slot and block and block.event(Event.BEGIN).rid == leader.rid:
-                return True
-        return False
+        """Return True if one of the leaders may still record STOP."""
+        waited = self._member.cluster.now - self._started
+        return self.rules.await_stop and any(waited < time_to_stop(blocks, leader) for leader in leaders)
 
     def _look_again(self, run: int, _: None) -> None:
         if not self._is_over(run, self._look_again, None):

@@ -15,7 +15,7 @@ from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceOutcome, FenceRequests, LocalFencer, Verdict
 from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
-from scoutfs.quorum.leaders import fenced_rids
+from scoutfs.quorum.leaders import Leader, fenced_rids, time_to_stop
 from scoutfs.server.takeover import Blocks, Leadership, fence_previous_leaders, read_all_blocks
 from tests.server.fakes import FakeVolume, RecordedLog
 
@@ -44,7 +44,7 @@ class Start:
         term: int,
         *,
         earlier: int = 0,
-        patience: float = 0.0,
+        patience: Callable[[Blocks, Leader], float] = lambda blocks, leader: 0.0,
         fencer: FakeFencer | None = None,
     ) -> None:
         self.volume = FakeVolume(CONFIG)
@@ -86,7 +86,7 @@ class Start:
                 self.log,
                 self.counters,
                 wait_confirmed=self.wait_confirmed,
-                stop_timeout=self.patience,
+                patience=self.patience,
             )
         except ScoutfsError as error:
             self.outcome = error
@@ -188,7 +188,7 @@ async def test_a_fence_request_times_out_after_15_seconds(autojump_clock: MockCl
 
 async def test_a_leader_that_stops_by_itself_is_not_fenced(autojump_clock: MockClock) -> None:
     """Two simultaneous candidates can lead one after the other: the first is healthy, and learns of the second."""
-    start = Start(9, patience=0.5)
+    start = Start(9, patience=time_to_stop)
     start.volume.elected(1, B, 5)
     async with start.started():
         await trio.sleep(0.3)
@@ -199,19 +199,39 @@ async def test_a_leader_that_stops_by_itself_is_not_fenced(autojump_clock: MockC
         assert start.asked == []
 
 
-async def test_a_leader_that_does_not_stop_is_fenced_after_half_a_second(autojump_clock: MockClock) -> None:
-    start = Start(9, patience=0.5)
+@pytest.mark.parametrize(("has_noticed", "seconds"), [(False, 1.5), (True, 5.0)])
+async def test_a_leader_that_does_not_stop_is_fenced_later_if_it_has_noticed_its_successor(
+    has_noticed: bool, seconds: float, autojump_clock: MockClock
+) -> None:
+    start = Start(9, patience=time_to_stop)
     start.volume.elected(1, B, 5)
     async with start.started():
-        await trio.sleep(0.4)
+        await trio.sleep(1.1)
+        if has_noticed:
+            start.volume.record(1, Event.TERM, B, 5)
+        await trio.sleep(seconds - 1.2)
         assert start.asked == []
         await trio.sleep(0.2)
         assert start.asked == [(B, "10.0.0.2")]
 
 
+async def test_a_request_is_withdrawn_when_the_leader_has_stopped(autojump_clock: MockClock) -> None:
+    start = Start(9)
+    start.volume.elected(1, B, 5)
+    start.volume.record(2, Event.ELECT, C, 7)
+    async with start.started():
+        await start.fence(C)
+        await trio.sleep(3)
+        start.volume.record(1, Event.STOP, B, 5)
+        start.volume.record(2, Event.STOP, C, 7)
+        await trio.sleep(0.3)
+        assert isinstance(start.outcome, dict)
+        assert start.asked == [(C, "10.0.0.3")], "a mount that was fenced has to be reclaimed"
+
+
 async def test_a_leader_that_cannot_stop_is_fenced_immediately() -> None:
     """This holds for a dead mount, and for one whose slot has another mount; other leaders get time to stop."""
-    start = Start(9, patience=600, fencer=FakeFencer({B}))
+    start = Start(9, patience=lambda blocks, leader: 400 * time_to_stop(blocks, leader), fencer=FakeFencer({B}))
     start.volume.elected(1, B, 5)
     start.volume.record(2, Event.BEGIN, C, 6)
     start.volume.record(2, Event.ELECT, C, 7)

@@ -451,7 +451,7 @@ def test_heartbeat_of_a_greater_term_deposes_the_leader_and_another_follows(seed
 
 
 def test_fence_agent_absent_lets_every_server_start_fail(seed: int) -> None:
-    """One attempt every 15.3 to 15.7 s (spec 02 §12.5); our server also gives a live leader half a second to stop."""
+    """One attempt every 15.3 to 15.7 s (spec 02 §12.5); our server also gives a live leader 1.5 s to stop."""
     scene = Scene(seed)
     old = scene.lead()
     for slot in scene.slots:
@@ -461,7 +461,7 @@ def test_fence_agent_absent_lets_every_server_start_fail(seed: int) -> None:
     starts = [line.time for line in scene.lines if line.text.endswith("is STARTING") and line.time > FAILOVER[0]]
     assert len(starts) >= 5
     for earlier, later in pairwise(starts):
-        assert_between(later - earlier, (FENCE_WAIT + 0.25, FENCE_WAIT + 2.0))
+        assert_between(later - earlier, (FENCE_WAIT + 1.75, FENCE_WAIT + 3.0))
     assert scene.servers == []
     for slot in scene.slots:
         scene.fencing[slot] = Fencing.WORKS

@@ -1,0 +1,56 @@
+"""Hosts that reboot and prove that their mounts are dead (docs/decisions/local-fencing.md)."""
+
+from __future__ import annotations
+
+import pytest
+
+from scoutfs.simulation.cluster import Fencing
+from scoutfs.simulation.faults import Kind
+from scoutfs.simulation.invariants import Violation
+from tests.simulation.scene import Scene
+
+pytestmark = pytest.mark.parametrize("seed", range(5))
+
+
+def fence_requests(scene: Scene) -> list[str]:
+    return [line.text for line in scene.lines if line.text.startswith("fencing")]
+
+
+@pytest.mark.parametrize("members", [1, 2, 3, 5])
+def test_a_leader_that_reboots_is_not_fenced_and_not_awaited(seed: int, members: int) -> None:
+    scene = Scene(seed, members=members)
+    old = scene.lead()
+    scene.fault(Kind.REBOOT, old.slot, 3.0)
+    scene.until_other_serves(old, 3.0 + 2.0)
+    assert fence_requests(scene) == []
+
+
+def test_a_cluster_serves_after_a_power_failure_without_fencing(seed: int) -> None:
+    scene = Scene(seed)
+    old = scene.lead()
+    scene.fencing = dict.fromkeys(scene.slots, Fencing.ABSENT)
+    for slot in scene.slots:
+        scene.fault(Kind.REBOOT, slot, 60.0 + 8.0 * scene.random.random())
+    scene.until_other_serves(old, 68.0 + 2.0)
+    assert fence_requests(scene) == []
+
+
+def test_the_proof_for_one_mount_does_not_hide_a_live_leader_of_the_slot(seed: int) -> None:
+    scene = Scene(seed)
+    old = scene.lead()
+    scene.fencing = dict.fromkeys(scene.slots, Fencing.ABSENT)
+    scene.fault(Kind.REPLACE, old.slot)
+    scene.run(3.0)
+    scene.fault(Kind.REBOOT, old.slot, 1.0)
+    scene.run(30.0)
+    assert scene.servers == [old]
+    assert all(f"{old.rid:x}" in text for text in fence_requests(scene))
+
+
+def test_a_false_proof_violates_an_invariant(seed: int) -> None:
+    scene = Scene(seed)
+    old = scene.lead()
+    scene.proofs[old.slot].add(old.rid)
+    scene.fault(Kind.REPLACE, old.slot)
+    with pytest.raises(Violation, match="which is alive"):
+        scene.run(1.0)
