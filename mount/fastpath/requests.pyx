@@ -383,7 +383,8 @@ cdef class FastPath:
         for blkno, contents in writes:
             context.space.write(blkno, contents)
         self._apply()
-        known.size, pages.write_end = max(known.size, end), end
+        known.expect_size(offset)
+        known.size, pages.write_end = end, end
         if not file.direct_io:
             pages.add_pages(offset // BLOCK * BLOCK, (old + new) * BLOCK)
         return size

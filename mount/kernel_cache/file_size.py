@@ -7,6 +7,8 @@ so.  Therefore the mount follows the kernel's size:
 * `CachedInode.size` is the size of the file in the last reply, and follows the writes and truncates of this kernel.
 * `CachedInode.doubts` is not 0 while the kernel may have another size: a reply had a new one, which it may have
   ignored, or it has yet to process the end of a truncate.
+* Until the end of a write or a truncate the kernel keeps its size, and fstat(2) may report that in place of the one in
+  the reply.  So it is in doubt too if the file had another size before that change.
 
 While the size is in doubt or is not that of the file, no READ for the page cache, no OPEN, and no GETATTR of an open
 file is answered.  Their handlers hold the lock of the file and call `confirm`, which *probes*: a thread of this process
@@ -91,31 +93,35 @@ class FileSizeCoherency:
         return not found.doubts and found.size == inode.size
 
     def is_expected(self, inode: Inode) -> bool:
-        """Return True if the kernel has the size of an inode, or takes it at the end of its own truncate."""
+        """Return True if the kernel has the size of an inode, or that before a truncate which it has yet to finish."""
         found = self._known(inode.ino)
         return found.size == inode.size and found.doubts in (0, found.contents().own_doubts)
 
     # -- changes by this mount -----------------------------------------------------------------------------------------
 
-    def written(self, ino: int, offset: int, found_at: int, length: int) -> None:
+    def written(self, ino: int, old_size: int, offset: int, found_at: int, length: int) -> None:
         """Record a write, immediately after its operation.  All numbers are bytes.
 
+        old_size: that of the file before the write
         offset: position in the request; at the end of the write the kernel extends its size from there
         found_at: position in the file, which differs for an append with a stale size
         """
         found = self._known(ino)
+        found.expect_size(old_size)
         if found_at != offset:
             found.size = found_at + length
             found.doubts += 1
         found.size = max(found.size, found_at + length)
         found.contents().write_end = offset + length
 
-    def truncated(self, ino: int, size: int) -> None:
-        """Record a truncate, immediately after its operation: the kernel has the old size until it is finished."""
+    def truncated(self, ino: int, old_size: int, size: int) -> None:
+        """Record a truncate, immediately after its operation: the kernel keeps its size until it is finished."""
         found = self._known(ino)
-        found.expect_size(size)
         file = found.contents()
-        file.write_end, file.own_doubts = 0, found.doubts
+        found.expect_size(old_size)
+        had_old_size = found.doubts in (0, file.own_doubts)
+        found.expect_size(size)
+        file.write_end, file.own_doubts = 0, found.doubts if had_old_size else 0
 
     def growing(self, ino: int) -> None:
         """Keep the present size in replies until the pages are invalidated: the last cached one ends in zeros.

@@ -161,9 +161,11 @@ class ReadWriteOpenFile:
             raise trio.WouldBlock
         stale = None if direct else cache.pages.past
         at = None if appends else offset
-        found = client.try_run(_write_all, stale, self.ino, at, data, self._writer, self._preallocation(), pages=pages)
+        old_size, found = client.try_run(
+            _write_all, stale, self.ino, at, data, self._writer, self._preallocation(), pages=pages
+        )
         if not pages:
-            cache.sizes.written(self.ino, offset, found, len(data))
+            cache.sizes.written(self.ino, old_size, offset, found, len(data))
         cache.written(self.ino)
         if not direct:
             file.add_pages(offset // BLOCK_SIZE * BLOCK_SIZE, -(-end // BLOCK_SIZE) * BLOCK_SIZE)
@@ -243,7 +245,7 @@ class ReadWriteOpenFile:
         while rest:
             try:
                 await self._runner.client.wait_for_room()
-                at_last, length = await self._runner.run_through(
+                old_size, at_last, length = await self._runner.run_through(
                     through,
                     _write_some,
                     past_pages,
@@ -267,7 +269,7 @@ class ReadWriteOpenFile:
             if not pages:
                 if past is not None:
                     sizes.growing(self.ino)
-                sizes.written(self.ino, offset + len(data) - len(rest), at_last, length)
+                sizes.written(self.ino, old_size, offset + len(data) - len(rest), at_last, length)
             rest = rest[length:]
             # another mount may have appended data meanwhile
             at = None if appends else at_last + length
@@ -391,16 +393,17 @@ def _write_all(
     preallocation: Preallocation,
     *,
     pages: bool,
-) -> int:
-    """Write all data as `write` does, or raise WouldBlock; return the offset of the data."""
+) -> tuple[int, int]:
+    """Write all data as `write` does, or raise WouldBlock; return the earlier size and the offset of the data."""
     if past_pages is None:
+        old_size = batch.inode(ino).size
         found, length, _ = write(batch, ino, offset, data, writer, preallocation)
     else:
-        found, length = _write_some(batch, past_pages, ino, offset, data, writer, preallocation, pages=pages)
+        old_size, found, length = _write_some(batch, past_pages, ino, offset, data, writer, preallocation, pages=pages)
     if length < len(data):
         # the rest needs another transaction, or there is no space for it
         raise trio.WouldBlock
-    return found
+    return old_size, found
 
 
 def _write_some(
@@ -415,8 +418,8 @@ def _write_some(
     past: object = None,
     pages: bool = False,
     must_wait: Callable[[int], bool] | None = None,
-) -> tuple[int, int]:
-    """Write as `write` does, and update the stale page ranges; return the offset and the length of the written data.
+) -> tuple[int, int, int]:
+    """Write as `write` does, and update the stale page ranges; return the earlier size, and offset and length written.
 
     past: identifies a direct write; None for a write through the page cache
     pages: the data is dirty pages of a mapping
@@ -424,14 +427,15 @@ def _write_some(
     """
     if must_wait is not None and must_wait(ino):
         raise _SizeInTransit
+    old_size = batch.inode(ino).size
     if pages and offset is not None:
-        return offset, _write_stored(batch, past_pages, ino, offset, data, preallocation)
+        return old_size, offset, _write_stored(batch, past_pages, ino, offset, data, preallocation)
     offset, length, _ = write(batch, ino, offset, data, writer, preallocation)
     if past is None:
         past_pages.in_pages(ino, offset, offset + length)
     else:
         past_pages.written(ino, past, offset, offset + length)
-    return offset, length
+    return old_size, offset, length
 
 
 def _write_stored(

@@ -87,8 +87,8 @@ class OperationRunner:
         """
 
         async def change(through: Executor) -> Inode:
-            await self.run_through(through, set_size, ino, size, caller)
-            self.cache.sizes.truncated(ino, size)
+            old_size = await self.run_through(through, _resize, ino, size, caller)
+            self.cache.sizes.truncated(ino, old_size, size)
             # the kernel's own truncation blocks on the pages of readers that wait for data behind the new end
             self.cache.pages.wake_waiters(ino)
             self.cache.written(ino)
@@ -126,6 +126,13 @@ class OperationRunner:
     async def _finish_truncate(through: Executor, ino: int) -> None:
         while not await through.run(finish_truncate, ino):
             await trio.lowlevel.checkpoint()  # lets other tasks run, and the caller be interrupted
+
+
+def _resize(batch: WriteBatch, ino: int, size: int, caller: Caller) -> int:
+    """Run `set_size`; return the size before it."""
+    old_size = batch.inode(ino).size
+    set_size(batch, ino, size, caller)
+    return old_size
 
 
 def _opened(batch: WriteBatch, ino: int) -> Inode:

@@ -100,6 +100,13 @@ class Longer(Kind):
         return os.lseek(fd, 0, os.SEEK_END) if number % 2 else os.fstat(fd).st_size
 
 
+class Extended(Longer):
+    """Writes at the end of a file, without O_APPEND."""
+
+    def change(self, directory: Path, number: int) -> None:
+        os.pwrite(self.fd(directory), b"x", number - 1)
+
+
 class Shorter(Longer):
     """Shrinking size of a file."""
 
@@ -159,7 +166,7 @@ class Created(Kind):
         return -1 if number - STAYS in names else max(names)
 
 
-KINDS = (Written, Mapped, Appended, Longer, Shorter, Timed, Renamed, Replaced, Created)
+KINDS = (Written, Mapped, Appended, Longer, Extended, Shorter, Timed, Renamed, Replaced, Created)
 
 
 def _change(kind: type[Kind], directories: list[Path], end: float, last: Any) -> None:

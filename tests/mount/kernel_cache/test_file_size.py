@@ -109,6 +109,25 @@ async def test_a_read_after_a_truncate_waits_until_the_kernel_has_processed_it(k
     assert (await kernel.read(), kernel.size) == (10, 10)
 
 
+@pytest.mark.parametrize("change", ["truncate", "write"])
+@pytest.mark.parametrize("size_before", [5_000, 10_000, 20_000])
+async def test_fstat_during_an_own_change_has_no_older_size_than_the_one_before_it(
+    kernel: Kernel, change: str, size_before: int
+):
+    operations = kernel.mounted.operations
+    handle = (await operations.open(kernel.ino, os.O_WRONLY, CALLER)).fh
+    await kernel.change_elsewhere(size_before)
+    # the kernel has not processed the reply, and reports its own size until then
+    if change == "truncate":
+        fields = SimpleNamespace(**{**FIELDS, "update_size": True})
+        await operations.setattr(kernel.ino, SimpleNamespace(st_size=30_000), fields, None, CALLER)
+    else:
+        await operations.write(handle, 29_999, b"x")
+    await operations.getattr(kernel.ino, CALLER)
+    assert kernel.size in (size_before, 30_000)
+    assert bool(kernel.probes) == (size_before != 10_000)
+
+
 async def test_a_read_fails_if_the_kernel_keeps_its_old_size(kernel: Kernel, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(file_size, "PROBE_TIMEOUT", 0.01)
     await kernel.change_elsewhere(10)
