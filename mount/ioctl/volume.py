@@ -43,6 +43,7 @@ async def resize(call: Call) -> Answer:
         if error.errno != errno.EINVAL:
             raise
         text = "the server refused the size: a volume cannot shrink, and cannot exceed its devices"
+        text += " as the host of the leader sees them: rescan them there"
         raise ScoutfsError(text, errno.EINVAL) from error
     return {}
 

@@ -36,7 +36,7 @@ MESSAGES: Mapping[str, Message] = MappingProxyType(
         ),
         "super-total": error(
             "{field} is {total}, but must be {limit}",
-            "The device was truncated or belongs to another volume: mounts refuse it.",
+            "The device was truncated, belongs to another volume, or has grown and needs a rescan: mounts refuse it.",
         ),
         "super-reserved": error(
             "{field} is not zero",

@@ -8,12 +8,12 @@ free extents, and moves the freed list into one.
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Protocol
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.alloc import LIST_MAX_BLOCKS
-from scoutfs.format.block import LARGE_BLOCK_SIZE, META_START_BLKNO, NO_REF
+from scoutfs.format.block import META_START_BLKNO, NO_REF
 from scoutfs.format.extent import Extent
 from scoutfs.metadata.block_lists import NO_LIST, BlockList, ListHead, ListNode, read_first, read_node
 from scoutfs.metadata.extents import NoExtent
@@ -55,22 +55,14 @@ class ListAllocator:
 
     avail: list of free blocks
     freed: list of freed blocks
-    total_blocks: number of metadata blocks of the volume
-    renewed: reads the current number of blocks, after the volume may have grown
+    total_blocks: number of metadata blocks of the volume, which may grow later
     """
 
-    def __init__(
-        self,
-        writer: BlockWriter,
-        avail: ListHead,
-        freed: ListHead,
-        total_blocks: int,
-        renewed: Callable[[], int] | None = None,
-    ) -> None:
+    def __init__(self, writer: BlockWriter, avail: ListHead, freed: ListHead, total_blocks: int) -> None:
         self.writer = writer
         self._avail = BlockList(avail)
         self._freed = BlockList(freed)
-        self._total_blocks, self._renewed = total_blocks, renewed
+        self._total_blocks = total_blocks
         self._open: tuple[ListNode, ListNode] | None = None
 
     @property
@@ -111,8 +103,9 @@ class ListAllocator:
         """
         if not count and not freed:
             return []
-        if freed and max(freed) >= self._total_blocks and self._renewed is not None:
-            self._total_blocks = self._renewed()
+        if freed and max(freed) >= self._total_blocks:
+            # This is rare, so it may block an event loop: the alternative is to undo a change that is half done.
+            self._total_blocks = max(self._total_blocks, self.writer.reader.device.sizes.read_meta_blocks())
         if freed and not (min(freed) >= META_START_BLKNO and max(freed) < self._total_blocks):
             freed = self._possible(freed)
         if self._open is None:
@@ -199,8 +192,7 @@ def fill_list(allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, 
             extent = extents.allocate(target - list.head.first_nr)
         except NoExtent as error:
             raise NoSpace(f"no free metadata block is left: a list got {list.head.first_nr} of {target}") from error
-        writer = allocator.writer
-        if extent.start < META_START_BLKNO or not writer.reader.device.reaches((extent.last + 1) * LARGE_BLOCK_SIZE):
+        if extent.start < META_START_BLKNO or not allocator.writer.reader.is_metadata(extent.last):
             extents.report_damage(f"{extent.start}+{extent.length} is not on the device")
             continue
         node.add(range(extent.start, extent.start + extent.length))

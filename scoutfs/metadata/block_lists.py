@@ -141,12 +141,12 @@ def _decoded(writer: BlockWriter, ref: Ref, data: bytes) -> tuple[ListNode, int]
 
 def _possible(writer: BlockWriter, ref: Ref, blknos: Sequence[int]) -> Sequence[int]:
     """Return the entries without impossible ones: used twice, a block would be overwritten."""
-    reaches = writer.reader.device.reaches
+    reader = writer.reader
     if not blknos:
         return blknos
-    if min(blknos) < META_START_BLKNO or not reaches((max(blknos) + 1) * LARGE_BLOCK_SIZE):
+    if min(blknos) < META_START_BLKNO or not reader.is_metadata(max(blknos)):
         writer.report_damage(f"{_KIND} {ref.blkno}", "has entries that are not metadata blocks of the device")
-        blknos = [blkno for blkno in blknos if blkno >= META_START_BLKNO and reaches((blkno + 1) * LARGE_BLOCK_SIZE)]
+        blknos = [blkno for blkno in blknos if blkno >= META_START_BLKNO and reader.is_metadata(blkno)]
     if len(set(blknos)) < len(blknos):
         writer.report_damage(f"{_KIND} {ref.blkno}", "has the same entry more than once")
         blknos = list(dict.fromkeys(blknos))

@@ -87,6 +87,16 @@ class BlockReader:
         """Return the name of the block for messages: device, kind and number."""
         return f"{self.device.path}: {kind} {ref.blkno}"
 
+    def is_metadata(self, blkno: int) -> bool:
+        """Return False for a block beyond the end of both device and volume.  Raises as `VolumeSizes` does."""
+        return self.device.reaches((blkno + 1) * LARGE_BLOCK_SIZE) or blkno < self.device.sizes.read_meta_blocks()
+
+    def read_data_blocks(self) -> int:
+        """Return the present number of data blocks of the volume.  Raises NotCached, and as `VolumeSizes` does."""
+        if not self.may_read:
+            raise NotCached
+        return self.device.sizes.read_data_blocks()
+
     def read(self, ref: Ref, magic: Magic, kind: str) -> bytes:
         """Return the 64 KiB that `ref` refers to, after checking crc, magic, fsid, blkno and seq.
 
@@ -171,7 +181,7 @@ class BlockReader:
         if not self.may_read:
             raise NotCached
         name = self.name(ref, kind)
-        if ref.blkno <= 0 or not self.device.reaches((ref.blkno + 1) * LARGE_BLOCK_SIZE):
+        if ref.blkno <= 0 or not self.is_metadata(ref.blkno):
             raise StaleBlockError(f"{name}: blkno is beyond the end of the device")
         try:
             return self._read_once(ref, magic, name)

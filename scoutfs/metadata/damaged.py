@@ -28,7 +28,7 @@ from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, LeafRange, Root, 
 from scoutfs.metadata.log_trees import LogTree, parse_log_trees
 from scoutfs.metadata.salvage import FoundTree, Salvaged, layers, salvage
 from scoutfs.metadata.snapshot import Batch, Cursor, Cursors, Roots, Snapshot
-from scoutfs.storage.device import DeviceError
+from scoutfs.storage.device import DeviceError, DeviceTooSmall
 
 _T = TypeVar("_T")
 _KEY = struct.Struct(">BQBQQB")
@@ -104,10 +104,13 @@ class Damage:
         self._rebuilt: tuple[Roots, Leaf] | None = None
         self._salvaged: tuple[Roots, Salvaged] | None = None
 
-    def read(self, ref: Ref, read: Callable[[], _T], is_current: Callable[[], bool]) -> _T | str:
+    def read(
+        self, ref: Ref, read: Callable[[], _T], is_current: Callable[[], bool], *, is_first: bool = True
+    ) -> _T | str:
         """Return the result of `read`, or the reason why the block at `ref` is damaged.
 
         is_current: returns False if the roots have changed: then StaleBlockError is raised
+        is_first: False for the second attempt after an I/O error
         """
         reason = self._reasons.get(ref)
         if reason is not None:
@@ -121,8 +124,12 @@ class Damage:
         except DamagedBlock as error:
             reason = str(error)
         except DeviceError as error:
-            if error.errno != errno.EIO:
+            if error.errno != errno.EIO or isinstance(error, DeviceTooSmall):
                 raise
+            # A sector is bad if it fails before and after a read of the super block; otherwise the device was down.
+            self.read_super()
+            if is_first:
+                return self.read(ref, read, is_current, is_first=False)
             reason = str(error)
         self._reasons[ref] = reason
         return reason

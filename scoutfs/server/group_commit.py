@@ -106,6 +106,7 @@ class OpenTransactions:
         self._volume, self._clients, self._new_seq = volume, clients, new_seq
         self.reader = BlockReader(volume.meta, volume.fsid)
         self.seqs = SequenceNumbers()
+        volume.read_meta_blocks()  # the server may write to every block
         self.current = self._opened(volume.read_super())
 
     @property

@@ -16,7 +16,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, Magic
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.storage.claims import Sharing
-from scoutfs.storage.device import Device, DeviceError
+from scoutfs.storage.device import RESCAN, Device, DeviceError
 from scoutfs.storage.identity import Identity, Proof, identify, intact_super_block
 from scoutfs.storage.signatures import probe
 from scoutfs.storage.system import SystemIO
@@ -190,7 +190,8 @@ def _metadata(found: Identity, super_block: SuperBlock, report: Callable[[str, b
     meta, size = found.meta, super_block.total_meta_blocks * LARGE_BLOCK_SIZE
     if meta.reaches(size):
         return meta
-    report(f"{meta.path}: it has only {meta.size} of {size} bytes of metadata: blocks beyond its end are lost", True)
+    text = f"it has only {meta.size} of {size} bytes of metadata: blocks beyond its end are lost"
+    report(f"{meta.path}: {text}; {RESCAN}", True)
     return _Incomplete(meta, size, meta.size, "the device was cut short")
 
 
@@ -208,7 +209,8 @@ def _data(found: Identity, super_block: SuperBlock, report: Callable[[str, bool]
     elif found.outdated or super_block.fmt_vers != found.data_super.fmt_vers:
         report(str(refusal), bool(found.outdated))
     if not data.reaches(size):
-        report(f"{data.path}: it has only {data.size} of {size} bytes of data: contents beyond its end are lost", True)
+        text = f"it has only {data.size} of {size} bytes of data: contents beyond its end are lost"
+        report(f"{data.path}: {text}; {RESCAN}", True)
     return _Incomplete(data, max(size, data.size), data.size, "the device was cut short", erased)
 
 

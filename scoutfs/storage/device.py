@@ -34,12 +34,42 @@ class DeviceError(ScoutfsError):
         super().__init__(f"{path}: {text}", errno)
 
 
+RESCAN = "if the device has grown, let this host see its new size: rescan it, or run 'losetup -c' for a loop device"
+"""Advice for a device that is smaller than its volume."""
+
+
+class DeviceTooSmall(DeviceError):
+    """The volume has grown, and this host still sees the old size of a device.  Nothing is damaged."""
+
+    def __init__(self, device: Device, needed: int) -> None:
+        super().__init__(device.path, f"has {device.size} bytes, the volume needs {needed}: {RESCAN}", errno.EIO)
+
+
+class VolumeSizes:
+    """Sizes of the volume on a device, for a block number that seems too great: the volume may have grown.
+
+    This class is for a device without a volume.  The methods of a `Volume` read its super block, and raise VolumeError,
+    DeviceError, and DeviceTooSmall if this host sees fewer blocks.
+    """
+
+    def read_meta_blocks(self) -> int:
+        """Return the present number of 64 KiB metadata blocks."""
+        return 0
+
+    def read_data_blocks(self) -> int:
+        """Return the present number of 4 KiB data blocks."""
+        return 0
+
+
 class Device:
     """Open block device or regular file, or a part of one.  Thread-safe.
 
     Reads and writes bypass the page cache (O_DIRECT), because other hosts write to the same device.  They are buffered
     only if the filesystem of an image file does not support that.  Offsets count from the start of the part.
     """
+
+    sizes = VolumeSizes()
+    """The volume, if this is its metadata device."""
 
     def __init__(self, file: _OpenFile, start: int, size: int | None) -> None:
         self._file = file

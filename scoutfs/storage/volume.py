@@ -12,7 +12,7 @@ from scoutfs.format.block import LARGE_BLOCK_SIZE, QUORUM_BLKNO, SMALL_BLOCK_SIZ
 from scoutfs.format.quorum import QuorumBlock
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, SuperBlock
 from scoutfs.storage.claims import Sharing
-from scoutfs.storage.device import Device, DeviceError
+from scoutfs.storage.device import RESCAN, Device, DeviceError, DeviceTooSmall, VolumeSizes
 from scoutfs.storage.system import SystemIO
 
 SUPER_OFFSET = SUPER_BLKNO * SMALL_BLOCK_SIZE
@@ -31,7 +31,7 @@ class VolumeError(ScoutfsError):
     """The devices have no volume, different ones, or an unsupported version; the text names device, block and field."""
 
 
-class Volume:
+class Volume(VolumeSizes):
     """Open volume whose super blocks have passed all checks of spec 01 §9.
 
     In a single-device volume, `meta` and `data` are parts of one device, and both paths are equal.
@@ -48,6 +48,7 @@ class Volume:
         self, meta: Device, data: Device, super_block: SuperBlock, *, single_device: bool, is_whole: bool = True
     ) -> None:
         self.meta = meta
+        meta.sizes = self
         self.data = data
         self.super = super_block
         self.total_meta_blocks = super_block.total_meta_blocks
@@ -130,7 +131,8 @@ class Volume:
     def read_super(self) -> SuperBlock:
         """Read the current super block of the metadata device.
 
-        Repeats the checks of `open`; fsid, uuid and version must not have changed.  Raises VolumeError or DeviceError.
+        Its fsid, uuid and version must not have changed.  It may have more blocks than this host sees of the devices.
+        Raises VolumeError or DeviceError.
         """
         fresh = read_super_block(self.meta)
         place = _place(self.meta)
@@ -140,10 +142,16 @@ class Volume:
             raise VolumeError(f"{place}: uuid: {_printed(fresh.uuid)}, no longer that of the volume that was mounted")
         if fresh.fmt_vers != self.fmt_vers:
             raise VolumeError(f"{place}: fmt_vers: {fresh.fmt_vers}, no longer {self.fmt_vers}: mount again")
-        if self.is_whole:
-            _check_totals(self.meta, fresh, self.meta, self.data)
         self.total_meta_blocks = fresh.total_meta_blocks
         return fresh
+
+    def read_meta_blocks(self) -> int:
+        """Return the present number of 64 KiB metadata blocks; see `VolumeSizes`."""
+        return _present(self.meta, self.read_super().total_meta_blocks, LARGE_BLOCK_SIZE)
+
+    def read_data_blocks(self) -> int:
+        """Return the present number of 4 KiB data blocks; see `VolumeSizes`."""
+        return _present(self.data, self.read_super().total_data_blocks, SMALL_BLOCK_SIZE)
 
     def read_quorum_block(self, slot: int) -> QuorumBlock:
         """Read the quorum block of `slot`; raises DeviceError, or BlockError naming device, block and field."""
@@ -301,8 +309,15 @@ def _check_totals(device: Device, super_block: SuperBlock, meta: Device, data: D
         if not part.reaches(total * size):
             raise VolumeError(
                 f"{_place(device)}: {field} is {total}, but {part.path} has {part.size // size} blocks of {size} bytes:"
-                " it was truncated, or belongs to another volume"
+                f" it was truncated, or belongs to another volume; {RESCAN}"
             )
+
+
+def _present(device: Device, blocks: int, block_size: int) -> int:
+    """Return `blocks`.  Raises DeviceTooSmall if the device has fewer."""
+    if not device.reaches(blocks * block_size):
+        raise DeviceTooSmall(device, blocks * block_size)
+    return blocks
 
 
 def _is_no_super(device: Device) -> bool:

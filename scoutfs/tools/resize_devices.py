@@ -12,8 +12,8 @@ from scoutfs.tools.mounted.arguments import add_mount, mount_parser, open_mount,
 from scoutfs.tools.sizes import size_text
 
 _DESCRIPTION = """\
-Grow a mounted volume.  Without a size it takes all space on its devices.  Requires root.  All hosts must see the new
-size of a device before.  A volume cannot shrink.
+Grow a mounted volume.  Without a size it takes all space on its devices.  Requires root.  Let all hosts see the new
+size of a device first: the others wait until they do.  A volume cannot shrink.
 """
 _EXAMPLES = """\
   scoutfs resize-devices -p /mnt/scoutfs

@@ -58,9 +58,9 @@ class MemoryServer(World):
 class MemoryMount:
     """Client of the volume; `works` is False for one without background work."""
 
-    def __init__(self, cluster: MemoryCluster, rid: int, *, works: bool = True) -> None:
+    def __init__(self, cluster: MemoryCluster, rid: int, *, works: bool = True, io: MemoryIO | None = None) -> None:
         self.rid, self.log = rid, RecordedLog()
-        self.volume = Volume.open("data", "meta", io=cluster.io)
+        self.volume = Volume.open("data", "meta", io=io or cluster.io)
         self.client = Client(
             self.volume, rid, member=False, keepalive_ms=24000, log=self.log, counters=Counters(), dial=cluster.dial
         )
@@ -116,9 +116,12 @@ class MemoryCluster:
         self.server.service._nursery.cancel_scope.cancel()
         await self.server.ended.wait()
 
-    async def mount(self, rid: int, *, works: bool = True) -> MemoryMount:
-        """Return a new running mount."""
-        mount = MemoryMount(self, rid, works=works)
+    async def mount(self, rid: int, *, works: bool = True, io: MemoryIO | None = None) -> MemoryMount:
+        """Return a new running mount; `io` is its view of the devices, by default that of the server."""
+        return await self.start(MemoryMount(self, rid, works=works, io=io))
+
+    async def start(self, mount: MemoryMount) -> MemoryMount:
+        """Run a mount, and return it."""
         self.mounts.append(mount)
         await self._nursery.start(mount.run)
         return mount

@@ -25,7 +25,7 @@ DATA_BLOCKS = 1 << 20
 class Table(dict[bytes, bytes]):
     """Dictionary of values by sort form of the key, readable as `scoutfs.files.items.Items`."""
 
-    blocks: Any = SimpleNamespace(device=SimpleNamespace(path="/dev/meta"))
+    blocks: Any = SimpleNamespace(device=SimpleNamespace(path="/dev/meta"), read_data_blocks=lambda: 0)
 
     def lookup(self, key: bytes) -> bytes | None:
         """Return the value of `key`."""

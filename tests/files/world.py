@@ -50,7 +50,7 @@ _FORCED = (ChangeKind.CREATE_FORCE, ChangeKind.DELETE_FORCE, ChangeKind.DELTA)
 class Store:
     """Items in a dictionary; rejects access without a lock."""
 
-    blocks: Any = SimpleNamespace(device=SimpleNamespace(path="/dev/meta"))
+    blocks: Any = SimpleNamespace(device=SimpleNamespace(path="/dev/meta"), read_data_blocks=lambda: 0)
 
     def __init__(self, held: Held) -> None:
         self.held = held

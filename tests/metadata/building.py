@@ -14,6 +14,7 @@ from scoutfs.format.logs import LogTrees
 from scoutfs.locks.ranges import lock_of
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import NO_ROOT, Root
+from scoutfs.storage.device import VolumeSizes
 from tests.format.blocks import Given
 
 FSID = 0x5C0FF5
@@ -26,6 +27,7 @@ class Blocks:
     """
 
     path = "/dev/meta"
+    sizes = VolumeSizes()
 
     def __init__(self, size: int = 1 << 40) -> None:
         self.size = size

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
@@ -119,7 +120,8 @@ def test_blocks_of_a_grown_volume_can_be_freed_and_others_are_left_out() -> None
     """The device may be larger than the volume."""
     device = Device(2 * TOTAL * LARGE_BLOCK_SIZE)
     avail = put_list(device, 9000, [50, 40, 70])
-    allocator = ListAllocator(device.writer(), avail, NO_LIST, TOTAL, lambda: TOTAL + 5)
+    device.sizes = SimpleNamespace(read_meta_blocks=lambda: TOTAL + 5)
+    allocator = ListAllocator(device.writer(), avail, NO_LIST, TOTAL)
     allocator.exchange(0, [TOTAL, TOTAL + 4])
     reports = damage_reports(allocator.writer)
     allocator.exchange(0, [0, TOTAL + 3, TOTAL + 5])

@@ -15,6 +15,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE, BlockError, seal
 from scoutfs.format.quorum import Event, SlotAddress
 from scoutfs.storage import Device, DeviceError, Sharing, Volume, VolumeError, read_super_block
+from scoutfs.storage.device import DeviceTooSmall
 from tests.budget import budget, soak
 from tests.faults import BadSectors, NthFails, Recorder
 from tests.images import load, manifest, unpack_volume
@@ -373,8 +374,6 @@ REREAD_REFUSALS: dict[str, tuple[Change, str]] = {
     "flag": (field("m", 48, le64(0)), r"m: block 16: flags: no longer that of a metadata device"),
     "uuid": (field("m", 56, b"\1"), r"m: block 16: uuid: 01112233-\S+, no longer that of the volume that was mounted"),
     "fsid": (field("m", 8, b"\1"), r"m: block 16: uuid: 00112233-\S+, no longer that of the volume that was mounted"),
-    "total_meta_blocks": (field("m", 96, le64(2049)), r"m: block 16: total_meta_blocks is 2049, but m has 2048"),
-    "total_data_blocks": (field("m", 104, le64(16385)), r"m: block 16: total_data_blocks is 16385, but d has 16384"),
 }
 
 
@@ -386,6 +385,18 @@ def test_every_later_read_of_the_super_block_is_checked(images, what):
     change(images)
     with pytest.raises(VolumeError, match=f"^{text}"):
         volume.read_super()
+
+
+@pytest.mark.parametrize(("name", "at", "blocks", "size"), [("m", 96, 2049, 65536), ("d", 104, 16385, 4096)])
+def test_a_volume_that_has_outgrown_a_device_asks_for_a_rescan(images, name, at, blocks, size):
+    volume = Volume.open("d", "m", io=MemoryIO(images))
+    read = volume.read_meta_blocks if name == "m" else volume.read_data_blocks
+    field("m", at, le64(blocks))(images)
+    assert volume.read_super().quorum_config == volume.super.quorum_config, "the mount still finds its server"
+    with pytest.raises(DeviceTooSmall, match=f"^{name}: has {(blocks - 1) * size} bytes, .* {blocks * size}: .*rescan"):
+        read()
+    images[name].size += size
+    assert read() == blocks
 
 
 def test_later_reads_show_changes(images):

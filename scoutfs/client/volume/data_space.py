@@ -24,7 +24,7 @@ class MountSpace:
     """Free space of the data device in one transaction; implements `scoutfs.files.store.DataSpace`.
 
     data: receives written blocks and writes them back later
-    total_blocks: size of the data device in blocks of 4 KiB
+    total_blocks: size of the data device in blocks of 4 KiB; the volume may grow beyond that
     avail, freed: trees of free extents that only this mount changes
 
     `read` blocks on the device; while `may_block` is False it raises NotCached instead.
@@ -93,13 +93,17 @@ class MountSpace:
     def _take(self, count: int) -> Extent | None:
         """Take up to `count` blocks out of the tree; None if it is empty.
 
-        Blocks that the device does not have are reported and left out: writing there would fail again and again.
+        Blocks that the volume does not have are reported and left out: writing there would fail again and again.
+        Raises DeviceTooSmall for blocks that only this host does not see.
         """
-        avail, total = self._avail, self.total_blocks
+        avail = self._avail
         while avail.total_len:
             found = avail.largest()
             if found is None:
                 break
+            if found.end > self.total_blocks:
+                self.total_blocks = max(self.total_blocks, avail.tree.writer.reader.read_data_blocks())
+            total = self.total_blocks
             if found.end <= total:
                 return avail.allocate(count)
             start = max(found.start, total)

@@ -82,8 +82,7 @@ class MountTransaction:
         self._parsed, self._own_log, self._writer = parsed, own_log, writer
         self._volume, self._data = volume, data
         avail_head, freed_head = ListHead.of(parsed.meta_avail), ListHead.of(parsed.meta_freed)
-        total = volume.total_meta_blocks
-        self.allocator = ListAllocator(writer, avail_head, freed_head, total, self._read_total_blocks)
+        self.allocator = ListAllocator(writer, avail_head, freed_head, volume.total_meta_blocks)
         self._tree = BtreeWriter(writer, self.allocator, Root.of(parsed.item_root))
         avail, freed = (
             FreeExtents(writer, self.allocator, AllocatorRoot.of(parsed[name])) for name in ("data_avail", "data_freed")
@@ -105,13 +104,6 @@ class MountTransaction:
         """True after the first attempt to commit."""
         self.is_unclear = False
         """True if a server may have committed the transaction, but has not responded."""
-
-    def _read_total_blocks(self) -> int:
-        """Return the number of metadata blocks from the super block; the volume may have grown since the mount.
-
-        This is rare, so it may block the event loop: the alternative is to undo a change that is half done.
-        """
-        return self._volume.read_super().total_meta_blocks
 
     # -- while it is open --------------------------------------------------------------------------------------------
 

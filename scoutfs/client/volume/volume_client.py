@@ -7,6 +7,7 @@ invalidates the kernel's caches, commits its changes, drops its cached items, an
 from __future__ import annotations
 
 import errno
+import logging
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -47,12 +48,13 @@ from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode, NetCount, NetInodeAlloc, OpenInoMapArgs, parse_payload
 from scoutfs.locks.messages import LockMessage, build_recovered, may_read
 from scoutfs.locks.ranges import LOCK_GROUP
-from scoutfs.log import DamageLog, Log
+from scoutfs.log import DamageLog, Log, RepeatFilter
 from scoutfs.metadata.blocks import BlockReader, StaleBlockError
 from scoutfs.metadata.forest import super_roots
 from scoutfs.metadata.snapshot import Snapshot
 from scoutfs.metadata.writer import BlockWriter
 from scoutfs.network.session import Request, Response, SessionError
+from scoutfs.storage.device import DeviceTooSmall
 from scoutfs.storage.volume import Volume
 
 WRITE_PATIENCE = 15.0
@@ -63,6 +65,9 @@ Result = TypeVar("Result")
 
 EXPLAIN_INTERVAL = 2.0
 """Seconds between two checks of the reason that delays an unmount."""
+
+RESCAN_INTERVAL = 1.0
+"""Seconds between two attempts of an operation that needs blocks beyond the end of a device."""
 
 LIKELY_LOCKS_MAX = 64
 """Number of operation types whose last locks are remembered."""
@@ -85,6 +90,9 @@ CACHE_BYTES = 24 << 20
 KERNEL_CLOCK = 5
 """CLOCK_REALTIME_COARSE of Linux.  The kernel uses this clock for file times.  With a precise clock, a `touch` could
 set an earlier time than a change just before it."""
+
+
+_RUN_AGAIN = (LocksNeeded, CommitNeeded, NoSpace, TotalsNeeded, RootsNeeded, StaleBlockError, DeviceTooSmall)
 
 
 class Worker(Protocol):
@@ -119,7 +127,9 @@ class VolumeClient:
         self.ino_pools = InoPools()
         self.delete_at_once: Callable[[int], bool] = lambda ino: False
         """Deletes an unlinked inode that no mount has open, unless it returns False: compiled code for simple cases."""
-        self._log = log
+        self._log, self._repeats = log, RepeatFilter(log)
+        self._too_small: list[str] = []
+        """Reason of each operation that waits for a device to grow."""
         reader = BlockReader(volume.meta, volume.fsid, cache_bytes=cache_bytes)
         reader.report_damage = DamageLog(log)
         writer = BlockWriter(reader, new_seq)
@@ -167,7 +177,7 @@ class VolumeClient:
     @property
     def waiting_for(self) -> str:
         """Reasons why requests are blocked, as far as they are known; empty if there are none."""
-        waiting = [self.client.waiting_for, self.transactions.waiting_for]
+        waiting = [self.client.waiting_for, self.transactions.waiting_for, *self._too_small[:1]]
         waiting.append(self._locking.waiting_for)
         return "; ".join(text for text in waiting if text)
 
@@ -245,7 +255,7 @@ class VolumeClient:
         context = self.admit()
         try:
             return self._mutex.try_run(run_operation, context, time.clock_gettime_ns(KERNEL_CLOCK), operation, *a, **k)
-        except (LocksNeeded, CommitNeeded, NoSpace, TotalsNeeded, RootsNeeded, StaleBlockError) as error:
+        except _RUN_AGAIN as error:
             raise trio.WouldBlock from error
 
     def admit(self) -> OperationContext:
@@ -329,8 +339,20 @@ class VolumeClient:
                         if len(self._likely_locks) >= LIKELY_LOCKS_MAX:
                             self._likely_locks.clear()
                         self._likely_locks[kind] = wanted
+                except DeviceTooSmall as error:
+                    self._locking.release_to(holder, kept)
+                    await self._wait_for_rescan(error)
         finally:
             self._locking.release_to(holder, kept)
+
+    async def _wait_for_rescan(self, error: DeviceTooSmall) -> None:
+        """Pause an operation that needs blocks beyond the end of a device."""
+        self._repeats.changed("size", logging.WARNING, f"changes wait: {error}")
+        self._too_small.append(str(error))
+        try:
+            await trio.sleep(RESCAN_INTERVAL)
+        finally:
+            self._too_small.pop()
 
     async def rename(self, names: Names, flags: int, asker: int | None = None) -> None:
         """Take the locks for `scoutfs.files.namespace.rename.rename` and run it."""

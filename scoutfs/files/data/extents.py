@@ -83,7 +83,9 @@ def read_extents(
     """Yield the extents of a file that overlap the blocks `first` to `last`, ascending and as stored.
 
     Blocks between extents are holes.  Adjacent extents may be contiguous.  Raises DamagedItem for an invalid extent,
-    and as reading items does.
+    DeviceTooSmall for one that this host cannot reach, and as reading items does.
+
+    total_data_blocks: size of the data device; the volume may have grown since
     """
     end = 0
     begin = key_of(Zone.FS, ino, FsType.DATA_EXTENT, first, 0, 0)
@@ -95,7 +97,7 @@ def read_extents(
         blkno, flags = _VALUE.unpack(value)
         if (bool(blkno), flags) not in _LEGAL:
             damaged(items, key, f"invalid extent with block {blkno} and flags {flags:#x}")
-        if blkno + length > total_data_blocks and blkno:
+        if blkno + length > total_data_blocks and blkno and blkno + length > items.blocks.read_data_blocks():
             damaged(items, key, f"block {blkno + length - 1} is beyond the end of the data device")
         if start > last:
             return
