@@ -41,6 +41,7 @@ class Command(IntEnum):
     RESIZE_DEVICES = 17
     STATFS = 18
     FAREWELL = 19
+    PROVE_DEAD = 132
 
 
 _COMMANDS = frozenset(Command)
@@ -81,7 +82,7 @@ class GreetingFlag(IntFlag):
     LEASES = 1 << 63
 
 
-EXTENSIONS = GreetingFlag.NONE
+EXTENSIONS = GreetingFlag.PROOFS
 """Extensions that a client offers in its greeting; a server answers with those that it shares (spec 03 §3.1)."""
 
 

@@ -23,6 +23,9 @@ from scoutfs.format.net import MAX_DATA_LEN
 NetCount = FixedStruct("count" / Int64ul)
 """8 bytes: number of requested inode numbers."""
 
+NetRid = FixedStruct("rid" / Int64ul)
+"""8 bytes: the mount that PROVE_DEAD names."""
+
 NetSeq = FixedStruct("seq" / Int64ul)
 """8 bytes: response to GET_LAST_SEQ."""
 

@@ -17,6 +17,7 @@ import socket
 import sys
 import traceback
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import TextIO, cast
 
@@ -24,11 +25,13 @@ import pyfuse3
 import trio
 
 from scoutfs.client.connection.client import Client as ClusterClient
+from scoutfs.client.connection.proofs import Proofs
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.registration import Registration
+from scoutfs.fencing.registration import LocalFencer, Registration
 from scoutfs.format.block import FormatError
 from scoutfs.host import sockets
+from scoutfs.host.addresses import source_for
 from scoutfs.host.background_log import LogStream
 from scoutfs.host.linux import SHORTAGES
 from scoutfs.host.mount_table import mounted_at
@@ -51,6 +54,7 @@ from scoutfs.mount.session.preflight import MountRequest, Prepared, prepare
 from scoutfs.mount.session.state import MountView
 from scoutfs.mount.session.volume_options import LiveVolumeOptions
 from scoutfs.mount.session.writable import COMMIT_INTERVAL, WritableVolume
+from scoutfs.network.connection import connect
 
 _RESOURCE_ERRORS = SHORTAGES | {errno.EAGAIN}
 
@@ -151,11 +155,18 @@ class _MountProcess:
             self._readiness.failed(outcome.code, outcome.text)
         return outcome.code
 
+    @property
+    def _slot_address(self) -> str:
+        """Address of the quorum slot, which fence commands know this host by; empty for a mount without one."""
+        slot = self._volume.super.quorum_config.slots.get(self._options.slot)
+        return "" if slot is None else slot.address
+
     def _register(self) -> Registration | None:
         """Register the mount on this host.
 
         Without a registration only the fence daemon can fence it, so a failure is no error.
         """
+        slots = self._volume.super.quorum_config.slots
         devices = dict.fromkeys((self._volume.metadata_path, self._volume.data_path))
         try:
             return Registration.create(
@@ -165,6 +176,7 @@ class _MountProcess:
                 mount_point=self._prepared.directory,
                 devices=devices,
                 places=(self._volume.meta.place, self._volume.data.place),
+                address=self._slot_address or next((source_for(to.address, to.port) for to in slots.values()), ""),
             )
         except ScoutfsError as error:
             level = logging.WARNING if os.geteuid() == 0 else logging.INFO
@@ -310,6 +322,7 @@ class _MountProcess:
             self._readiness.ready()
 
     def _client(self, counters: Counters) -> ClusterClient:
+        fencer = LocalFencer(fsid=self._volume.fsid, own_rid=self._rid)
         return ClusterClient(
             self._volume,
             self._rid,
@@ -317,6 +330,8 @@ class _MountProcess:
             keepalive_ms=self._options.numbers["tcp_keepalive_timeout_ms"],
             log=self._log,
             counters=counters,
+            dial=partial(connect, source=self._slot_address),
+            proofs=Proofs(fencer, self._volume) if self._options.local_fencing else None,
         )
 
     # -- links, sockets and records of the mount -----------------------------------------------------------------------

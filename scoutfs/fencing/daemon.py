@@ -8,10 +8,10 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import socket
 from collections.abc import Iterable
 from pathlib import Path
 
+from scoutfs.host.addresses import is_local
 from scoutfs.host.paths import run_directory
 
 _NAME = "fenced.lock"
@@ -47,13 +47,4 @@ def is_needed(own: str, members: Iterable[str]) -> bool:
 
     The addresses are IPv4.  False if `own` belongs to another host itself, because that member cannot run here.
     """
-    return _is_local(own) and not all(map(_is_local, members))
-
-
-def _is_local(address: str) -> bool:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
-        try:
-            sock.bind((address, 0))
-        except OSError as error:
-            return error.errno != errno.EADDRNOTAVAIL
-    return True
+    return is_local(own) and not all(map(is_local, members))

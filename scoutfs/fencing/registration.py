@@ -25,10 +25,8 @@ from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host import linux
+from scoutfs.host.addresses import is_local
 from scoutfs.host.paths import mounts_directory
-
-STALE_AFTER = 30 * 24 * 3600.0
-"""Age in seconds at which the file of a dead mount is removed; until then a later leader may need it."""
 
 KILL_DEADLINE = 10.0
 """Seconds that a fencer waits for the lock after killing the processes."""
@@ -43,25 +41,31 @@ _PF_EXITING = 0x4
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """Identity of one boot of a machine and of the namespaces of a process."""
+    """Identity of one boot of a machine and of the namespaces of a process.
+
+    hardware_id: UUID from the firmware, which differs between clones of a virtual machine; empty if it is unknown
+    """
 
     boot_id: str
     machine_id: str
     pid_namespace: int
     network_namespace: int
+    hardware_id: str = ""
 
     @classmethod
     def current(cls) -> Host:
         """Return the identity for this process; an unreadable machine id is empty."""
-        machine_id = ""
-        with contextlib.suppress(OSError):
-            machine_id = Path("/etc/machine-id").read_text().strip()
         return cls(
             Path("/proc/sys/kernel/random/boot_id").read_text().strip(),
-            machine_id,
+            _optional_text("/etc/machine-id"),
             os.stat("/proc/self/ns/pid").st_ino,
             os.stat("/proc/self/ns/net").st_ino,
+            _optional_text("/sys/class/dmi/id/product_uuid"),
         )
+
+    def is_same_machine(self, other: Host) -> bool:
+        """Return True unless an ID tells the machines apart."""
+        return self.machine_id == other.machine_id and len({self.hardware_id, other.hardware_id} - {""}) <= 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +125,8 @@ class MountRecord:
     """Content of the file of a mount; `slot` is -1 for a mount that is not a quorum member.
 
     places: `Device.place` of the metadata and of the data
+    address: IPv4 address that servers know the mount by, empty if it is unknown
+    file: device and inode number of the file, which a copy of it does not have; empty if they are unknown
     """
 
     fsid: int
@@ -131,6 +137,8 @@ class MountRecord:
     mount_point: str
     devices: tuple[str, ...]
     places: tuple[str, ...] = ()
+    address: str = ""
+    file: tuple[int, ...] = ()
 
     def build(self) -> bytes:
         """Encode as JSON, padded with spaces to 4096 bytes so that one write replaces the record."""
@@ -146,6 +154,9 @@ class MountRecord:
             "mount_point": self.mount_point,
             "devices": list(self.devices),
             "places": list(self.places),
+            "hardware_id": self.host.hardware_id,
+            "address": self.address,
+            "file": list(self.file),
         }
         data = json.dumps(fields).encode()
         if len(data) >= _RECORD_SIZE:
@@ -164,6 +175,7 @@ class MountRecord:
                 _text(fields["machine_id"]),
                 _number(fields["pid_namespace"]),
                 _number(fields["network_namespace"]),
+                _text(fields.get("hardware_id", "")),
             )
             return cls(
                 int(fields["fsid"], 16),
@@ -174,6 +186,8 @@ class MountRecord:
                 _text(fields["mount_point"]),
                 tuple(_text(device) for device in fields["devices"]),
                 tuple(_text(place) for place in fields.get("places", ())),
+                _text(fields.get("address", "")),
+                tuple(_number(number) for number in fields.get("file", ())),
             )
         except (KeyError, TypeError, RecursionError) as error:
             raise ValueError(f"bad mount record: {error!r}") from error
@@ -197,29 +211,30 @@ class Registration:
         mount_point: str = "",
         devices: Iterable[str] = (),
         places: Iterable[str] = (),
+        address: str = "",
         directory: Path | None = None,
         host: Host | None = None,
     ) -> Registration:
         """Register the calling process as the mount `rid`; raises ScoutfsError if the file cannot be created.
 
-        The file appears complete and locked, or not at all.  Old files of dead mounts are removed.
+        The file appears complete and locked, or not at all.
         """
         directory = directory or mounts_directory()
         process = Process.of(os.getpid())
         processes = (process,) if process else ()
         record = MountRecord(
-            fsid, rid, host or Host.current(), processes, slot, mount_point, tuple(devices), tuple(places)
+            fsid, rid, host or Host.current(), processes, slot, mount_point, tuple(devices), tuple(places), address
         )
         path = directory / _file_name(fsid, rid)
         unfinished = directory / f".{path.name}.new"
         try:
             directory.mkdir(mode=0o755, parents=True, exist_ok=True)
-            with contextlib.suppress(OSError):
-                remove_stale(directory)
             # not readable by other users: a lock of theirs would make a dead mount look alive
             fd = os.open(unfinished, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
             try:
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                info = os.fstat(fd)
+                record = replace(record, file=(info.st_dev, info.st_ino))
                 os.pwrite(fd, record.build(), 0)
                 os.fsync(fd)
                 os.rename(unfinished, path)
@@ -320,7 +335,18 @@ class LocalFencer:
         except OSError:
             return frozenset()
         found = (re.fullmatch(rf"{self._fsid:016x}\.([0-9a-f]{{16}})", name) for name in names)
-        return frozenset(rid for rid in (int(match[1], 16) for match in found if match) if self.look(rid).dead)
+        rids = (int(match[1], 16) for match in found if match and not _is_locked(f"{self._directory}/{match[0]}"))
+        return frozenset(rid for rid in rids if self.look(rid).dead)
+
+    def forget(self, rid: int, places: tuple[str, ...]) -> None:
+        """Remove the record of a dead mount that the volume in `places` does not name any more.
+
+        The record of a mount of other devices stays: they may have another copy of the volume, which needs it.
+        """
+        path = self._directory / _file_name(self._fsid, rid)
+        with contextlib.suppress(OSError, ValueError):
+            if MountRecord.parse(path.read_bytes()).places in ((), places):
+                path.unlink()
 
     def _examine(self, rid: int, given_up: Callable[[], bool]) -> Verdict:
         if rid == self._own_rid:
@@ -348,11 +374,7 @@ class LocalFencer:
             return _unknown("its record names another mount")
         host = self._host or Host.current()
         if _lock_is_free(fd):
-            if record.host.boot_id == host.boot_id:
-                return _dead("no process holds its lock")
-            if record.host.machine_id == host.machine_id:
-                return _dead("this host has rebooted since")
-            return _unknown("its record was written by another host")
+            return _verdict_of_free_lock(record, host, (info.st_dev, info.st_ino))
         if record.host.boot_id != host.boot_id:
             return _unknown("its lock is held on another host")
         if record.host.pid_namespace != host.pid_namespace:
@@ -417,29 +439,40 @@ def _read_live(path: Path) -> MountRecord | None:
     return None
 
 
-def remove_stale(directory: Path, *, now: float | None = None, older_than: float = STALE_AFTER) -> list[Path]:
-    """Remove the records of dead mounts that are `older_than` seconds old; returns their paths.  Raises OSError."""
-    limit = (time.time() if now is None else now) - older_than
-    removed = []
-    for path in sorted(directory.iterdir()):
-        try:
-            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
-        except OSError:
-            continue
-        try:
-            info = os.fstat(fd)
-            if stat.S_ISREG(info.st_mode) and info.st_mtime < limit and _lock_is_free(fd):
-                os.unlink(path)
-                removed.append(path)
-        except OSError:
-            continue
-        finally:
-            os.close(fd)
-    return removed
+def _verdict_of_free_lock(record: MountRecord, host: Host, file: tuple[int, int]) -> Verdict:
+    """Judge a record whose lock is free.  That of a copy is free too: in a cloned machine or container."""
+    same_boot = record.host.boot_id == host.boot_id
+    if same_boot and record.file in ((), file):
+        return _dead("no process holds its lock")
+    if same_boot and record.file[1:] != file[1:]:
+        return _unknown("its record is a copy")
+    if not same_boot and not record.host.is_same_machine(host):
+        return _unknown("its record was written by another host")
+    # a clone may have all IDs of its original, but it cannot run beside it with the same address
+    if record.address and not is_local(record.address):
+        return _unknown(f"this host does not have its address {record.address}")
+    return _dead("no process holds its lock" if same_boot else "this host has rebooted since")
+
+
+def _optional_text(path: str) -> str:
+    with contextlib.suppress(OSError):
+        return Path(path).read_text(errors="replace").strip()
+    return ""
 
 
 def _file_name(fsid: int, rid: int) -> str:
     return f"{fsid:016x}.{rid:016x}"
+
+
+def _is_locked(path: str) -> bool:
+    """Return True if the lock of a file is held, which is cheaper to find out than a verdict."""
+    with contextlib.suppress(OSError):
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+        try:
+            return not _lock_is_free(fd)
+        finally:
+            os.close(fd)
+    return False
 
 
 def _lock_is_free(fd: int) -> bool:

@@ -157,10 +157,20 @@ class FenceRequests:
             request.fenced = True
             self._publish()
 
-    def mark_error(self, rid: int) -> None:
-        """Note that `rid` cannot be fenced, which overrides `mark_fenced`.  An unknown rid is ignored."""
+    def mark_dead(self, rid: int, proof: str) -> None:
+        """Finish the request for a mount that has ended, whatever its fencing does.  An unknown rid is ignored."""
         request = self._requests.get(rid)
-        if request is not None and not request.error:
+        if request is not None and not request.dead:
+            self._log(logging.INFO, f"fenced rid {rid:016x}: {proof}")
+            request.shown = request.fenced = request.dead = True
+            request.error = False
+            request.give_up()
+            self._publish()
+
+    def mark_error(self, rid: int) -> None:
+        """Note that `rid` cannot be fenced, which overrides `mark_fenced`.  An unknown or dead rid is ignored."""
+        request = self._requests.get(rid)
+        if request is not None and not request.error and not request.dead:
             request.error = True
             self._log(logging.ERROR, f"error indicated by fence action for rid {rid:016x}")
             self._publish()
@@ -172,20 +182,6 @@ class FenceRequests:
             self._token.run_sync_soon(mark, rid)
         except trio.RunFinishedError:
             return  # the server has ended, and its requests with it
-
-    async def wait_all(self, timeout: float = LEADERS_TIMEOUT) -> None:
-        """Wait until every request is fenced; raises FenceError (EIO) or FenceTimeout (ETIMEDOUT).
-
-        Requests are checked in order of creation: an error is raised only when all earlier requests are fenced.
-        """
-        deadline = trio.current_time() + timeout
-        while (request := self._first_open()) is not None:
-            if request.error:
-                raise FenceError(request.rid)
-            with trio.move_on_at(deadline) as scope:
-                await self._changed.wait()
-            if scope.cancelled_caught:
-                raise FenceTimeout(request.rid, timeout)
 
     def serviced(self) -> FenceView | None:
         """Return the first request that is fenced or failed, None if there is none (spec 02 §6.4)."""
@@ -217,10 +213,6 @@ class FenceRequests:
         """Return all requests in order of creation, including those that this host is still handling itself."""
         return tuple(request.view() for request in self._requests.values())
 
-    def _first_open(self) -> _Request | None:
-        """Return the first request that failed or is not fenced yet (spec 02 §6.2)."""
-        return next((request for request in self._requests.values() if request.error or not request.fenced), None)
-
     def _publish(self) -> None:
         views = tuple(request.view() for request in self._requests.values() if request.shown)
         if views != self._views:
@@ -232,6 +224,7 @@ class FenceRequests:
 
     async def _service(self, request: _Request) -> None:
         with request.scope:
+            await trio.lowlevel.checkpoint_if_cancelled()  # a proof may have come with the request
             with trio.move_on_at(request.started + REQUEST_TIMEOUT):
                 await self._fence_locally(request)
                 await self._until_fenced(request)
@@ -254,10 +247,7 @@ class FenceRequests:
                 self._fencer.fence, request.rid, request.given_up, abandon_on_cancel=True
             )
             if verdict.dead:
-                self._log(logging.INFO, f"fenced rid {request.rid:016x}: {verdict.text}")
-                request.shown = True
-                request.fenced = request.dead = True
-                self._publish()
+                self.mark_dead(request.rid, verdict.text)
                 return
             reason = verdict.text
         self._log(logging.INFO, f"rid {request.rid:016x} at {request.address} is left to the fence daemon: {reason}")

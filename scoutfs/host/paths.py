@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
@@ -16,9 +17,24 @@ def run_directory() -> Path:
 def mounts_directory() -> Path:
     """Return `/var/lib/scoutfs/mounts`, which has a locked file for each mount.
 
-    SCOUTFS_STATE_DIR overrides `/var/lib/scoutfs`.
+    SCOUTFS_STATE_DIR overrides `/var/lib/scoutfs`.  Users other than root have `$XDG_STATE_HOME/scoutfs` instead, by
+    default in `~/.local/state`, or `/var/tmp/scoutfs-UID` if they have no home directory.
     """
-    return Path(os.environ.get("SCOUTFS_STATE_DIR") or "/var/lib/scoutfs") / "mounts"
+    if given := os.environ.get("SCOUTFS_STATE_DIR"):
+        return Path(given) / "mounts"
+    system, uid = Path("/var/lib/scoutfs"), os.geteuid()
+    home = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")) / "scoutfs"
+    temporary = Path(f"/var/tmp/scoutfs-{uid}")
+    # the root of a user namespace does not own the directories of the system
+    if uid in (_owner(system), _owner(system.parent)):
+        return system / "mounts"
+    if home.is_absolute() and _owner(home) == uid:
+        return home / "mounts"
+    with contextlib.suppress(OSError):
+        temporary.mkdir(mode=0o700, exist_ok=True)
+        if temporary.lstat().st_uid == uid:
+            return temporary / "mounts"
+    return system / "mounts"
 
 
 def mount_name(fsid: int, rid: int) -> str:
@@ -36,3 +52,11 @@ def absolute(path: str) -> str:
     except OSError as error:
         text = f"{path}: the working directory was deleted: use an absolute path, or change the directory"
         raise ScoutfsError(text, error.errno or 0) from error
+
+
+def _owner(path: Path) -> int | None:
+    """Return the owner of a path, or of its nearest ancestor that exists."""
+    for each in (path, *path.parents):
+        with contextlib.suppress(OSError):
+            return each.stat().st_uid
+    return None

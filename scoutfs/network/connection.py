@@ -27,6 +27,8 @@ CONNECT_TIMEOUT = 1.0
 
 KEEPALIVE_DEFAULT_MS = 24_000
 
+_IP_BIND_ADDRESS_NO_PORT = 24
+
 LINGER = 1.0
 """Seconds to deliver the last messages of a connection that is being closed."""
 
@@ -68,10 +70,19 @@ class Connected(NamedTuple):
     peer: SlotAddress
 
 
-async def connect(address: SlotAddress, keepalive_ms: int, timeout: float = CONNECT_TIMEOUT) -> Connected:
-    """Connect to a server within `timeout` seconds.  Raises OSError."""
+async def connect(
+    address: SlotAddress, keepalive_ms: int, timeout: float = CONNECT_TIMEOUT, *, source: str = ""
+) -> Connected:
+    """Connect to a server within `timeout` seconds.  Raises OSError.
+
+    source: address of this host that the server shall see, if the host still has it
+    """
     sock = trio.socket.socket(_socket.AF_INET, _socket.SOCK_STREAM)
     try:
+        if source:
+            sock.setsockopt(_socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
+            with contextlib.suppress(OSError):
+                await sock.bind((source, 0))
         with trio.move_on_after(timeout) as scope:
             await sock.connect((address.address, address.port))
         if scope.cancelled_caught:

@@ -146,6 +146,16 @@ def later_leader(blocks: Blocks, term: int) -> Leader | None:
     return found
 
 
+def may_name(blocks: Blocks, rid: int) -> bool:
+    """Return True if a block is unreadable, or names a mount as a running member or as a leader without STOP."""
+    return any(
+        block is None
+        or (block.agent_may_run and block.event(Event.BEGIN).rid == rid)
+        or any(record.rid == rid for record in _unstopped_records(block))
+        for block in blocks.values()
+    )
+
+
 def with_mounts_ended(block: QuorumBlock) -> QuorumBlock:
     """Return the block with the STOP and END records that its mounts have not written; they must be known to be dead.
 

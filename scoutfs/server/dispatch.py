@@ -11,7 +11,7 @@ from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.logs import LogMergeComplete, LogTrees
 from scoutfs.format.net import Command, NetError
-from scoutfs.format.payloads import NetCount, NetLock, NetResizeDevices, OpenInoMapArgs
+from scoutfs.format.payloads import NetCount, NetLock, NetResizeDevices, NetRid, OpenInoMapArgs
 from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import VolumeOptions
 from scoutfs.log import Log, RepeatFilter
@@ -64,6 +64,7 @@ class RequestDispatcher:
     statfs: counts the free space
     roots: reads the roots of the committed trees
     farewell: handler of FAREWELL
+    prove_dead: handler of PROVE_DEAD
     spawn: starts the tasks that answer requests
     wake: called after a task has queued responses
     """
@@ -75,6 +76,7 @@ class RequestDispatcher:
         statfs: Callable[[], Awaitable[Statfs]],
         roots: Callable[[], Awaitable[Roots]],
         farewell: Handler,
+        prove_dead: Handler,
         spawn: Spawn,
         wake: Callable[[], None],
         log: Log,
@@ -103,6 +105,7 @@ class RequestDispatcher:
             Command.RESIZE_DEVICES: _Route(task(volume.resize_devices), NetResizeDevices),
             Command.STATFS: _Route(shared("statfs", statfs, Statfs.build)),
             Command.FAREWELL: _Route(farewell, None, _disconnect),
+            Command.PROVE_DEAD: _Route(prove_dead, NetRid),
         }
 
     def dispatch(self, rid: int, session: ServerSession, request: Request) -> None:

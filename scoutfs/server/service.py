@@ -14,8 +14,9 @@ import trio
 
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.requests import FenceRequests
+from scoutfs.fencing.requests import FenceReason, FenceRequests
 from scoutfs.format.net import EXTENSIONS, Command, Greeting, NetError
+from scoutfs.format.payloads import NetRid
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.snapshot import Roots
@@ -68,13 +69,22 @@ class Service:
         merge_wait_ms: Callable[[], int] = lambda: MERGE_WAIT_DEFAULT_MS,
         own_rid: int | None = None,
     ) -> None:
-        self.clients = clients
+        self.clients, self._own_rid = clients, own_rid
         self._listener, self._fences, self._volume = listener, fences, volume
         self._log, self._changed = log, changed
         self._locks = LockAndOmapService(volume.seqs, clients.recorded, self._session)
         self._requests = VolumeRequests(volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid)
         self._dispatcher = RequestDispatcher(
-            self._requests, self._locks, statfs, roots, self._farewell, self._spawn, self._wake_all, log, counters
+            self._requests,
+            self._locks,
+            statfs,
+            roots,
+            self._farewell,
+            self._prove_dead,
+            self._spawn,
+            self._wake_all,
+            log,
+            counters,
         )
         self._recovery = ClientRecovery(clients, fences, self._locks, running_members, self._clients_changed, log)
         self._connections: dict[int, Connection] = {}
@@ -265,6 +275,19 @@ class Service:
         """Handle FAREWELL: the response is sent when the mount may leave."""
         self.clients.farewell(rid, session, request)
         self._let_leave()
+
+    def _prove_dead(self, rid: int, session: ServerSession, request: Request) -> None:
+        """Handle PROVE_DEAD: the mount is reclaimed without a fence, even if its connection has not ended yet."""
+        dead = int(NetRid.parse(request.payload).rid)
+        if dead in (rid, self._own_rid):
+            session.respond(request, error=NetError.EINVAL)
+            return
+        self.clients.refused.add(dead)
+        mount = self.clients.clients.get(dead) or self.clients.recorded.get(dead)
+        if mount is not None:
+            self._fences.start(dead, mount.address.address, FenceReason.CLIENT_RECONNECT)
+        self._fences.mark_dead(dead, f"mount {rid:016x} of its host has proof of its death")
+        session.respond(request)
 
     def _clients_changed(self) -> None:
         """Continue everything that may have waited for a client to greet, to recover or to leave."""

@@ -6,6 +6,7 @@ import contextlib
 import fcntl
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -25,7 +26,6 @@ from scoutfs.fencing.registration import (
     MountRecord,
     Process,
     Registration,
-    remove_stale,
 )
 
 FSID, RID, OWN_RID = 0x0123456789ABCDEF, 0xA1A2A3A4A5A6A7A8, 0xB1
@@ -321,22 +321,42 @@ def test_concurrent_tests_of_a_lock_do_not_disturb_each_other(directory: Path) -
         assert fencer(directory).fence(RID).dead
 
 
-# stale records
+# copies of records
 
 
-def test_only_old_records_of_dead_mounts_are_removed(directory: Path) -> None:
-    Registration.create(fsid=FSID, rid=1, directory=directory).release(clean=False)
-    Registration.create(fsid=FSID, rid=2, directory=directory).release(clean=False)
-    alive = Registration.create(fsid=FSID, rid=3, directory=directory)
-    for rid in (1, 3):
-        os.utime(directory / f"{FSID:016x}.{rid:016x}", (1000, 1000))
-    assert [path.name for path in remove_stale(directory)] == [f"{FSID:016x}.{1:016x}"]
-    assert sorted(path.name for path in directory.iterdir()) == [f"{FSID:016x}.{rid:016x}" for rid in (2, 3)]
+def test_a_copy_of_the_record_of_a_live_mount_proves_nothing(directory: Path, tmp_path: Path) -> None:
+    alive = Registration.create(fsid=FSID, rid=RID, directory=directory)
+    copy = shutil.copytree(directory, tmp_path / "copy")
+    assert fencer(copy).look(RID).text == "its record is a copy"
+    assert fencer(copy).dead_mounts() == set()
     alive.release(clean=True)
 
 
-def test_registering_removes_stale_records(directory: Path) -> None:
-    Registration.create(fsid=FSID, rid=1, directory=directory).release(clean=False)
+@pytest.mark.parametrize(
+    ("hardware_id", "address", "dead"),
+    [("a", "127.0.0.1", True), ("", "127.0.0.1", True), ("clone", "127.0.0.1", False), ("a", "192.0.2.77", False)],
+)
+def test_a_clone_of_a_machine_is_no_reboot(directory: Path, hardware_id: str, address: str, dead: bool) -> None:
+    original = Host("first boot", "machine", 1, 1, "a")
+    Registration.create(fsid=FSID, rid=RID, address=address, directory=directory, host=original).release(clean=False)
+    assert fencer(directory, host=Host("second boot", "machine", 1, 1, hardware_id)).look(RID).dead == dead
+
+
+# records of dead mounts
+
+
+def test_the_dead_mounts_of_the_volume_are_listed_however_old(directory: Path) -> None:
+    for fsid, rid in ((FSID, 1), (FSID, 2), (FSID + 1, 3)):
+        Registration.create(fsid=fsid, rid=rid, directory=directory).release(clean=False)
     os.utime(directory / f"{FSID:016x}.{1:016x}", (1000, 1000))
-    Registration.create(fsid=FSID, rid=2, directory=directory).release(clean=False)
-    assert [path.name for path in directory.iterdir()] == [f"{FSID:016x}.{2:016x}"]
+    alive = Registration.create(fsid=FSID, rid=4, directory=directory)
+    assert fencer(directory).dead_mounts() == {1, 2}
+    alive.release(clean=True)
+
+
+def test_a_copy_of_the_volume_does_not_remove_the_records_of_the_original(directory: Path) -> None:
+    Registration.create(fsid=FSID, rid=RID, places=("meta", "data"), directory=directory).release(clean=False)
+    fencer(directory).forget(RID, ("copy of meta", "copy of data"))
+    assert fencer(directory).dead_mounts() == {RID}
+    fencer(directory).forget(RID, ("meta", "data"))
+    assert list(directory.iterdir()) == []

@@ -1,23 +1,19 @@
-"""Fence requests: flags, timers, the wait for all requests, and local fencing (spec 02 §6)."""
+"""Fence requests: flags, timers, proofs, and local fencing (spec 02 §6)."""
 
 from __future__ import annotations
 
-import errno
 import logging
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-import pytest
 import trio
 import trio.testing
 
 from scoutfs.fencing.registration import FenceOutcome, Verdict
 from scoutfs.fencing.requests import (
-    FenceError,
     FenceReason,
     FenceRequests,
-    FenceTimeout,
     FenceView,
     LocalFencer,
 )
@@ -140,72 +136,19 @@ async def test_serviced_requests_are_reclaimed_in_order_of_creation(
         assert serviced.rid == 1
 
 
-# waiting for all requests
-
-
-@pytest.mark.parametrize(
-    ("flags", "error"),
-    [
-        # cases of spec 02 §6.2, with EIO where the original returns success despite an error
-        (["11", "00"], errno.EIO),
-        (["00", "00"], errno.ETIMEDOUT),
-        (["10", "01"], errno.EIO),
-        (["01", "10"], errno.EIO),
-        (["00", "01"], errno.ETIMEDOUT),
-        (["10", "10"], 0),
-        ([], 0),
-    ],
-)
-async def test_the_wait_for_all(autojump_clock: trio.testing.MockClock, flags: list[str], error: int) -> None:
-    async with fences() as f:
-        for rid, (fenced, failed) in enumerate(flags, 1):
-            f.requests.start(rid, "10.0.0.1", LEADER)
-            if fenced == "1":
-                f.requests.mark_fenced(rid)
-            if failed == "1":
-                f.requests.mark_error(rid)
-        start = trio.current_time()
-        if error == 0:
-            await f.requests.wait_all()
-        else:
-            with pytest.raises(FenceTimeout if error == errno.ETIMEDOUT else FenceError) as caught:
-                await f.requests.wait_all()
-            assert caught.value.errno == error
-        assert trio.current_time() - start == (15.0 if error == errno.ETIMEDOUT else 0.0)
-
-
-async def test_the_wait_ends_as_soon_as_the_last_is_fenced(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_proof_finishes_a_request_whatever_the_daemon_answers(autojump_clock: trio.testing.MockClock) -> None:
     async with fences() as f:
         f.requests.start(1, "10.0.0.1", LEADER)
         f.requests.start(2, "10.0.0.2", LEADER)
-        start = trio.current_time()
-
-        async def daemon() -> None:
-            await trio.sleep(3)
-            f.requests.mark_fenced(2)
-            await trio.sleep(4)
-            f.requests.mark_fenced(1)
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(daemon)
-            await f.requests.wait_all()
-        assert trio.current_time() - start == 7.0
-
-
-async def test_an_error_ends_the_wait_immediately(autojump_clock: trio.testing.MockClock) -> None:
-    async with fences() as f:
-        f.requests.start(1, "10.0.0.1", LEADER)
-        start = trio.current_time()
-
-        async def daemon() -> None:
-            await trio.sleep(3)
-            f.requests.mark_error(1)
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(daemon)
-            with pytest.raises(FenceError):
-                await f.requests.wait_all()
-        assert trio.current_time() - start == 3.0
+        f.requests.mark_dead(1, "proof")
+        await settle()
+        f.requests.mark_error(2)
+        f.requests.mark_dead(2, "proof")
+        f.requests.mark_error(1)
+        await trio.sleep(60)
+        assert [(view.fenced, view.dead, view.error) for view in f.requests.snapshot()] == [(True, True, False)] * 2
+        assert all(views[0].fenced for views in f.published), "the daemon must never see the first request as open"
+        assert len(f.errors()) == 1
 
 
 async def test_changes_wake_waiting_tasks(autojump_clock: trio.testing.MockClock) -> None:
@@ -280,7 +223,7 @@ async def test_requests_that_were_removed_have_no_timer(autojump_clock: trio.tes
 async def test_a_mount_of_this_host_is_fenced_without_a_daemon() -> None:
     async with fences(FakeFencer(dead={1})) as f:
         f.requests.start(1, "10.0.0.1", LEADER)
-        await f.requests.wait_all(timeout=20)
+        await until(f.requests.serviced)
         assert f.lines == [(logging.INFO, "fenced rid 0000000000000001: verdict of 1")]
         (view,) = f.requests.snapshot()
         assert (view.fenced, view.error) == (True, False)
@@ -295,7 +238,7 @@ async def test_a_mount_unknown_to_this_host_is_left_to_the_daemon() -> None:
         ]
         assert not f.requests.snapshot()[0].fenced
         f.requests.answer(1, "fenced")
-        await f.requests.wait_all(timeout=20)
+        await until(f.requests.serviced)
 
 
 async def test_the_log_says_what_to_do_without_a_daemon() -> None:
@@ -315,7 +258,7 @@ async def test_a_request_is_hidden_from_the_daemon_during_local_fencing() -> Non
         await until(lambda: fencer.asked)
         assert f.requests.snapshot() == ()
         gate.set()
-        await f.requests.wait_all(timeout=20)
+        await until(f.requests.serviced)
         assert f.published == [f.requests.snapshot()]
 
 

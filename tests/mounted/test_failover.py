@@ -133,7 +133,7 @@ def test_the_only_member_leads_again_immediately(cluster: Cluster):
         terms.append(mount.term)
         assert answers(mount)
         if before:
-            assert f"fenced rid {before}: no process holds its lock" in mount.log()
+            assert f"leader {before} of term {terms[0]} is dead: recording its STOP" in mount.log()
         before = mount.rid
         mount.kill()
         wait_until(mount.processes_gone, "the end of the processes")
@@ -176,7 +176,7 @@ def test_all_members_are_killed(cluster: Cluster):
     leader = cluster.await_leader(members)
     cluster.await_usable(members)
     assert leader.term > term
-    assert f"fenced rid {rid}: " in leader.log()
+    wait_until(lambda: f"fenced rid {rid}: " in leader.log(), "the end of the old leader's mount")
     for mount in (*members, client):
         assert answers(mount)
 

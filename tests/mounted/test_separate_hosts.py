@@ -111,4 +111,4 @@ def test_a_reboot_ends_all_processes_and_changes_the_boot_id(make_hosts: Callabl
     assert hosts.clusters[0].links() == ["fenced.lock"]
     (record,) = (hosts[0].state_directory / "mounts").iterdir()
     assert json.loads(record.read_text())["boot_id"] != Host.current().boot_id
-    assert "this host has rebooted since" in hosts.mount(0, "wait=30").log()
+    assert "is dead: recording its STOP" in hosts.mount(0, "wait=30").log()

@@ -175,6 +175,34 @@ async def test_w3_a_fence_error_fails_the_start() -> None:
         assert start.counters.snapshot()["quorum_fence_error"] == 1
 
 
+@pytest.mark.parametrize(
+    ("flags", "error"),
+    [
+        # cases of spec 02 §6.2, with EIO where the original returns success despite an error
+        (["11", "00"], errno.EIO),
+        (["00", "00"], errno.ETIMEDOUT),
+        (["10", "01"], errno.EIO),
+        (["01", "10"], errno.EIO),
+        (["00", "01"], errno.ETIMEDOUT),
+        (["10", "10"], 0),
+    ],
+)
+async def test_requests_count_in_order_of_creation(autojump_clock: MockClock, flags: list[str], error: int) -> None:
+    start = Start(9)
+    start.volume.elected(1, B, 5)
+    start.volume.record(2, Event.ELECT, C, 7)
+    async with start.started():
+        for rid, (fenced, failed) in zip((B, C), flags, strict=True):
+            if fenced == "1":
+                start.fences.mark_fenced(rid)
+            if failed == "1":
+                start.fences.mark_error(rid)
+        await wait_all_tasks_blocked()
+        assert (start.outcome is None) == (error == errno.ETIMEDOUT)
+        await trio.sleep(16)
+        assert getattr(start.outcome, "errno", 0) == error
+
+
 async def test_a_fence_request_times_out_after_15_seconds(autojump_clock: MockClock) -> None:
     start = Start(9)
     start.volume.elected(1, B, 5)

@@ -26,10 +26,12 @@ from scoutfs.client.connection.discovery import (
     read_quorum,
     refused_text,
 )
+from scoutfs.client.connection.proofs import Proofs
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import FormatError
 from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag
+from scoutfs.format.payloads import NetRid
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.waiting import Offload
 from scoutfs.log import Log
@@ -136,6 +138,7 @@ class Client:
     keepalive_ms: TCP keepalive time of the next connection; may be changed at any time
     dial: function that connects to a server
     offload: runner of blocking functions in worker threads
+    proofs: dead mounts of this host, which each server is told about
     """
 
     unchanging = False
@@ -152,11 +155,12 @@ class Client:
         counters: Counters,
         dial: Dial = connect,
         offload: Offload | None = None,
+        proofs: Proofs | None = None,
     ) -> None:
         self.keepalive_ms = keepalive_ms
         self._volume, self._rid, self._member = volume, rid, member
         self._log, self._counters = log, counters
-        self._dial = dial
+        self._dial, self._proofs = dial, proofs
         self._peers = PeerCheck(volume.metadata_path)
         self._offload = offload or Offload()
         self._session = ClientSession()
@@ -424,6 +428,8 @@ class Client:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch, connection, server)
+                if self._proofs is not None:
+                    nursery.start_soon(self._offer_proofs, self._proofs)
                 await connection.run(partial(self._received, connection, greeting))
                 nursery.cancel_scope.cancel()
         finally:
@@ -433,6 +439,14 @@ class Client:
             self._fail_unsendable()
             self._ended(connection, accepted)
         return accepted and trio.current_time() - started > RETRY_DELAY
+
+    async def _offer_proofs(self, proofs: Proofs) -> None:
+        async def tell(rid: int) -> None:
+            if self.shares(GreetingFlag.PROOFS):
+                await self._request(Command.PROVE_DEAD, NetRid.build({"rid": rid}), resent=False)
+
+        await self._usable.wait()
+        await proofs.offer(tell)
 
     def _flags(self) -> GreetingFlag:
         flags = EXTENSIONS | GreetingFlag.QUORUM if self._member else EXTENSIONS

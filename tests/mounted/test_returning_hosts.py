@@ -1,0 +1,50 @@
+"""A host that comes back is not fenced for its earlier mounts (docs/decisions/local-fencing.md).
+
+Servers would wait ten minutes for a lost mount here, so only a proof lets the others go on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from tests.mounted.cluster import at_once, wait_until
+from tests.mounted.hosts import Hosts
+
+PATIENT = ("quorum_heartbeat_timeout_ms=60000",)
+
+
+def append(hosts: Hosts, nr: int) -> None:
+    """Add a synced line to the file of all hosts; the mount keeps the lock."""
+    path = hosts.mounts[nr].directory / "f"
+    hosts.clusters[nr].run("sh", "-c", f"echo {nr} >>{path} && sync {path}")
+
+
+@pytest.mark.slow
+def test_hosts_that_come_back_are_not_fenced(make_hosts: Callable[..., Hosts]):
+    hosts = make_hosts("h", 3, 1, options=PATIENT)
+    leader, follower, other, client = hosts.start()
+    for nr in (follower, client, leader):
+        append(hosts, nr)
+        if nr == client:
+            hosts.mounts[nr].umount("-f")
+        else:
+            hosts[nr].freeze()  # its connections seem to go on
+            hosts[nr].reboot()
+        hosts.mount(nr)
+        append(hosts, other)
+    for host in hosts:
+        host.power_off()
+    for host in hosts:
+        host.boot()
+    at_once(*(partial(hosts.mount, host.nr) for host in hosts))
+    append(hosts, client)
+    written = [follower, other, client, other, leader, other, client]
+    assert (hosts.mounts[leader].directory / "f").read_text().split() == list(map(str, written))
+    assert hosts.fenced() == []
+    assert not any("left to the fence daemon" in hosts.log_file(host.nr).read_text() for host in hosts)
+    for host in hosts:
+        records = host.state_directory / "mounts"
+        wait_until(lambda records=records: len(list(records.iterdir())) == 1, "the removal of the records")
