@@ -41,6 +41,7 @@ class Command(IntEnum):
     RESIZE_DEVICES = 17
     STATFS = 18
     FAREWELL = 19
+    RENEW = 128
     PROVE_DEAD = 132
 
 
@@ -82,7 +83,7 @@ class GreetingFlag(IntFlag):
     LEASES = 1 << 63
 
 
-EXTENSIONS = GreetingFlag.PROOFS
+EXTENSIONS = GreetingFlag.PROOFS | GreetingFlag.LEASES
 """Extensions that a client offers in its greeting; a server answers with those that it shares (spec 03 §3.1)."""
 
 

@@ -29,6 +29,9 @@ NetRid = FixedStruct("rid" / Int64ul)
 NetSeq = FixedStruct("seq" / Int64ul)
 """8 bytes: response to GET_LAST_SEQ."""
 
+NetLease = FixedStruct("milliseconds" / Int64ul)
+"""8 bytes: response to RENEW, the duration of the lease from the moment at which the request was sent."""
+
 NetInodeAlloc = FixedStruct("ino" / Int64ul, "nr" / Int64ul)
 """16 bytes: range of allocated inode numbers; `nr` is 0 if none are left."""
 

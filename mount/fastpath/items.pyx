@@ -87,7 +87,7 @@ cdef class Items:
 
     cdef int begin(self) except -1:
         """Begin a request that only reads."""
-        if self._guard.held or self._client._abandoned:
+        if self._guard.held or not self._client.is_leased():
             raise Unusual
         self._known_gen = self._cache.known_gen
         self._request += 1

@@ -21,10 +21,16 @@ class OfflineClient:
     server = None
     waiting_since = None
     unreached_since = None
-    waiting_for = ""
+    waiting_for = lease_text = ""
 
     def __init__(self, volume: Volume, offload: Offload | None = None) -> None:
         self._volume, self._offload = volume, offload or Offload()
+        self.ended = trio.Event()
+        """Never set: no server can fence this mount."""
+
+    def leased(self, volume: Volume, /) -> Volume:
+        """Return `volume`: there is no lease."""
+        return volume
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Do nothing: there is no connection."""

@@ -48,10 +48,13 @@ TEXTS_MAX = 200
 
 
 class RequestErrors:
-    """Counts of failed requests: damage of the volume, and exceptions that no handler expects."""
+    """Counts of failed requests: damage of the volume, and exceptions that no handler expects.
 
-    def __init__(self, log: Log) -> None:
-        self._log = log
+    has_ended: returns True once all requests fail because the mount has ended for good, which is no damage
+    """
+
+    def __init__(self, log: Log, has_ended: Callable[[], bool] = lambda: False) -> None:
+        self._log, self._has_ended = log, has_ended
         self._unexpected: Counter[str] = Counter()
         self._damage: Counter[str] = Counter()
 
@@ -65,6 +68,8 @@ class RequestErrors:
 
     def damaged(self, request: str, error: ScoutfsError) -> None:
         """Count damage that a request has found; log the first of its kind with the request."""
+        if self._has_ended():
+            return
         text = str(error) if str(error) in self._damage or len(self._damage) < TEXTS_MAX else "more"
         self._damage[text] += 1
         if self._damage[text] == 1:

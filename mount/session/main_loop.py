@@ -90,11 +90,14 @@ class Client(Connection, RootsSource, Protocol):
     """The client of this mount, see `scoutfs.client`."""
 
     @property
+    def ended(self) -> trio.Event: ...
+    @property
     def unreached_since(self) -> float | None: ...
     async def run(self, *, task_status: trio.TaskStatus[None] = ...) -> None: ...
     async def statfs(self) -> Statfs: ...
     async def wait_usable(self) -> None: ...
     async def farewell(self, hold_back: Callable[[str], None], /) -> None: ...
+    def leased(self, volume: Volume, /) -> Volume: ...
     def abandon(self) -> None: ...
 
 
@@ -213,7 +216,7 @@ class RunningMount:
         self._fuse_poll = select.poll()
         self._fuse_poll.register(attached.fuse, 0)
         acl = view.options.given.acl
-        errors = RequestErrors(self._log)
+        errors = RequestErrors(self._log, client.ended.is_set)
         self._free_space = FreeSpace(
             client.statfs,
             partial(trio.to_thread.run_sync, _stored_statfs, view.volume),
@@ -225,7 +228,7 @@ class RunningMount:
         else:
             # a mount of a live volume must not hide damage
             tolerant = view.options.given.norecovery
-            reader = VolumeReader(view.volume, client, self._log, self._is_unwanted, tolerant=tolerant)
+            reader = VolumeReader(client.leased(view.volume), client, self._log, self._is_unwanted, tolerant=tolerant)
             files = ReadOnlyFiles(reader, root, self._log, errors.damaged, acl=acl)
         self.operations = Operations(
             files,
@@ -268,6 +271,7 @@ class RunningMount:
             if self._member is not None:
                 await nursery.start(self._member.run, self._log)
                 nursery.start_soon(self._report_unreached, self._member)
+                nursery.start_soon(self._end_with_client, self._member)
             if self._writing is not None:
                 await nursery.start(self._writing.run)
             await nursery.start(self._client.run)
@@ -298,6 +302,11 @@ class RunningMount:
             since = self._client.unreached_since
             if since is not None and trio.current_time() - since >= UNREACHED_PATIENCE:
                 member.report_unreachable_server()
+
+    async def _end_with_client(self, member: Member) -> None:
+        """Kill the member when the mount has ended for good: it must not lead or write any more."""
+        await self._client.ended.wait()
+        member.kill()
 
     async def _hold_devices(self) -> None:
         """Keep tools of other filesystems from the devices after the mount that did so has left."""
@@ -468,7 +477,14 @@ class RunningMount:
             await self._detach()
         self._on_detached()
         leave = self._client.farewell if self._writing is None else self._writing.leave
-        await leave(self._held_back)
+        try:
+            await leave(self._held_back)
+        except* ScoutfsError:
+            if not self._client.ended.is_set():
+                raise
+        if self._client.ended.is_set():
+            self._log(logging.INFO, "unmounted")
+            return False
         left = True
         if self._member is not None:
             await self._member.leave()

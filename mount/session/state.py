@@ -21,6 +21,7 @@ class Connection(Protocol):
     server: address and term, None without a connection
     waiting_since: monotonic seconds, None with a connection
     waiting_for: the reason for the missing connection
+    lease_text: the reason if the mount has ended for good, or has a connection and its lease has run out
     """
 
     @property
@@ -29,6 +30,8 @@ class Connection(Protocol):
     def waiting_since(self) -> float | None: ...
     @property
     def waiting_for(self) -> str: ...
+    @property
+    def lease_text(self) -> str: ...
 
 
 class MemberProcess(Member, Protocol):
@@ -125,6 +128,8 @@ class MountView:
 
         Empty if nothing is missing.
         """
+        if paused := self.connection.lease_text:
+            return f"{paused}\n"
         since = self.connection.waiting_since
         if since is None:
             failing = self.failing_text()

@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import errno
 import select
+import threading
 import time
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 import trio
@@ -17,6 +17,12 @@ from scoutfs.host.threads import start_thread
 
 _CALL_MAX = 0.5
 """Maximum seconds of one system call: a signal right before the call does not interrupt it."""
+
+_THREADS_MAX = 40
+"""Maximum number of threads of one `Offload`."""
+
+_thread = threading.local()
+"""State of a thread of `run_in_thread`: `cancelled` is not empty once its task is cancelled."""
 
 
 def await_readable(file: int, timeout: float | None = None) -> bool:
@@ -63,24 +69,67 @@ async def run_in_thread(function: Callable[..., _Result], *arguments: Any) -> _R
 
     The thread starts at once.  `trio.to_thread.run_sync` lets all other tasks run before, which delays a commit.
     But it limits the number of threads, so use this function only for callers that run one at a time.
+
+    The function may give up with EINTR if `is_cancelled`; the caller then gets Cancelled.
     """
     await trio.lowlevel.checkpoint_if_cancelled()
     task, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()
+    cancelled: list[object] = []
 
     def deliver(result: Any) -> None:
         with contextlib.suppress(trio.RunFinishedError):
             token.run_sync_soon(trio.lowlevel.reschedule, task, result)
 
-    trio.lowlevel.start_thread_soon(partial(function, *arguments), deliver)
-    return await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
+    def run() -> _Result:
+        _thread.cancelled = cancelled
+        try:
+            return function(*arguments)
+        finally:
+            _thread.cancelled = ()
+
+    def abort(raise_cancel: object) -> trio.lowlevel.Abort:
+        cancelled.append(raise_cancel)
+        return trio.lowlevel.Abort.FAILED
+
+    trio.lowlevel.start_thread_soon(run, deliver)
+    return await _unless_given_up(trio.lowlevel.wait_task_rescheduled(abort))
+
+
+async def run_in_pool(function: Callable[..., _Result], *arguments: Any) -> _Result:
+    """Run a blocking function as `run_in_thread` does, but wait for one of a limited number of threads."""
+    return await _unless_given_up(trio.to_thread.run_sync(function, *arguments))
+
+
+def is_cancelled() -> bool:
+    """Return True in a worker thread if the task that has started it is cancelled."""
+    try:
+        trio.from_thread.check_cancelled()
+    except trio.Cancelled:
+        return True
+    except RuntimeError:  # not a thread of `trio.to_thread`
+        return bool(getattr(_thread, "cancelled", ()))
+    return False
+
+
+async def _unless_given_up(running: Awaitable[_Result]) -> _Result:
+    try:
+        return await running
+    except ScoutfsError as error:
+        if error.errno == errno.EINTR:
+            await trio.lowlevel.checkpoint_if_cancelled()
+        raise
 
 
 class Offload:
     """Runner of blocking functions in worker threads.
 
-    After a cancellation the function continues in the background, so it should only read.
+    After a cancellation the function continues in the background, so it should only read.  Each runner has its own
+    limit of threads: those that wait for a lease must not hold up the reads that renew it.
     """
+
+    def __init__(self) -> None:
+        self._threads = trio.CapacityLimiter(_THREADS_MAX)
 
     async def __call__(self, function: Callable[..., _Result], *arguments: Any) -> _Result:
         """Return the result of `function`, or raise its error."""
-        return await trio.to_thread.run_sync(function, *arguments, abandon_on_cancel=True)
+        return await trio.to_thread.run_sync(function, *arguments, abandon_on_cancel=True, limiter=self._threads)

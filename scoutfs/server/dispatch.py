@@ -65,6 +65,7 @@ class RequestDispatcher:
     roots: reads the roots of the committed trees
     farewell: handler of FAREWELL
     prove_dead: handler of PROVE_DEAD
+    renew: handler of RENEW
     spawn: starts the tasks that answer requests
     wake: called after a task has queued responses
     """
@@ -77,6 +78,7 @@ class RequestDispatcher:
         roots: Callable[[], Awaitable[Roots]],
         farewell: Handler,
         prove_dead: Handler,
+        renew: Handler,
         spawn: Spawn,
         wake: Callable[[], None],
         log: Log,
@@ -106,6 +108,7 @@ class RequestDispatcher:
             Command.STATFS: _Route(shared("statfs", statfs, Statfs.build)),
             Command.FAREWELL: _Route(farewell, None, _disconnect),
             Command.PROVE_DEAD: _Route(prove_dead, NetRid),
+            Command.RENEW: _Route(renew),
         }
 
     def dispatch(self, rid: int, session: ServerSession, request: Request) -> None:

@@ -35,6 +35,7 @@ from scoutfs.network.listener import Listener, listen
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.leaders import fenced_rids
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.server.authority import Authority, LeaderCheck
 from scoutfs.server.clients import Clients
 from scoutfs.server.group_commit import GroupCommit, OpenTransactions
 from scoutfs.server.log_trees import all_log_trees
@@ -42,6 +43,7 @@ from scoutfs.server.mounted_clients import RecordedMount, recorded_mounts
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS
 from scoutfs.server.service import Service
 from scoutfs.server.takeover import Blocks, Leadership, fence_previous_leaders, read_all_blocks
+from scoutfs.storage.lease import boot_time
 from scoutfs.storage.volume import Volume
 
 FencesFactory = Callable[[trio.Nursery], FenceRequests]
@@ -199,6 +201,8 @@ class ServerRun:
         self.fences: FenceRequests | None = None
         self._server, self._own = server, own
         self._confirm = confirm
+        self._elected = boot_time()
+        """A time at which the ELECT record was on the device; with `confirm` only after `_wait_confirmed`."""
         self._offload = Offload()
         self._address = server.config.slots[own.slot]
         self._service: Service | None = None
@@ -229,6 +233,7 @@ class ServerRun:
     async def _wait_confirmed(self) -> None:
         self._enter(ServerStatus.FENCED)
         await self._confirmed.wait()
+        self._elected = boot_time()
 
     def _stop_now(self) -> None:
         if self._stopped is not None and not self._stopped.is_set():
@@ -275,7 +280,7 @@ class ServerRun:
         try:
             with trio.CancelScope() as starting:
                 nursery.start_soon(_cancel_when, stopped, starting)
-                self._service = await self._start(fences, listening)
+                self._service = await self._start(nursery, fences, listening)
             if self._service is None or self._stop_wanted:
                 return
             self._server.failure = ""
@@ -286,7 +291,9 @@ class ServerRun:
             for sock in listening:
                 sock.close()
 
-    async def _start(self, fences: FenceRequests, listening: list[trio.socket.SocketType]) -> Service:
+    async def _start(
+        self, nursery: trio.Nursery, fences: FenceRequests, listening: list[trio.socket.SocketType]
+    ) -> Service:
         """Do all steps up to serving (spec 02 §7).  The volume is read only after previous leaders are fenced."""
         server, own, volume = self._server, self._own, self._server.volume
         blocks = await self._step(
@@ -308,8 +315,12 @@ class ServerRun:
             number = error.errno or errno.EIO
             text = f"server failed to bind to {self._address}: {os.strerror(number)}"
             raise StartError(text, number, _BIND_REMEDIES.get(number, "")) from error
+        check = LeaderCheck(volume, server.config.slots, own.term)
+        authority = Authority(partial(Offload(), check), self._elected)
+        await self._step("get its lease", authority.confirm())
+        nursery.start_soon(authority.run)
         transactions = await self._step(
-            "read the super block", self._offload(OpenTransactions, volume, self._client_count)
+            "read the super block", self._offload(OpenTransactions, volume.under(authority.lease), self._client_count)
         )
         transactions.reader.report_damage = DamageLog(server.log)
         recorded = await self._step("read what the volume records", self._offload(_read_recorded, transactions))
@@ -333,6 +344,7 @@ class ServerRun:
             listener,
             fences,
             self._volume,
+            authority,
             lambda: volume.data.size,
             partial(self._statfs, self._volume),
             partial(self._roots, self._volume),

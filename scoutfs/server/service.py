@@ -14,7 +14,7 @@ import trio
 
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.requests import FenceReason, FenceRequests
+from scoutfs.fencing.requests import FenceReason, FenceRequests, FenceView
 from scoutfs.format.net import EXTENSIONS, Command, Greeting, NetError
 from scoutfs.format.payloads import NetRid
 from scoutfs.log import Log, RepeatFilter
@@ -24,6 +24,7 @@ from scoutfs.network.connection import LINGER, Connection
 from scoutfs.network.framing import Frame, greeting_response
 from scoutfs.network.listener import GREETING_TIMEOUT, Listener
 from scoutfs.network.session import Request, Response, ServerSession
+from scoutfs.server.authority import Authority
 from scoutfs.server.client_recovery import ClientRecovery
 from scoutfs.server.clients import Clients, Farewell, Verdict, Welcome
 from scoutfs.server.dispatch import RequestDispatcher
@@ -45,6 +46,7 @@ class Service:
     listener: accepts connections
     fences: fence requests of the server
     volume: transactions of the server
+    authority: leases of the server
     data_size: returns the current size of the data device in bytes
     statfs: counts the free space
     roots: reads the roots of the committed trees
@@ -59,6 +61,7 @@ class Service:
         listener: Listener,
         fences: FenceRequests,
         volume: GroupCommit,
+        authority: Authority,
         data_size: Callable[[], int],
         statfs: Callable[[], Awaitable[Statfs]],
         roots: Callable[[], Awaitable[Roots]],
@@ -71,6 +74,7 @@ class Service:
     ) -> None:
         self.clients, self._own_rid = clients, own_rid
         self._listener, self._fences, self._volume = listener, fences, volume
+        self._authority = authority
         self._log, self._changed = log, changed
         self._locks = LockAndOmapService(volume.seqs, clients.recorded, self._session)
         self._requests = VolumeRequests(volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid)
@@ -81,6 +85,7 @@ class Service:
             roots,
             self._farewell,
             self._prove_dead,
+            authority.renew,
             self._spawn,
             self._wake_all,
             log,
@@ -108,6 +113,7 @@ class Service:
         tasks = (
             self._accept,
             self._volume.run,
+            self._authority.fail_if_lost,
             self._answer_farewells,
             self._free_merged_trees,
             self._recovery.watch_members,
@@ -330,6 +336,7 @@ class Service:
         False if that failed: a task retries, and answers `farewell` in the end.  The server goes on, because the next
         server would fail at the same damaged block, and no mount could use the volume.
         """
+        self._authority.forget(rid)
         self._locks.leave(rid)
         self._wake_all()
         try:
@@ -360,17 +367,26 @@ class Service:
     async def _reclaim_fenced(self) -> None:
         """Reclaim the resources of fenced mounts.  Raises ScoutfsError if a mount cannot be fenced."""
         while True:
-            while (view := self._fences.serviced()) is not None:
+            for view in self._fences.pending():
                 if view.error:
                     raise ScoutfsError(f"fence error seen for rid {view.rid:016x}", errno.EIO)
-                connection = self._connections.get(view.rid)
-                if connection is not None:
-                    connection.close("the mount is fenced")
-                self.clients.refused.add(view.rid)
-                if await self._reclaim(view.rid):
-                    self._log(logging.INFO, f"successfully reclaimed resources for fenced rid {view.rid:016x}")
-                self.clients.fenced(view.rid)
-                self._fences.remove(view.rid)
-                self._clients_changed()
-            with trio.move_on_after(RECLAIM_INTERVAL):
-                await self._fences.changed()
+            waits = {view.rid: self._shut_out(view) for view in self._fences.pending() if view.fenced}
+            rid = next((rid for rid, seconds in waits.items() if not seconds), None)
+            if rid is None:
+                with trio.move_on_after(min([RECLAIM_INTERVAL, *waits.values()])):
+                    await self._fences.changed()
+                continue
+            if await self._reclaim(rid):
+                self._log(logging.INFO, f"successfully reclaimed resources for fenced rid {rid:016x}")
+            self.clients.fenced(rid)
+            self._fences.remove(rid)
+            self._clients_changed()
+
+    def _shut_out(self, view: FenceView) -> float:
+        """Refuse a fenced mount from now on; return the seconds for which it may still read under its lease."""
+        connection = self._connections.get(view.rid)
+        if connection is not None:
+            connection.close("the mount is fenced")
+        self.clients.refused.add(view.rid)
+        seconds = self._authority.revoke(view.rid)
+        return 0.0 if view.dead else seconds

@@ -11,11 +11,12 @@ import stat
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Self
+from typing import Self, TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.checksum import Buffer
 from scoutfs.storage.claims import ClaimRefused, Sharing, claim, hold
+from scoutfs.storage.lease import Lease
 from scoutfs.storage.system import SystemIO
 
 HUGE_PAGE = 2 << 20
@@ -24,6 +25,8 @@ SCATTERED_MAX = 64 << 10
 """Size in bytes of the largest buffers in ordinary pages: reading single metadata blocks needs no huge page."""
 ALIGNMENT = 4096
 """Alignment of the offset and length of every read and write, enough for O_DIRECT on any device."""
+
+_Result = TypeVar("_Result")
 
 
 class DeviceError(ScoutfsError):
@@ -71,8 +74,8 @@ class Device:
     sizes = VolumeSizes()
     """The volume, if this is its metadata device."""
 
-    def __init__(self, file: _OpenFile, start: int, size: int | None) -> None:
-        self._file = file
+    def __init__(self, file: _OpenFile, start: int, size: int | None, lease: Lease | None = None) -> None:
+        self._file, self._lease = file, lease
         self.path = file.path
         self.start = start
         self._size = size
@@ -158,12 +161,20 @@ class Device:
             )
         if size is None and self._size is not None:
             size = self._size - start
-        return Device(self._file, self.start + start, size)
+        return Device(self._file, self.start + start, size, self._lease)
+
+    def under(self, lease: Lease) -> Device:
+        """Return the same device with all I/O under a lease; both share the open file.
+
+        Reads, writes, discards and flushes block while the lease is not valid.  They raise DeviceError if it ends for
+        good (EIO), or if the task that waits for the thread is cancelled meanwhile (EINTR).
+        """
+        return Device(self._file, self.start, self._size, lease)
 
     def read(self, offset: int, length: int) -> bytes:
         """Return exactly `length` bytes from `offset`, both multiples of `ALIGNMENT`; raises DeviceError."""
         self._check("reading", offset, length)
-        return self._file.read(self.start + offset, length)
+        return self._file.read(self.start + offset, length, self._lease)
 
     def read_into(self, offset: int, buffer: memoryview) -> None:
         """Fill `buffer` with the bytes from `offset` on; raises DeviceError.
@@ -173,10 +184,10 @@ class Device:
         """
         self._check("reading", offset, len(buffer))
         if isinstance(buffer.obj, mmap.mmap):
-            self._file.read_into(self.start + offset, buffer)
+            self._file.read_into(self.start + offset, buffer, self._lease)
         else:
             # O_DIRECT fails with EINVAL for unaligned memory, which looks like a file without support for O_DIRECT.
-            buffer[:] = self._file.read(self.start + offset, len(buffer))
+            buffer[:] = self._file.read(self.start + offset, len(buffer), self._lease)
 
     def blocks_with_data(self, block_size: int, first: int = 0, end: int | None = None) -> Iterator[int]:
         """Yield the numbers of the blocks from `first` to before `end`, without those in holes of an image file."""
@@ -197,7 +208,7 @@ class Device:
         """
         length = sum(map(len, parts))
         self._check("writing", offset, length)
-        self._file.write(self.start + offset, parts, length, durable)
+        self._file.write(self.start + offset, parts, length, durable, self._lease)
 
     def discard(self, offset: int, length: int) -> None:
         """Release the storage of bytes, whose contents are undefined afterwards; see `read` for the arguments.
@@ -205,11 +216,11 @@ class Device:
         Raises DeviceError, with EOPNOTSUPP if the device or the filesystem of an image cannot do that.
         """
         self._check("discarding", offset, length)
-        self._file.discard(self.start + offset, length)
+        self._file.discard(self.start + offset, length, self._lease)
 
     def flush(self) -> None:
         """Flush all writes so far to stable storage.  After a DeviceError any of them may be lost."""
-        self._file.flush()
+        self._file.flush(self._lease)
 
     def drop_cache(self) -> None:
         """Invalidate the page cache of the device, so that other programs of this host read the current data.
@@ -335,27 +346,29 @@ class _OpenFile:
         self.direct = True
         return fd
 
-    def read(self, offset: int, length: int) -> bytes:
+    def read(self, offset: int, length: int, lease: Lease | None) -> bytes:
         with self._borrow("reading", length, offset) as buffer:
-            self.read_into(offset, buffer)
+            self.read_into(offset, buffer, lease)
             return bytes(buffer)
 
-    def read_into(self, offset: int, buffer: memoryview) -> None:
+    def read_into(self, offset: int, buffer: memoryview, lease: Lease | None) -> None:
         length, done = len(buffer), 0
         while done < length:
             try:
-                count = self._transfer(buffer[done:], offset + done, self._io.pread)
+                count = self._transfer(buffer[done:], offset + done, self._io.pread, lease)
             except OSError as error:
                 raise self._failed("reading", length, offset, error) from error
+            if lease is not None and not lease.is_valid():
+                continue  # the blocks may have belonged to another file by the time of the read
             if count <= 0:
                 text = f"reading {length} bytes at {offset}: it ended after {done} bytes"
                 raise DeviceError(self.path, text, errno.EIO)
             done += count
 
-    def write(self, offset: int, parts: Sequence[Buffer], length: int, durable: bool) -> None:
+    def write(self, offset: int, parts: Sequence[Buffer], length: int, durable: bool, lease: Lease | None) -> None:
         if self.direct and all(map(_is_aligned, parts)):
             with contextlib.suppress(OSError):
-                if self._io.pwritev(self._fd, parts, offset, durable=durable) == length:
+                if self._call(lease, partial(self._io.pwritev, self._fd, parts, offset, durable=durable)) == length:
                     return
             # the attempt with a copy reports the error, or writes the rest
         pwrite = partial(self._io.pwrite, durable=durable)
@@ -367,7 +380,7 @@ class _OpenFile:
             done = 0
             while done < length:
                 try:
-                    count = self._transfer(buffer[done:], offset + done, pwrite)
+                    count = self._transfer(buffer[done:], offset + done, pwrite, lease)
                 except OSError as error:
                     raise self._failed("writing", length, offset, error) from error
                 if count <= 0:
@@ -382,26 +395,42 @@ class _OpenFile:
         except OSError as error:
             raise self._failed(doing, length, offset, error) from error
 
-    def _transfer(self, buffer: memoryview, offset: int, operation: Callable[[int, memoryview, int], int]) -> int:
+    def _call(self, lease: Lease | None, system_call: Callable[[], _Result]) -> _Result:
+        """Make a system call that transfers, discards or flushes, as soon as the lease permits it."""
+        if lease is None:
+            return system_call()
+        if not (lease.is_valid() or lease.wait()):
+            reason = lease.ended or "interrupted while waiting for the lease"
+            raise DeviceError(self.path, reason, errno.EIO if lease.ended else errno.EINTR)
         try:
-            return operation(self._fd, buffer, offset)
+            return system_call()
+        except OSError as error:
+            if error.errno == errno.EBADE:
+                lease.on_conflict(f"{self.path} reports a reservation conflict")
+            raise
+
+    def _transfer(
+        self, buffer: memoryview, offset: int, operation: Callable[[int, memoryview, int], int], lease: Lease | None
+    ) -> int:
+        try:
+            return self._call(lease, partial(operation, self._fd, buffer, offset))
         except OSError as error:
             if error.errno != errno.EINVAL or not self.direct:
                 raise
         # Some filesystems accept O_DIRECT for open, but not for reads and writes.
         self._fd = self._open(self._flags)
         self.direct = False
-        return operation(self._fd, buffer, offset)
+        return self._call(lease, partial(operation, self._fd, buffer, offset))
 
-    def discard(self, offset: int, length: int) -> None:
+    def discard(self, offset: int, length: int, lease: Lease | None) -> None:
         try:
-            self._io.discard(self._fd, offset, length)
+            self._call(lease, partial(self._io.discard, self._fd, offset, length))
         except OSError as error:
             raise self._failed("discarding", length, offset, error) from error
 
-    def flush(self) -> None:
+    def flush(self, lease: Lease | None) -> None:
         try:
-            self._io.flush(self._fd)
+            self._call(lease, partial(self._io.flush, self._fd))
         except OSError as error:
             raise DeviceError(self.path, f"flushing: {_strerror(error)}", error.errno or errno.EIO) from error
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import uuid as _uuid
 from collections.abc import Callable, Iterable
@@ -13,6 +14,7 @@ from scoutfs.format.quorum import QuorumBlock
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, SuperBlock
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import RESCAN, Device, DeviceError, DeviceTooSmall, VolumeSizes
+from scoutfs.storage.lease import Lease
 from scoutfs.storage.system import SystemIO
 
 SUPER_OFFSET = SUPER_BLKNO * SMALL_BLOCK_SIZE
@@ -127,6 +129,13 @@ class Volume(VolumeSizes):
             raise VolumeError(_only_metadata(device, f"no super block of data at byte {split + SUPER_OFFSET}"))
         _check_pair(meta, meta_super, data, read_super_block(data))
         return cls(meta, data, meta_super, single_device=True)
+
+    def under(self, lease: Lease) -> Volume:
+        """Return the same volume with all I/O under a lease, see `Device.under`."""
+        leased = copy.copy(self)
+        leased.meta, leased.data = self.meta.under(lease), self.data.under(lease)
+        leased.meta.sizes = leased
+        return leased
 
     def read_super(self) -> SuperBlock:
         """Read the current super block of the metadata device.

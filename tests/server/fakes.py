@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import errno
 import logging
 import socket
@@ -12,6 +13,7 @@ from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, QuorumConfig
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.server.group_commit import OpenTransactions, QueuedChange
 from scoutfs.server.mounted_clients import RecordedMount, record
+from scoutfs.storage.lease import Lease
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
 from tests import images
 from tests.memory import MemoryIO
@@ -50,6 +52,11 @@ class FakeVolume:
         }
         self.super_error: ScoutfsError | None = None
         self.reads = 0
+
+    def under(self, lease: Lease) -> FakeVolume:
+        leased = copy.copy(self)
+        leased.meta, leased.data = self.meta.under(lease), self.data.under(lease)
+        return leased
 
     def read_super(self) -> SuperBlock:
         if self.super_error is not None:

@@ -19,6 +19,7 @@ from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import Connected, Connection
 from scoutfs.network.framing import Side
+from scoutfs.server.authority import Authority
 from scoutfs.server.clients import Clients
 from scoutfs.server.group_commit import GroupCommit, OpenTransactions, RunInThread
 from scoutfs.server.mounted_clients import RecordedMount, record, recorded_mounts
@@ -85,6 +86,8 @@ class World:
         self.clients = Clients(
             fsid, 2, term, votes_needed, trio.current_time(), expected, refused or set(), recorded=recorded
         )
+        self.deposed: ScoutfsError | None = None
+        self.authority = Authority(self.check_leads, trio.current_time(), trio.current_time)
         self.stopped = trio.Event()
         self.ended = trio.Event()
         self.failure: ScoutfsError | None = None
@@ -99,11 +102,14 @@ class World:
 
     async def run(self, nursery: trio.Nursery) -> None:
         self.fences = FenceRequests(nursery, self.log)
+        await self.authority.confirm()
+        nursery.start_soon(self.authority.run)
         self.service = Service(
             self.clients,
             self.door,
             self.fences,
             self.volume,
+            self.authority,
             lambda: self.device_volume.data.size,
             self.statfs,
             self.roots,
@@ -118,6 +124,10 @@ class World:
         except ScoutfsError as error:
             self.failure = error
         self.ended.set()
+
+    async def check_leads(self) -> None:
+        if self.deposed is not None:
+            raise self.deposed
 
     async def read_running(self) -> dict[int, int] | None:
         await trio.lowlevel.checkpoint()

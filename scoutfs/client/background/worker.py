@@ -113,6 +113,8 @@ class Background:
                 more = await work()
                 self._failures.clear(name)
             except ScoutfsError as error:
+                if self._files.client.abandoned:
+                    return
                 more = False
                 self._failures.once(name, logging.ERROR, f"{name} failed: {error}")
                 await trio.sleep(1.0)
@@ -221,4 +223,5 @@ class Background:
 
     def _failed(self, text: str) -> None:
         """Log an error.  May be called from any thread."""
-        self._log(logging.ERROR, text)
+        if not self._files.client.abandoned:
+            self._log(logging.ERROR, text)

@@ -6,8 +6,10 @@ one trio loop; the volume is read in worker threads.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
+import math
 import os
 import time
 from collections.abc import Awaitable, Callable
@@ -25,15 +27,18 @@ from scoutfs.client.connection.discovery import (
     held_back_text,
     read_quorum,
     refused_text,
+    still_leads,
 )
 from scoutfs.client.connection.proofs import Proofs
+from scoutfs.client.connection.renewals import MountEnded, Renewals
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import FormatError
 from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag
-from scoutfs.format.payloads import NetRid
+from scoutfs.format.payloads import NetLease, NetRid
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.waiting import Offload
+from scoutfs.locks.leases import LENGTH
 from scoutfs.log import Log
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.snapshot import Roots, parse_roots
@@ -41,6 +46,7 @@ from scoutfs.network.connection import Connected, Connection, connect
 from scoutfs.network.framing import Frame, Side
 from scoutfs.network.session import ClientSession, Request, Response
 from scoutfs.network.socket_owners import PeerCheck
+from scoutfs.storage.lease import Clock, Lease, boot_time
 from scoutfs.storage.volume import Volume
 
 RETRY_DELAY = 0.1
@@ -139,6 +145,9 @@ class Client:
     dial: function that connects to a server
     offload: runner of blocking functions in worker threads
     proofs: dead mounts of this host, which each server is told about
+    clock: clock of the lease
+
+    The client itself reads `volume` without the lease: it has to find a server to get one.
     """
 
     unchanging = False
@@ -156,7 +165,13 @@ class Client:
         dial: Dial = connect,
         offload: Offload | None = None,
         proofs: Proofs | None = None,
+        clock: Clock = boot_time,
     ) -> None:
+        self.lease = Lease(clock)
+        """Lease for all other I/O of the mount."""
+        self.renewals = Renewals(self.lease, log)
+        self.ended = trio.Event()
+        """Set by `end`."""
         self.keepalive_ms = keepalive_ms
         self._volume, self._rid, self._member = volume, rid, member
         self._log, self._counters = log, counters
@@ -220,9 +235,23 @@ class Client:
         return self._waiting_for
 
     @property
+    def lease_text(self) -> str:
+        """Reason why requests fail, or wait in spite of a connection; empty if they do not."""
+        if self.ended.is_set():
+            return self.lease.ended
+        overdue = self.lease.now() - self.lease.until
+        if self.server is None or not 0 <= overdue < math.inf:
+            return ""
+        return f"waiting for a server for {overdue:.1f} s: the server at {self.server[0]} does not renew the lease"
+
+    @property
     def unreached_since(self) -> float | None:
         """Start of the time in which the leader is unreachable, in seconds of trio's clock, or None."""
         return self._unreached_since
+
+    def leased(self, volume: Volume) -> Volume:
+        """Return a volume with its I/O under the lease of this mount."""
+        return volume.under(self.lease)
 
     async def statfs(self) -> Statfs:
         """Request the free space from the server.  Blocks until a server responds.  Raises ScoutfsError."""
@@ -236,7 +265,7 @@ class Client:
         """Wait until connected to a server.  Raises ScoutfsError (ENOLINK) after a forced unmount."""
         while not self.connected:
             if self._abandoned:
-                raise ScoutfsError("the mount was forcibly unmounted", errno.ENOLINK)
+                raise self._aborted(ScoutfsError("the mount was forcibly unmounted", errno.ENOLINK))
             await self._usable.wait()
 
     async def farewell(self, hold_back: Callable[[str], None]) -> None:
@@ -248,6 +277,7 @@ class Client:
             self._life.cancel()
             return
         self._leaving = True
+        self.renewals.end("the mount is leaving")  # the server reclaims it without waiting for its lease
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._say_farewell)
             nursery.start_soon(self._explain, hold_back)
@@ -257,12 +287,25 @@ class Client:
 
     @property
     def abandoned(self) -> bool:
-        """True after a forced unmount."""
+        """True after a forced unmount, or after `end`."""
         return self._abandoned
+
+    def end(self, reason: str) -> None:
+        """End the mount for good: no more I/O or messages, and all requests fail with EIO until it is unmounted.
+
+        reason: start of the line in the log, such as "this mount was fenced"
+        """
+        if not self._abandoned:
+            text = f"{reason}: all requests fail, and changes that were not synced are lost; unmount it and mount again"
+            self._log(logging.ERROR, text)
+            self.renewals.end(text)
+            self.ended.set()
+            self.abandon()
 
     def abandon(self) -> None:
         """Disconnect for a forced unmount: pending requests fail with ECONNABORTED."""
         self._abandoned = True
+        self.renewals.end("the mount was forcibly unmounted")
         self._life.cancel()
         self._session.abandon()
         for waiter in self._waiters.values():
@@ -282,7 +325,7 @@ class Client:
         started = shared.started
         async with shared.turn:
             if self._abandoned:
-                raise _error(errno.ECONNABORTED, command)
+                raise self._aborted(_error(errno.ECONNABORTED, command))
             if shared.answered <= started:
                 shared.started += 1
                 number = shared.started
@@ -339,7 +382,7 @@ class Client:
         resent: send the request again on the next connection, if this one ends
         """
         if self._abandoned:
-            raise _error(errno.ENOLINK, command)
+            raise self._aborted(_error(errno.ENOLINK, command))
         id, waiter = self._session.request(command, payload), _Waiter(resent)
         self._waiters[id] = waiter
         self._wake()
@@ -349,10 +392,14 @@ class Client:
             del self._waiters[id]
             self._session.forget(id)
         if waiter.response is None:
-            raise _error(errno.ECONNABORTED, command)
+            raise self._aborted(_error(errno.ECONNABORTED, command))
         if waiter.response.error:
             raise _error(waiter.response.error.errno, command)
         return waiter.response
+
+    def _aborted(self, error: ScoutfsError) -> ScoutfsError:
+        """Return the error for a request without a response: `error`, unless the mount has ended for good."""
+        return MountEnded(self.lease.ended) if self.ended.is_set() else error
 
     def _wake(self) -> None:
         if self._connection is not None:
@@ -384,15 +431,53 @@ class Client:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Connect to one server after the other until the farewell is acknowledged or the mount is abandoned."""
+        self.lease.on_conflict = partial(self._conflict, trio.lowlevel.current_trio_token())
         task_status.started()
+        try:
+            with self._life:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self.renewals.watch, self._check_fenced)
+                    await self._connect_until_left()
+                    nursery.cancel_scope.cancel()
+        finally:
+            self.renewals.end("the mount has ended")
+
+    async def _connect_until_left(self) -> None:
         delay = 0.0
-        with self._life:
-            while True:
-                await trio.sleep(delay)
-                if self._leaving and await self._offload(has_left, self._volume, self._rid):
-                    self._left.set()
-                    return
-                delay = 0.0 if await self._connect_and_serve() else RETRY_DELAY
+        while True:
+            await trio.sleep(delay)
+            if self._leaving and await self._offload(has_left, self._volume, self._rid):
+                self._left.set()
+                return
+            delay = 0.0 if await self._connect_and_serve() else RETRY_DELAY
+
+    async def _renew(self) -> None:
+        """Renew the lease for the time of one connection."""
+        await self._usable.wait()
+        await self.renewals.renew(self._ask_for_lease)
+
+    async def _ask_for_lease(self) -> float:
+        if self._leaving:
+            await trio.sleep_forever()
+        if self.shares(GreetingFlag.LEASES):
+            response = await self._request(Command.RENEW, resent=False)
+            is_valid = len(response.payload) == NetLease.sizeof()
+            return int(NetLease.parse(response.payload).milliseconds) / 1000 if is_valid else 0.0
+        # This server may answer after it was deposed, so the mount checks the quorum blocks in its place.
+        await self._request(Command.GET_ROOTS, resent=False)
+        quorum = await self._read_quorum()
+        return LENGTH if isinstance(quorum, Quorum) and still_leads(quorum, self._session.server_term) else 0.0
+
+    async def _check_fenced(self) -> None:
+        """End the mount if a server has accepted it, and the volume does not record it any more."""
+        if self._session.server_term and await self._offload(has_left, self._volume, self._rid) and not self._leaving:
+            self.end("this mount was fenced")
+
+    def _conflict(self, token: trio.lowlevel.TrioToken, text: str) -> None:
+        """End the mount after a reservation conflict; called in the thread of the I/O."""
+        self.lease.end(text)
+        with contextlib.suppress(trio.RunFinishedError):
+            token.run_sync_soon(self.end, f"this mount was fenced ({text})")
 
     async def _connect_and_serve(self) -> bool:
         """Run one connection from discovery to its end; return True to reconnect without a delay."""
@@ -430,6 +515,7 @@ class Client:
                 nursery.start_soon(self._watch, connection, server)
                 if self._proofs is not None:
                     nursery.start_soon(self._offer_proofs, self._proofs)
+                nursery.start_soon(self._renew)
                 await connection.run(partial(self._received, connection, greeting))
                 nursery.cancel_scope.cancel()
         finally:

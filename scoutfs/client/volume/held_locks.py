@@ -7,8 +7,6 @@ from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
-import trio
-
 from scoutfs.client.volume.dirty_data import DirtyData, InflightReads
 from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.client.volume.lock_client import Downgrade, Holder
@@ -17,6 +15,7 @@ from scoutfs.files.change import WriteBatch
 from scoutfs.files.data.extent_map import Piece
 from scoutfs.files.store import ItemChange, LockRequest
 from scoutfs.format.payloads import LockMode
+from scoutfs.host.waiting import run_in_pool
 from scoutfs.locks.messages import serves
 
 P = ParamSpec("P")
@@ -114,7 +113,7 @@ class HeldLock:
         data = self._client.dirty_data
         if not data.read_from_memory(pieces, buffer):
             with self._client.reads.begun():
-                await trio.to_thread.run_sync(data.read_into, pieces, buffer)
+                await run_in_pool(data.read_into, pieces, buffer)
         return self.are_current(pieces)
 
     def are_current(self, pieces: Sequence[Piece]) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -10,6 +9,7 @@ from contextlib import suppress
 import trio
 
 from scoutfs.client.connection.client import Client
+from scoutfs.client.connection.renewals import MountEnded
 from scoutfs.client.volume import lock_client
 from scoutfs.client.volume.held_locks import KernelSide, NoKernel
 from scoutfs.client.volume.lock_client import Downgrade, Holder, LockClient
@@ -58,8 +58,8 @@ class Locking:
     # -- tasks -----------------------------------------------------------------------------------------------------
 
     async def take(self, holder: Holder, request: LockRequest) -> None:
-        """Take a further lock for a task.  Raises Deadlock, and EIO if the mount is abandoned."""
-        self.check_alive()
+        """Take a further lock for a task, as soon as the lease is valid.  Raises Deadlock or MountEnded."""
+        await self._client.renewals.wait_valid()
         self._act(self.locks.take(holder, request))
         if holder.waiting is None:
             return
@@ -71,9 +71,9 @@ class Locking:
             del self._waits[holder]
 
     def check_alive(self) -> None:
-        """Raise ScoutfsError (EIO) if the mount is abandoned."""
+        """Raise MountEnded if the mount is abandoned."""
         if self._client.abandoned:
-            raise ScoutfsError("the mount was abandoned; other mounts may use its blocks", errno.EIO)
+            raise MountEnded(self._client.lease.ended)
 
     def release(self, holder: Holder) -> None:
         """Release all locks of a task."""
@@ -167,8 +167,9 @@ class Locking:
         try:
             await self._prepare_downgrade(downgrade)
         except ScoutfsError as error:
-            # the mount is abandoned and will be fenced; then the server releases the lock
-            self._log(logging.ERROR, f"lock {Key.from_sort_bytes(downgrade.start)} cannot be released: {error}")
+            # the mount will be fenced; then the server releases the lock
+            if not self._client.abandoned:
+                self._log(logging.ERROR, f"lock {Key.from_sort_bytes(downgrade.start)} cannot be released: {error}")
             return
         if may_write(downgrade.old_mode):
             self._tenures.released(trio.current_time() - begin)

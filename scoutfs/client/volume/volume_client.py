@@ -18,6 +18,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 import trio
 
 from scoutfs.client.connection.client import Client
+from scoutfs.client.connection.renewals import MountEnded
 from scoutfs.client.volume.held_locks import (
     HeldLock,
     KernelSide,
@@ -46,6 +47,7 @@ from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.keys import KEY_SIZE, Key, Zone
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode, NetCount, NetInodeAlloc, OpenInoMapArgs, parse_payload
+from scoutfs.host.waiting import run_in_pool
 from scoutfs.locks.messages import LockMessage, build_recovered, may_read
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import DamageLog, Log, RepeatFilter
@@ -56,9 +58,6 @@ from scoutfs.metadata.writer import BlockWriter
 from scoutfs.network.session import Request, Response, SessionError
 from scoutfs.storage.device import DeviceTooSmall
 from scoutfs.storage.volume import Volume
-
-WRITE_PATIENCE = 15.0
-"""Seconds without a server after which the mount stops writing: after 20 seconds a server may fence the mount."""
 
 P = ParamSpec("P")
 Result = TypeVar("Result")
@@ -118,10 +117,12 @@ class VolumeClient:
     """
 
     def __init__(self, volume: Volume, client: Client, log: Log, *, cache_bytes: int = CACHE_BYTES) -> None:
+        volume = client.leased(volume)
         self.volume, self.client = volume, client
+        self.is_leased = client.lease.is_valid
+        """Returns True while the locks of the mount count; nothing is answered from a cache without that."""
         self._locking = Locking(client, self._prepare_downgrade, log)
         self.locks = self._locking.locks
-        self.generation = self.locks.inode_gen
         self.take, self.release = self._locking.take, self._locking.release
         self.open_inodes, self.dropped_inodes = OpenInodes(), DroppedInodes()
         self.ino_pools = InoPools()
@@ -141,16 +142,14 @@ class VolumeClient:
         server = Server(client.ask, client.wait_usable, lambda: client.abandoned, client)
         self.transactions = Transactions(volume, writer, self._cache, self._mutex, server, log)
         self.dirty_data, self.reads = self.transactions.data, self.transactions.reads
-        self._writeback = Writeback(self.dirty_data, self._wait_trusted, log)
+        self._writeback = Writeback(self.dirty_data, log)
         self._quotas = MountQuotas(time.monotonic)
         self._allocating = trio.Lock()
         self._likely_locks: dict[Callable[..., Any] | None, tuple[LockRequest, ...]] = {}
-        self._leaving = self._abandoned = False
+        self._leaving = False
         self.gate = BlockingGate()
         self._context: OperationContext | None = None
         """Context of non-blocking operations in the open transaction."""
-        self._trusted_until = 0.0
-        """Time of `time.monotonic` until which the connection need not be checked before a change."""
         self._unchecked_runs = self._check_at = 0
         """Number of operations, and of dirty items, after which the room in the transaction is checked again."""
         self.worker: Worker | None = None
@@ -177,8 +176,8 @@ class VolumeClient:
     @property
     def waiting_for(self) -> str:
         """Reasons why requests are blocked, as far as they are known; empty if there are none."""
-        waiting = [self.client.waiting_for, self.transactions.waiting_for, *self._too_small[:1]]
-        waiting.append(self._locking.waiting_for)
+        waiting = [self.client.lease_text or self.client.waiting_for, self.transactions.waiting_for]
+        waiting += [*self._too_small[:1], self._locking.waiting_for]
         return "; ".join(text for text in waiting if text)
 
     def metrics(self) -> dict[str, dict[str, int]]:
@@ -196,7 +195,11 @@ class VolumeClient:
 
     def is_free(self, request: LockRequest) -> bool:
         """Return True if the lock can be taken without waiting."""
-        return self.locks.is_free(request)
+        return self.is_leased() and self.locks.is_free(request)
+
+    def generation(self, ino: int) -> int:
+        """Return `LockClient.inode_gen`, or 0 without a lease."""
+        return self.locks.inode_gen(ino) if self.is_leased() else 0
 
     def is_wanted(self, start: bytes) -> bool:
         """Return True if a task waits for the lock with the name `start`."""
@@ -220,7 +223,7 @@ class VolumeClient:
 
         Does not suspend if the lock is free and the items are in memory.
         """
-        if not self._abandoned and self._free_locks.holds(request):
+        if self.is_leased() and self._free_locks.holds(request):
             try:
                 return self._mutex.try_run(question, self._cache, *arguments)
             except (trio.WouldBlock, RootsNeeded, StaleBlockError):
@@ -231,9 +234,11 @@ class VolumeClient:
     async def read(self, starts: Sequence[bytes], question: Callable[[ItemCache], Result]) -> Result:
         """Return the result of `question(items)` under locks that are held; `question` may be called more than once."""
         while True:
-            self._locking.check_alive()
+            await self.client.renewals.wait_valid()
             try:
                 async with self._mutex.lock():
+                    if not self.is_leased():
+                        continue
                     self._roots.check(starts)
                     return await self._mutex.run(lambda: question(self._cache))
             except (RootsNeeded, StaleBlockError) as error:
@@ -263,8 +268,8 @@ class VolumeClient:
         transactions, cache, context = self.transactions, self._cache, self._context
         if context is None or context.transaction is not transactions.current or not transactions.is_open:
             context = self._new_context()
-        if time.monotonic() > self._trusted_until:
-            self._check_trusted()
+        if self._leaving or not self.is_leased():
+            raise trio.WouldBlock
         self._unchecked_runs -= 1
         if self._unchecked_runs < 0 or cache.dirty_count > self._check_at or context.space.wants_commit:
             self._check_room()
@@ -280,13 +285,6 @@ class VolumeClient:
         )
         self._unchecked_runs = 0
         return self._context
-
-    def _check_trusted(self) -> None:
-        """Raise WouldBlock unless the mount may change the volume; set until when this result is valid."""
-        if self._leaving or self._abandoned or not self._is_trusted:
-            raise trio.WouldBlock
-        if self.client.waiting_since is None:
-            self._trusted_until = time.monotonic() + WRITE_PATIENCE
 
     def _check_room(self) -> None:
         """Raise WouldBlock if the transaction is full; set after how much work the next check is due."""
@@ -436,13 +434,13 @@ class VolumeClient:
         received = None
         while True:
             await self.transactions.wait_open()
-            await self._wait_trusted()
             if self._leaving:
                 raise ScoutfsError("the volume is being unmounted", errno.ESHUTDOWN)
+            await self.client.renewals.wait_valid()
             try:
                 async with self._mutex.lock():
                     transaction = self.transactions.current
-                    if not self.transactions.is_open or transaction is None:
+                    if self._leaving or not (self.is_leased() and self.transactions.is_open) or transaction is None:
                         continue
                     if self._cache.dirty_count > MANY_ITEMS:
                         self.transactions.want_commit()
@@ -471,17 +469,6 @@ class VolumeClient:
         """Wait for the deletion of unlinked files, and commit, so that their blocks can be allocated again."""
         await self.finish_deletions(DELETION_TIMEOUT)
         await self.transactions.commit()
-
-    @property
-    def _is_trusted(self) -> bool:
-        """True if the mount had a server recently: no other mount can own its blocks yet."""
-        since = self.client.waiting_since
-        return since is None or time.monotonic() - since <= WRITE_PATIENCE
-
-    async def _wait_trusted(self) -> None:
-        """Wait for a server if the mount has had none for too long."""
-        if not self._is_trusted:
-            await self.client.wait_usable()
 
     # -- inodes in use ---------------------------------------------------------------------------------------------
 
@@ -524,7 +511,7 @@ class VolumeClient:
         """Commit the last changes and send the farewell, see `Client.farewell`.  No changes are possible afterwards."""
         if self.worker is not None:
             await self.worker.stop()
-        self._leaving, self._trusted_until = True, 0.0
+        self._leaving = True
         # the kernel is detached by now, and its caches are gone
         self._locking.kernel = NoKernel()
         if self.client.server is not None or self.transactions.current is not None:
@@ -532,6 +519,7 @@ class VolumeClient:
                 nursery.start_soon(self._explain, hold_back)
                 await self.transactions.end()
                 nursery.cancel_scope.cancel()
+        self._writeback.stop(MountEnded("the mount is leaving"))
         await self.client.farewell(hold_back)
 
     async def _explain(self, hold_back: Callable[[str], None]) -> None:
@@ -560,8 +548,7 @@ class VolumeClient:
 
     async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Run a blocking function in a thread, to its end even if the caller is cancelled; return its result."""
-        # many tasks may call this at the same time, and trio limits the number of threads
-        return await trio.to_thread.run_sync(function, *arguments)
+        return await run_in_pool(function, *arguments)
 
     async def forget_committed(self) -> None:
         """Fetch newer roots if many committed items are cached, so that the cache can drop them.
@@ -572,7 +559,7 @@ class VolumeClient:
             await self._roots.renew(RootsNeeded())
 
     async def _read_totals(self) -> None:
-        roots = await trio.to_thread.run_sync(super_roots, self.volume)
+        roots = await run_in_pool(super_roots, self.volume)
         self._quotas.install(Snapshot(self._reader, roots))
 
     # -- messages of the server ------------------------------------------------------------------------------------
@@ -608,8 +595,9 @@ class VolumeClient:
 
     def abandoned(self) -> None:
         """Abandon the mount: tasks that wait for locks or commits get an error."""
-        self._abandoned, self._trusted_until = True, 0.0
-        self.transactions.fail(ScoutfsError("the mount was abandoned", errno.EIO))
+        error = MountEnded(self.client.lease.ended)
+        self.transactions.fail(error)
+        self._writeback.stop(error)
         self._locking.abandon()
 
     def answered(self, response: Response) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 import trio
 
@@ -24,15 +24,11 @@ RETRY_PAUSE = 2.0
 
 
 class Writeback:
-    """Background tasks that write dirty data to the device, and flush the device meanwhile.
+    """Background tasks that write dirty data to the device, and flush the device meanwhile."""
 
-    wait_trusted: returns as soon as the mount may write to the devices
-    """
-
-    def __init__(
-        self, data: DirtyData, wait_trusted: Callable[[], Awaitable[None]], log: Callable[[int, str], None]
-    ) -> None:
-        self._data, self._wait_trusted, self._log = data, wait_trusted, log
+    def __init__(self, data: DirtyData, log: Callable[[int, str], None]) -> None:
+        self._data, self._log = data, log
+        self._scope = trio.CancelScope()
         self._wanted, self._progress = trio.Event(), trio.Event()
         self._flushed = trio.Event()
         """Set while no flush of the device is in progress."""
@@ -57,19 +53,22 @@ class Writeback:
                 raise failure
             await self._progress.wait()
 
+    def stop(self, error: ScoutfsError) -> None:
+        """Write nothing more; writers that wait for room get `error`."""
+        self._scope.cancel()
+        self._failures = {self.stop: error}
+        self._report_progress()
+
     async def run(self) -> None:
-        """Write and flush until cancelled."""
+        """Write and flush until cancelled or stopped."""
+        with self._scope:
+            await self._run()
+
+    async def _run(self) -> None:
         async with trio.open_nursery() as nursery:
             while True:
                 await self._wanted.wait()
                 self._wanted = trio.Event()
-                try:
-                    await self._wait_trusted()
-                except ScoutfsError as error:
-                    # an abandoned mount must not write any more
-                    self._failures[self._wait_trusted] = error
-                    self._report_progress()
-                    return
                 await self._attempt(self._data.write_back)
                 if self._data.unsettled_count >= UNSETTLED_BEGIN and self._flushed.is_set():
                     self._flushed = trio.Event()
@@ -86,6 +85,7 @@ class Writeback:
         try:
             await trio.to_thread.run_sync(step)
         except DeviceError as error:
+            await trio.lowlevel.checkpoint_if_cancelled()  # the end of the lease is no news
             if step not in self._failures:
                 self._log(logging.ERROR, f"writing data failed, retrying every {RETRY_PAUSE:.0f} s: {error}")
             self._failures[step] = error

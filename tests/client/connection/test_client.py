@@ -58,6 +58,7 @@ class Cluster:
             counters=self.counters,
             dial=self.dial,
             offload=Inline(),
+            clock=trio.current_time,
         )
         self.held_back: list[str] = []
         self.left = trio.Event()

@@ -147,13 +147,9 @@ def test_blocks_are_flushed_early_except_during_a_commit() -> None:
     assert io.stable.read(BLOCK, 2 * BLOCK) == b"a" * BLOCK + b"b" * BLOCK
 
 
-async def trusted() -> None:
-    await trio.lowlevel.checkpoint()
-
-
 async def test_writers_wait_until_there_is_room(nursery) -> None:
     data = DirtyData(device(LIMIT)[0])
-    writing = Writeback(data, trusted, lambda *line: None)
+    writing = Writeback(data, lambda *line: None)
     await writing.wait_for_room()
     data.write(0, bytes(LIMIT * BLOCK))
     nursery.start_soon(writing.run)
@@ -166,7 +162,7 @@ async def test_writers_get_an_error_if_the_device_fails(nursery, autojump_clock)
     disk, io = device(LIMIT)
     said: list[tuple[int, str]] = []
     data = DirtyData(disk)
-    writing = Writeback(data, trusted, lambda level, text: said.append((level, text)))
+    writing = Writeback(data, lambda level, text: said.append((level, text)))
     nursery.start_soon(writing.run)
     io.broken = True
     data.write(0, b"a" * LIMIT * BLOCK)
@@ -181,13 +177,11 @@ async def test_writers_get_an_error_if_the_device_fails(nursery, autojump_clock)
 
 
 async def test_an_abandoned_mount_writes_nothing(nursery) -> None:
-    async def never() -> None:
-        raise ScoutfsError("the mount was given up", errno.ENOLINK)
-
     disk, _ = device(LIMIT)
     data = DirtyData(disk)
-    writing = Writeback(data, never, lambda *line: None)
+    writing = Writeback(data, lambda *line: None)
     nursery.start_soon(writing.run)
+    writing.stop(ScoutfsError("the mount was given up", errno.ENOLINK))
     data.write(0, b"a" * BLOCK * LIMIT)
     with pytest.raises(ScoutfsError, match="given up"):
         await writing.wait_for_room()
@@ -198,4 +192,4 @@ async def test_a_few_dirty_blocks_are_written_by_the_commit() -> None:
     data = DirtyData(device(LIMIT)[0])
     data.write(0, bytes(BLOCK * (BEGIN - 1)))
     with trio.testing.assert_no_checkpoints():
-        await Writeback(data, trusted, lambda *line: None).wait_for_room()
+        await Writeback(data, lambda *line: None).wait_for_room()

@@ -1,0 +1,63 @@
+"""Rule of leases: the time that a server grants, and when it may reclaim a fenced mount.  Pure.
+
+No times are compared between hosts, only durations.  docs/decisions/leases.md has the proof.
+"""
+
+from __future__ import annotations
+
+import math
+
+LENGTH = 4.0
+"""Seconds of the longest lease.  A change needs a new extension: a server waits for the leases of earlier ones."""
+
+DRIFT = 0.01
+"""Fraction by which the clock of one host may be faster than that of another."""
+
+GRACE = 0.2
+"""Seconds after the end of a lease in which its mount invalidates the caches of the kernel."""
+
+_OUTLASTED = LENGTH * (1 + DRIFT) + GRACE
+
+
+def lease_end(sent: float, granted: float) -> float:
+    """Return the end of the lease of a mount, on its own clock.
+
+    sent: time at which it has sent the request; the response may have been delayed for any time
+    granted: seconds in the response
+    """
+    return sent + min(granted, LENGTH) / (1 + DRIFT)
+
+
+class Grants:
+    """Leases that one server has granted.  Times are seconds of its clock.
+
+    elected: a time at which the ELECT record of this server was on the device
+    authority: end of the lease of the server itself
+    """
+
+    def __init__(self, elected: float) -> None:
+        self.authority = -math.inf
+        self._elected = elected
+        self._granted: dict[int, float] = {}
+        """Time of the last grant to each mount."""
+        self._revoked: set[int] = set()
+
+    def confirmed(self, began: float) -> None:
+        """Extend the authority: a read of the quorum blocks that `began` at this time has shown no later leader."""
+        self.authority = max(self.authority, began + LENGTH)
+
+    def grant(self, rid: int, now: float) -> float:
+        """Return the seconds that a mount gets for a request, 0 for none."""
+        if rid in self._revoked or now >= self.authority:
+            return 0.0
+        self._granted[rid] = now
+        return self.authority - now
+
+    def revoke(self, rid: int) -> float:
+        """Grant nothing to a mount any more; return the time at which its leases from all servers have ended."""
+        self._revoked.add(rid)
+        return self._granted.get(rid, self._elected) + _OUTLASTED
+
+    def forget(self, rid: int) -> None:
+        """Drop the record of a mount that was reclaimed."""
+        self._granted.pop(rid, None)
