@@ -75,16 +75,21 @@ class CachedDentries:
         """Return True if the kernel may have dentries in any of these directories."""
         return any(not names.keys().isdisjoint(dir_inos) for names in (self._recent, self._older, self._surplus))
 
+    def names(self, dir_ino: int) -> list[bytes]:
+        """Return the names of the dentries in a directory."""
+        joined = b"".join(names.get(dir_ino, b"") for names in (self._recent, self._older, self._surplus))
+        return [name for name in set(joined.split(b"\0")) if name]
+
     def take(self, dir_inos: Iterable[int]) -> list[tuple[int, bytes]]:
         """Remove the dentries in these directories and return them, each with its directory."""
         taken = []
         for ino in dir_inos:
             if not self.has(ino):
                 continue
-            recent, older, surplus = (names.pop(ino, b"\0") for names in (self._recent, self._older, self._surplus))
+            taken += [(ino, name) for name in self.names(ino)]
+            recent, older, _ = (names.pop(ino, b"\0") for names in (self._recent, self._older, self._surplus))
             self._count -= recent.count(0) - 1
             self._older_count -= older.count(0) - 1
-            taken += [(ino, name) for name in set(b"".join((recent, older, surplus)).split(b"\0")) if name]
         return taken
 
     def surplus(self) -> Iterator[tuple[int, bytes]]:

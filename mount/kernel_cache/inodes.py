@@ -415,6 +415,19 @@ class KernelInodeCache:
         """Expire dentries, each given by its directory and name.  Blocks on the inode locks of the directories."""
         await self._blocking_notifications.expire_dentries(names)
 
+    def dentries_in(self, dir_ino: int) -> list[tuple[int, bytes]]:
+        """Return the dentries that the kernel may have cached in a directory."""
+        return [(dir_ino, name) for name in self._names.names(dir_ino)]
+
+    async def invalidate_inodes(self) -> None:
+        """Invalidate all attributes and listings, although their locks are held."""
+        inos = list(self._inodes)
+        for at in range(0, len(inos), LOCK_GROUP):
+            for ino in inos[at : at + LOCK_GROUP]:
+                self.changed(ino)
+            await trio.lowlevel.checkpoint()
+        await self._drop_listings([ino for ino in inos if ino in self._listings])
+
     async def run(self) -> None:
         """Send deferred notifications for as long as the mount lives."""
         async with trio.open_nursery() as nursery:

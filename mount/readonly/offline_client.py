@@ -18,7 +18,7 @@ class OfflineClient:
 
     unchanging = True
     connected = True
-    server = None
+    server = renewals = None
     waiting_since = None
     unreached_since = None
     waiting_for = lease_text = ""

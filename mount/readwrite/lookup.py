@@ -224,7 +224,7 @@ class FileLookup:
     @contextmanager
     def _root_timeout(self, ctx: Any) -> Iterator[None]:
         """Leave a `with` that reads the root directory if that fails or takes long."""
-        with trio.move_on_after(0 if self._cache.sizes.is_probe(ctx.pid) else SOON):
+        with trio.move_on_after(0 if self._client.is_paused or self._cache.sizes.is_probe(ctx.pid) else SOON):
             try:
                 yield
             except ScoutfsError as error:

@@ -10,6 +10,7 @@ import os
 import types
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Generator
+from mmap import PAGESIZE
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -97,6 +98,7 @@ _TRIED_FIRST = frozenset(
 )
 """Requests that seldom block: they are tried before they are registered as in-flight."""
 _NEVER_BLOCKING = frozenset({"access", "flush", "forget", "release", "releasedir"})
+_LOCKING_PAGES = frozenset({"read", "read_pages", "write", "write_with_flags", "write_pages"})
 
 
 def _guard(name: str, handler: Handler) -> Handler:
@@ -433,6 +435,31 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
     async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:
         _check_changeable(inode)
         await self.files.removexattr(inode, name, ctx)
+
+    def open_files(self) -> list[int]:
+        """Return the inodes of the open files of the volume; last those that may have dirty pages."""
+        files = [file for file in self._open.values() if not isinstance(file, ControlFile)]
+        mapped = {file.ino for file in files if getattr(file, "may_be_mapped", False)}
+        return [*({file.ino for file in files} - mapped), *mapped]
+
+    def locked_pages(self) -> dict[int, tuple[tuple[int, int], ...]]:
+        """Return start and end in bytes of the pages that in-flight requests may keep locked, by inode."""
+        locked: dict[int, tuple[tuple[int, int], ...]] = {}
+        for name, arguments in self.inflight.pending():
+            file = self._open.get(arguments[0]) if name in _LOCKING_PAGES else None
+            if file is not None and not isinstance(file, ControlFile):
+                start, size = arguments[1], arguments[2] if name.startswith("read") else len(arguments[2])
+                pages = start // PAGESIZE * PAGESIZE, -(-(start + size) // PAGESIZE) * PAGESIZE
+                locked[file.ino] = (*locked.get(file.ino, ()), pages)
+        return locked
+
+    def is_blocked_in(self, dir_ino: int) -> bool:
+        """Return True if an in-flight request may hold the kernel's inode lock of a directory."""
+        return any(
+            dir_ino in [getattr(argument, "inode", argument) for argument in arguments]
+            for name, arguments in self.inflight.pending()
+            if name not in _LOCKING_PAGES
+        )
 
     def _readable(self, fh: int) -> ControlFile | OpenedFile:
         if fh in self._listed:

@@ -71,6 +71,10 @@ class InflightRequests:
         """Return the duration of each blocked request in seconds, the longest first."""
         return [now - request.since for request in self._blocked(now)]
 
+    def pending(self) -> list[tuple[str, tuple[Any, ...]]]:
+        """Return the name and the arguments of each request."""
+        return [(request.name, request.arguments) for request in self._requests.values()]
+
     def text(self, now: float) -> str:
         """Return a line for each blocked request: duration, request, thread and reason."""
         waiting = self._blocked(now)

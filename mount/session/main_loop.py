@@ -22,6 +22,7 @@ from typing import Protocol
 import pyfuse3
 import trio
 
+from scoutfs.client.connection.renewals import Renewals
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import mount_table, mounted_at
 from scoutfs.metadata.free_space import Statfs as StoredStatfs
@@ -31,6 +32,7 @@ from scoutfs.mount.control.tree import ControlTree, control_directory
 from scoutfs.mount.fuse.attributes import Statfs
 from scoutfs.mount.fuse.handlers import Files
 from scoutfs.mount.fuse.init_flags import negotiate_init
+from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.host.daemonize import ExitCode, not_ignored, notify_service_manager
@@ -39,6 +41,7 @@ from scoutfs.mount.readonly.files import ReadOnlyFiles
 from scoutfs.mount.readonly.volume_reader import RootsSource, VolumeReader
 from scoutfs.mount.session.control_dentry import ControlDentry
 from scoutfs.mount.session.dispatch import Operations, RequestErrors
+from scoutfs.mount.session.expiry import invalidate_without_lease
 from scoutfs.mount.session.free_space import FreeSpace, NoChanges
 from scoutfs.mount.session.metrics import MountMetrics
 from scoutfs.mount.session.state import Connection, MemberProcess, MountView
@@ -89,6 +92,8 @@ DETACH_PATIENCE = 5.0
 class Client(Connection, RootsSource, Protocol):
     """The client of this mount, see `scoutfs.client`."""
 
+    @property
+    def renewals(self) -> Renewals | None: ...
     @property
     def ended(self) -> trio.Event: ...
     @property
@@ -279,6 +284,10 @@ class RunningMount:
             nursery.start_soon(self._free_space.run)
             nursery.start_soon(self._serve_kernel)
             nursery.start_soon(self._hold_devices)
+            if (renewals := self._client.renewals) is not None:
+                notifications = BlockingNotifications(Notifications(self._attached.fuse))
+                cache = None if self._writing is None else self._writing.cache
+                nursery.start_soon(invalidate_without_lease, renewals, self.operations, notifications, cache)
             nursery.start_soon(self._keep_control_cached)
             if self._listening is not None:
                 nursery.start_soon(self._watchers.serve, self._listening)

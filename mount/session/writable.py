@@ -62,7 +62,7 @@ class WritableVolume:
         self._options, self._log, self._is_synced = options, log, is_synced
         self._client = VolumeClient(volume, client, log)
         self._background = Background(self._client, log)
-        self._cache = KernelInodeCache(self._client, notifications)
+        self.cache = KernelInodeCache(self._client, notifications)
         self._files: ReadWriteFiles | None = None
         self._client.ino_pools = InoPools(options["ino_alloc_per_lock"])
         self.option_changed("lock_idle_count")
@@ -86,7 +86,7 @@ class WritableVolume:
     def metrics(self) -> dict[str, dict[str, int]]:
         """Return the numbers of locks and the sizes of the caches for `.scoutfs/metrics`."""
         found = self._client.metrics()
-        found["caches"]["inodes"] = self._cache.count
+        found["caches"]["inodes"] = self.cache.count
         return found
 
     @property
@@ -107,7 +107,7 @@ class WritableVolume:
     def files(self, root: RootDirectory, report: Report, *, acl: bool) -> ReadWriteFiles:
         """Return the handlers of requests for files."""
         self._files = ReadWriteFiles(
-            self._client, self._cache, root, report, self._log, acl=acl, preallocation=self._preallocation
+            self._client, self.cache, root, report, self._log, acl=acl, preallocation=self._preallocation
         )
         return self._files
 
@@ -140,7 +140,7 @@ class WritableVolume:
         async with trio.open_nursery() as nursery:
             await nursery.start(self._client.serve)
             nursery.start_soon(self._background.run)
-            nursery.start_soon(self._cache.run)
+            nursery.start_soon(self.cache.run)
             if self._files is not None:
                 nursery.start_soon(self._files.runner.staging.run)
             if not self._is_synced:
@@ -158,7 +158,7 @@ class WritableVolume:
 
         hold_back: receives the reason of a delay, and the remedy if commits fail
         """
-        self._cache.forget_all()
+        self.cache.forget_all()
 
         def explain(text: str) -> None:
             # failing commits are the only relevant reason

@@ -20,7 +20,7 @@ _CANCEL_INTERVAL = 0.1
 
 
 class Lease:
-    """Permission for I/O up to a time; there is none at first.  Any thread may use it, and one thread changes it.
+    """Permission for I/O up to a time; there is none at first.  Thread-safe.
 
     now: the clock
     until: end of the permission in seconds of that clock

@@ -33,6 +33,7 @@ class MemoryClient:
     """
 
     fmt_vers = 2
+    is_paused = False
 
     def __init__(self, world: World | None = None) -> None:
         self.world = world or World()

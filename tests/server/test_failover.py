@@ -10,6 +10,7 @@ from scoutfs.format.keys import Key
 from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command, NetError
 from scoutfs.format.payloads import LockMode, NetInodeAlloc, OpenInoMap, OpenInoMapArgs
+from scoutfs.locks.leases import LENGTH
 from scoutfs.locks.messages import LockMessage, build_recovered
 from scoutfs.network.listener import GREETING_TIMEOUT
 from scoutfs.network.session import UNACKNOWLEDGED_MAX
@@ -106,7 +107,7 @@ async def test_a_mount_that_an_earlier_server_had_fenced_is_not_awaited(autojump
         assert (view.rid, view.reason) == (2, FenceReason.CLIENT_RECOVERY)
         world.fences.mark_fenced(2)
         assert await peer.answer() is not None
-        assert trio.current_time() < world.clients.started + 1
+        assert LENGTH < trio.current_time() - world.clients.started < LENGTH + 1, "only its lease is awaited"
         assert rids(world) == [1]
 
 

@@ -11,6 +11,7 @@ from scoutfs.fencing.requests import REQUEST_TIMEOUT
 from scoutfs.format.keys import Key
 from scoutfs.format.net import Command, Header, NetError
 from scoutfs.format.payloads import LockMode, NetCount
+from scoutfs.locks.leases import LENGTH
 from scoutfs.locks.messages import LockMessage
 from scoutfs.metadata.blocks import StaleBlockError
 from scoutfs.metadata.free_space import Statfs
@@ -414,7 +415,7 @@ async def test_a_client_that_is_known_to_be_dead_is_fenced_immediately(
         await trio.sleep(1)
         assert [view.rid for view in world.fences.pending()] == [dead.rid]
         world.fences.mark_fenced(dead.rid)
-        await wait_all_tasks_blocked()
+        await trio.sleep(LENGTH)
         assert list(world.clients.clients) == [silent.rid]
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
-import math
 import os
 import time
 from collections.abc import Awaitable, Callable
@@ -59,6 +58,8 @@ WATCH_INTERVAL = 1.0
 """Seconds between two checks for a server that has stopped responding."""
 EXPLAIN_INTERVAL = 2.0
 """Seconds between two checks of the reason for which a farewell is pending."""
+
+_ENDED = "all requests fail, and changes that were not synced are lost; unmount it and mount again"
 
 _Answer = TypeVar("_Answer")
 
@@ -239,9 +240,9 @@ class Client:
         """Reason why requests fail, or wait in spite of a connection; empty if they do not."""
         if self.ended.is_set():
             return self.lease.ended
-        overdue = self.lease.now() - self.lease.until
-        if self.server is None or not 0 <= overdue < math.inf:
+        if self.server is None or not self.renewals.is_paused:
             return ""
+        overdue = self.lease.now() - self.lease.until
         return f"waiting for a server for {overdue:.1f} s: the server at {self.server[0]} does not renew the lease"
 
     @property
@@ -296,9 +297,8 @@ class Client:
         reason: start of the line in the log, such as "this mount was fenced"
         """
         if not self._abandoned:
-            text = f"{reason}: all requests fail, and changes that were not synced are lost; unmount it and mount again"
-            self._log(logging.ERROR, text)
-            self.renewals.end(text)
+            self._log(logging.ERROR, f"{reason}: {_ENDED}")
+            self.renewals.end(f"{reason}: {_ENDED}")
             self.ended.set()
             self.abandon()
 
@@ -475,9 +475,10 @@ class Client:
 
     def _conflict(self, token: trio.lowlevel.TrioToken, text: str) -> None:
         """End the mount after a reservation conflict; called in the thread of the I/O."""
-        self.lease.end(text)
+        reason = f"this mount was fenced ({text})"
+        self.lease.end(f"{reason}: {_ENDED}")
         with contextlib.suppress(trio.RunFinishedError):
-            token.run_sync_soon(self.end, f"this mount was fenced ({text})")
+            token.run_sync_soon(self.end, reason)
 
     async def _connect_and_serve(self) -> bool:
         """Run one connection from discovery to its end; return True to reconnect without a delay."""

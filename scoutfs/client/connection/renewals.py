@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 from collections.abc import Awaitable, Callable
 
 import trio
@@ -33,6 +34,11 @@ class Renewals:
     def __init__(self, lease: Lease, log: Log) -> None:
         self._lease, self._log = lease, log
         self._changed = trio.Event()
+
+    @property
+    def is_paused(self) -> bool:
+        """True if the mount has had a lease, and it has run out."""
+        return self._lease.until > -math.inf and not self._lease.is_valid()
 
     async def wait_valid(self) -> None:
         """Wait until the lease is valid; no checkpoint if it is.  Raises MountEnded."""

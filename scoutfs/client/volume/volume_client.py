@@ -180,6 +180,11 @@ class VolumeClient:
         waiting += [*self._too_small[:1], self._locking.waiting_for]
         return "; ".join(text for text in waiting if text)
 
+    @property
+    def is_paused(self) -> bool:
+        """True if the mount has had a lease, and it has run out."""
+        return self.client.renewals.is_paused
+
     def metrics(self) -> dict[str, dict[str, int]]:
         """Return the numbers of locks and the sizes of the caches for `.scoutfs/metrics`."""
         locking, items = self._locking, self._cache

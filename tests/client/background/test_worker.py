@@ -39,6 +39,8 @@ def compaction() -> bytes:
 class Mount:
     """Stub of a mount for `Background`; its server sends the same request each time, `tries` times."""
 
+    abandoned = False
+
     def __init__(self, get: Command, request: bytes) -> None:
         self.volume = memory_volume()
         assert self.volume.meta.size > DAMAGED["blkno"] * LARGE_BLOCK_SIZE

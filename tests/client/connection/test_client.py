@@ -364,7 +364,7 @@ async def test_quorum_blocks_are_not_read_without_pending_requests(autojump_cloc
 
 async def test_requests_of_the_server_get_a_response(autojump_clock: MockClock) -> None:
     async with mounted() as cluster, cluster.server(1, B, 5) as world:
-        await cluster.client.wait_usable()
+        await cluster.client.renewals.wait_valid()
         session = world.clients.clients[US].session
         assert session is not None
         answers = []
