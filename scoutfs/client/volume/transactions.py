@@ -210,7 +210,7 @@ class Transactions:
 
     def fail(self, error: ScoutfsError) -> None:
         """Reject all further changes and commits; wake the tasks that wait for a commit or a transaction."""
-        self._failure = self._failure or error
+        self._failure, self.failing = self._failure or error, ""
         self._wake_committers()
         self._opened.set()
 
