@@ -39,7 +39,6 @@ class Volume(VolumeSizes):
     In a single-device volume, `meta` and `data` are parts of one device, and both paths are equal.
 
     super: super block of the metadata device at the time of the open
-    total_meta_blocks: number of 64 KiB metadata blocks in the last super block that was read
     uuid: 16 bytes
     is_whole: False if the data device is missing, truncated, or not checked; see `damaged.open_readable`
     is_doubtful: result of `damaged.doubtful_blocks`
@@ -53,7 +52,8 @@ class Volume(VolumeSizes):
         meta.sizes = self
         self.data = data
         self.super = super_block
-        self.total_meta_blocks = super_block.total_meta_blocks
+        self._latest = [super_block]
+        """Last super block that was read, also through a result of `under`."""
         self.fsid = super_block.fsid
         self.fmt_vers = super_block.fmt_vers
         self.uuid = super_block.uuid
@@ -130,11 +130,16 @@ class Volume(VolumeSizes):
         _check_pair(meta, meta_super, data, read_super_block(data))
         return cls(meta, data, meta_super, single_device=True)
 
+    @property
+    def total_meta_blocks(self) -> int:
+        """Number of 64 KiB metadata blocks in the last super block that was read."""
+        return self._latest[0].total_meta_blocks
+
     def under(self, lease: Lease) -> Volume:
         """Return the same volume with all I/O under a lease, see `Device.under`."""
         leased = copy.copy(self)
         leased.meta, leased.data = self.meta.under(lease), self.data.under(lease)
-        leased.meta.sizes = leased
+        leased.meta.sizes = self  # an event loop may ask for them, and it must not wait for the lease
         return leased
 
     def read_super(self) -> SuperBlock:
@@ -151,7 +156,7 @@ class Volume(VolumeSizes):
             raise VolumeError(f"{place}: uuid: {_printed(fresh.uuid)}, no longer that of the volume that was mounted")
         if fresh.fmt_vers != self.fmt_vers:
             raise VolumeError(f"{place}: fmt_vers: {fresh.fmt_vers}, no longer {self.fmt_vers}: mount again")
-        self.total_meta_blocks = fresh.total_meta_blocks
+        self._latest[0] = fresh
         return fresh
 
     def read_meta_blocks(self) -> int:
