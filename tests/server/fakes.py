@@ -46,6 +46,7 @@ class FakeVolume:
         self.super.raw.qconf = QuorumConfigStruct.parse(QuorumConfigStruct.build(config_to_struct(config)))
         self.meta.write(SUPER_OFFSET, self.super.build())
         self.fsid, self.fmt_vers, self.uuid = self.super.fsid, self.super.fmt_vers, self.super.uuid
+        self.read_meta_blocks = self.volume.read_meta_blocks
         self.config = config
         self.blocks: dict[int, QuorumBlock | ScoutfsError | BlockError] = {
             slot: QuorumBlock(self.fsid, slot) for slot in config.slots
