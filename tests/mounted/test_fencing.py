@@ -129,7 +129,11 @@ def a_client_of_this_host(cluster: Cluster) -> None:
     client.kill()
     # the server and its own mount both look at the record
     proofs = ("no process holds its lock", f"mount {member.rid} of its host has proof of its death")
-    wait_until(lambda: any(f"fenced rid {rid}: {proof}" in member.log() for proof in proofs), "fencing by the host", FENCED_WITHIN)
+    wait_until(
+        lambda: any(f"fenced rid {rid}: {proof}" in member.log() for proof in proofs),
+        "fencing by the host",
+        FENCED_WITHIN,
+    )
     await_reclaimed(member, [rid])
     # a fenced mount no longer keeps others from leaving
     assert answers(mount_again(cluster, volume, client, LOCAL))
