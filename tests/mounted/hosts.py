@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import secrets
+import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -86,6 +87,10 @@ class Hosts:
         """Wait until these members follow one of them, and return its number."""
         leader = self.clusters[0].await_leader([self.mounts[nr] for nr in members], timeout)
         return next(nr for nr in members if self.mounts[nr] is leader)
+
+    def scoutfs(self, nr: int, *words: str) -> subprocess.CompletedProcess[str]:
+        """Run `scoutfs` on a host, and return its result; `status` and `metrics` see only the mounts of that host."""
+        return self.clusters[nr].run("host_view", str(self[nr].directory), *words, check=False)
 
     def fenced(self) -> list[int]:
         """Return the host of each run of the fence command so far."""

@@ -30,6 +30,7 @@ MODULES = {
     "mkfs.scoutfs": "scoutfs.tools.mkfs",
     "fsck.scoutfs": "scoutfs.tools.fsck",
     "scoutfs": "scoutfs.cli",
+    "host_view": "tests.mounted.host_view",
     "faulty_mount": "tests.mounted.faulty_mount",
 }
 """Commands and the modules that have their `main`."""

@@ -1,0 +1,55 @@
+"""Comparison of `scoutfs status` and `scoutfs metrics` on one host with what the nemesis has done."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from tests.mounted.hosts import Hosts
+from tests.mounted.nemesis.plan import MEMBERS
+
+
+def untruths_when_healthy(hosts: Hosts, observer: int, leader: int) -> list[str]:
+    """Return what the observer says wrongly about a cluster in which all hosts work."""
+    status, metrics = _ask(hosts, observer)
+    expected = {
+        "state": "fine",
+        "leader": leader,
+        "missing": [],
+        "rids": [hosts.mounts[nr].rid for nr in range(MEMBERS)],
+        "scoutfs_status": 0,
+        "scoutfs_quorum_members": MEMBERS,
+        "scoutfs_mount_usable": 1,
+        "scoutfs_mount_leader": int(observer == leader),
+    }
+    return _differences(expected, status, metrics)
+
+
+def untruths_without(hosts: Hosts, observer: int, lost: int) -> list[str]:
+    """Return what the observer says wrongly about a cluster in which one member has long been silent."""
+    status, metrics = _ask(hosts, observer)
+    expected = {"is fine": False, "missing": [lost], "scoutfs_quorum_members": MEMBERS - 1, "leader is lost": False}
+    is_leader = (status["leader"] or {}).get("slot") == lost and status["leader"]["confirmed"]
+    is_fine = status["state"] == "fine" or metrics.get("scoutfs_status") == 0
+    return _differences(expected, status, metrics | {"is fine": is_fine, "leader is lost": is_leader})
+
+
+def _ask(hosts: Hosts, observer: int) -> tuple[dict[str, Any], dict[str, float]]:
+    directory = str(hosts.mounts[observer].directory)
+    status = json.loads(hosts.scoutfs(observer, "status", "--json", directory).stdout)
+    samples = re.findall(
+        r"^(\w+)(?:\{.*\})? (\S+)$", hosts.scoutfs(observer, "metrics", directory).stdout, re.MULTILINE
+    )
+    return status, {name: float(value) for name, value in samples}
+
+
+def _differences(expected: dict[str, Any], status: dict[str, Any], metrics: dict[str, Any]) -> list[str]:
+    found = metrics | {
+        "state": status["state"],
+        "leader": (status["leader"] or {}).get("slot"),
+        "missing": [slot["slot"] for slot in status["slots"] if slot["missing"]],
+        "rids": [slot["rid"] for slot in status["slots"]],
+    }
+    wrong = [f"{name}: {found.get(name)}, not {value}" for name, value in expected.items() if found.get(name) != value]
+    return wrong and wrong + [problem["text"] for problem in status["problems"]]
