@@ -33,6 +33,8 @@ class SuperFlag(IntFlag):
     """`flags` of a super block."""
 
     IS_META_BDEV = 1
+    RESERVATIONS = 1 << 63
+    """Extension: all mounts that write are fenced by persistent reservations.  The metadata device decides."""
 
 
 VolumeOptions = FixedStruct(
@@ -102,6 +104,11 @@ class SuperBlock:
     def is_meta(self) -> bool:
         """True on the metadata device."""
         return bool(self.raw.flags & SuperFlag.IS_META_BDEV)
+
+    @property
+    def uses_reservations(self) -> bool:
+        """True if every mount that writes must register its rid on the devices (spec 01 §3.3)."""
+        return bool(self.raw.flags & SuperFlag.RESERVATIONS)
 
     @property
     def total_meta_blocks(self) -> int:

@@ -192,6 +192,7 @@ class MountOptions:
     """The parsed options of one mount.
 
     numbers: a value for every name in `NUMBERS`
+    finds_slot: the slot is to be that with an address of this host, see `with_slot`
     metadev_path: None for a volume on one device
     wait: seconds that the mount command waits until the filesystem is usable; None does not wait, infinity has no
         timeout
@@ -206,6 +207,7 @@ class MountOptions:
     numbers: Mapping[str, int] = field(
         default_factory=lambda: MappingProxyType({name: option.default for name, option in NUMBERS.items()})
     )
+    finds_slot: bool = False
     acl: bool = True
     metadev_path: str | None = None
     foreground: bool = False
@@ -234,6 +236,10 @@ class MountOptions:
         """True if files can only be read; the metadata device may be written nevertheless."""
         return bool(self.flags & MountFlag.RDONLY)
 
+    def with_slot(self, slot: int) -> MountOptions:
+        """Return the options with the slot that `finds_slot` asks for."""
+        return replace(self, numbers=MappingProxyType({**self.numbers, "quorum_slot_nr": slot}), finds_slot=False)
+
 
 def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
     """Parse the comma separated options after `-o`; raises OptionError for the first invalid one.
@@ -253,7 +259,10 @@ def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
             option = NUMBERS[name]
             if option.once and name in given:
                 raise OptionError(f"option {name} is given twice, the second time as {_quoted(value)}: give it once")
-            numbers[name] = option.parse(value)
+            if item == "quorum_slot_nr=auto":
+                changes["finds_slot"] = True
+            else:
+                numbers[name] = option.parse(value)
         elif not equals and item in _FLAGS:
             sets, clears = _FLAGS[item]
             flags = flags & ~clears | sets

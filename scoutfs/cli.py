@@ -23,6 +23,7 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
             "trim": "discard the free blocks of a volume that is not mounted, so that images shrink",
             "change-quorum-config": "replace the quorum slots of a volume that is not mounted",
             "change-format-version": "upgrade the format version of a volume that is not mounted",
+            "change-fencing": "choose persistent reservations or the fence daemon for a volume that is not mounted",
             "prepare-empty-data-device": "replace the data device of a volume whose files have no data on it",
         },
         "Watch a cluster": {

@@ -27,7 +27,7 @@ def remount(target: str, text: str, options: MountOptions, *, fake: bool = False
     _check_mode(directory, running, options)
     given = {item.partition("=")[0] for item in split_options(text)}
     for name in NUMBERS:
-        if name in given:
+        if name in given and not (name == "quorum_slot_nr" and options.finds_slot):
             _check_number(directory, name, running, options.numbers[name])
     others_may = "allow_other" in mounted.options.split(",")
     for wanted, present in _others(given, options, running, others_may=others_may):

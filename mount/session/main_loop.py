@@ -40,6 +40,7 @@ from scoutfs.mount.host.signals import has_pending_signal
 from scoutfs.mount.readonly.files import ReadOnlyFiles
 from scoutfs.mount.readonly.volume_reader import RootsSource, VolumeReader
 from scoutfs.mount.session.control_dentry import ControlDentry
+from scoutfs.mount.session.device_key import keep_key
 from scoutfs.mount.session.dispatch import Operations, RequestErrors
 from scoutfs.mount.session.expiry import invalidate_without_lease
 from scoutfs.mount.session.free_space import FreeSpace, NoChanges
@@ -288,6 +289,8 @@ class RunningMount:
                 notifications = BlockingNotifications(Notifications(self._attached.fuse))
                 cache = None if self._writing is None else self._writing.cache
                 nursery.start_soon(invalidate_without_lease, renewals, self.operations, notifications, cache)
+            if self._view.volume.key is not None:
+                nursery.start_soon(keep_key, self._view.volume.key, self._log, partial(self._log, logging.ERROR))
             nursery.start_soon(self._keep_control_cached)
             if self._listening is not None:
                 nursery.start_soon(self._watchers.serve, self._listening)

@@ -10,7 +10,7 @@ import os
 import stat
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
@@ -24,7 +24,8 @@ from scoutfs.metadata.damaged import Report
 from scoutfs.mount.control.tree import NAME as CONTROL_NAME
 from scoutfs.mount.fuse.root import RootDirectory, read_root
 from scoutfs.mount.host import syscalls
-from scoutfs.mount.options import MountOptions, check_combination
+from scoutfs.mount.options import NOT_A_MEMBER, MountOptions, check_combination
+from scoutfs.mount.session.device_key import check_key, needs_key
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.damaged import open_readable
@@ -55,11 +56,17 @@ class MountRequest:
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """An open volume that can be mounted at `directory`, an absolute path without symbolic links."""
+    """An open volume that can be mounted at `directory`, an absolute path without symbolic links.
+
+    request: the request with its quorum slot, if that had to be found
+    needs_key: the mount must call `register_key` before its first write
+    """
 
     directory: str
     volume: Volume
     root: RootDirectory
+    request: MountRequest
+    needs_key: bool
 
 
 def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO | None = None) -> Prepared:
@@ -83,14 +90,19 @@ def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO |
     else:
         volume = Volume.open(source, metadata, sharing=Sharing.SHARED, io=io)
     try:
+        if request.options.finds_slot and not request.options.norecovery:
+            request = replace(request, options=request.options.with_slot(find_slot(volume, say)))
         check_writable(volume, request.options)
         if not request.options.norecovery:
             check_not_a_copy(volume)
         check_slot(volume, request.options, say)
         if not request.options.is_member and not request.options.norecovery:
             _note_missing_members(volume, say)
-        check_fence_daemon(volume, request.options, say)
-        return Prepared(directory, volume, read_root(volume, report))
+        if is_keyed := needs_key(volume, request.options):
+            check_key(volume, ENDING_TIMEOUT)
+        if not is_keyed or not request.options.local_fencing:
+            check_fence_daemon(volume, request.options, say)
+        return Prepared(directory, volume, read_root(volume, report), request, is_keyed)
     except DamagedBlock as error:
         volume.close()
         text = "ro,norecovery mounts what can be read, and 'scoutfs cp -r' copies it"
@@ -144,6 +156,18 @@ def check_not_a_copy(volume: Volume) -> None:
                 text = f"this volume is mounted at {record.mount_point} from {' and '.join(record.devices)}"
                 remedy = "mount a copy only with ro,norecovery, and give all other mounts of a host the same devices"
                 raise ScoutfsError(f"{device.path}: {text}: {remedy}", errno.EBUSY)
+
+
+def find_slot(volume: Volume, say: Callable[[str], None]) -> int:
+    """Return the slot with an address of this host, or `NOT_A_MEMBER`.  Raises ScoutfsError if there are several."""
+    slots = volume.super.quorum_config.slots
+    own = [slot for slot, address in sorted(slots.items()) if daemon.is_local(address.address)]
+    if len(own) > 1:
+        text = f"the slots {', '.join(map(str, own))} have addresses of this host: give the number of one"
+        raise ScoutfsError(f"quorum_slot_nr=auto: {text}", errno.EINVAL)
+    if not own:
+        say("quorum_slot_nr=auto: no slot has an address of this host, so the mount is only a client")
+    return own[0] if own else NOT_A_MEMBER
 
 
 def check_slot(volume: Volume, options: MountOptions, say: Callable[[str], None]) -> None:
@@ -226,7 +250,8 @@ def check_fence_daemon(volume: Volume, options: MountOptions, say: Callable[[str
     members = (slot.address for slot in slots.values())
     if daemon.is_needed(slots[options.slot].address, members) and not daemon.is_running():
         say(
-            "warning: scoutfs-fenced does not run on this host: if another host fails, the volume may stop until you"
+            "warning: the mount does not fence by persistent reservations, and"
+            " scoutfs-fenced does not run on this host: if another host fails, the volume may stop until you"
             " confirm that the other host is off, see scoutfs-fenced(8)"
         )
 

@@ -48,6 +48,7 @@ from scoutfs.mount.host.privileges import ask_for_protection
 from scoutfs.mount.options import NUMBERS, MountOptions, option_string
 from scoutfs.mount.readonly.offline_client import OfflineClient
 from scoutfs.mount.session import rundir
+from scoutfs.mount.session.device_key import register_key
 from scoutfs.mount.session.guardian import Guardian
 from scoutfs.mount.session.main_loop import ENDING_SIGNALS, Attached, Client, Outcome, RunningMount
 from scoutfs.mount.session.preflight import MountRequest, Prepared, prepare
@@ -84,7 +85,7 @@ def run_mount(request: MountRequest, readiness: Readiness) -> int:
             log_file = None if request.options.log is None else LogFile(request.options.log)
         except ScoutfsError as error:
             return _refuse(request, readiness, error)
-        return _MountProcess(request, prepared, readiness, log_file).run()
+        return _MountProcess(prepared.request, prepared, readiness, log_file).run()
 
 
 def exit_code(error: Exception) -> ExitCode:
@@ -134,6 +135,8 @@ class _MountProcess:
         clean = False
         outcome: Outcome | ScoutfsError | FormatError
         try:
+            if self._prepared.needs_key:
+                register_key(self._volume, self._rid)
             outcome = self._serve(registration)
             clean = outcome.clean
         except (ScoutfsError, FormatError) as error:
@@ -144,6 +147,8 @@ class _MountProcess:
             self._unpublish()
             if self._socket_path is not None:
                 rundir.remove(self._socket_path)
+            if clean and self._volume.key is not None:
+                self._volume.key.leave()
             self._volume.close()
             if registration is not None:
                 registration.release(clean=clean)

@@ -38,6 +38,8 @@ REQUEST_TIMEOUT = 30.0
 LEADERS_TIMEOUT = 15.0
 """Seconds that a new server waits until previous leaders are fenced."""
 
+_KEY_RETRY_INTERVAL = 0.5
+
 Answer = Literal["fenced", "error"]
 
 
@@ -111,6 +113,7 @@ class FenceRequests:
 
     nursery: runs the tasks of the requests; they end with it, or with `clear`
     fencer: None leaves every request to the fence daemon
+    fence_by_device: returns when the devices refuse the writes of a rid for good; blocks, and raises ScoutfsError
     daemon_runs: returns False if no fence daemon runs on this host; must not block
     on_change: called in the event loop with each new `snapshot`
     """
@@ -121,11 +124,13 @@ class FenceRequests:
         log: Log,
         *,
         fencer: LocalFencer | None = None,
+        fence_by_device: Callable[[int], None] | None = None,
         daemon_runs: Callable[[], bool] = lambda: True,
         on_change: Callable[[tuple[FenceView, ...]], None] | None = None,
     ) -> None:
         self._nursery, self._log = nursery, log
         self._fencer, self._on_change, self._daemon_runs = fencer, on_change, daemon_runs
+        self._fence_by_device = fence_by_device
         self._requests: dict[int, _Request] = {}
         self._views: tuple[FenceView, ...] = ()
         self._changed = trio.Event()
@@ -250,6 +255,9 @@ class FenceRequests:
                 self.mark_dead(request.rid, verdict.text)
                 return
             reason = verdict.text
+        if self._fence_by_device is not None:
+            await self._remove_key(request, self._fence_by_device)
+            return
         self._log(logging.INFO, f"rid {request.rid:016x} at {request.address} is left to the fence daemon: {reason}")
         if not self._daemon_runs():
             text = "scoutfs-fenced does not run on this host: make sure that"
@@ -257,6 +265,21 @@ class FenceRequests:
             self._log(logging.WARNING, f"{text} {request.address} is off, then run: {confirm}")
         request.shown = True
         self._publish()
+
+    async def _remove_key(self, request: _Request, fence: Callable[[int], None]) -> None:
+        """Fence by the devices.  After a failure, the fence daemon may answer while this is repeated."""
+        while not request.fenced:
+            try:
+                await trio.to_thread.run_sync(fence, request.rid, abandon_on_cancel=True)
+                self._log(logging.INFO, f"fenced rid {request.rid:016x}: the devices have no key of it any more")
+                request.fenced = True
+            except ScoutfsError as error:
+                if not request.shown:
+                    self._log(logging.WARNING, f"cannot fence rid {request.rid:016x} by its key, retrying: {error}")
+            request.shown = True
+            self._publish()
+            if not request.fenced:
+                await trio.sleep(_KEY_RETRY_INTERVAL)
 
     async def _until_fenced(self, request: _Request) -> None:
         while not request.fenced:

@@ -46,7 +46,7 @@ def read(device: Device, report: Report) -> SuperBlock | None:
 def check(device: Device, super_block: SuperBlock, *, is_meta: bool, report: Report) -> None:
     """Check the role of the device and the reserved fields."""
     raw, where = super_block.raw, f"super block of {device.path}"
-    if raw.flags != (SuperFlag.IS_META_BDEV if is_meta else 0):
+    if raw.flags & ~int(SuperFlag.RESERVATIONS) != (SuperFlag.IS_META_BDEV if is_meta else 0):
         report.add(Kind.SUPER_ROLE, where, flags=raw.flags, role="metadata" if is_meta else "data")
     tail = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)[SuperBlockStruct.sizeof() :]
     if any(tail):

@@ -340,8 +340,14 @@ class _Member:
     # -- the server --------------------------------------------------------------------------------------------------
 
     def _make_fences(self, nursery: trio.Nursery) -> FenceRequests:
+        key = self._volume.key if self._options.local_fencing else None
         self._fences = FenceRequests(
-            nursery, self._log, fencer=self._fencer, daemon_runs=daemon.is_running, on_change=self._on_fences
+            nursery,
+            self._log,
+            fencer=self._fencer,
+            fence_by_device=None if key is None else partial(key.fence, self._slot),
+            daemon_runs=daemon.is_running,
+            on_change=self._on_fences,
         )
         return self._fences
 

@@ -53,7 +53,7 @@ def new_super_block(old: SuperBlock, report: Report, fields: Mapping[str, Any]) 
     raw = old.raw.copy()
     raw.hdr = old.raw.hdr.copy()
     raw.hdr.seq += 1
-    raw.flags = int(SuperFlag.IS_META_BDEV)
+    raw.flags = int(raw.flags & SuperFlag.RESERVATIONS | SuperFlag.IS_META_BDEV)
     for finding in report.findings():
         if finding.kind is Kind.INODE_COUNT:
             raw.inode_count = (raw.inode_count + finding.details["found"] - finding.details["stored"]) % 2**64
@@ -129,5 +129,5 @@ def new_data_super_block(meta: Device, data: Device, new: SuperBlock) -> bytes |
     if not report.counts:
         return None
     raw = new.raw.copy()
-    raw.flags = 0
+    raw.flags = int(raw.flags & SuperFlag.RESERVATIONS)
     return SuperBlock(raw).build()

@@ -77,6 +77,7 @@ class NewVolume:
     slots: addresses of the quorum slots
     zone_blocks: option data_alloc_zone_blocks, or 0
     root_owner: user and group ID of the root directory
+    uses_reservations: see `SuperBlock.uses_reservations`
     """
 
     fsid: int
@@ -88,6 +89,7 @@ class NewVolume:
     slots: Mapping[int, SlotAddress]
     zone_blocks: int = 0
     root_owner: tuple[int, int] = (0, 0)
+    uses_reservations: bool = False
 
     @property
     def quorum_config(self) -> QuorumConfig:
@@ -105,11 +107,12 @@ class NewVolume:
             "first_nr": _LIST_LENGTH,
             "flags": 0,
         }
+        flags = SuperFlag.RESERVATIONS if self.uses_reservations else 0
         fields = {
             "hdr": header,
             "id": 0,
             "fmt_vers": self.fmt_vers,
-            "flags": SuperFlag.IS_META_BDEV if is_meta else 0,
+            "flags": flags | SuperFlag.IS_META_BDEV if is_meta else flags,
             "uuid": self.uuid,
             "seq": 1,
             "next_ino": FIRST_FREE_INO,

@@ -92,7 +92,7 @@ def rootless_super_block(found: Identity) -> SuperBlock:
         raw = SuperBlockStruct.parse(bytes(SMALL_BLOCK_SIZE))
         raw.hdr.update({"magic": int(Magic.SUPER), "fsid": found.fsid, "blkno": SUPER_BLKNO})
         raw.fmt_vers = FORMAT_VERSION_MAX
-    raw.flags = int(SuperFlag.IS_META_BDEV)
+    raw.flags = int(raw.flags & SuperFlag.RESERVATIONS | SuperFlag.IS_META_BDEV)
     end = raw.total_meta_blocks * LARGE_BLOCK_SIZE
     # The device may be the whole of a single device, whose data part is given through a mapping.
     if found.meta.reaches(end) and _readable(found.meta.part(end)) is None:

@@ -7,6 +7,7 @@ import ctypes
 import errno
 import mmap
 import os
+import secrets
 import stat
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -14,9 +15,11 @@ from functools import partial
 from typing import Self, TypeVar
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.reservation_rules import ReservationError, Unit, Visitor
 from scoutfs.format.checksum import Buffer
 from scoutfs.storage.claims import ClaimRefused, Sharing, claim, hold
 from scoutfs.storage.lease import Lease
+from scoutfs.storage.logical_units import NoReservations
 from scoutfs.storage.system import SystemIO
 
 HUGE_PAGE = 2 << 20
@@ -238,6 +241,24 @@ class Device:
         """Try to hold the device exclusively, together with the other mounts of this host, see `is_held`."""
         self._file.hold()
 
+    def logical_unit(self) -> Unit:
+        """Return the persistent reservations of the whole device; raises NoReservations."""
+        return self._file.logical_unit()
+
+    @property
+    def visitor(self) -> Visitor | None:
+        """Key of a tool that has claimed a SCSI or NVMe device exclusively; it is removed when the device is closed."""
+        return self._file.visitor
+
+    @property
+    def io(self) -> SystemIO:
+        """System calls of the open file, which all of its parts share."""
+        return self._file._io
+
+    @io.setter
+    def io(self, io: SystemIO) -> None:
+        self._file._io = io
+
     def close(self) -> None:
         """Close the device and release its claim; idempotent."""
         self._file.close()
@@ -273,6 +294,7 @@ class _OpenFile:
         self._flags = os.O_RDWR if writable else os.O_RDONLY
         self._buffers = AlignedBuffers()
         self.descriptors: list[int] = []
+        self.visitor: Visitor | None = None
         try:
             self._fd = self._open_direct()
             self.status = io.stat(self._fd)
@@ -285,6 +307,11 @@ class _OpenFile:
             claimed = claim(io, path, self._fd, sharing, self.descriptors.append, is_block_device=is_block_device)
             self.is_held = claimed or not is_block_device
             self.known_size = io.size(self._fd)
+            if sharing is Sharing.EXCLUSIVE:
+                # if this fails and a key is needed, the first write says so
+                with contextlib.suppress(NoReservations, ReservationError):
+                    self.visitor = Visitor(secrets.randbits(64) or 1, self.logical_unit())
+                    self.visitor.enter()
         except ClaimRefused as error:
             self.close()
             raise DeviceError(path, str(error), errno.EBUSY) from error
@@ -448,7 +475,12 @@ class _OpenFile:
             with contextlib.suppress(OSError):
                 self.is_held = hold(self._io, self.path, self._fd, self.descriptors.append)
 
+    def logical_unit(self) -> Unit:
+        return self._io.logical_unit(self._fd, self.path)
+
     def close(self) -> None:
+        if self.visitor is not None:
+            self.visitor.leave()
         while self.descriptors:
             try:
                 self._io.close(self.descriptors.pop())

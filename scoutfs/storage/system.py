@@ -12,8 +12,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from scoutfs.fencing.reservation_rules import Unit
 from scoutfs.format.checksum import Buffer
 from scoutfs.host import linux
+from scoutfs.storage.logical_units import logical_unit
 
 _BLKGETSIZE64 = 0x80081272
 _BLKFLSBUF = 0x1261
@@ -190,6 +192,10 @@ class SystemIO:
             finally:
                 self.close(device)
         return found
+
+    def logical_unit(self, fd: int, path: str) -> Unit:
+        """Return the persistent reservations of the open device `path`; raises NoReservations."""
+        return logical_unit(fd, path)
 
     def drop_cache(self, fd: int) -> None:
         """Invalidate the page cache of a block device or file."""

@@ -15,6 +15,7 @@ from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, Su
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import RESCAN, Device, DeviceError, DeviceTooSmall, VolumeSizes
 from scoutfs.storage.lease import Lease
+from scoutfs.storage.reservations import MountKey
 from scoutfs.storage.system import SystemIO
 
 SUPER_OFFSET = SUPER_BLKNO * SMALL_BLOCK_SIZE
@@ -43,6 +44,7 @@ class Volume(VolumeSizes):
     is_whole: False if the data device is missing, truncated, or not checked; see `damaged.open_readable`
     is_doubtful: result of `damaged.doubtful_blocks`
     is_unproven: see `Identity.is_unproven`
+    key: registration of a mount that writes to devices with persistent reservations; it is closed with the volume
     """
 
     def __init__(
@@ -63,6 +65,7 @@ class Volume(VolumeSizes):
         self.is_whole = is_whole
         self.is_doubtful: Callable[[int], bool] | None = None
         self.is_unproven = False
+        self.key: MountKey | None = None
 
     @classmethod
     def open(
@@ -204,7 +207,7 @@ class Volume(VolumeSizes):
     @property
     def descriptors(self) -> tuple[int, ...]:
         """Open file descriptors, which a forked child has to keep when it closes all others."""
-        return (*self.meta.descriptors, *self.data.descriptors)
+        return (*self.meta.descriptors, *self.data.descriptors, *(self.key.descriptors if self.key else ()))
 
     @property
     def is_held(self) -> bool:
@@ -220,6 +223,9 @@ class Volume(VolumeSizes):
         """Close both devices and release the claims on them; idempotent."""
         self.meta.close()
         self.data.close()
+        if self.key is not None:
+            self.key.close()
+            self.key = None
 
     def __enter__(self) -> Self:
         return self

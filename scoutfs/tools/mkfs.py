@@ -24,6 +24,7 @@ from scoutfs.storage.creation import DATA_BLOCKS_MIN, META_BLOCKS_MIN, NewVolume
 from scoutfs.storage.signatures import probe
 from scoutfs.tools.arguments import BadValue, Option, UsageError, parse_number, parse_size, run_command, scan
 from scoutfs.tools.contents import refuse_contents, running_mounts, wipe_signatures
+from scoutfs.tools.fencing_method import AUTO, DAEMON, RESERVATIONS, choose_method
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
 from scoutfs.tools.offline import parse_format_version
 from scoutfs.tools.quorum_slots import add_slot, check_slots, slot_lines, slot_warnings
@@ -58,6 +59,7 @@ _OPTIONS = (
     Option("format-version", "V", takes_value=True),
     Option("metadata-size", takes_value=True),
     Option("root-owner", takes_value=True),
+    Option("fencing", takes_value=True),
     Option("quiet", "q"),
     Option("json"),
     Option("version"),
@@ -84,6 +86,9 @@ Create a ScoutFS volume on one or two devices.  A device can be a block device o
   -z, --data-alloc-zone-blocks NR    size of the zones in which mounts allocate data, in 4 KiB blocks
   -V, --format-version 1|2           format version (default 2)
       --root-owner UID:GID           owner of the root directory (default 0:0)
+      --fencing METHOD               reservations: built in, by the persistent reservations of SCSI or
+                                     NVMe devices; daemon: by scoutfs-fenced, also for the kernel
+                                     module; auto (default): reservations if they work
   -q, --quiet                        print only errors and warnings
       --json                         print the result as JSON
   -h, --help                         print this help
@@ -113,6 +118,7 @@ class _Request:
     zone_blocks: int = 0
     fmt_vers: int = FORMAT_VERSION_MAX
     root_owner: tuple[int, int] | None = None
+    fencing: str = AUTO
     quiet: bool = False
     json: bool = False
     information: str = ""
@@ -184,6 +190,10 @@ def _take(request: _Request, name: str, value: str, program: str) -> None:
             request.fmt_vers = parse_format_version(value)
         case "root-owner":
             request.root_owner = _owner(value)
+        case "fencing":
+            if value not in (AUTO, RESERVATIONS, DAEMON):
+                raise BadValue(f"fencing '{value}' is not one of {AUTO}, {RESERVATIONS} and {DAEMON}")
+            request.fencing = value
         case "quiet":
             request.quiet = True
         case "json":
@@ -249,6 +259,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
         if request.root_owner is None and os.geteuid():
             text = "only root can write to this volume: its root directory can belong to you with --root-owner"
             warnings.append(f"warning: {text} {os.geteuid()}:{os.getegid()}")
+        method, note = choose_method(request.fencing, whole, request.slots, force=request.force)
         if request.force:
             warnings += [f"warning: {line}" for line in running_mounts(meta)]
             for device in whole:
@@ -263,6 +274,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             request.slots,
             request.zone_blocks,
             request.root_owner or (0, 0),
+            method == RESERVATIONS,
         )
         write_volume(meta, data, new)
         if request.force:
@@ -273,6 +285,8 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             print(json_line(_as_json(new, meta, data)), end="")
         elif not request.quiet:
             print(_summary(new, meta, data))
+        if note:
+            request.note(note)
 
 
 def _identity(environment: Mapping[str, str]) -> tuple[int, uuid.UUID, int]:
@@ -428,6 +442,7 @@ def _as_json(new: NewVolume, meta: Device, data: Device) -> dict[str, Any]:
         "total_meta_blocks": new.meta_blocks,
         "total_data_blocks": new.data_blocks,
         "data_alloc_zone_blocks": new.zone_blocks,
+        "fencing": RESERVATIONS if new.uses_reservations else DAEMON,
         "quorum_config_version": new.quorum_config.version,
         "slots": [{"slot": nr} | json_address(address) for nr, address in sorted(new.slots.items())],
     }

@@ -13,6 +13,7 @@ from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.identity import intact_super_block, metadata_fsid
+from scoutfs.storage.reservations import is_image, require_reservations
 from scoutfs.storage.volume import SUPER_OFFSET, is_earlier_metadata, outdated_text
 from scoutfs.tools.arguments import Option, UsageError, scan
 from scoutfs.tools.contents import has_super_block, identify_for_writing, refuse_signatures
@@ -119,6 +120,8 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
                 raise ScoutfsError(f"{meta.path}: the volume is on one device, whose data part cannot be replaced")
             with open_device(request.paths[1], "data", io, read_only=request.check) as data:
                 _check_new(meta, data, super_block, request)
+                if super_block.uses_reservations and not is_image(meta):
+                    require_reservations([data], "use another device, or run 'scoutfs change-fencing daemon' first")
                 if not request.check:
                     data.write(SUPER_OFFSET, _data_super(super_block), durable=True)
                     print(_summary(meta, data, super_block))
@@ -154,7 +157,7 @@ def _data_super(super_block: SuperBlock) -> bytes:
     empty = SuperBlockStruct.parse(bytes(SMALL_BLOCK_SIZE))
     kept = {name: raw[name] for name in _KEPT}
     header = {**raw.hdr, "seq": 1}
-    fields = {**empty, **kept, "hdr": header, "flags": raw.flags & ~SuperFlag.IS_META_BDEV}
+    fields = {**empty, **kept, "hdr": header, "flags": raw.flags & ~int(SuperFlag.IS_META_BDEV)}
     return seal(build(SuperBlockStruct, fields, "super block"), SMALL_BLOCK_SIZE)
 
 

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 import trio
 import trio.testing
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import FenceOutcome, Verdict
 from scoutfs.fencing.requests import (
     FenceReason,
@@ -73,6 +74,23 @@ async def until(condition: Callable[[], object]) -> None:
     with trio.fail_after(20):
         while not condition():
             await trio.sleep(0.002)
+
+
+async def test_fencing_by_the_devices_is_repeated_and_proves_no_death(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scoutfs.fencing.requests._KEY_RETRY_INTERVAL", 0)
+    asked: list[int] = []
+
+    def fence(rid: int) -> None:
+        asked.append(rid)
+        if len(asked) < 3:
+            raise ScoutfsError("no path works")
+
+    published: list[tuple[FenceView, ...]] = []
+    async with trio.open_nursery() as nursery:
+        requests = FenceRequests(nursery, lambda *_: None, fence_by_device=fence, on_change=published.append)
+        requests.start(0xA1, "10.0.0.7", LEADER)
+    assert asked == [0xA1] * 3
+    assert [(view.fenced, view.dead) for (view,) in published] == [(False, False), (True, False)]
 
 
 # state of a request

@@ -403,6 +403,7 @@ def test_json(capsys):
         "total_meta_blocks": 1048576,
         "total_data_blocks": 16777216,
         "data_alloc_zone_blocks": 0,
+        "fencing": "daemon",
         "quorum_config_version": 1,
         "slots": [
             {"slot": 0, "address": "127.0.0.1", "port": 12345},

@@ -110,6 +110,19 @@ def test_a_member_warns_if_another_host_has_a_slot_and_no_fence_daemon_runs(imag
     assert warnings("quorum_slot_nr=1") == 1
 
 
+def test_a_member_finds_its_slot_by_its_address(images, tmp_path, monkeypatch):
+    def slot(*is_local: bool) -> int:
+        answers = iter(is_local)
+        monkeypatch.setattr(daemon, "is_local", lambda address: next(answers, False))
+        prepared = prepare(request(images, tmp_path, "quorum_slot_nr=auto"), lambda text: None)
+        prepared.volume.close()
+        return prepared.request.options.slot
+
+    assert (slot(False, True), slot()) == (1, -1)
+    with pytest.raises(ScoutfsError, match="the slots 0, 1 have addresses of this host"):
+        slot(True, True)
+
+
 def test_a_slot_that_does_not_exist(images, tmp_path):
     with pytest.raises(ScoutfsError, match="usable slots: 0,1,2"):
         prepare(request(images, tmp_path, "quorum_slot_nr=14"), silent)

@@ -1,0 +1,301 @@
+"""Rules for fencing by persistent reservations (docs/decisions/reservations.md).
+
+The module is pure: it reads no clock, writes no log, and reaches devices only through the `Unit` and `Records` objects
+that it is given.
+
+The devices are reserved as "write exclusive, all registrants", and each mount registers its rid as its key.  A device
+lets any host register, also a fenced one.  So a fence lasts only because of this order:
+
+    fencer:  record the key on the volume,  then remove it from the devices
+    mount:   stop all writes,  register,  then read the records,  then write again
+
+Either the mount finds its key in the records, or the removal comes after its registration.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Callable, MutableSequence, Sequence
+from dataclasses import dataclass
+from enum import Enum, IntEnum
+from typing import Protocol
+
+from scoutfs.errors import ScoutfsError
+
+_STANDING, _EPOCH = range(2)
+"""Indexes of the shared numbers of a mount: its `_Standing`, and the last epoch in which it has seen its key."""
+
+_PREEMPT_ATTEMPTS = 3
+
+
+class ReservationError(ScoutfsError):
+    """A device has refused a command, or did not get it (EIO).  A later attempt may succeed."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text, errno.EIO)
+
+
+class KeyRemoved(ScoutfsError):
+    """The mount was fenced, and must never write or register again (EBADE)."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text, errno.EBADE)
+
+
+class Reserved(Enum):
+    """Reservation of a device."""
+
+    NOT = "none"
+    FOR_REGISTRANTS = "write exclusive, all registrants"
+    OTHERWISE = "another type"
+
+
+@dataclass(frozen=True, slots=True)
+class UnitState:
+    """Reservation of a device, and its registered keys: one for each path of each host."""
+
+    reserved: Reserved
+    keys: tuple[int, ...]
+
+    def admits(self, key: int) -> bool:
+        """Return True if only registrants can write, and `key` is one of them."""
+        return self.reserved is Reserved.FOR_REGISTRANTS and key in self.keys
+
+
+@dataclass(frozen=True, slots=True)
+class Recorded:
+    """Contents of the fence records: the fenced keys, and a number that changes before each new reservation."""
+
+    fenced: frozenset[int]
+    epoch: int
+
+
+class Unit(Protocol):
+    """Logical unit or namespace, as this host reaches it.  All methods block, and raise ReservationError."""
+
+    name: str
+
+    def paths(self) -> frozenset[str]:
+        """Return the names of the paths that work at present."""
+
+    def read(self) -> UnitState:
+        """Return the present state."""
+
+    def register(self, path: str, key: int, *, replace: bool) -> None:
+        """Register `key` for a path; if that has a key already, this fails without `replace`."""
+
+    def unregister(self, path: str, key: int) -> None:
+        """Remove the registration of a path, which must have `key`.  The reservation ends with the last key."""
+
+    def reserve(self, key: int) -> None:
+        """Reserve the unit for all registrants, through any path that has `key`."""
+
+    def preempt(self, key: int, victim: int) -> None:
+        """Remove `victim` from all paths of all hosts and abort their commands, through any path that has `key`."""
+
+
+class Records(Protocol):
+    """Fence records of a volume.  All methods block; they raise ScoutfsError, KeyRemoved if the volume is gone."""
+
+    def read(self) -> Recorded:
+        """Return the present contents."""
+
+    def begin_epoch(self) -> None:
+        """Write another epoch durably."""
+
+
+class Registrant:
+    """Key of a mount on its devices.  The methods raise the errors of units and records.
+
+    units: in the same order on all hosts, so that the first one decides between two mounts that fence each other
+    shared: two numbers of 64 bits that all processes of the mount share, 0 at first
+    """
+
+    def __init__(self, key: int, units: Sequence[Unit], records: Records, shared: MutableSequence[int]) -> None:
+        self._key, self._units, self._records, self._shared = key, units, records, shared
+        self._registered: list[set[str]] = [set() for _ in units]
+
+    @property
+    def may_write(self) -> bool:
+        """False from the start of a registration until the records were read again, and for a fenced mount."""
+        return self._shared[_STANDING] == _Standing.VERIFIED
+
+    def join(self, is_dead: Callable[[int], bool]) -> None:
+        """Register for the first time, in place of the key of this host; no earlier mount of the host may be alive.
+
+        is_dead: returns True for the keys of such mounts; they are removed, also from paths that are down or renamed
+        """
+        self.mend()
+        for unit in self._units:
+            for key in filter(is_dead, set(unit.read().keys) - {self._key}):
+                remove_key(unit, self._key, key)
+
+    def is_in_order(self) -> bool:
+        """Return False if `mend` is needed; changes nothing on the devices."""
+        return self._is_admitted() and all(unit.paths() <= known for unit, known in zip(self._units, self._registered))
+
+    def mend(self, *, from_scratch: bool = False) -> None:
+        """Register on all paths that work, and reserve.  Raises KeyRemoved if the mount was fenced.
+
+        No write of the mount may be in flight or begin meanwhile.
+
+        from_scratch: unregister each path first.  Linux's SCSI target needs that after it has removed another key of
+            the same initiator.
+        """
+        if self._shared[_STANDING] == _Standing.FENCED:
+            raise KeyRemoved(f"{self._units[0].name}: this mount was fenced")
+        try:
+            self._check_not_removed()
+            self._shared[_STANDING] = _Standing.UNVERIFIED
+            self._registered = [self._register(unit, from_scratch) for unit in self._units]
+            self._read_unfenced()
+        except KeyRemoved:
+            self.leave()
+            raise
+        for unit in self._units:
+            if unit.read().reserved is Reserved.NOT:
+                # this tells mounts which look later that their keys were lost, and not removed
+                self._records.begin_epoch()
+                unit.reserve(self._key)
+        self._shared[_STANDING] = _Standing.VERIFIED
+        if not self._is_admitted():
+            raise ReservationError(f"{self._units[0].name}: the key or the reservation of this mount did not last")
+
+    def fence(self, victim: int, record: Callable[[int], None]) -> None:
+        """Return when `victim` cannot write to any device, and cannot register again.
+
+        record: adds a key to the fence records durably
+        """
+        record(victim)
+        for unit in self._units:
+            remove_key(unit, self._key, victim)
+
+    def leave(self) -> None:
+        """Remove the key from all paths for good, as far as the devices answer."""
+        self._shared[_STANDING] = _Standing.FENCED
+        for unit in self._units:
+            withdraw_key(unit, self._key)
+
+    def _is_admitted(self) -> bool:
+        try:
+            epoch = self._records.read().epoch
+        except KeyRemoved:
+            return False
+        if not self.may_write or not all(unit.read().admits(self._key) for unit in self._units):
+            return False
+        self._shared[_EPOCH] = epoch
+        return True
+
+    def _check_not_removed(self) -> None:
+        """Raise KeyRemoved if the key is recorded, or is missing although the device has not lost its reservation."""
+        states = [unit.read() for unit in self._units]
+        epoch = self._read_unfenced().epoch
+        for unit, state in zip(self._units, states):
+            if state.reserved is Reserved.OTHERWISE:
+                raise ReservationError(reserved_otherwise(unit.name))
+            is_missing = state.reserved is Reserved.FOR_REGISTRANTS and self._key not in state.keys
+            if is_missing and self.may_write and epoch == self._shared[_EPOCH]:
+                raise KeyRemoved(f"{unit.name}: another host has removed the key of this mount")
+
+    def _read_unfenced(self) -> Recorded:
+        recorded = self._records.read()
+        if self._key in recorded.fenced:
+            raise KeyRemoved(f"{self._units[0].name}: another host has fenced this mount")
+        return recorded
+
+    def _register(self, unit: Unit, from_scratch: bool) -> set[str]:
+        """Return the paths that have the key now; raises ReservationError if there is none."""
+        registered, failure = set(), ReservationError(f"{unit.name}: no path works")
+        for path in sorted(unit.paths()):
+            try:
+                unit.register(path, self._key, replace=True)
+                if from_scratch:
+                    unit.unregister(path, self._key)
+                    unit.register(path, self._key, replace=True)
+                registered.add(path)
+            except ReservationError as error:
+                failure = error
+        if not registered:
+            raise failure
+        return registered
+
+
+class Visitor:
+    """Key of a tool that writes to a device of an unmounted volume.  The methods raise ReservationError."""
+
+    def __init__(self, key: int, unit: Unit) -> None:
+        self.key, self.unit = key, unit
+        self._is_registered = False
+
+    def enter(self) -> None:
+        """Register if crashed mounts have left a reservation.  A key that this host has already is kept."""
+        if self.unit.read().reserved is Reserved.FOR_REGISTRANTS:
+            self._is_registered = True
+            for path in sorted(self.unit.paths()):
+                with contextlib.suppress(ReservationError):
+                    self.unit.register(path, self.key, replace=False)
+
+    def exclude_others(self, record: Callable[[int], None] = lambda key: None) -> None:
+        """Reserve the device until `leave`, and fence all other keys; `record` is that of `Registrant.fence`."""
+        self._is_registered = True
+        for path in sorted(self.unit.paths()):
+            self.unit.register(path, self.key, replace=True)
+        self.unit.reserve(self.key)
+        for key in set(self.unit.read().keys) - {self.key}:
+            record(key)
+            remove_key(self.unit, self.key, key)
+        if not self.unit.read().admits(self.key):
+            raise ReservationError(f"{self.unit.name}: the device accepts a reservation, but does not keep it")
+
+    def leave(self) -> None:
+        """Remove the key, as far as the device answers."""
+        if self._is_registered:
+            self._is_registered = False
+            withdraw_key(self.unit, self.key)
+
+
+def remove_key(unit: Unit, key: int, victim: int) -> None:
+    """Return when the unit is seen to admit `key` and not `victim`; raises ReservationError.
+
+    The state decides, not the result of the command: that is the same conflict if the victim has no key, and if the
+    caller has none.
+    """
+    reason = "it registers again"
+    for attempt in range(_PREEMPT_ATTEMPTS + 1):
+        state = unit.read()
+        if not state.admits(key):
+            raise ReservationError(f"{unit.name}: the own key or the reservation is missing")
+        if victim not in state.keys:
+            return
+        if attempt < _PREEMPT_ATTEMPTS:
+            try:
+                unit.preempt(key, victim)
+            except ReservationError as error:
+                reason = str(error)
+    raise ReservationError(f"{unit.name}: cannot remove the key {victim:#x}: {reason}")
+
+
+def withdraw_key(unit: Unit, key: int) -> None:
+    """Remove the own `key` from all paths, as far as the unit answers."""
+    with contextlib.suppress(ReservationError):
+        paths, registered = unit.paths(), unit.read().keys.count(key)
+        if registered > len(paths):
+            # the only way to reach the paths that are down
+            with contextlib.suppress(ReservationError):
+                unit.preempt(key, key)
+        for path in sorted(paths) if registered else ():
+            with contextlib.suppress(ReservationError):
+                unit.unregister(path, key)
+
+
+def reserved_otherwise(name: str) -> str:
+    """Return the message for a device with a reservation that is not of ScoutFS."""
+    text = "another program has reserved the device, such as fence_scsi: see 'sg_persist --read-full-status'"
+    return f"{name}: {text}, stop that program, and remove its reservation with 'sg_persist --out --clear'"
+
+
+class _Standing(IntEnum):
+    UNVERIFIED = 0
+    VERIFIED = 1
+    FENCED = 2

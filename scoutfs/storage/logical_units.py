@@ -1,0 +1,242 @@
+"""Persistent reservations of SCSI and NVMe devices, through the ioctls of Linux (linux/pr.h).
+
+Linux 6.1 has no ioctl that reads keys, so the state is read with a command of the device.  On a multipath device, each
+path gets its own commands: the device mapper fails a registration, and removes all others, if one path is down.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import fcntl
+import os
+import stat
+import struct
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TypeVar
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.reservation_rules import ReservationError, Reserved, UnitState
+
+_IOC_PR_REGISTER = 0x401870C8
+_IOC_PR_RESERVE = 0x401070C9
+_IOC_PR_PREEMPT_ABORT = 0x401870CC
+_IGNORE_KEY = 1
+_ALL_REGISTRANTS = 5
+"""The type "write exclusive, all registrants" for Linux and for NVMe."""
+
+_SG_IO = 0x2285
+_SG_HEADER = struct.Struct("@iiBBHIPPPIIiPBBBBHHiII0P")
+_SG_FROM_DEVICE = -3
+_PERSISTENT_RESERVE_IN, _READ_KEYS, _READ_RESERVATION = 0x5E, 0, 1
+_SCSI_ALL_REGISTRANTS = 7
+
+_NVME_IOCTL_ID = 0x4E40
+_NVME_IOCTL_IO_CMD = 0xC0484E43
+_NVME_COMMAND = struct.Struct("=BBH3I2Q10I")
+_NVME_REGISTER, _NVME_REPORT, _NVME_UNREGISTER = 0x0D, 0x0E, 1
+
+_ANSWER_SIZE = 8192
+_TIMEOUT_MS = 10_000
+
+_ATTEMPTS = 5
+"""A device fails one command for each unit attention that it has to report."""
+
+_Result = TypeVar("_Result")
+
+
+class NoReservations(ScoutfsError):
+    """A device is of a kind that has no persistent reservations of its own (EOPNOTSUPP)."""
+
+    def __init__(self, path: str, reason: str) -> None:
+        super().__init__(f"{path} {reason}", errno.EOPNOTSUPP)
+
+
+def logical_unit(fd: int, path: str) -> LogicalUnit:
+    """Return the unit behind the open device `path`, without a command to it.  Raises NoReservations."""
+    status = os.fstat(fd)
+    if not stat.S_ISBLK(status.st_mode):
+        raise NoReservations(path, "is a file")
+    return unit_in(Path(f"/sys/dev/block/{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"), fd, path)
+
+
+def unit_in(directory: Path, fd: int, path: str) -> LogicalUnit:
+    """Return the unit of the block device with this directory in sysfs.  Raises NoReservations."""
+    whole = "and a reservation covers the whole device"
+    if (directory / "partition").exists():
+        raise NoReservations(path, f"is a partition, {whole}")
+    # of the targets of the device mapper, only multipath has queues
+    is_multipath = (directory / "dm").exists() and (directory / "mq").exists()
+    if not is_multipath and any((directory / "slaves").glob("*")):
+        raise NoReservations(path, f"is a logical volume or another mapping, {whole}")
+    if not is_multipath and not _is_nvme(directory) and not (directory / "device/scsi_disk").exists():
+        raise NoReservations(path, "is neither a SCSI nor an NVMe device")
+    return LogicalUnit(path, fd, directory, is_multipath=is_multipath)
+
+
+class LogicalUnit:
+    """SCSI logical unit or NVMe namespace; see `reservation_rules.Unit` for the methods.  Thread-safe."""
+
+    def __init__(self, name: str, fd: int, directory: Path, *, is_multipath: bool) -> None:
+        self.name = name
+        self._fd, self._directory, self._is_multipath = fd, directory, is_multipath
+
+    def paths(self) -> frozenset[str]:
+        """Return the names in /dev of the paths that work.  A command to any other would block."""
+        if not self._is_multipath:
+            return frozenset({self._directory.resolve().name})
+        found = set()
+        for path in (self._directory / "slaves").glob("*"):
+            with contextlib.suppress(OSError):
+                if (path / "device/state").read_text().strip() in ("running", "live"):
+                    found.add(path.name)
+        return frozenset(found)
+
+    def read(self) -> UnitState:
+        """Return the present state."""
+        return self._on_any_path("reading its reservation", lambda port: port.read())
+
+    def register(self, path: str, key: int, *, replace: bool) -> None:
+        """Register `key` for a path, and ask the device to keep all keys through a loss of power."""
+        self._on_path(path, "registering a key", lambda port: port.register(key, replace=replace))
+
+    def unregister(self, path: str, key: int) -> None:
+        """Remove the registration of a path."""
+        self._on_path(path, "removing a key", lambda port: port.unregister(key))
+
+    def reserve(self, key: int) -> None:
+        """Reserve the unit for all registrants."""
+        argument = struct.pack("=QII", key, _ALL_REGISTRANTS, 0)
+        self._on_any_path("reserving it", lambda port: port.control(_IOC_PR_RESERVE, argument))
+
+    def preempt(self, key: int, victim: int) -> None:
+        """Remove `victim` from all paths of all hosts, and abort their commands."""
+        argument = struct.pack("=QQII", key, victim, _ALL_REGISTRANTS, 0)
+        self._on_any_path("preempting a key", lambda port: port.control(_IOC_PR_PREEMPT_ABORT, argument))
+
+    def _on_any_path(self, doing: str, command: Callable[[_Port], _Result]) -> _Result:
+        failure = ReservationError(f"{self.name}: {doing}: no path works")
+        for path in sorted(self.paths()):
+            try:
+                return self._on_path(path, doing, command)
+            except ReservationError as error:
+                failure = error
+        raise failure
+
+    def _on_path(self, path: str, doing: str, command: Callable[[_Port], _Result]) -> _Result:
+        reason = ""
+        for _ in range(_ATTEMPTS):
+            try:
+                with self._port(path) as port:
+                    return command(port)
+            except OSError as error:
+                reason = error.strerror or str(error)
+                if path not in self.paths():
+                    break
+        raise ReservationError(f"{self.name}: {doing}{f' through {path}' if self._is_multipath else ''}: {reason}")
+
+    @contextlib.contextmanager
+    def _port(self, path: str) -> Iterator[_Port]:
+        if not self._is_multipath:
+            yield (_NvmePort if _is_nvme(self._directory) else _Port)(self._fd)
+            return
+        # not for writing: udev probes a device after each close of a writer
+        fd = os.open(f"/dev/{path}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            yield (_NvmePort if _is_nvme(self._directory / "slaves" / path) else _Port)(fd)
+        finally:
+            os.close(fd)
+
+
+def parse_scsi_state(keys: bytes, reservation: bytes) -> UnitState:
+    """Decode the data of READ KEYS and READ RESERVATION (SPC-4 §6.15).  Raises OSError if it is incomplete."""
+    length = int.from_bytes(keys[4:8], "big")
+    if length % 8 or 8 + length > len(keys):
+        raise OSError(errno.EOVERFLOW, "the list of keys is incomplete")
+    reserved = Reserved.NOT
+    if any(reservation[4:8]):
+        reserved = Reserved.FOR_REGISTRANTS if reservation[21] == _SCSI_ALL_REGISTRANTS else Reserved.OTHERWISE
+    return UnitState(reserved, struct.unpack_from(f">{length // 8}Q", keys, 8))
+
+
+def parse_nvme_state(report: bytes, *, is_extended: bool) -> UnitState:
+    """Decode the data of Reservation Report (NVMe 2.0 §7.5).  Raises OSError if it is incomplete."""
+    kind, count = struct.unpack_from("<BH", report, 4)
+    size, key_at = (64, 8) if is_extended else (24, 16)
+    if (count + 1) * size > len(report):
+        raise OSError(errno.EOVERFLOW, "the list of keys is incomplete")
+    keys = tuple(struct.unpack_from("<Q", report, (index + 1) * size + key_at)[0] for index in range(count))
+    return UnitState({0: Reserved.NOT, _ALL_REGISTRANTS: Reserved.FOR_REGISTRANTS}.get(kind, Reserved.OTHERWISE), keys)
+
+
+class _Port:
+    """Open path to a SCSI device.  The methods raise OSError."""
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+
+    def control(self, request: int, argument: bytes) -> bytes:
+        """Run an ioctl, and return its argument afterwards."""
+        buffer = bytearray(argument)
+        # a refusal is a positive result, whose meaning differs between kernels
+        if result := fcntl.ioctl(self._fd, request, buffer):
+            raise OSError(errno.EIO, f"the device has refused the command with the result {result:#x}")
+        return bytes(buffer)
+
+    def register(self, key: int, *, replace: bool) -> None:
+        self.control(_IOC_PR_REGISTER, struct.pack("=QQII", 0, key, _IGNORE_KEY if replace else 0, 0))
+
+    def unregister(self, key: int) -> None:
+        self.control(_IOC_PR_REGISTER, struct.pack("=QQII", key, 0, 0, 0))
+
+    def read(self) -> UnitState:
+        while True:
+            reservation, keys = self._reserve_in(_READ_RESERVATION), self._reserve_in(_READ_KEYS)
+            # the generation, which changes with the keys
+            if keys[:4] == reservation[:4]:
+                return parse_scsi_state(keys, reservation)
+
+    def _reserve_in(self, action: int) -> bytes:
+        command = ctypes.create_string_buffer(struct.pack(">BB5xHx", _PERSISTENT_RESERVE_IN, action, _ANSWER_SIZE))
+        data, sense = ctypes.create_string_buffer(_ANSWER_SIZE), ctypes.create_string_buffer(32)
+        sizes = (ord("S"), _SG_FROM_DEVICE, 10, len(sense), 0, len(data))
+        header = _SG_HEADER.pack(*sizes, *map(ctypes.addressof, (data, command, sense)), _TIMEOUT_MS, *[0] * 12)
+        status, _, _, _, host_status, driver_status = _SG_HEADER.unpack(self.control(_SG_IO, header))[13:19]
+        if status or host_status or driver_status:
+            codes = f"status {status:#x}, host status {host_status:#x}, sense data {sense.raw[:14].hex()}"
+            raise OSError(errno.EIO, f"the command has failed with {codes}")
+        return data.raw
+
+
+class _NvmePort(_Port):
+    """Open path to an NVMe namespace.  Linux's ioctl replaces a key only if it gets an old one, and removes none."""
+
+    def register(self, key: int, *, replace: bool) -> None:
+        try:
+            super().register(key, replace=False)
+        except OSError:
+            if not replace:
+                raise
+            self.control(_IOC_PR_REGISTER, struct.pack("=QQII", key, key, _IGNORE_KEY, 0))
+
+    def unregister(self, key: int) -> None:
+        self._command(_NVME_REGISTER, struct.pack("<QQ", key, 0), _NVME_UNREGISTER, 0)
+
+    def read(self) -> UnitState:
+        dwords = _ANSWER_SIZE // 4 - 1
+        # the size of the host identifier decides which form the controller accepts
+        with contextlib.suppress(OSError):
+            return parse_nvme_state(self._command(_NVME_REPORT, bytes(_ANSWER_SIZE), dwords, 1), is_extended=True)
+        return parse_nvme_state(self._command(_NVME_REPORT, bytes(_ANSWER_SIZE), dwords, 0), is_extended=False)
+
+    def _command(self, opcode: int, data: bytes, dword10: int, dword11: int) -> bytes:
+        buffer = ctypes.create_string_buffer(data, len(data))
+        head = (opcode, 0, 0, fcntl.ioctl(self._fd, _NVME_IOCTL_ID), 0, 0, 0, ctypes.addressof(buffer), 0, len(data))
+        self.control(_NVME_IOCTL_IO_CMD, _NVME_COMMAND.pack(*head, dword10, dword11, 0, 0, 0, 0, _TIMEOUT_MS, 0))
+        return buffer.raw
+
+
+def _is_nvme(directory: Path) -> bool:
+    return (directory / "nsid").exists()

@@ -1,0 +1,238 @@
+"""Persistent reservations of a mounted volume: the shell around `scoutfs.fencing.reservation_rules`."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import mmap
+import os
+import secrets
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterator, MutableSequence, Sequence
+from functools import partial
+from typing import Any, TypeVar, cast
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.reservation_rules import KeyRemoved, Recorded, Registrant, Reserved, Unit
+from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError
+from scoutfs.format.fence_records import EPOCH_INDEX, RECORDS_BLKNO, TOOLS_INDEX, RecordBlock
+from scoutfs.format.superblock import SuperBlock
+from scoutfs.host import linux
+from scoutfs.storage.device import Device
+from scoutfs.storage.logical_units import NoReservations
+from scoutfs.storage.system import SystemIO
+
+_WRITER_MARK = (1 << 62) + 2
+"""Offset of a byte beyond any device.  The mount whose key this host registers holds a lock on it."""
+
+_WRITES = frozenset({"pwrite", "pwritev", "discard", "flush"})
+
+_Result = TypeVar("_Result")
+
+
+def is_image(device: Device) -> bool:
+    """Return True for a regular file, and for a loop device of one."""
+    return device.place.startswith("file ")
+
+
+def distinct(meta: Device, data: Device) -> list[Device]:
+    """Return the devices of a volume: one, or two."""
+    return [meta] if meta.is_same_as(data) else [meta, data]
+
+
+def require_reservations(devices: Sequence[Device], remedy: str) -> list[Unit]:
+    """Return the units of the devices.  Raises ScoutfsError (EOPNOTSUPP) with `remedy` if one has no reservations."""
+    try:
+        return [device.logical_unit() for device in devices]
+    except NoReservations as error:
+        text = f"the volume is fenced by persistent reservations, but {error}: {remedy}"
+        raise ScoutfsError(text, errno.EOPNOTSUPP) from error
+
+
+def exclude_mounts(meta: Device, data: Device, fsid: int) -> None:
+    """Fence all mounts that have keys on the devices of a tool, if there are any.  Raises ScoutfsError."""
+    visitors = [device.visitor for device in distinct(meta, data) if device.visitor is not None]
+    for visitor in visitors:
+        if visitor.unit.read().reserved is Reserved.FOR_REGISTRANTS:
+            visitor.exclude_others(partial(FenceRecords(data, fsid).add, TOOLS_INDEX))
+
+
+class FenceRecords:
+    """Fence records on a data device, see `scoutfs.format.fence_records`.  The methods raise DeviceError."""
+
+    def __init__(self, data: Device, fsid: int) -> None:
+        self._data, self._fsid = data, fsid
+        self._adding = threading.Lock()
+
+    def read(self) -> Recorded:
+        """Return the contents; raises KeyRemoved if the device has another volume now."""
+        raw = self._data.read(SUPER_BLKNO * SMALL_BLOCK_SIZE, (EPOCH_INDEX + 2) * SMALL_BLOCK_SIZE)
+        first, *others = (raw[at : at + SMALL_BLOCK_SIZE] for at in range(0, len(raw), SMALL_BLOCK_SIZE))
+        with contextlib.suppress(BlockError):
+            if SuperBlock.parse(first).fsid != self._fsid:
+                raise KeyRemoved(f"{self._data.path}: another volume was made on the device")
+        *rings, epoch = (RecordBlock.parse(block, self._fsid) for block in others)
+        return Recorded(frozenset(key for ring in rings for key in ring.keys), epoch.count)
+
+    def add(self, index: int, key: int) -> None:
+        """Record `key` durably in the block of a quorum slot, or in `TOOLS_INDEX`."""
+        with self._adding:
+            old = self._data.read((RECORDS_BLKNO + index) * SMALL_BLOCK_SIZE, SMALL_BLOCK_SIZE)
+            self._write(index, RecordBlock.parse(old, self._fsid).with_key(key))
+
+    def begin_epoch(self) -> None:
+        """Write another epoch durably."""
+        self._write(EPOCH_INDEX, RecordBlock(self._fsid, secrets.randbits(64)))
+
+    def _write(self, index: int, block: RecordBlock) -> None:
+        self._data.write((RECORDS_BLKNO + index) * SMALL_BLOCK_SIZE, block.build(), durable=True)
+
+
+class MountKey:
+    """Key of a mount on its devices, shared with the processes that the mount forks later.  Thread-safe.
+
+    The methods block, and raise ScoutfsError: KeyRemoved if the mount was fenced.
+
+    units: those of the devices, see `require_reservations`
+    """
+
+    def __init__(self, meta: Device, data: Device, units: Sequence[Unit], *, fsid: int, rid: int) -> None:
+        self._devices, self._rid = distinct(meta, data), rid
+        # not the open file of the mount, whose writes wait for a mended key and for a lease
+        self._own_data = Device.open(data.path, writable=True, start=data.start, io=data.io)
+        self._records = FenceRecords(self._own_data, fsid)
+        shared = cast("MutableSequence[int]", memoryview(mmap.mmap(-1, 16)).cast("Q"))
+        self._registrant = Registrant(rid, units, self._records, shared)
+        self._writes = _ProcessesLock()
+
+    @staticmethod
+    def claim_host(meta: Device, data: Device) -> bool:
+        """Return True if no other mount of this host can write to the devices, from now until they are closed.
+
+        A key belongs to a host and not to a process, so a new key would admit the writes of an earlier mount too.
+        """
+        for device in distinct(meta, data):
+            try:
+                device.io.lock_bytes(device.descriptors[0], _WRITER_MARK, 1, exclusive=True)
+            except BlockingIOError:
+                return False
+            # a mount in another container has other device nodes, but then it holds the device
+            device.hold()
+        return meta.is_held and data.is_held
+
+    @property
+    def descriptors(self) -> tuple[int, ...]:
+        """Open file descriptors, which a forked child has to keep when it closes all others."""
+        return (*self._own_data.descriptors, self._writes.fd)
+
+    def join(self, is_dead: Callable[[int], bool]) -> None:
+        """Register after `claim_host`, see `Registrant.join`.  From now on, refused writes mend the registration."""
+        try:
+            self._registrant.join(is_dead)
+        except ScoutfsError:
+            self._registrant.leave()
+            raise
+        for device in self._devices:
+            device.io = cast("SystemIO", _KeyedIO(device.io, self._system_call))
+
+    def keep(self) -> bool:
+        """Check the key and the reservation; return True if they had to be mended."""
+        if self._registrant.is_in_order():
+            return False
+        self._mend(from_scratch=False)
+        return True
+
+    def fence(self, slot: int, victim: int) -> None:
+        """Return when the mount `victim` can never write again; only the leader in `slot` may call this."""
+        if victim == self._rid:
+            raise ScoutfsError("it is this mount itself")
+        self.keep()
+        self._registrant.fence(victim, lambda key: self._write(partial(self._records.add, slot, key)))
+
+    def leave(self) -> None:
+        """Remove the key after the last write, as far as the devices answer; raises nothing."""
+        with contextlib.suppress(ScoutfsError), self._writes.held(fcntl.LOCK_EX):
+            self._registrant.leave()
+
+    def close(self) -> None:
+        """Close the descriptors; the key stays."""
+        self._own_data.close()
+        self._writes.close()
+
+    def _mend(self, *, from_scratch: bool) -> None:
+        with self._writes.held(fcntl.LOCK_EX):
+            self._registrant.mend(from_scratch=from_scratch)
+
+    def _write(self, write: Callable[[], _Result]) -> _Result:
+        """Run a write.  A reservation conflict may only mean that its path is new, or that the target was restarted."""
+        for from_scratch in (False, True, None):
+            try:
+                with self._writes.held(fcntl.LOCK_SH):
+                    if self._registrant.may_write:
+                        return write()
+            except (OSError, ScoutfsError) as error:
+                if error.errno != errno.EBADE:
+                    raise
+            if from_scratch is not None:
+                self._mend(from_scratch=from_scratch)
+        raise ScoutfsError("the device refuses writes although it has the key of this mount", errno.EIO)
+
+    def _system_call(self, write: Callable[[], _Result]) -> _Result:
+        """Run a system call that writes.  Raises OSError, with EBADE only if the mount was fenced."""
+        try:
+            return self._write(write)
+        except ScoutfsError as error:
+            raise OSError(errno.EBADE if isinstance(error, KeyRemoved) else errno.EIO, str(error)) from error
+
+
+class _KeyedIO:
+    """`SystemIO` whose writes pass through a function."""
+
+    def __init__(self, io: SystemIO, through: Callable[[Callable[[], Any]], Any]) -> None:
+        self._io, self._through = io, through
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self._io, name)
+        if name not in _WRITES:
+            return method
+        return lambda *arguments, **keywords: self._through(partial(method, *arguments, **keywords))
+
+
+class _ProcessesLock:
+    """Readers-writer lock for all threads of a process and of its children; the kernel releases it for a dead one."""
+
+    def __init__(self) -> None:
+        try:
+            self.fd = linux.memfd_create("scoutfs-writes")
+        except OSError as error:
+            raise _no_lock(error) from error
+        # a lock belongs to an open file, so each holder needs its own, and none of another process
+        self._idle: defaultdict[int, list[int]] = defaultdict(list)
+
+    @contextlib.contextmanager
+    def held(self, kind: int) -> Iterator[None]:
+        """Hold the lock as LOCK_SH or LOCK_EX; raises ScoutfsError if no file can be opened."""
+        idle = self._idle[os.getpid()]
+        try:
+            fd = idle.pop()
+        except IndexError:
+            try:
+                fd = os.open(f"/proc/self/fd/{self.fd}", os.O_RDONLY | os.O_CLOEXEC)
+            except OSError as error:
+                raise _no_lock(error) from error
+        try:
+            fcntl.flock(fd, kind)
+            yield
+        finally:
+            fcntl.flock(fd, fcntl.LOCK_UN)
+            idle.append(fd)
+
+    def close(self) -> None:
+        for fd in (*self._idle.pop(os.getpid(), ()), self.fd):
+            os.close(fd)
+
+
+def _no_lock(error: OSError) -> ScoutfsError:
+    return ScoutfsError(f"cannot open the lock of the writes: {error.strerror}", error.errno or errno.EIO)

@@ -1,0 +1,62 @@
+"""`scoutfs change-fencing`: switch of an unmounted volume between persistent reservations and the fence daemon."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+from typing import Any
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.format.superblock import SuperFlag
+from scoutfs.storage import SystemIO
+from scoutfs.storage.reservations import distinct, exclude_mounts
+from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.tools.fencing_method import DAEMON, RESERVATIONS, no_reservations, try_reservations
+from scoutfs.tools.fsck.devices import open_devices
+from scoutfs.tools.offline import changed_super, check_unused, is_dead_here, read_super
+
+_DESCRIPTION = """\
+Choose how the hosts of a volume that is not mounted are fenced: by the persistent reservations of its devices, or by
+scoutfs-fenced.  Mounts of the kernel module need the daemon."""
+
+_EXAMPLES = """\
+examples:
+  scoutfs change-fencing reservations /dev/meta /dev/data
+  scoutfs change-fencing --force daemon /dev/vg/snapshot-meta /dev/vg/snapshot-data"""
+
+
+def add_parser(subparsers: Any) -> None:
+    """Add the parser of the command."""
+    parser: argparse.ArgumentParser = subparsers.add_parser(
+        "change-fencing",
+        description=_DESCRIPTION,
+        epilog=_EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("method", choices=(RESERVATIONS, DAEMON), help="method of fencing")
+    parser.add_argument("device", metavar="DEVICE", help="device of the volume")
+    parser.add_argument("other", metavar="DEVICE", nargs="?", help="its second device, if it has two")
+    parser.add_argument("-f", "--force", action="store_true", help="ignore recorded mounts: for a copy of a volume")
+
+
+def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
+    """Run the command and return its exit status; raises ScoutfsError."""
+    with open_devices([args.device] if args.other is None else [args.device, args.other], io, writable=True) as found:
+        meta, data = found.meta, found.data
+        if data is None:
+            raise ScoutfsError(f"{meta.path}: this is a metadata device: give its data device as well", errno.EINVAL)
+        meta_super = read_super(meta, "meta")
+        data_super = read_super(data, "data", fsid=meta_super.fsid)
+        if not args.force:
+            check_unused(meta, meta_super, "change its fencing", is_dead_here)
+        exclude_mounts(meta, data, meta_super.fsid)
+        if args.method == RESERVATIONS and (obstacle := try_reservations(distinct(meta, data))):
+            raise no_reservations(obstacle)
+        flag = int(SuperFlag.RESERVATIONS)
+        # the metadata device decides, so it is written last
+        for device, old in ((data, data_super), (meta, meta_super)):
+            flags = old.raw.flags & ~flag | (flag if args.method == RESERVATIONS else 0)
+            device.write(SUPER_OFFSET, changed_super(old, {"flags": flags}), durable=True)
+    by = "persistent reservations" if args.method == RESERVATIONS else "scoutfs-fenced"
+    print(f"{meta.path}: the hosts of the volume are fenced by {by} now")
+    return 0

@@ -1,0 +1,78 @@
+"""Choice between persistent reservations and the fence daemon, for `mkfs.scoutfs` and `scoutfs change-fencing`."""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+from collections.abc import Mapping, Sequence
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.reservation_rules import ReservationError, Reserved, Visitor, reserved_otherwise
+from scoutfs.format.quorum import SlotAddress
+from scoutfs.storage import Device
+from scoutfs.storage.logical_units import NoReservations
+
+RESERVATIONS, DAEMON, AUTO = "reservations", "daemon", "auto"
+
+
+def choose_method(
+    wanted: str, devices: Sequence[Device], slots: Mapping[int, SlotAddress], *, force: bool
+) -> tuple[str, str]:
+    """Return the method for a new volume, and a note about it that may be empty.  Raises ScoutfsError.
+
+    The devices are claimed exclusively.  Mounts of an earlier volume lose their keys, which needs `force`.
+    """
+    for visitor in filter(None, (device.visitor for device in devices)):
+        if _has_mounts(visitor):
+            if not force:
+                text = "hosts have reserved the device: if none of them needs its contents, -f removes their keys"
+                raise ScoutfsError(f"{visitor.unit.name}: {text}", errno.EBUSY)
+            visitor.exclude_others()
+    if wanted == DAEMON:
+        return DAEMON, ""
+    addresses = [slot.address for slot in slots.values()]
+    is_local = any(ipaddress.IPv4Address(address).is_loopback for address in addresses)
+    if wanted == AUTO and (is_local or not all(device.is_block_device or device.visitor for device in devices)):
+        return DAEMON, ""
+    if len(set(addresses)) < len(addresses):
+        obstacle = "several quorum slots are on one host, which has only one key"
+    else:
+        obstacle = try_reservations(devices)
+    if not obstacle:
+        return (
+            RESERVATIONS,
+            "Fencing is built in, by persistent reservations. For the kernel module, use --fencing daemon.",
+        )
+    if wanted == RESERVATIONS:
+        raise no_reservations(obstacle)
+    remedy = "For several hosts, set up scoutfs-fenced(8), or use whole SCSI or NVMe devices with reservations."
+    return DAEMON, f"Fencing is not built in: {obstacle}. {remedy}"
+
+
+def try_reservations(devices: Sequence[Device]) -> str:
+    """Reserve exclusively claimed devices until they are closed; return why that is impossible, or an empty string."""
+    try:
+        for unit in [device.logical_unit() for device in devices]:
+            state = unit.read()
+            if state.keys and state.reserved is not Reserved.FOR_REGISTRANTS:
+                return reserved_otherwise(unit.name)
+        for visitor in filter(None, (device.visitor for device in devices)):
+            visitor.exclude_others()
+    except NoReservations as error:
+        return str(error)
+    except ReservationError as error:
+        return f"persistent reservations do not work on {error}"
+    return ""
+
+
+def no_reservations(obstacle: str) -> ScoutfsError:
+    """Return the error for a result of `try_reservations`."""
+    remedy = "use whole SCSI or NVMe devices with reservations, or fence with scoutfs-fenced(8)"
+    return ScoutfsError(f"cannot use reservations: {obstacle}: {remedy}", errno.EOPNOTSUPP)
+
+
+def _has_mounts(visitor: Visitor) -> bool:
+    try:
+        return visitor.unit.read().reserved is Reserved.FOR_REGISTRANTS
+    except ReservationError:
+        return False

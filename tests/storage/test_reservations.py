@@ -1,0 +1,435 @@
+"""Keys of mounts and tools against a model of SCSI's reservations; tests/hosts has a real target."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import errno
+import itertools
+import os
+import struct
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.reservation_rules import KeyRemoved, Reserved, UnitState
+from scoutfs.format.fence_records import KEYS_PER_BLOCK, RecordBlock
+from scoutfs.mount.options import parse_options
+from scoutfs.mount.session.device_key import check_key, needs_key
+from scoutfs.storage import DeviceError, Sharing, SystemIO, Volume, logical_units
+from scoutfs.storage.logical_units import NoReservations, parse_nvme_state, parse_scsi_state, unit_in
+from scoutfs.storage.reservations import MountKey
+from scoutfs.tools import change_fencing, change_quorum_config, fsck, mkfs
+from tests.reservation_model import Initiator, Target
+
+SLOTS = ["-Q", "0,192.0.2.1,6000", "-Q", "1,192.0.2.2,6000"]
+FREE_BLOCK = 1 << 20
+
+
+class Mount:
+    """The devices and the key of a mount."""
+
+    def __init__(self, storage: Storage, rid: int, *paths: str, dead: int = 0) -> None:
+        self.rid, self.host = rid, Initiator(storage.target, *paths)
+        self.volume = storage.open(self.host)
+        meta, data = self.volume.meta, self.volume.data
+        units = [meta.logical_unit(), data.logical_unit()]
+        self.key = self.volume.key = MountKey(meta, data, units, fsid=self.volume.fsid, rid=rid)
+        self.key.join(lambda key: key == dead)
+
+    def writes(self) -> list[bool]:
+        """Return for both devices if they take a write."""
+        return [self._writes(device.write) for device in (self.volume.meta, self.volume.data)]
+
+    def _writes(self, write: Callable[[int, bytes], None]) -> bool:
+        try:
+            write(FREE_BLOCK, bytes(4096))
+        except DeviceError as error:
+            self.errno = error.errno
+            return False
+        return True
+
+    def at_command(self, number: int, event: Callable[[], object]) -> list[int]:
+        """Run `event` before the command with this number from now on; the result gets an entry then."""
+        numbers, happened = itertools.count(), []
+
+        def before() -> None:
+            if next(numbers) == number:
+                happened.append(number)
+                event()
+
+        self.host.before = before
+        return happened
+
+
+class Storage:
+    """Two images behind a target."""
+
+    def __init__(self, directory: Path) -> None:
+        self.target, self.paths = Target(), [str(directory / "meta"), str(directory / "data")]
+        self._open = contextlib.ExitStack()
+        for path in self.paths:
+            Path(path).touch()
+            os.truncate(path, 1 << 30)
+
+    def mkfs(self, *options: str, io: SystemIO | None = None) -> int:
+        return mkfs.main(["-A", *SLOTS, *options, *self.paths], io=io or Initiator(self.target, "tool"))
+
+    def open(self, io: SystemIO | None = None) -> Volume:
+        # no claim: the hosts of the tests share their files
+        return self._open.enter_context(Volume.open(self.paths[1], self.paths[0], sharing=Sharing.NONE, io=io))
+
+    def reset(self) -> None:
+        self._open.close()
+        self.target.lose_keys()
+
+
+@pytest.fixture
+def blank(tmp_path: Path) -> Iterator[Storage]:
+    storage = Storage(tmp_path)
+    yield storage
+    storage.reset()
+
+
+@pytest.fixture
+def storage(blank: Storage) -> Storage:
+    assert blank.mkfs() == 0
+    return blank
+
+
+def fail() -> None:
+    raise OSError(errno.EIO, "no connection")
+
+
+def new_path(storage: Storage, mount: Mount) -> None:
+    mount.host.paths.append("new")
+
+
+def lost_keys(storage: Storage, mount: Mount) -> None:
+    storage.target.lose_keys()
+
+
+CAUSES = pytest.mark.parametrize("cause", [new_path, lost_keys])
+Cause = Callable[[Storage, Mount], None]
+
+
+def pairs(storage: Storage) -> Iterator[tuple[int, Mount, Mount]]:
+    """Yield 0, 1, 2 ... with two new mounts each."""
+    for number in itertools.count():
+        storage.reset()
+        yield number, Mount(storage, 2 * number + 1, "a"), Mount(storage, 2 * number + 2, "b1", "b2")
+
+
+# -- mounts ------------------------------------------------------------------------------------------------------------
+
+
+def test_a_fenced_mount_never_writes_or_registers_again(storage: Storage) -> None:
+    leader, victim = Mount(storage, 1, "a"), Mount(storage, 2, "b1", "b2")
+    assert victim.writes() == [True, True]
+    leader.key.fence(0, 2)
+    storage.target.lose_keys()
+    assert leader.key.keep()
+    assert victim.writes() == [False, False]
+    assert victim.errno == errno.EBADE
+    with pytest.raises(KeyRemoved):
+        victim.key.fence(1, 1)
+    assert storage.target.registered() == {1}
+    assert leader.writes() == [True, True]
+
+
+def test_a_key_that_was_removed_by_hand_stays_away(storage: Storage) -> None:
+    other, victim = Mount(storage, 1, "a"), Mount(storage, 2, "b")
+    other.volume.data.logical_unit().preempt(1, 2)
+    for _ in range(2):
+        with pytest.raises(KeyRemoved):
+            victim.key.keep()
+        assert victim.writes() == [False, False]
+        assert 2 not in storage.target.registered()
+        storage.target.lose_keys()
+
+
+@CAUSES
+@pytest.mark.parametrize("notices", [lambda mount: mount.key.keep(), Mount.writes], ids=["check", "write"])
+def test_a_healthy_mount_registers_again(storage: Storage, cause: Cause, notices: Callable[[Mount], object]) -> None:
+    first, second = Mount(storage, 1, "a"), Mount(storage, 2, "b")
+    assert not second.key.keep()
+    cause(storage, second)
+    first.key.keep()
+    assert notices(second) in (True, [True, True])
+    assert not second.key.keep()
+    for disk in storage.target.disks.values():
+        assert (disk.reserved, disk.keys) == (Reserved.FOR_REGISTRANTS, {"a": 1} | dict.fromkeys(second.host.paths, 2))
+
+
+@CAUSES
+def test_a_fence_at_any_moment_of_a_registration_lasts(storage: Storage, cause: Cause) -> None:
+    for number, leader, victim in pairs(storage):
+        cause(storage, victim)
+        happened = victim.at_command(number, partial(leader.key.fence, 0, victim.rid))
+        with contextlib.suppress(ScoutfsError):
+            victim.key.keep()
+        if not happened:
+            break
+        assert victim.writes() == [False, False]
+        assert storage.target.registered() == {leader.rid}
+    assert number > 10
+
+
+@CAUSES
+def test_a_registration_that_fails_after_a_fence_lets_no_write_pass(storage: Storage, cause: Cause) -> None:
+    rids = itertools.count(1)
+    for number, later in itertools.product(range(3, 10), range(2, 7)):
+        storage.reset()
+        leader, victim = Mount(storage, next(rids), "a"), Mount(storage, next(rids), "b")
+        cause(storage, victim)
+
+        def fence(leader: Mount = leader, victim: Mount = victim, later: int = later) -> None:
+            leader.key.fence(0, victim.rid)
+            victim.at_command(later, fail)
+
+        victim.at_command(number, fence)
+        with pytest.raises(ScoutfsError):
+            victim.key.keep()
+        victim.host.before = lambda: None
+        assert victim.writes() == [False, False]
+
+
+@CAUSES
+def test_a_registration_at_any_moment_of_a_fence_does_not_undo_it(storage: Storage, cause: Cause) -> None:
+    for number, leader, victim in pairs(storage):
+
+        def registers(victim: Mount = victim) -> None:
+            cause(storage, victim)
+            with contextlib.suppress(KeyRemoved):
+                victim.key.keep()
+
+        happened = leader.at_command(number, registers)
+        try:
+            leader.key.fence(0, victim.rid)
+        except ScoutfsError:
+            assert cause is lost_keys
+            leader.key.fence(0, victim.rid)
+        if not happened:
+            break
+        assert victim.writes() == [False, False]
+    assert number > 8
+
+
+def test_of_two_mounts_that_fence_each_other_only_one_succeeds(storage: Storage) -> None:
+    for number, first, second in pairs(storage):
+        winners: list[Mount] = []
+
+        def fence(mount: Mount, slot: int, victim: Mount, winners: list[Mount] = winners) -> None:
+            with contextlib.suppress(ScoutfsError):
+                mount.key.fence(slot, victim.rid)
+                winners.append(mount)
+
+        happened = first.at_command(number, partial(fence, second, 1, first))
+        fence(first, 0, second)
+        (winner,) = winners
+        assert storage.target.registered() == {winner.rid}
+        assert winner.writes() == [True, True]
+        if not happened:
+            break
+
+
+@CAUSES
+@pytest.mark.parametrize("event", ["failure", "loss"])
+def test_a_fault_at_any_moment_of_a_registration_passes(storage: Storage, cause: Cause, event: str) -> None:
+    for number, other, mount in pairs(storage):
+        cause(storage, mount)
+        happened = mount.at_command(number, fail if event == "failure" else storage.target.lose_keys)
+        with contextlib.suppress(ScoutfsError):
+            mount.key.keep()
+        if not happened:
+            break
+        other.key.keep()
+        assert mount.writes() == other.writes() == [True, True]
+
+
+def test_no_path_is_registered_while_another_process_writes(storage: Storage) -> None:
+    mount = Mount(storage, 1, "a")
+    (began, tell), (released, release) = os.pipe(), os.pipe()
+    if (pid := os.fork()) == 0:
+        mount.host.before = lambda: (os.write(tell, b"1"), os.read(released, 1))
+        mount.volume.data.write(FREE_BLOCK, bytes(4096))
+        os._exit(0)
+    os.read(began, 1)
+    mount.host.paths.append("new")
+    keeper = threading.Thread(target=mount.key.keep)
+    keeper.start()
+    while keeper.is_alive() and f" -> FLOCK  ADVISORY  WRITE {os.getpid()} " not in Path("/proc/locks").read_text():
+        keeper.join(0.01)
+    is_early = any("new" in disk.keys for disk in storage.target.disks.values())
+    os.write(release, b"1")
+    os.waitpid(pid, 0)
+    keeper.join()
+    for fd in (began, tell, released, release):
+        os.close(fd)
+    assert not is_early
+    assert all("new" in disk.keys for disk in storage.target.disks.values())
+
+
+def test_no_key_stays_on_a_path_that_is_down(storage: Storage) -> None:
+    Mount(storage, 1, "a")
+    Mount(storage, 2, "b1", "b2")
+    again = Mount(storage, 3, "b1", dead=2)
+    assert storage.target.registered() == {1, 3}
+    again.host.paths.append("b2")
+    again.key.keep()
+    again.host.paths.pop()
+    again.key.leave()
+    assert storage.target.registered() == {1}
+    assert again.writes() == [False, False]
+
+
+def test_a_host_has_one_mount_that_writes(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scoutfs.mount.session.device_key._CLOSING_TIMEOUT", 0)
+    first, second = (storage.open(Initiator(storage.target, "a")) for _ in range(2))
+    check_key(first, 0)
+    with pytest.raises(ScoutfsError, match="has only one key"):
+        check_key(second, 0)
+    first.close()
+    check_key(second, 0)
+
+
+def test_which_mounts_need_a_key(storage: Storage) -> None:
+    volume = storage.open(Initiator(storage.target, "a"))
+    options = ("rw", "ro,quorum_slot_nr=0", "ro", "ro,norecovery")
+    assert [needs_key(volume, parse_options(text)) for text in options] == [True, True, False, False]
+    assert not needs_key(storage.open(), parse_options("rw"))
+
+    class Virtual(SystemIO):
+        def place(self, fd: int) -> tuple[str, int]:
+            return "device 1", 0
+
+    with pytest.raises(ScoutfsError, match=r"fenced by persistent reservations, but .*change-fencing daemon"):
+        needs_key(storage.open(Virtual()), parse_options("rw"))
+
+
+def test_the_records_keep_the_latest_keys() -> None:
+    block = RecordBlock(7)
+    for key in range(1, KEYS_PER_BLOCK + 3):
+        block = block.with_key(key)
+    raw = block.build()
+    assert raw[:48] == b"SCFENCED" + struct.pack("<5Q", 7, 2, 510, 511, 3)
+    assert (len(raw), RecordBlock.parse(raw, 7), RecordBlock.parse(raw, 8)) == (4096, block, RecordBlock(8))
+
+
+# -- tools -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("options", "is_used", "said"),
+    [
+        ((), True, "Fencing is built in"),
+        (("--fencing", "daemon"), False, ""),
+        (("-Q", "2,127.0.0.1,6000"), False, ""),
+        (("-Q", "2,192.0.2.1,6001"), False, "several quorum slots are on one host"),
+    ],
+)
+def test_mkfs_decides(
+    blank: Storage, capsys: pytest.CaptureFixture[str], options: tuple[str, ...], is_used: bool, said: str
+) -> None:
+    assert blank.mkfs(*options) == 0
+    output = capsys.readouterr().out
+    assert (said in output, "Fencing" in output) == (True, bool(said))
+    assert blank.open().super.uses_reservations == is_used
+    assert blank.target.registered() == set()
+    assert fsck.main(["-n", *blank.paths]) == 0
+
+
+def test_mkfs_changes_nothing_if_reservations_are_impossible(
+    blank: Storage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert blank.mkfs("--fencing=reservations", io=SystemIO()) == 1
+    assert "is a file: use whole SCSI or NVMe devices" in capsys.readouterr().err
+    disk = blank.target.disks[os.stat(blank.paths[1]).st_ino]
+    disk.keys["tool"], disk.reserved = 9, Reserved.OTHERWISE
+    assert blank.mkfs("-f", "--fencing=reservations") == 1
+    assert "another program has reserved the device" in capsys.readouterr().err
+    disk.reserved = Reserved.FOR_REGISTRANTS
+    assert blank.mkfs() == 1
+    assert "-f removes their keys" in capsys.readouterr().err
+    assert disk.keys == {"tool": 9}
+    assert [os.stat(path).st_blocks for path in blank.paths] == [0, 0]
+
+
+def change(storage: Storage, method: str) -> int:
+    arguments = argparse.Namespace(method=method, device=storage.paths[1], other=storage.paths[0], force=False)
+    return change_fencing.run(arguments, Initiator(storage.target, "tool"))
+
+
+@pytest.mark.parametrize("tool", [lambda storage: storage.mkfs("-f"), lambda storage: change(storage, "daemon")])
+def test_a_tool_fences_a_forgotten_mount(storage: Storage, tool: Callable[[Storage], int]) -> None:
+    mount = Mount(storage, 1, "a")
+    assert tool(storage) == 0
+    with pytest.raises(KeyRemoved):
+        mount.key.keep()
+    assert storage.target.registered() == set()
+
+
+def test_the_method_survives_other_changes(storage: Storage) -> None:
+    Mount(storage, 1, "a")
+    assert change_quorum_config.main(["-F", *SLOTS, storage.paths[0]], io=Initiator(storage.target, "tool")) == 0
+    assert storage.target.registered() == {1}
+    with open(storage.paths[0], "r+b") as file:
+        os.pwrite(file.fileno(), bytes(4096), 0x10000)
+    assert fsck.main(["-y", "--offline", *storage.paths], io=Initiator(storage.target, "tool")) == 1
+    assert storage.target.registered() == set()
+    assert storage.open().super.uses_reservations
+    for method in ("daemon", "reservations"):
+        assert change(storage, method) == 0
+        assert storage.open().super.uses_reservations == (method == "reservations")
+
+
+# -- Linux -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("entries", "refusal"),
+    [
+        (["device/scsi_disk"], ""),
+        (["nsid"], ""),
+        (["dm", "mq", "slaves/sda"], ""),
+        (["partition"], "is a partition"),
+        (["dm", "slaves/sda"], "is a logical volume"),
+        (["mq", "loop"], "is neither"),
+    ],
+)
+def test_kinds_of_devices(tmp_path: Path, entries: list[str], refusal: str) -> None:
+    for entry in entries:
+        (tmp_path / entry).mkdir(parents=True)
+    with pytest.raises(NoReservations, match=refusal) if refusal else contextlib.nullcontext():
+        unit_in(tmp_path, -1, "disk")
+
+
+@pytest.mark.parametrize(("results", "succeeds"), [([0], True), ([2, 2, 0], True), ([0x118], False), ([0x18], False)])
+def test_only_zero_is_success(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, results: list[int], succeeds: bool
+) -> None:
+    (tmp_path / "device/scsi_disk").mkdir(parents=True)
+    answers = itertools.cycle(results)
+    monkeypatch.setattr(logical_units.fcntl, "ioctl", lambda *_: next(answers))
+    with contextlib.nullcontext() if succeeds else pytest.raises(ScoutfsError, match="refused the command"):
+        unit_in(tmp_path, -1, "disk").preempt(1, 2)
+
+
+def test_answers_of_devices() -> None:
+    keys = bytes.fromhex("00000005 00000010 0000000000000001 0123456789abcdef")
+    reservation = bytes.fromhex("00000005 00000010 0000000000000000 00000000 00 07 0000")
+    both = UnitState(Reserved.FOR_REGISTRANTS, (1, 0x0123456789ABCDEF))
+    assert parse_scsi_state(keys, reservation) == both
+    assert parse_scsi_state(keys, reservation[:21] + b"\x05\0\0").reserved is Reserved.OTHERWISE
+    assert parse_scsi_state(bytes(8), bytes(24)) == UnitState(Reserved.NOT, ())
+    with pytest.raises(OSError, match="incomplete"):
+        parse_scsi_state(keys[:-8], reservation)
+
+    head = bytes.fromhex("05000000 05 0200")
+    short = head.ljust(24, b"\0") + b"".join(struct.pack("<16xQ", key) for key in both.keys)
+    extended = head.ljust(64, b"\0") + b"".join(struct.pack("<8xQ48x", key) for key in both.keys)
+    assert parse_nvme_state(short, is_extended=False) == parse_nvme_state(extended, is_extended=True) == both
