@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test soak lint format bench install uninstall deb test-deb rpm clean
+.PHONY: help setup demo test soak lint format bench install uninstall deb test-deb test-hosts rpm clean
 
 PREFIX ?= /usr/local
 DESTDIR ?=
@@ -62,6 +62,9 @@ deb: ## Build a Debian package into dist/, for the release of this host
 
 test-deb: ## Install the Debian package in a new chroot, use a volume there, and purge it (root, some minutes)
 	@scripts/packages/test-deb
+
+test-hosts: $(ready) deb ## Follow the guide on three hosts with iSCSI, and break them (root, half an hour); ARGS="-k freeze" picks some
+	@scripts/test-hosts $(ARGS)
 
 rpm: ## Build an RPM package into dist/
 	@scripts/packages/rpm

@@ -16,6 +16,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
 from scoutfs.fencing.registration import Host, MountRecord, live_mounts
 from scoutfs.format.quorum import QuorumBlock
+from scoutfs.host.addresses import is_local
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.host.paths import mounts_directory
 from scoutfs.host.threads import start_thread
@@ -161,7 +162,7 @@ def check_not_a_copy(volume: Volume) -> None:
 def find_slot(volume: Volume, say: Callable[[str], None]) -> int:
     """Return the slot with an address of this host, or `NOT_A_MEMBER`.  Raises ScoutfsError if there are several."""
     slots = volume.super.quorum_config.slots
-    own = [slot for slot, address in sorted(slots.items()) if daemon.is_local(address.address)]
+    own = [slot for slot, address in sorted(slots.items()) if is_local(address.address)]
     if len(own) > 1:
         text = f"the slots {', '.join(map(str, own))} have addresses of this host: give the number of one"
         raise ScoutfsError(f"quorum_slot_nr=auto: {text}", errno.EINVAL)

@@ -113,7 +113,7 @@ def test_a_member_warns_if_another_host_has_a_slot_and_no_fence_daemon_runs(imag
 def test_a_member_finds_its_slot_by_its_address(images, tmp_path, monkeypatch):
     def slot(*is_local: bool) -> int:
         answers = iter(is_local)
-        monkeypatch.setattr(daemon, "is_local", lambda address: next(answers, False))
+        monkeypatch.setattr("scoutfs.mount.session.preflight.is_local", lambda address: next(answers, False))
         prepared = prepare(request(images, tmp_path, "quorum_slot_nr=auto"), lambda text: None)
         prepared.volume.close()
         return prepared.request.options.slot

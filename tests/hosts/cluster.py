@@ -1,0 +1,238 @@
+"""Three hosts and an iSCSI target, set up with the commands of the guide."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import re
+import shutil
+import socket
+import textwrap
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TypeVar
+
+from tests.hosts.guests import NETWORKS, Guest, eventually
+
+GUIDE = Path(__file__).parents[2] / "docs" / "user-guide.md"
+
+_WWNS = tuple(f"6001405{lun:08}{0:017}" for lun in range(3))
+"""Names that the target derives from the serial numbers of the devices."""
+
+_DEVICE_SIZE = 64 << 30
+
+_Result = TypeVar("_Result")
+
+
+def on_all(hosts: Iterable[Guest], action: Callable[[Guest], _Result]) -> list[_Result]:
+    """Run an action for several hosts at the same time."""
+    with ThreadPoolExecutor() as pool:
+        return list(pool.map(action, hosts))
+
+
+def guide_blocks() -> list[str]:
+    """Return the indented blocks of the section "Several hosts"."""
+    section = GUIDE.read_text().partition("\n### Several hosts\n")[2].partition("\n#")[0]
+    return [textwrap.dedent(block).strip() for block in re.findall(r"(?<=\n\n)(?: {4,}.*\n)+", section)]
+
+
+class Writer:
+    """Program on a host that writes and syncs files in a directory which all hosts share.
+
+    synced: names of the files whose fsync has returned
+    longest_pause: seconds between two of them
+    """
+
+    def __init__(self, host: Guest, prefix: str) -> None:
+        self.host = host
+        self.synced: list[str] = []
+        self.errors: list[str] = []
+        self.longest_pause = 0.0
+        self._connection = host.start(f"echo $BASHPID; exec guest-files write /mnt/shared {prefix}")
+        self._connection.settimeout(None)
+        self._prefix = prefix
+        self._pid = ""
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
+
+    def goes_on(self) -> None:
+        """Wait for a file that was begun after this call."""
+        count = len(self.synced)
+        eventually(f"{self.host} writes", lambda: len(self.synced) >= count + 2)
+
+    def fails(self) -> None:
+        """Wait for an I/O error."""
+        eventually(f"{self.host} gets EIO", lambda: any("Input/output error" in error for error in self.errors))
+
+    def stop(self) -> None:
+        """End the program, if its host still runs it."""
+        if self._reader.is_alive():
+            if self.host.is_on:
+                self.host.run(f"if grep -qs {self._prefix} /proc/{self._pid}/cmdline; then kill -9 {self._pid}; fi")
+            with contextlib.suppress(OSError):
+                self._connection.shutdown(socket.SHUT_RDWR)
+            self._reader.join()
+        self._connection.close()
+
+    def _read(self) -> None:
+        last = None
+        with contextlib.suppress(OSError), self._connection.makefile() as lines:
+            self._pid = lines.readline().strip()
+            for line in lines:
+                if line.startswith(self._prefix) and line.endswith("\n"):
+                    now = time.monotonic()
+                    self.longest_pause, last = max(self.longest_pause, now - (last or now)), now
+                    self.synced.append(line.strip())
+                else:
+                    self.errors.append(line.strip())
+
+
+class Cluster:
+    """The guests, whose disks and logs are in `directory`.
+
+    meta, data, spare: paths on the hosts of the devices of the volume, and of an unused one
+    """
+
+    def __init__(self, image: Path, directory: Path) -> None:
+        self._directory = directory
+        disks = [f"ubd{number}={directory}/lun{number}.img" for number in (1, 2, 3)]
+        self.target = Guest("target", 9, image, directory, ["mem=256M", "init=/usr/local/sbin/guest-target", *disks])
+        self.hosts = [
+            Guest(
+                f"host{n}", n, image, directory, ["mem=1G", f"systemd.hostname=host{n}", f"systemd.machine_id={n:032}"]
+            )
+            for n in (1, 2, 3)
+        ]
+        self.meta = self.data = self.spare = ""
+        self.is_multipath: bool | None = None
+        self._synced: list[str] = []
+        self._numbers = itertools.count()
+
+    def install(self, *, multipath: bool) -> None:
+        """Start all guests with new disks, and follow the guide."""
+        self.power_off()
+        self.is_multipath, self._synced = None, []
+        for path in self._directory.glob("*.cow"):
+            path.unlink()
+        for number in (1, 2, 3):
+            with (self._directory / f"lun{number}.img").open("wb") as disk:
+                disk.truncate(_DEVICE_SIZE)
+        for guest in (self.target, *self.hosts):
+            guest.connect(*NETWORKS)
+            guest.power_on()
+        prefix = "dm-uuid-mpath-3" if multipath else "wwn-0x"
+        self.meta, self.data, self.spare = (f"/dev/disk/by-id/{prefix}{wwn}" for wwn in _WWNS)
+        login, package, mkfs, fstab, mount, multipath_conf = (
+            block.replace("/dev/disk/by-id/META", self.meta).replace("/dev/disk/by-id/DATA", self.data)
+            for block in guide_blocks()
+        )
+        self.target.run("true")
+        if multipath:
+            service = "systemctl unmask multipathd.service multipathd.socket; systemctl start multipathd"
+            self.run_on_all(f"echo '{multipath_conf}' >/etc/multipath.conf; {service}")
+            login += "\n" + login.replace("10.1.0.9", "10.2.0.9").partition("\n")[2]
+        self.run_on_all(f"{login}\nudevadm wait {self.meta} {self.data}")
+        self.run_on_all(f"cd /packages; {package}")
+        assert self.hosts[0].run(mkfs).splitlines()[-1].startswith("Fencing is built in")
+        self.run_on_all(f"echo '{fstab}' >>/etc/fstab; sync; {mount}")
+        self.hosts[0].run("mkdir /mnt/shared; scoutfs sync /mnt")
+        self.is_multipath = multipath
+
+    def power_off(self) -> None:
+        """End all guests."""
+        for guest in (*self.hosts, self.target):
+            guest.power_off()
+
+    def run_on_all(self, script: str) -> list[str]:
+        """Run a script on all hosts at the same time."""
+        return on_all(self.hosts, lambda host: host.run(script))
+
+    def boot(self, *hosts: Guest) -> None:
+        """Power hosts on, and wait until systemd has mounted the volume."""
+        for host in hosts:
+            host.power_on()
+        on_all(hosts, lambda host: host.run("until [ -e /mnt/.scoutfs/rid ]; do sleep 1; done"))
+
+    def shut_down(self, host: Guest) -> float:
+        """Shut a host down; return the seconds that this took."""
+        start = time.monotonic()
+        host.start("systemctl poweroff").close()
+        eventually(f"{host} has shut down", lambda: not host.is_on)
+        return time.monotonic() - start
+
+    def restart_target(self, *, keep_keys: bool, outage: float = 0.0) -> None:
+        """Power the target off, and on again after `outage` seconds."""
+        self.target.power_off()
+        time.sleep(outage)
+        self.target.power_on(f"keep_keys={keep_keys:d}")
+        self.target.run("true")
+
+    def leader_first(self) -> list[Guest]:
+        """Return the hosts, the leader first."""
+        hosts = self.hosts
+
+        def leaders() -> list[Guest]:
+            found = [host for host in hosts if host.run("cat /mnt/.scoutfs/quorum/is_leader") == "1"]
+            return found if len(found) == 1 else []
+
+        (leader,) = eventually("one leader", leaders)
+        return [leader, *(host for host in hosts if host is not leader)]
+
+    def rid(self, host: Guest) -> int:
+        """Return the rid of the mount of a host."""
+        return int(host.run("cat /mnt/.scoutfs/rid"), 16)
+
+    def keys(self, host: Guest) -> list[int]:
+        """Return the keys as sg_persist on `host` lists them, once for each path; none if the devices differ."""
+        found = []
+        for device in (self.meta, self.data):
+            # the first command may only fetch a unit attention
+            status, text = host.attempt(
+                f"sg_turs -n 3 {device} || true; sg_persist -nk {device}; sg_persist -nr {device}"
+            )
+            is_reserved = status == 0 and "Write Exclusive, all registrants" in text
+            found.append(sorted(int(key, 16) for key in re.findall(r"^ +(0x\w+)$", text, re.MULTILINE) if is_reserved))
+        return found[0] if found[0] == found[1] else []
+
+    def has_keys_of(self, hosts: list[Guest]) -> None:
+        """Wait until the devices are reserved, and have the keys of these hosts on all paths, and no others."""
+        expected = sorted([self.rid(host) for host in hosts] * (2 if self.is_multipath else 1))
+        eventually(f"keys of {hosts}", lambda: self.keys(hosts[0]) == expected)
+
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[dict[Guest, Writer]]:
+        """Run a writer on each host, and print their longest pauses at the end."""
+        writers = {host: Writer(host, f"{host}-{next(self._numbers)}w") for host in self.hosts}
+        for writer in writers.values():
+            writer.goes_on()
+            writer.longest_pause = 0.0
+        yield writers
+        for writer in writers.values():
+            writer.stop()
+            self._synced += writer.synced
+        pauses = ", ".join(f"{host} {writer.longest_pause:.1f} s" for host, writer in writers.items())
+        print(f"\nlongest pauses: {pauses}")
+
+    def check_files(self) -> None:
+        """Check that every host reads all files that were ever synced, and writes."""
+        for host in self.hosts:
+            assert host.run(f"guest-files check /mnt/shared {' '.join(self._synced)}") == ""
+            host.run(f"dd if=/dev/zero of=/mnt/{host} count=1 conv=fsync")
+
+    def save_logs(self, name: str) -> None:
+        """Copy the journals of the running hosts to the directory."""
+        for host in self.hosts:
+            if host.is_on:
+                host.thaw()
+                journal = host.attempt("journalctl --no-pager -q -o short-precise -n 3000")[1]
+                (self._directory / f"{name}.{host}.journal").write_text(journal)
+
+
+def empty_directory(path: Path) -> Path:
+    """Return `path` as a new directory."""
+    shutil.rmtree(path, ignore_errors=True)
+    path.mkdir()
+    return path

@@ -1,0 +1,283 @@
+"""Faults of real hosts, as in the table of the guide.  `make test-hosts` runs them, and `make test` does not.
+
+Every scenario begins and ends with three mounted hosts, on which all files that were ever synced are intact.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.hosts.cluster import Cluster, Writer, empty_directory, on_all
+from tests.hosts.guests import Guest, eventually, make_networks
+
+pytestmark = pytest.mark.timeout(1800)
+
+ROLES = pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
+
+OUTAGE = 40.0
+"""Seconds of a fault that passes: longer than the timeouts of heartbeats and connections."""
+
+
+@pytest.fixture(scope="module")
+def guests() -> Iterator[Cluster]:
+    work = Path(os.environ["SCOUTFS_HOSTS_DIR"])
+    make_networks()
+    cluster = Cluster(work / "disk.img", empty_directory(work / "guests"))
+    try:
+        yield cluster
+    finally:
+        cluster.power_off()
+
+
+@pytest.fixture
+def cluster(guests: Cluster, request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    multipath = "multipath" in request.node.name
+    failures = request.session.testsfailed
+    try:
+        if guests.is_multipath is not multipath:
+            guests.install(multipath=multipath)
+        yield guests
+        if request.session.testsfailed == failures:
+            guests.is_multipath, installed = None, guests.is_multipath
+            guests.check_files()
+            guests.is_multipath = installed
+            guests.has_keys_of(guests.hosts)
+        else:
+            guests.is_multipath = None  # the next scenario installs again
+    finally:
+        guests.save_logs(request.node.name)
+
+
+def go_on(writers: dict[Guest, Writer], *, without: Guest | None = None) -> None:
+    """Wait until the writers have written again, none of which may have seen an error."""
+    for host, writer in writers.items():
+        if host is not without:
+            writer.goes_on()
+            assert writer.errors == []
+
+
+def can_write(cluster: Cluster, host: Guest) -> bool:
+    """Return True if the data device takes a write of the host, to a block that the format does not use."""
+    return host.attempt(f"dd if=/dev/zero of={cluster.data} bs=4K seek=63 count=1 oflag=direct")[0] == 0
+
+
+def ends_and_mounts_again(cluster: Cluster, writer: Writer) -> None:
+    """Check that a fenced mount has ended without a key, and do what the guide says."""
+    host = writer.host
+    writer.fails()
+    cluster.has_keys_of([other for other in cluster.hosts if other is not host])
+    assert not can_write(cluster, host)
+    writer.stop()
+    host.run("umount /mnt; mount /mnt")
+
+
+def test_set_up_needs_nothing_else(cluster: Cluster) -> None:
+    first = cluster.hosts[0]
+    cluster.has_keys_of(cluster.hosts)
+    assert first.attempt("systemctl is-active scoutfs-fenced")[1] == "inactive"
+    eventually("status is fine", lambda: first.attempt("scoutfs status")[0] == 0)
+    first.run("mount -o remount /mnt")
+
+    second_mount = f"mount -t scoutfs -o metadev_path={cluster.meta} {cluster.data} /srv"
+    assert "has only one key" in first.attempt(second_mount)[1]
+    first.run(f"{second_mount} -o ro,wait; ls /srv/shared; umount /srv")
+
+
+def test_tools_take_part(cluster: Cluster) -> None:
+    first, second, _ = cluster.hosts
+    spare, slot = cluster.spare, "-Q 0,10.0.0.2,23451"
+    mount = f"mount -t scoutfs -o quorum_slot_nr=auto,wait {spare} /srv"
+    assert "Fencing is built in" in second.run(f"mkfs.scoutfs -A {slot} {spare}")
+    assert "NO registered" in first.run(f"sg_persist -nk {spare}")
+
+    # a key that a crashed host has left, and a host without a key
+    register = f"sg_persist -no --register-ignore -S 0xdead {spare}; sg_persist -no --reserve -K 0xdead -T 7 {spare}"
+    second.run(register)
+    first.run(f"scoutfs change-quorum-config --offline {slot} {spare}")
+    assert "1 registered" in first.run(f"sg_turs -n 3 {spare} || true; sg_persist -nk {spare}")
+    first.run(f"scoutfs change-fencing daemon {spare}; scoutfs change-fencing reservations {spare}")
+    assert "NO registered" in first.run(f"sg_persist -nk {spare}")
+
+    # a repair and mkfs fence a mount that still runs
+    for tool in (f"fsck.scoutfs -y --offline {spare} || [ $? = 1 ]", f"mkfs.scoutfs -fA {slot} {spare}"):
+        second.run(f"{mount}; echo text >/srv/file; scoutfs sync /srv")
+        second.freeze()
+        first.run(tool)
+        second.thaw()
+        eventually("the mount ends", lambda: "Input/output error" in second.attempt("touch /srv/other")[1])
+        second.run("umount /srv")
+        assert "NO registered" in first.run(f"sg_persist -nk {spare}; fsck.scoutfs -n {spare}")
+        mend_fenced_mounts(cluster)
+
+    first.run(f"wipefs -a {spare}; echo , | sfdisk -q {spare}; udevadm wait {spare}-part1")
+    assert "is a partition" in first.run(f"mkfs.scoutfs -fA {slot} {spare}-part1")
+    assert "is a partition" in first.attempt(f"scoutfs change-fencing reservations {spare}-part1")[1]
+
+
+def mend_fenced_mounts(cluster: Cluster) -> None:
+    """Mount again on the hosts that were fenced."""
+    cluster.run_on_all("touch /mnt/shared || { umount /mnt; mount /mnt; }")
+
+
+@ROLES
+def test_power_off(cluster: Cluster, role: int) -> None:
+    lost = cluster.leader_first()[role]
+    with cluster.writing() as writers:
+        lost.power_off()
+        go_on(writers, without=lost)
+        cluster.has_keys_of([host for host in cluster.hosts if host is not lost])
+    cluster.boot(lost)
+
+
+def test_power_failure_of_all_hosts(cluster: Cluster) -> None:
+    with cluster.writing():
+        on_all(cluster.hosts, Guest.power_off)
+    cluster.boot(*cluster.hosts)
+
+
+@ROLES
+def test_freeze(cluster: Cluster, role: int) -> None:
+    frozen = cluster.leader_first()[role]
+    with cluster.writing() as writers:
+        frozen.freeze()
+        go_on(writers, without=frozen)
+        cluster.has_keys_of([host for host in cluster.hosts if host is not frozen])
+        frozen.thaw()
+        ends_and_mounts_again(cluster, writers[frozen])
+
+
+@ROLES
+@pytest.mark.parametrize("network", ["cluster", "path1"], ids=["network", "storage"])
+def test_cut(cluster: Cluster, network: str, role: int) -> None:
+    lost = cluster.leader_first()[role]
+    others = [host for host in cluster.hosts if host is not lost]
+    with cluster.writing() as writers:
+        rid = cluster.rid(lost)
+        lost.cut(network)
+        go_on(writers, without=lost)
+        # a host that loses its storage at a moment when it holds no lock need not be fenced
+        is_fenced = network == "cluster" or rid not in cluster.keys(others[0])
+        if is_fenced:
+            cluster.has_keys_of(others)
+        lost.connect(network)
+        if is_fenced:
+            ends_and_mounts_again(cluster, writers[lost])
+        else:
+            writers[lost].goes_on()
+
+
+def test_switch_restarts(cluster: Cluster) -> None:
+    with cluster.writing() as writers:
+        for host in cluster.hosts:
+            host.cut("cluster")
+        time.sleep(OUTAGE)
+        for host in cluster.hosts:
+            host.connect("cluster")
+        go_on(writers)
+
+
+@pytest.mark.parametrize("keep_keys", [1, 0], ids=["keys_kept", "keys_lost"])
+def test_target_restarts(cluster: Cluster, keep_keys: int) -> None:
+    with cluster.writing() as writers:
+        cluster.restart_target(keep_keys=bool(keep_keys), outage=OUTAGE)
+        go_on(writers)
+
+
+def test_fence_survives_the_loss_of_all_keys(cluster: Cluster) -> None:
+    *others, frozen = cluster.leader_first()
+    with cluster.writing() as writers:
+        frozen.freeze()
+        cluster.has_keys_of(others)
+        cluster.restart_target(keep_keys=False)
+        go_on(writers, without=frozen)
+        cluster.has_keys_of(others)
+        frozen.thaw()
+        ends_and_mounts_again(cluster, writers[frozen])
+
+
+def test_keys_are_cleared_or_removed_by_hand(cluster: Cluster) -> None:
+    leader, _, victim = cluster.leader_first()
+    with cluster.writing() as writers:
+        own = f"sg_turs -n 3 {cluster.data} || true; sg_persist -no -K {cluster.rid(leader):x} {cluster.data}"
+        leader.run(f"{own} --clear")
+        cluster.has_keys_of(cluster.hosts)
+        go_on(writers)
+
+        leader.run(f"{own} --preempt-abort -T 7 -S {cluster.rid(victim):x}")
+        ends_and_mounts_again(cluster, writers[victim])
+        go_on(writers, without=victim)
+
+
+@pytest.mark.parametrize("order", ["012", "102", "120", "together"])
+def test_shutdown(cluster: Cluster, order: str) -> None:
+    """The digits are the hosts in their order, with 0 for the leader; followers are alike."""
+    hosts = cluster.leader_first()
+    if order == "together":
+        seconds = on_all(hosts, cluster.shut_down)
+    else:
+        seconds, remaining = [], [hosts[int(digit)] for digit in order]
+        while remaining:
+            for host in remaining:
+                host.run(f"dd if=/dev/zero of=/mnt/{host} count=1 conv=fsync")
+            seconds.append(cluster.shut_down(remaining.pop(0)))
+    print(f"\nshutdowns: {', '.join(f'{value:.1f} s' for value in seconds)}")
+    assert (
+        cluster.target.run("cat /sys/kernel/config/target/core/*/lun[01]/pr/res_pr_registered_i_pts").count("None") == 2
+    )
+    cluster.boot(*hosts)
+    for log in cluster.run_on_all("journalctl -q -b -1 -t scoutfs -o cat"):
+        assert log.endswith("unmounted")
+
+
+def test_volume_is_clean(cluster: Cluster) -> None:
+    cluster.run_on_all("umount /mnt")
+    cluster.hosts[0].run(f"fsck.scoutfs -n {cluster.meta} {cluster.data}")
+    cluster.run_on_all("mount /mnt")
+
+
+def test_multipath_loses_each_path(cluster: Cluster) -> None:
+    with cluster.writing() as writers:
+        for path in ("path1", "path2"):
+            cluster.target.cut(path)
+            go_on(writers)
+            cluster.target.connect(path)
+            cluster.run_on_all("while multipath -ll | grep -E 'failed|faulty'; do sleep 1; done")
+
+
+def test_multipath_gets_a_new_path(cluster: Cluster) -> None:
+    host = cluster.leader_first()[0]
+    with cluster.writing() as writers:
+        # a new session is a path without a key; then it is the only one
+        host.run("iscsiadm -m node -p 10.1.0.9 --logout; iscsiadm -m node -p 10.1.0.9 --login")
+        host.run("until [ $(multipath -ll | grep -c 'active ready') = 6 ]; do sleep 1; done")
+        host.cut("path2")
+        go_on(writers)
+        host.connect("path2")
+        go_on(writers)
+        host.run("while multipath -ll | grep -E 'failed|faulty'; do sleep 1; done")
+    host.run("umount /mnt; mount /mnt")
+
+
+def test_multipath_fences_with_a_path_down(cluster: Cluster) -> None:
+    frozen, *others = cluster.leader_first()
+    with cluster.writing() as writers:
+        cluster.target.cut("path1")
+        go_on(writers)
+        frozen.freeze()
+        go_on(writers, without=frozen)
+        cluster.target.connect("path1")
+        cluster.has_keys_of(others)
+        frozen.thaw()
+        ends_and_mounts_again(cluster, writers[frozen])
+
+
+def test_multipath_reboot(cluster: Cluster) -> None:
+    host = cluster.leader_first()[1]
+    cluster.shut_down(host)
+    cluster.has_keys_of([other for other in cluster.hosts if other is not host])
+    cluster.boot(host)
