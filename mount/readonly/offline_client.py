@@ -50,5 +50,8 @@ class OfflineClient:
     async def farewell(self, hold_back: Callable[[str], None], /) -> None:
         """Return immediately: no server knows this mount."""
 
+    def end(self, reason: str) -> None:
+        """Do nothing: no fence concerns a mount without a cluster."""
+
     def abandon(self) -> None:
         """Do nothing: no task waits for this client."""

@@ -79,22 +79,23 @@ def register_key(volume: Volume, rid: int) -> None:
     volume.key.join(lambda key: fencer.look(key).dead)
 
 
-async def keep_key(key: MountKey, log: Log, end: Callable[[str], None]) -> None:
-    """Check and mend the key until the mount is fenced; then call `end` with the reason."""
+async def keep_key(key: MountKey, log: Log, ended: trio.Event, end: Callable[[str], None]) -> None:
+    """Check and mend the key until the mount has ended for good, then remove it.  Call `end` if it was fenced."""
     failure = ""
-    while True:
-        await trio.sleep(CHECK_INTERVAL)
+    while not ended.is_set():
         try:
             if await trio.to_thread.run_sync(key.keep, abandon_on_cancel=True):
                 log(logging.INFO, "registered the key again: a path is new, or a device has lost its reservation")
             failure = ""
         except KeyRemoved as error:
             end(str(error))
-            return
         except ScoutfsError as error:
             if not failure:
                 log(logging.WARNING, f"cannot check the key of this mount, retrying: {error}")
             failure = str(error)
+        with trio.move_on_after(CHECK_INTERVAL):
+            await ended.wait()
+    await trio.to_thread.run_sync(key.leave, abandon_on_cancel=True)
 
 
 def _units(volume: Volume) -> list[Unit]:

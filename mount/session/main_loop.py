@@ -104,6 +104,7 @@ class Client(Connection, RootsSource, Protocol):
     async def wait_usable(self) -> None: ...
     async def farewell(self, hold_back: Callable[[str], None], /) -> None: ...
     def leased(self, volume: Volume, /) -> Volume: ...
+    def end(self, reason: str, /) -> None: ...
     def abandon(self) -> None: ...
 
 
@@ -290,7 +291,7 @@ class RunningMount:
                 cache = None if self._writing is None else self._writing.cache
                 nursery.start_soon(invalidate_without_lease, renewals, self.operations, notifications, cache)
             if self._view.volume.key is not None:
-                nursery.start_soon(keep_key, self._view.volume.key, self._log, partial(self._log, logging.ERROR))
+                nursery.start_soon(keep_key, self._view.volume.key, self._log, self._client.ended, self._client.end)
             nursery.start_soon(self._keep_control_cached)
             if self._listening is not None:
                 nursery.start_soon(self._watchers.serve, self._listening)
