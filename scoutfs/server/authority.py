@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import errno
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 
 import trio
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.block import BlockError
 from scoutfs.format.payloads import NetLease
-from scoutfs.format.quorum import QuorumBlock
 from scoutfs.locks.leases import Grants
 from scoutfs.network.session import Request, ServerSession
-from scoutfs.quorum.leaders import later_leader
 from scoutfs.storage.lease import Clock, Lease, boot_time
-from scoutfs.storage.volume import Volume
 
 CONFIRM_INTERVAL = 0.5
 """Seconds between two reads of the quorum blocks; a grant is shorter than the longest lease by up to this time."""
@@ -76,27 +71,3 @@ class Authority:
     def forget(self, rid: int) -> None:
         """Drop the record of a mount that was reclaimed."""
         self._grants.forget(rid)
-
-
-class LeaderCheck:
-    """Check of the quorum blocks of `slots` for a leader with a greater term than `term`.
-
-    A damaged block hides no leader, since ELECT is written with a whole block.  But a block that is being written may
-    look damaged, so the damage counts only if the previous check has found the same.
-    """
-
-    def __init__(self, volume: Volume, slots: Iterable[int], term: int) -> None:
-        self._volume, self._slots, self._term = volume, tuple(slots), term
-        self._damage: set[str] = set()
-
-    def __call__(self) -> None:
-        """Read the blocks; blocks.  Raises ScoutfsError if they show a later leader (ESTALE) or may hide one."""
-        found = self._volume.read_quorum_blocks(self._slots)
-        known, self._damage = self._damage, {str(block) for block in found.values() if isinstance(block, BlockError)}
-        blocks = {slot: block for slot, block in found.items() if isinstance(block, QuorumBlock)}
-        if (later := later_leader(blocks, self._term)) is not None:
-            text = f"slot {later.slot} has recorded a leader of term {later.term}, this one has {self._term}"
-            raise ScoutfsError(text, errno.ESTALE)
-        for slot, block in found.items():
-            if slot not in blocks and str(block) not in known:
-                raise ScoutfsError(f"error reading quorum block of slot {slot}: {block}", errno.EIO)

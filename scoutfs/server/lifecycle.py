@@ -33,9 +33,10 @@ from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import KEEPALIVE_DEFAULT_MS
 from scoutfs.network.listener import Listener, listen
 from scoutfs.network.socket_owners import PeerCheck
+from scoutfs.quorum.leader_check import LeaderCheck
 from scoutfs.quorum.leaders import fenced_rids
 from scoutfs.quorum.led_server import ServerStatus
-from scoutfs.server.authority import Authority, LeaderCheck
+from scoutfs.server.authority import Authority
 from scoutfs.server.clients import Clients
 from scoutfs.server.group_commit import GroupCommit, OpenTransactions
 from scoutfs.server.log_trees import all_log_trees
@@ -315,8 +316,8 @@ class ServerRun:
             number = error.errno or errno.EIO
             text = f"server failed to bind to {self._address}: {os.strerror(number)}"
             raise StartError(text, number, _BIND_REMEDIES.get(number, "")) from error
-        check = LeaderCheck(volume, server.config.slots, own.term)
-        authority = Authority(partial(Offload(), check), self._elected)
+        check = LeaderCheck(volume, server.config.slots)
+        authority = Authority(partial(Offload(), check, own.term), self._elected)
         await self._step("get its lease", authority.confirm())
         nursery.start_soon(authority.run)
         transactions = await self._step(

@@ -26,7 +26,6 @@ from scoutfs.client.connection.discovery import (
     held_back_text,
     read_quorum,
     refused_text,
-    still_leads,
 )
 from scoutfs.client.connection.proofs import Proofs
 from scoutfs.client.connection.renewals import MountEnded, Renewals
@@ -45,6 +44,7 @@ from scoutfs.network.connection import Connected, Connection, connect
 from scoutfs.network.framing import Frame, Side
 from scoutfs.network.session import ClientSession, Request, Response
 from scoutfs.network.socket_owners import PeerCheck
+from scoutfs.quorum.leader_check import LeaderCheck
 from scoutfs.storage.lease import Clock, Lease, boot_time
 from scoutfs.storage.volume import Volume
 
@@ -179,6 +179,7 @@ class Client:
         self._dial, self._proofs = dial, proofs
         self._peers = PeerCheck(volume.metadata_path)
         self._offload = offload or Offload()
+        self._leader_check = LeaderCheck(volume, volume.super.quorum_config.slots)
         self._session = ClientSession()
         self._connection: Connection | None = None
         self._server_rid: int | None = None
@@ -465,8 +466,8 @@ class Client:
             return int(NetLease.parse(response.payload).milliseconds) / 1000 if is_valid else 0.0
         # This server may answer after it was deposed, so the mount checks the quorum blocks in its place.
         await self._request(Command.GET_ROOTS, resent=False)
-        quorum = await self._read_quorum()
-        return LENGTH if isinstance(quorum, Quorum) and still_leads(quorum, self._session.server_term) else 0.0
+        await self._offload(self._leader_check, self._session.server_term)
+        return LENGTH
 
     async def _check_fenced(self) -> None:
         """End the mount if a server has accepted it, and the volume does not record it any more."""

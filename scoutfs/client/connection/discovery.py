@@ -14,7 +14,7 @@ from scoutfs.format.block import BlockError
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.metadata.btree import tree_of
-from scoutfs.quorum.leaders import Leader, fenced_rids, find_server, later_leader, previous_leaders
+from scoutfs.quorum.leaders import Leader, fenced_rids, find_server, previous_leaders
 from scoutfs.storage.volume import Volume
 
 
@@ -66,11 +66,6 @@ def find(quorum: Quorum) -> Server | None:
     """
     leader = find_server(quorum.blocks)
     return None if leader is None else Server(leader, quorum.config.slots[leader.slot])
-
-
-def still_leads(quorum: Quorum, term: int) -> bool:
-    """Return True if all blocks can be read, and none has a leader with a greater term."""
-    return not quorum.unreadable and later_leader(quorum.blocks, term) is None
 
 
 def refused_text(quorum: Quorum, server: Server) -> str:
