@@ -43,6 +43,7 @@ class Command(IntEnum):
     FAREWELL = 19
     RENEW = 128
     PROVE_DEAD = 132
+    PROGRESS = 136
 
 
 _COMMANDS = frozenset(Command)
@@ -78,12 +79,13 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    PROGRESS = 1 << 60
     HAND_OVER = 1 << 61
     PROOFS = 1 << 62
     LEASES = 1 << 63
 
 
-EXTENSIONS = GreetingFlag.PROOFS | GreetingFlag.LEASES
+EXTENSIONS = GreetingFlag.PROOFS | GreetingFlag.LEASES | GreetingFlag.PROGRESS
 """Extensions that a client offers in its greeting; a server answers with those that it shares (spec 03 §3.1)."""
 
 

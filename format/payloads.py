@@ -31,6 +31,8 @@ NetSeq = FixedStruct("seq" / Int64ul)
 
 NetLease = FixedStruct("milliseconds" / Int64ul)
 """8 bytes: response to RENEW, the duration of the lease from the moment at which the request was sent."""
+NetStall = FixedStruct("milliseconds" / Int64ul)
+"""8 bytes: response to PROGRESS, the time for which I/O of the mount has been failing or hanging."""
 
 NetInodeAlloc = FixedStruct("ino" / Int64ul, "nr" / Int64ul)
 """16 bytes: range of allocated inode numbers; `nr` is 0 if none are left."""

@@ -219,6 +219,8 @@ class MountedClientFlag(IntFlag):
     """`flags` of a mounted client's record."""
 
     QUORUM = 1
+    PROGRESS = 0x80
+    """Extension: the mount has offered `GreetingFlag.PROGRESS`."""
 
 
 MountedClient = FixedStruct("addr" / InetAddr4, "flags" / Int8ul, "garbage" / Bytes(7))

@@ -69,6 +69,7 @@ NUMBERS: Mapping[str, NumberOption] = MappingProxyType(
         for option in (
             NumberOption("data_prealloc_blocks", 1, 2**52 - 1, 2048),
             NumberOption("data_prealloc_contig_only", 0, 1, 1),
+            NumberOption("evict_timeout_ms", 5000, 3_600_000, 30_000, shown=False),
             NumberOption("ino_alloc_per_lock", 1, 1024, 1024),
             NumberOption("lock_idle_count", 32, 100_000, 10_000, shown=False),
             NumberOption("log_merge_wait_timeout_ms", 100, 60_000, 500, shown=False),
@@ -80,7 +81,7 @@ NUMBERS: Mapping[str, NumberOption] = MappingProxyType(
         )
     }
 )
-"""The numeric options of the original, by name."""
+"""The numeric options by name; all except `evict_timeout_ms` are those of the original."""
 
 COMPACT_DELAY = NumberOption("compact_delay_ms", 1000, 60_000, 10_000)
 """Range of the file `srch/compact_delay_ms`, which is not a mount option but is changed like one."""

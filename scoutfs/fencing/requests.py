@@ -49,6 +49,7 @@ class FenceReason(StrEnum):
     QUORUM_BLOCK_LEADER = "quorum_block_leader"
     CLIENT_RECOVERY = "client_recovery"
     CLIENT_RECONNECT = "client_reconnect"
+    CLIENT_EVICTED = "client_evicted"
 
 
 class FenceError(ScoutfsError):

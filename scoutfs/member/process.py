@@ -45,6 +45,7 @@ from scoutfs.member.link import (
 from scoutfs.quorum.agent import Agent, bind_socket
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import QuorumStatus
+from scoutfs.server.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
 from scoutfs.storage.volume import Volume
 
 if TYPE_CHECKING:
@@ -87,10 +88,18 @@ class MemberOptions:
     tcp_keepalive_timeout_ms: int = 24_000
     log_merge_wait_timeout_ms: int = 500
     local_fencing: bool = True
+    evict_timeout_ms: int = EVICT_TIMEOUT_DEFAULT_MS
+
+    @property
+    def limits(self) -> Limits:
+        """Timeouts of the server for mounts that others wait for."""
+        return Limits(self.evict_timeout_ms / 1000, self.heartbeat_timeout_ms / 1000)
 
 
 class Server(Protocol):
     """Server of this member; no method blocks."""
+
+    limits: Limits
 
     @property
     def status(self) -> ServerStatus: ...
@@ -258,6 +267,7 @@ class _Member:
                 partial(self._on_server_status, token),
             )
         )
+        self._server.limits = self._options.limits
         self._agent = Agent(
             self._volume,
             self._config,
@@ -315,6 +325,10 @@ class _Member:
             name, value = decode_pair(entry.payload, str, int)
             if name == "quorum_heartbeat_timeout_ms":
                 self._agent.set_heartbeat_timeout(value / 1000)
+                self._options = replace(self._options, heartbeat_timeout_ms=value)
+            elif name == "evict_timeout_ms":
+                self._options = replace(self._options, evict_timeout_ms=value)
+            self._server.limits = self._options.limits
         elif entry.kind == "fence":
             rid, answer = decode_pair(entry.payload, int, str)
             if self._fences is not None:

@@ -94,6 +94,17 @@ async def connect(
         raise
 
 
+async def host_answers(address: SlotAddress) -> bool:
+    """Return False if a host does not react to a TCP connection.  Its kernel does, also if no program listens."""
+    try:
+        connected = await connect(address, KEEPALIVE_DEFAULT_MS)
+    except OSError as error:
+        # other errors are the host's refusal, or a fault of this host
+        return error.errno not in (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.EHOSTDOWN)
+    await trio.aclose_forcefully(connected.stream)
+    return True
+
+
 def endpoints(sock: trio.socket.SocketType) -> tuple[SlotAddress, SlotAddress]:
     """Return our address and that of the peer.  Raises OSError if the peer has already disconnected."""
     return SlotAddress(*sock.getsockname()[:2]), SlotAddress(*sock.getpeername()[:2])

@@ -1,20 +1,27 @@
-"""Recovery of clients: reconnect timeouts, recovery after a failover, and fencing of mounts that do not return.
+"""Watch over the clients of a server: finds out their state, and fences those that `eviction` names.
 
 Spec 02 §6.4, §7; spec 03 §3.5, §3.6.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping
+from dataclasses import dataclass
 
 import trio
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceReason, FenceRequests
+from scoutfs.format.net import Command, GreetingFlag
+from scoutfs.format.payloads import NetStall, parse_payload
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.log import Log
+from scoutfs.log import Log, RepeatFilter
+from scoutfs.network.session import Response, ServerSession
 from scoutfs.server.clients import RECOVERY_TIME, Client, Clients
+from scoutfs.server.eviction import Absence, Decision, Eviction, Limits, MountState, Rule
 from scoutfs.server.lock_and_omap import LockAndOmapService
 
 RECONNECT_TIMEOUT = 20.0
@@ -26,6 +33,54 @@ MEMBERS_INTERVAL = 1.0
 UNRESPONSIVE_INTERVAL = 0.5
 """Seconds between two checks for dead and unresponsive mounts."""
 
+STEP_INTERVAL = 0.25
+"""Seconds between two steps of the decision."""
+
+QUESTION_INTERVAL = 1.0
+"""Seconds between two tests of the storage, and between two questions to a mount or to its host."""
+
+QUIET_TIME = 2.0
+"""Seconds without a message of a mount after which its host is checked."""
+
+FENCE_RETRY_INTERVAL = 5.0
+"""Seconds from the start of a fence request that fails to the next one, at least."""
+
+_RECOVERY = "recovery"
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """Inputs of the decision to fence that come from outside the server.
+
+    test_storage: writes to both devices; raises ScoutfsError
+    host_answers: returns True if the host with this IP address answers on the network
+    may_fence: returns False while the leader must not fence
+    limits: returns the present timeouts
+    predecessor: mount of the previous leader
+    """
+
+    test_storage: Callable[[], Awaitable[None]]
+    host_answers: Callable[[str], Awaitable[bool]]
+    may_fence: Callable[[], bool] = lambda: True
+    limits: Callable[[], Limits] = Limits
+    predecessor: int | None = None
+
+
+@dataclass(slots=True)
+class _Signs:
+    """Signs of life of a mount; see `MountState`.
+
+    knocked: start of the last check of its host
+    asked: time of the last PROGRESS request
+    question: session in which that request is unanswered
+    """
+
+    heard: float
+    progress: float = -math.inf
+    knocked: float = -math.inf
+    asked: float = -math.inf
+    question: ServerSession | None = None
+
 
 class ClientRecovery:
     """Timers of the clients of one server, and the requests to fence them.
@@ -33,9 +88,12 @@ class ClientRecovery:
     clients: clients of the server
     fences: fence requests of the server
     locks: locks of the server
+    work_waits: returns the commits and merges that other mounts wait for, by the rid that owes them
     running_members: reads the quorum blocks and returns the members that may run, rid to slot; None if they cannot
         be read
-    changed: called after each change of the clients or of time that may end the recovery or let mounts leave
+    own_rid: mount of the leader
+    changed: called after each change of the clients or of time that may end the recovery or let mounts leave, and
+        after new messages were queued
     """
 
     def __init__(
@@ -43,17 +101,26 @@ class ClientRecovery:
         clients: Clients,
         fences: FenceRequests,
         locks: LockAndOmapService,
+        work_waits: Callable[[], Collection[tuple[int, Hashable]]],
         running_members: Callable[[], Awaitable[Mapping[int, int] | None]],
+        surroundings: Surroundings,
+        own_rid: int | None,
         changed: Callable[[], None],
         log: Log,
     ) -> None:
         self._clients, self._fences, self._locks = clients, fences, locks
-        self._running_members = running_members
+        self._work_waits, self._running_members = work_waits, running_members
+        self._surroundings = surroundings
+        self._own_rid = own_rid
         self._changed = changed
-        self._log = log
-        self._timers_due = trio.Event()
+        self._log, self._repeats = log, RepeatFilter(log)
+        self._eviction = Eviction(own_rid, clients.started)
+        self._signs: dict[int, _Signs] = {}
+        self._timers_due, self._step_due = trio.Event(), trio.Event()
+        self._next_step = self._next_test = -math.inf
         self._awaited = 0
-        self._fenced: set[int] = set()
+        self._given_up: dict[int, FenceReason] = {}
+        """Mounts that are refused until they are fenced."""
 
     def restart_timers(self) -> None:
         """Calculate the next deadline again: clients have changed."""
@@ -73,31 +140,39 @@ class ClientRecovery:
                 self._log(logging.INFO, "all clients recovered")
         self._awaited = len(awaited)
 
+    def heard(self, rid: int) -> None:
+        """Note a message of a mount."""
+        if (signs := self._signs.get(rid)) is not None:
+            signs.heard = trio.current_time()
+
+    def answered(self, rid: int, response: Response) -> None:
+        """Handle the response to PROGRESS.  Raises FormatError: close the connection."""
+        if (signs := self._signs.get(rid)) is not None:
+            signs.question = None
+            stalled = parse_payload(NetStall, response.payload, "PROGRESS").milliseconds / 1000
+            signs.progress = max(signs.progress, signs.asked - stalled)
+
     async def watch_timeouts(self) -> None:
-        """Fence clients that do not reconnect in time, and report each deadline of `Clients`."""
+        """Report each deadline of `Clients`."""
         while True:
-            now = trio.current_time()
-            parked = self._clients.parked_ones()
-            for client in parked:
-                if now >= (client.parked_since or 0.0) + RECONNECT_TIMEOUT:
-                    self._fence_parked(client, "reconnect timed out")
             self._changed()
-            times = [client.parked_since + RECONNECT_TIMEOUT for client in parked if client.parked_since is not None]
-            deadline = self._clients.deadline(now)
-            if deadline is not None:
-                times.append(deadline)
             self._timers_due = trio.Event()
-            with trio.move_on_at(min(times, default=math.inf)):
+            with trio.move_on_at(self._clients.deadline(trio.current_time()) or math.inf):
                 await self._timers_due.wait()
 
     async def watch_unresponsive(self) -> None:
-        """Fence disconnected mounts that this host knows to be dead; log mounts that do not release a revoked lock."""
+        """Reclaim absent mounts that are known to be dead or fenced; log mounts that do not release a revoked lock."""
+        clients = self._clients
+        if clients.recorded:
+            self._log(logging.INFO, f"waiting for {len(clients.recorded)} clients that the volume records")
+        for rid in clients.refused & clients.recorded.keys():
+            self._give_up(rid, "was fenced, but not reclaimed")
         while True:
-            for client in self._clients.parked_ones():
-                if await self._fences.is_dead(client.rid) and client in self._clients.parked_ones():
-                    self._fence_parked(client, "is dead")
+            for rid in self._disconnected():
+                if await self._fences.is_dead(rid) and rid in self._disconnected():
+                    self._give_up(rid, "is dead")
             late = self._locks.newly_late(trio.current_time())
-            for client in [client for client in self._clients.clients.values() if client.rid in late]:
+            for client in [client for client in clients.clients.values() if client.rid in late]:
                 text = f"mount {client.rid:016x} at {client.address} does not release a lock that other mounts need"
                 self._log(logging.WARNING, f"{text}: if it hangs, run 'umount -f' on its host")
             await trio.sleep(UNRESPONSIVE_INTERVAL)
@@ -112,42 +187,143 @@ class ClientRecovery:
                     self._clients.narrow(running)
                     self._changed()
 
-    async def recover(self) -> None:
-        """Fence mounts of the previous server that do not return within the recovery time.
+    async def evict(self) -> None:
+        """Fence the mounts that the decision names.  Raises ScoutfsError if another member has to lead."""
+        async with trio.open_nursery() as nursery:
+            while not (reason := self._step(nursery, trio.current_time())):
+                self._step_due = trio.Event()
+                with trio.move_on_at(self._next_step):
+                    await self._step_due.wait()
+            nursery.cancel_scope.cancel()
+        raise ScoutfsError(f"{reason}: another member has to lead", errno.EIO)
 
-        Some are fenced immediately: mounts that are known to be dead, and mounts that an earlier server has fenced but
-        not reclaimed.
-        """
-        clients = self._clients
-        end = clients.started + RECOVERY_TIME
-        if clients.recorded:
-            self._log(logging.INFO, f"waiting for {len(clients.recorded)} clients that the volume records")
-        while clients.recorded and trio.current_time() < end:
-            requested = {view.rid for view in self._fences.pending()}
-            for mount in [mount for mount in clients.recorded.values() if mount.rid not in requested]:
-                if mount.rid in clients.refused:
-                    self._fence_missing(mount.rid, mount.address, "was fenced, but not reclaimed")
-                elif await self._fences.is_dead(mount.rid) and mount.rid in clients.recorded:
-                    self._fence_missing(mount.rid, mount.address, "is dead")
-            with trio.move_on_at(min(end, trio.current_time() + MEMBERS_INTERVAL)):
-                await trio.sleep_forever()
-        await trio.sleep_until(end)
-        for mount in clients.recorded.values():
-            self._fence_missing(mount.rid, mount.address, "recovery timed out")
-        for rid in self._locks.locks.recovering:
+    def _step(self, nursery: trio.Nursery, now: float) -> str:
+        """Make one decision and act on it; return the reason for stepping down, if there is one."""
+        mounts = self._states(now)
+        surroundings = self._surroundings
+        decision = self._eviction.step(now, mounts, surroundings.limits(), may_fence=surroundings.may_fence())
+        self._next_step = min(now + STEP_INTERVAL, decision.deadline)
+        if decision.tests_storage and now >= self._next_test:
+            self._next_test = math.inf
+            nursery.start_soon(self._test_storage)
+        for rid, mount in mounts.items():
+            signs = self._signs[rid]
+            if mount.waits:
+                self._ask_for_progress(rid, signs, now)
+            is_quiet = rid in self._clients.recorded or now >= signs.heard + QUIET_TIME
+            if is_quiet and self._reports(rid) and now >= signs.knocked + QUESTION_INTERVAL:
+                signs.knocked = now
+                nursery.start_soon(self._knock, rid, self._address(rid))
+        self._fence(decision, now)
+        others = (client for client in self._clients.clients.values() if client.rid != self._own_rid)
+        if decision.step_down and any(client.member and _is_connected(client) for client in others):
+            return "mounts wait for the mount of this host, or for a fence that needs the storage of this host"
+        return ""
+
+    # -- the state of the mounts -------------------------------------------------------------------------------------
+
+    def _states(self, now: float) -> dict[int, MountState]:
+        clients, recovering = self._clients, self._locks.locks.recovering
+        waits: dict[int, list[Hashable]] = {rid: [_RECOVERY] for rid in recovering}
+        for rid, wait in (*self._locks.waits(), *self._work_waits()):
+            waits.setdefault(rid, []).append(wait)
+        fenced = {view.rid for view in self._fences.pending() if view.fenced and not view.error}
+        rids = [rid for rid in (*clients.recorded, *clients.clients) if rid not in fenced]
+        self._signs = {rid: self._signs.get(rid) or _Signs(now) for rid in rids}
+        self._given_up = {rid: reason for rid, reason in self._given_up.items() if rid in self._signs}
+        states = {}
+        for rid, signs in self._signs.items():
             client = clients.clients.get(rid)
-            if client is not None:
-                clients.give_up(rid)
-                self._fence_missing(rid, client.address, "recovery of locks timed out")
+            reports = self._reports(rid)
+            absence = None
+            if rid in self._given_up:
+                absence = Absence(-math.inf, 0.0)
+            elif client is not None and client.parked_since is not None:
+                absence = Absence(client.parked_since, RECONNECT_TIMEOUT)
+            elif client is None or (rid in recovering and not reports):
+                absence = Absence(clients.started, RECOVERY_TIME)
+            if reports:
+                # after a power failure of all hosts, no mount returns, and the hosts start one after the other
+                heard = signs.heard if client is not None or clients.took_over else math.inf
+                is_predecessor = client is None and rid == self._surroundings.predecessor
+                states[rid] = MountState(absence, waits.get(rid, ()), heard, signs.progress, is_predecessor)
+            else:
+                states[rid] = MountState(absence)
+        return states
 
-    def _fence_parked(self, client: Client, reason: str) -> None:
-        self._log(logging.INFO, f"client {client.address} {reason}, fencing rid {client.rid:016x}")
-        self._clients.give_up(client.rid)
-        self._fences.start(client.rid, client.address.address, FenceReason.CLIENT_RECONNECT)
+    def _reports(self, rid: int) -> bool:
+        """Return True if a mount answers PROGRESS: only the timeouts of the original apply to the others."""
+        client = self._clients.clients.get(rid)
+        return self._clients.recorded[rid].reports if client is None else GreetingFlag.PROGRESS in client.extensions
 
-    def _fence_missing(self, rid: int, address: SlotAddress, reason: str) -> None:
-        if rid not in self._fenced:
-            self._fenced.add(rid)
-            self._log(logging.INFO, f"client {address} {reason}, fencing rid {rid:016x}")
-            self._clients.refused.add(rid)
-            self._fences.start(rid, address.address, FenceReason.CLIENT_RECOVERY)
+    def _disconnected(self) -> list[int]:
+        rids = [*self._clients.recorded, *(client.rid for client in self._clients.parked_ones())]
+        return [rid for rid in rids if rid not in self._clients.refused]
+
+    def _address(self, rid: int) -> SlotAddress:
+        return (self._clients.clients.get(rid) or self._clients.recorded[rid]).address
+
+    def _ask_for_progress(self, rid: int, signs: _Signs, now: float) -> None:
+        client = self._clients.clients.get(rid)
+        session = None if client is None else client.session
+        if session is not None and signs.question is not session and now >= signs.asked + QUESTION_INTERVAL:
+            signs.asked, signs.question = now, session
+            session.request(Command.PROGRESS, b"")
+            self._changed()
+
+    async def _knock(self, rid: int, address: SlotAddress) -> None:
+        if await self._surroundings.host_answers(address.address):
+            self.heard(rid)
+
+    async def _test_storage(self) -> None:
+        began = trio.current_time()
+        self._eviction.test_began(began)
+        try:
+            await self._surroundings.test_storage()
+        except ScoutfsError as error:
+            self._eviction.test_ended(trio.current_time(), works=False)
+            self._repeats.once("test", logging.WARNING, f"no mount is fenced while the storage fails here: {error}")
+        else:
+            self._eviction.test_ended(trio.current_time(), works=True)
+            self._repeats.clear("test")
+        self._next_test = began + QUESTION_INTERVAL
+        self._step_due.set()
+
+    # -- fence requests ----------------------------------------------------------------------------------------------
+
+    def _fence(self, decision: Decision, now: float) -> None:
+        """Request the fences of a decision.  A request that has failed is repeated only if the decision still holds."""
+        for view in self._fences.pending():
+            if view.error and now >= view.started + FENCE_RETRY_INTERVAL:
+                self._fences.remove(view.rid)
+        clients, requested = self._clients, {view.rid for view in self._fences.pending()}
+        for rid, rule in decision.fence.items():
+            client = clients.clients.get(rid)
+            if rule is Rule.ABSENT and rid not in self._given_up:
+                text = "recovery of locks" if client is not None else "recovery"
+                is_parked = client is not None and client.parked_since is not None
+                self._give_up(rid, f"{'reconnect' if is_parked else text} timed out")
+            elif rid not in requested:
+                # The mount is served until it is fenced: if that fails and the mount recovers, nothing is lost.
+                if rule is not Rule.ABSENT:
+                    text = "is silent" if rule is Rule.SILENT else "makes no progress"
+                    self._log_fencing(rid, logging.WARNING, f"{text} while other mounts wait for it")
+                reason = FenceReason.CLIENT_RECOVERY if client is None else FenceReason.CLIENT_EVICTED
+                self._fences.start(rid, self._address(rid).address, self._given_up.get(rid, reason))
+
+    def _give_up(self, rid: int, text: str) -> None:
+        """Refuse a mount from now on, and request its fence."""
+        client = self._clients.clients.get(rid)
+        is_parked = client is not None and client.parked_since is not None
+        reason = self._given_up[rid] = FenceReason.CLIENT_RECONNECT if is_parked else FenceReason.CLIENT_RECOVERY
+        self._log_fencing(rid, logging.INFO, text)
+        self._clients.give_up(rid)
+        self._fences.start(rid, self._address(rid).address, reason)
+        self._changed()
+
+    def _log_fencing(self, rid: int, level: int, text: str) -> None:
+        self._log(level, f"client {self._address(rid)} {text}, fencing rid {rid:016x}")
+
+
+def _is_connected(client: Client) -> bool:
+    return client.session is not None and client.parked_since is None

@@ -125,7 +125,8 @@ class Clients:
             return None
         if greeting.rid in self.clients or greeting.rid in self.refused:
             return None
-        mount = RecordedMount(greeting.rid, bool(greeting.flags & GreetingFlag.QUORUM), peer)
+        flags = greeting.flags
+        mount = RecordedMount(greeting.rid, GreetingFlag.QUORUM in flags, peer, GreetingFlag.PROGRESS in flags)
         return Newcomer(mount, greeting.server_term == 0)
 
     def greet(self, header: Header, payload: bytes, peer: SlotAddress, *, recorded: bool = True) -> Welcome:

@@ -6,7 +6,7 @@ it fewer blocks with the next transaction.  The mount keeps a few: one without a
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 RECALL_TIMEOUT = 10.0
 """Seconds for which mounts that need blocks wait for the commit of a mount that holds some."""
@@ -41,6 +41,9 @@ class Recalls:
 
     def __contains__(self, rid: int) -> bool:
         return rid in self._deadlines
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._deadlines)
 
     def begin(self, rids: Iterable[int], now: float) -> list[int]:
         """Add mounts; return the new ones, which have to be asked to commit."""

@@ -31,7 +31,7 @@ WrongSize = Callable[[ServerSession, Request, str], None]
 Spawn = Callable[..., None]
 """Function that starts an async function with its arguments as a task, like `trio.Nursery.start_soon`."""
 
-_SENT_BY_SERVERS = frozenset({Command.SYNC_LOG_TREES, Command.LOCK_RECOVER})
+_SENT_BY_SERVERS = frozenset({Command.SYNC_LOG_TREES, Command.LOCK_RECOVER, Command.PROGRESS})
 
 _Read = TypeVar("_Read")
 

@@ -25,7 +25,8 @@ from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError
 from scoutfs.server.items import Refused
 from scoutfs.server.volume import SequenceNumbers, ServerVolume
 from scoutfs.server.watermarks import AllocatorWatermarks
-from scoutfs.storage.volume import SUPER_OFFSET, Volume
+from scoutfs.storage.device import DeviceError
+from scoutfs.storage.volume import SUPER_OFFSET, Volume, probe_writes
 
 CHANGES_OF_COMMIT = 256
 """Maximum number of changes in one commit."""
@@ -39,7 +40,7 @@ RunInThread = Callable[..., Awaitable[Any]]
 
 
 class VolumeLost(ScoutfsError):
-    """The state of the super block on the device is unknown: the server must not write any more."""
+    """The device fails, or the state of the super block on it is unknown: the server must not write any more."""
 
 
 class NotWritten(ScoutfsError):
@@ -114,6 +115,10 @@ class OpenTransactions:
         """Last committed super block.  Any thread may read it."""
         return self.current.stable
 
+    def test_storage(self) -> None:
+        """Call `Volume.probe_writes`; any thread may do that."""
+        self._volume.probe_writes()
+
     def run(self, changes: Iterable[QueuedChange[Any]]) -> None:
         """Run changes and commit them, in as few commits as the allocator has room for.  Raises VolumeLost."""
         pending = deque(changes)
@@ -123,6 +128,7 @@ class OpenTransactions:
         while pending:
             made: list[QueuedChange[Any]] = []
             self._make_room()
+            self.current.failed_flushes = self._volume.meta.health.failed_flushes
             while pending and (not made or self._has_room()) and len(made) < CHANGES_OF_COMMIT:
                 change = pending.popleft()
                 try:
@@ -130,6 +136,7 @@ class OpenTransactions:
                 except Refused as error:
                     change.error = error
                 except ScoutfsError as error:
+                    self._check_device(error)
                     change.error = _as_damage(error)
                     self._reopen(self.stable)
                     pending.extendleft(reversed(made))
@@ -156,6 +163,7 @@ class OpenTransactions:
         """Commit without a change if the active block lists are nearly used up: the commit activates refilled ones."""
         if self._has_room():
             return
+        self.current.failed_flushes = self._volume.meta.health.failed_flushes
         try:
             self._commit(force=True)
         except VolumeLost:
@@ -175,10 +183,22 @@ class OpenTransactions:
             found = self._read_back(failure)
             self._reopen(found)
             if found.raw.hdr.seq == before:
+                self._check_device(failure)
                 raise
         else:
             if _blocks(self.stable) != blocks:
                 self._reopen(self.stable)  # the watermarks depend on the size of the volume
+
+    def _check_device(self, error: ScoutfsError) -> None:
+        """Raise VolumeLost after an I/O error, unless the device works for other blocks.
+
+        The server then ends without a response, and the mounts send their requests to the next one.
+        """
+        if isinstance(error, DeviceError):
+            try:
+                probe_writes(self._volume.meta)
+            except DeviceError:
+                raise VolumeLost(f"the metadata device fails: {error}", error.errno) from error
 
     def _read_back(self, failure: ScoutfsError) -> SuperBlock:
         """Return the super block on the device after a failed commit: the old one or the new one."""

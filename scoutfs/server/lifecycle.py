@@ -23,21 +23,23 @@ import trio
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import Answer, FenceRequests
-from scoutfs.format.quorum import Event, QuorumConfig
+from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
 from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.host.waiting import Offload
 from scoutfs.log import DamageLog, Log
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.free_space import Statfs, count_free
 from scoutfs.metadata.snapshot import Roots
-from scoutfs.network.connection import KEEPALIVE_DEFAULT_MS
+from scoutfs.network.connection import KEEPALIVE_DEFAULT_MS, host_answers
 from scoutfs.network.listener import Listener, listen
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.leader_check import LeaderCheck
 from scoutfs.quorum.leaders import fenced_rids
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.server.authority import Authority
+from scoutfs.server.client_recovery import Surroundings
 from scoutfs.server.clients import Clients
+from scoutfs.server.eviction import Limits
 from scoutfs.server.group_commit import GroupCommit, OpenTransactions
 from scoutfs.server.log_trees import all_log_trees
 from scoutfs.server.mounted_clients import RecordedMount, recorded_mounts
@@ -125,6 +127,10 @@ class ServerThread:
         self.fences_factory = fences_factory
         self.log, self.counters = log, counters
         self.keepalive_ms, self.merge_wait_ms = keepalive_ms, merge_wait_ms
+        self.limits = Limits()
+        """Timeouts for mounts that others wait for; may be changed at any time."""
+        self.may_fence: Callable[[], bool] = lambda: True
+        """Returns False while this leader must not fence; called in the thread of the server."""
         self.failure = ""
         """Logged failure that will repeat at every start: the same one is not logged again."""
         self._on_status = on_status
@@ -350,6 +356,13 @@ class ServerRun:
             partial(self._statfs, self._volume),
             partial(self._roots, self._volume),
             self._running_members,
+            Surroundings(
+                partial(Offload(), transactions.test_storage),
+                self._host_answers,
+                lambda: server.may_fence(),
+                lambda: server.limits,
+                _predecessor(blocks, own.term),
+            ),
             server.log,
             server.counters,
             self._publish,
@@ -372,6 +385,12 @@ class ServerRun:
     async def _roots(self, volume: GroupCommit) -> Roots:
         raw = volume.stable.raw
         return Roots(*(Root.of(raw[name]) for name in Roots._fields))
+
+    async def _host_answers(self, address: str) -> bool:
+        """Check another host at the port of its quorum slot, which a firewall has to leave open, or else at ours."""
+        slots = (slot for slot in self._server.config.slots.values() if slot.address == address)
+        slot = next(slots, SlotAddress(address, self._address.port))
+        return address == self._address.address or await host_answers(slot)
 
     def _client_count(self) -> int:
         return 1 if self._service is None else len(self._service.clients.clients)
@@ -423,6 +442,12 @@ def _read_recorded(transactions: OpenTransactions) -> list[RecordedMount]:
 async def _cancel_when(event: trio.Event, scope: trio.CancelScope) -> None:
     await event.wait()
     scope.cancel()
+
+
+def _predecessor(blocks: Blocks, term: int) -> int | None:
+    """Return the rid of the last leader before `term`."""
+    elected = (block.event(Event.ELECT) for block in blocks.values())
+    return max(((event.term, event.rid) for event in elected if event.term < term), default=(0, None))[1]
 
 
 def _running_members(blocks: Blocks) -> dict[int, int]:

@@ -5,7 +5,7 @@ Thin shell around the pure cores `LockServer` and `OpenInoMaps`: it finds the se
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Hashable, Iterable
 
 from scoutfs.format.keys import Key
 from scoutfs.format.net import Command
@@ -99,6 +99,11 @@ class LockAndOmapService:
             del self._requests[key]
         for revoked in [revoked for revoked in self._revocations if revoked[0] == rid]:
             del self._revocations[revoked]
+
+    def waits(self) -> list[tuple[int, Hashable]]:
+        """Return the responses that other mounts wait for, each with the rid of the mount that owes it."""
+        wanted = [(rid, id) for (rid, id), lock in self._revocations.items() if self.locks.is_wanted(lock.key, rid)]
+        return [*wanted, *((rid, (Command.OPEN_INO_MAP, id)) for rid, id in self._maps.waits())]
 
     def newly_late(self, now: float) -> set[int]:
         """Return mounts that hold a revoked lock for `REVOKE_WARNING` seconds, and were not returned before.

@@ -128,6 +128,11 @@ class LockServer:
             for rid, revoked in lock.invalidated.items():
                 yield LockEntry(key, revoked.held.mode, "invalidated", rid, revoked.held.id)
 
+    def is_wanted(self, key: bytes, holder: int) -> bool:
+        """Return True if a client other than `holder` waits for a lock."""
+        lock = self._locks.get(key)
+        return lock is not None and any(request.rid != holder for request in lock.requested)
+
     def request(self, rid: int, id: int, message: LockMessage) -> list[Send]:
         """Handle a request for a lock in `new_mode`, NULL to release it; `old_mode` is ignored."""
         lock = self._locks.setdefault(message.key, _Lock())

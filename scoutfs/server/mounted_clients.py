@@ -11,11 +11,12 @@ from scoutfs.server.volume import ServerVolume
 
 
 class RecordedMount(NamedTuple):
-    """Record of a mount; `member` is True if it has a quorum slot."""
+    """Record of a mount; `member` is True if it has a quorum slot, `reports` if it answers PROGRESS."""
 
     rid: int
     member: bool
     address: SlotAddress
+    reports: bool = False
 
 
 def is_recorded(volume: ServerVolume, rid: int) -> bool:
@@ -33,7 +34,7 @@ def record(volume: ServerVolume, mount: RecordedMount) -> None:
     """Record a mount; an existing record is not changed."""
     key = mounted_client_key(mount.rid)
     if volume.mounted_clients.lookup(key) is None:
-        flags = MountedClientFlag.QUORUM if mount.member else 0
+        flags = MountedClientFlag.QUORUM * mount.member | MountedClientFlag.PROGRESS * mount.reports
         fields = {"addr": address_to_struct(mount.address), "flags": flags, "garbage": bytes(7)}
         volume.mounted_clients.insert(key, MountedClient.build(fields))
 
@@ -51,7 +52,8 @@ def recorded_mounts(volume: ServerVolume) -> list[RecordedMount]:
         client = parsed(MountedClient, item, volume)
         address = address_from_struct(client.addr) or _NO_ADDRESS
         member = bool(client.flags & MountedClientFlag.QUORUM)
-        mounts.append(RecordedMount(Key.from_sort_bytes(item.key).first, member, address))
+        reports = bool(client.flags & MountedClientFlag.PROGRESS)
+        mounts.append(RecordedMount(Key.from_sort_bytes(item.key).first, member, address, reports))
     return mounts
 
 

@@ -47,6 +47,10 @@ class OpenInoMaps:
         self._deferred: list[_Query] = []
         self._last_id = 0
 
+    def waits(self) -> list[tuple[int, int]]:
+        """Return rid of the mount and id of the query for each response that is missing."""
+        return [(rid, id) for id, query in self._queries.items() for rid in query.waiting]
+
     def greeted(self, rid: int) -> list[Send]:
         """Add a mount that greets for the first time; return the queries that it has to answer, again if necessary."""
         self._mounts[rid] = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -65,10 +65,24 @@ class VolumeRequests:
         self._merge_wait_ms = merge_wait_ms
         self._own_rid = own_rid
         self._announced: _OwnCommit | None = None
+        self._failed_flushes = 0
+        """`Health.failed_flushes` before our own mount has written the blocks of its transaction."""
         self._synced_seq = 0
         self._recalls = Recalls()
+        self._delaying_merge: tuple[tuple[int, int], ...] = ()
+        """`Opened.active` of the last GET_LOG_TREES, if it has waited for these transactions in vain."""
+        self._merging: dict[int, int] = {}
+        """Seqs of the parts of a merge that this server has assigned, by rid."""
         self._has_merged_trees = trio.Event()
         self._has_merged_trees.set()
+
+    def waits(self) -> list[tuple[int, Hashable]]:
+        """Return the commits and merges that other mounts wait for, each with the rid of the mount that owes it."""
+        return [
+            *((rid, "recall") for rid in self._recalls),
+            *((rid, ("commit", seq)) for rid, seq in self._delaying_merge),
+            *((rid, ("merge", seq)) for rid, seq in self._merging.items()),
+        ]
 
     async def record(self, mount: RecordedMount) -> None:
         """Add a mount to the mounted clients of the volume."""
@@ -83,6 +97,7 @@ class VolumeRequests:
         while not await self._volume.change(partial(reclaim, rid=rid)):
             pass
         self._recalls.end(rid)
+        self._merging.pop(rid, None)
 
     async def free_merged_trees(self) -> None:
         """Free the input trees of finished merges, until cancelled.  Raises ScoutfsError."""
@@ -117,6 +132,7 @@ class VolumeRequests:
         await self.recovered.wait()
         deadline = trio.current_time() + self._merge_wait_ms() / 1000
         pause, is_finalizing = _FIRST_PAUSE, False
+        awaited: tuple[tuple[int, int], ...] = ()
         while True:
             now, is_recalled = trio.current_time(), rid in self._recalls
             step = partial(
@@ -130,12 +146,14 @@ class VolumeRequests:
             opened = await self._change(rid, step)
             is_finalizing = opened.is_finalizing
             if opened.active:
+                awaited = opened.active
                 self._ask_to_commit(opened)
             for holder in self._recalls.begin(opened.holders, trio.current_time()):
                 self._sync(holder)
             if opened.next is Next.ANSWER:
                 if is_recalled:
                     self._recalls.end(rid)
+                self._delaying_merge = awaited if now >= deadline else ()
                 break
             if opened.next is Next.WAIT:
                 await trio.sleep(pause)
@@ -159,6 +177,14 @@ class VolumeRequests:
         if rid != self._own_rid or not self.recovered.is_set():
             await self._volume.change(lambda volume: commit_transaction(volume, rid, LogTrees.parse(payload)))
             return b""
+        try:
+            return await self._commit_own(payload)
+        except ScoutfsError:
+            # the mount writes all blocks again now
+            self._failed_flushes = self._volume.reader.device.health.failed_flushes
+            raise
+
+    async def _commit_own(self, payload: bytes) -> bytes:
         announced, self._announced = self._announced, None
         if announced is None:
             return await self._begin_commit(payload).result()
@@ -201,10 +227,15 @@ class VolumeRequests:
         assert rid is not None
         blocks = BlocksOfMount()
         unwritten = None if respond is None else blocks
-        # The change modifies what it parses, and may run more than once.
-        committed = self._volume.begin(
-            lambda volume: commit_transaction(volume, rid, LogTrees.parse(payload)), unwritten
-        )
+        failed_flushes = self._failed_flushes
+
+        def commit(volume: ServerVolume) -> None:
+            if volume.failed_flushes != failed_flushes:
+                raise Refused("a failed flush may have lost blocks that the mount has not flushed itself", errno.EIO)
+            # The change modifies what it parses, and may run more than once.
+            commit_transaction(volume, rid, LogTrees.parse(payload))
+
+        committed = self._volume.begin(commit, unwritten)
         is_recalled = rid in self._recalls
         opened = self._volume.begin(lambda volume: None if is_recalled else open_ahead(volume, rid), unwritten)
         return _OwnCommit(payload, committed, opened, blocks, respond or (lambda: None))
@@ -230,12 +261,14 @@ class VolumeRequests:
             raise Refused("all parts of the log merge are assigned to mounts", errno.ENOENT)
         # Later changes of the same commit may have split the root that this change saw.
         answer = LogMergeRequest.parse(request)
+        self._merging[rid] = answer.seq
         answer.logs_root = self._volume.stable.raw.logs_root
         return LogMergeRequest.build(answer)
 
     async def commit_log_merge(self, rid: int, payload: bytes) -> bytes:
         """Record the result of a part of a log merge."""
         completed = LogMergeComplete.parse(payload)
+        self._merging.pop(rid, None)
         await self._volume.change(partial(log_merge.complete, rid=rid, completed=completed))
         return b""
 

@@ -25,7 +25,7 @@ from scoutfs.network.framing import Frame, greeting_response
 from scoutfs.network.listener import GREETING_TIMEOUT, Listener
 from scoutfs.network.session import Request, Response, ServerSession
 from scoutfs.server.authority import Authority
-from scoutfs.server.client_recovery import ClientRecovery
+from scoutfs.server.client_recovery import ClientRecovery, Surroundings
 from scoutfs.server.clients import Clients, Farewell, Verdict, Welcome
 from scoutfs.server.dispatch import RequestDispatcher
 from scoutfs.server.group_commit import GroupCommit
@@ -50,7 +50,7 @@ class Service:
     data_size: returns the current size of the data device in bytes
     statfs: counts the free space
     roots: reads the roots of the committed trees
-    running_members: see `ClientRecovery`
+    running_members, surroundings: see `ClientRecovery`
     changed: called after each change of `clients` or of `connected`
     merge_wait_ms, own_rid: see `VolumeRequests`
     """
@@ -66,6 +66,7 @@ class Service:
         statfs: Callable[[], Awaitable[Statfs]],
         roots: Callable[[], Awaitable[Roots]],
         running_members: Callable[[], Awaitable[Mapping[int, int] | None]],
+        surroundings: Surroundings,
         log: Log,
         counters: Counters,
         changed: Callable[[], None],
@@ -91,7 +92,17 @@ class Service:
             log,
             counters,
         )
-        self._recovery = ClientRecovery(clients, fences, self._locks, running_members, self._clients_changed, log)
+        self._recovery = ClientRecovery(
+            clients,
+            fences,
+            self._locks,
+            self._requests.waits,
+            running_members,
+            surroundings,
+            own_rid,
+            self._clients_changed,
+            log,
+        )
         self._connections: dict[int, Connection] = {}
         self._rids: dict[Connection, int] = {}
         self._leaving: list[Farewell] = []
@@ -143,7 +154,7 @@ class Service:
             async with trio.open_nursery() as nursery:
                 for task in (
                     self._reclaim_fenced,
-                    recovery.recover,
+                    recovery.evict,
                     recovery.watch_timeouts,
                     recovery.watch_unresponsive,
                 ):
@@ -186,8 +197,11 @@ class Service:
             return
         received = connection.receive(frame)
         session = connection.session
+        self._recovery.heard(self._rids[connection])
         if isinstance(received, Request) and isinstance(session, ServerSession):
             self._dispatcher.dispatch(self._rids[connection], session, received)
+        elif isinstance(received, Response) and received.command is Command.PROGRESS:
+            self._recovery.answered(self._rids[connection], received)
         elif isinstance(received, Response):
             self._locks.answered(self._rids[connection], received)
             if received.command is Command.LOCK_RECOVER:
@@ -365,12 +379,10 @@ class Service:
                 self._repeats.once("merged", logging.ERROR, f"freeing merged log trees failed: {error}")
 
     async def _reclaim_fenced(self) -> None:
-        """Reclaim the resources of fenced mounts.  Raises ScoutfsError if a mount cannot be fenced."""
+        """Reclaim the resources of fenced mounts."""
         while True:
-            for view in self._fences.pending():
-                if view.error:
-                    raise ScoutfsError(f"fence error seen for rid {view.rid:016x}", errno.EIO)
-            waits = {view.rid: self._shut_out(view) for view in self._fences.pending() if view.fenced}
+            fenced = [view for view in self._fences.pending() if view.fenced and not view.error]
+            waits = {view.rid: self._shut_out(view) for view in fenced}
             rid = next((rid for rid, seconds in waits.items() if not seconds), None)
             if rid is None:
                 with trio.move_on_after(min([RECLAIM_INTERVAL, *waits.values()])):

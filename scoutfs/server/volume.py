@@ -83,6 +83,8 @@ class ServerVolume:
         self.total_meta_blocks: int = raw.total_meta_blocks
         self.total_data_blocks: int = raw.total_data_blocks
         self.writer = BlockWriter(reader, new_seq)
+        self.failed_flushes: int | None = None
+        """`Health.failed_flushes` before the first change of the next commit, if other threads flush the device."""
         self.allocator = ServerAllocator(self.writer, raw, targets)
         self.fs_root = self._tree(raw.fs_root)
         self.logs_root = self._tree(raw.logs_root)
@@ -128,7 +130,7 @@ class ServerVolume:
             super_block.raw.id += self.raise_generation(super_block.generation + 1)
         data = super_block.build()
         self.before_flush()
-        device.flush()
+        device.flush(since=self.failed_flushes)
         device.write(SUPER_OFFSET, data, durable=True)
         self.stable = super_block
         self.allocator.swap(clients)

@@ -9,15 +9,18 @@ import mmap
 import os
 import secrets
 import stat
+import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from threading import get_ident
 from typing import Self, TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.reservation_rules import ReservationError, Unit, Visitor
 from scoutfs.format.checksum import Buffer
 from scoutfs.storage.claims import ClaimRefused, Sharing, claim, hold
+from scoutfs.storage.health import Health
 from scoutfs.storage.lease import Lease
 from scoutfs.storage.logical_units import NoReservations
 from scoutfs.storage.system import SystemIO
@@ -79,7 +82,7 @@ class Device:
 
     def __init__(self, file: _OpenFile, start: int, size: int | None, lease: Lease | None = None) -> None:
         self._file, self._lease = file, lease
-        self.path = file.path
+        self.path, self.health = file.path, file.health
         self.start = start
         self._size = size
 
@@ -221,9 +224,19 @@ class Device:
         self._check("discarding", offset, length)
         self._file.discard(self.start + offset, length, self._lease)
 
-    def flush(self) -> None:
-        """Flush all writes so far to stable storage.  After a DeviceError any of them may be lost."""
+    def flush(self, *, since: int | None = None) -> None:
+        """Flush all writes so far to stable storage.  After a DeviceError any of them may be lost.
+
+        since: see `check_flushes`; needed if other threads flush the device too
+        """
         self._file.flush(self._lease)
+        if since is not None:
+            self.check_flushes(since=since)
+
+    def check_flushes(self, *, since: int) -> None:
+        """Raise DeviceError if a flush has failed since `health.failed_flushes` had this value."""
+        if self.health.failed_flushes != since:
+            raise DeviceError(self.path, "flushing: an earlier flush has failed, and may have lost writes", errno.EIO)
 
     def drop_cache(self) -> None:
         """Invalidate the page cache of the device, so that other programs of this host read the current data.
@@ -290,6 +303,7 @@ class _OpenFile:
     def __init__(self, path: str, writable: bool, sharing: Sharing, io: SystemIO) -> None:
         self.path = path
         self.direct = False
+        self.health = Health()
         self._io = io
         self._flags = os.O_RDWR if writable else os.O_RDONLY
         self._buffers = AlignedBuffers()
@@ -409,6 +423,8 @@ class _OpenFile:
                 try:
                     count = self._transfer(buffer[done:], offset + done, pwrite, lease)
                 except OSError as error:
+                    if durable:
+                        self.health.flush_failed()
                     raise self._failed("writing", length, offset, error) from error
                 if count <= 0:
                     text = f"writing {length} bytes at {offset}: only {done} were taken"
@@ -424,17 +440,19 @@ class _OpenFile:
 
     def _call(self, lease: Lease | None, system_call: Callable[[], _Result]) -> _Result:
         """Make a system call that transfers, discards or flushes, as soon as the lease permits it."""
-        if lease is None:
-            return system_call()
-        if not (lease.is_valid() or lease.wait()):
+        if lease is not None and not (lease.is_valid() or lease.wait()):
             reason = lease.ended or "interrupted while waiting for the lease"
             raise DeviceError(self.path, reason, errno.EIO if lease.ended else errno.EINTR)
+        pending, thread = self.health.pending, get_ident()
+        pending[thread] = time.monotonic()
         try:
             return system_call()
         except OSError as error:
-            if error.errno == errno.EBADE:
+            if error.errno == errno.EBADE and lease is not None:
                 lease.on_conflict(f"{self.path} reports a reservation conflict")
             raise
+        finally:
+            del pending[thread]
 
     def _transfer(
         self, buffer: memoryview, offset: int, operation: Callable[[int, memoryview, int], int], lease: Lease | None
@@ -459,6 +477,7 @@ class _OpenFile:
         try:
             self._call(lease, partial(self._io.flush, self._fd))
         except OSError as error:
+            self.health.flush_failed()
             raise DeviceError(self.path, f"flushing: {_strerror(error)}", error.errno or errno.EIO) from error
 
     def drop_cache(self) -> None:

@@ -188,6 +188,14 @@ class Volume(VolumeSizes):
         """Write a quorum block; it is on stable storage when this returns.  Raises DeviceError."""
         self.meta.write(QUORUM_OFFSET + block.slot * SMALL_BLOCK_SIZE, block.build(), durable=True)
 
+    def probe_writes(self) -> None:
+        """Check that both devices can be read, written and flushed.  Raises DeviceError.
+
+        The block before each super block is written with the contents that it has.  The volume does not use it.
+        """
+        for device in (self.meta, self.data):
+            probe_writes(device)
+
     def raise_generation(self, generation: int) -> bool:
         """Write `SuperBlock.generation` to the data device durably; return False if that is not possible.
 
@@ -253,6 +261,13 @@ def read_super_block(device: Device) -> SuperBlock:
         if error.field == "fmt_vers":
             text = f"this release knows {FORMAT_VERSION_MIN} to {FORMAT_VERSION_MAX}"
         raise VolumeError(f"{error}: {text}") from error
+
+
+def probe_writes(device: Device) -> None:
+    """Check one device as `Volume.probe_writes` does."""
+    offset = SUPER_OFFSET - SMALL_BLOCK_SIZE
+    device.write(offset, device.read(offset, SMALL_BLOCK_SIZE), durable=True)
+    device.flush()
 
 
 def read_quorum_block(device: Device, fsid: int, slot: int) -> QuorumBlock:

@@ -15,6 +15,7 @@ from scoutfs.locks.ranges import lock_of
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import NO_ROOT, Root
 from scoutfs.storage.device import VolumeSizes
+from scoutfs.storage.health import Health
 from tests.format.blocks import Given
 
 FSID = 0x5C0FF5
@@ -30,7 +31,7 @@ class Blocks:
     sizes = VolumeSizes()
 
     def __init__(self, size: int = 1 << 40) -> None:
-        self.size = size
+        self.size, self.health = size, Health()
         self.contents: dict[int, bytes] = {}
         self.reads = 0
         self.next_blkno = 100

@@ -38,7 +38,7 @@ class Device(Blocks):
         for place in range(0, len(data), LARGE_BLOCK_SIZE):
             self.contents[(offset + place) // LARGE_BLOCK_SIZE] = data[place : place + LARGE_BLOCK_SIZE]
 
-    def flush(self) -> None:
+    def flush(self, *, since: int | None = None) -> None:
         """Count the flush."""
         self.flushes += 1
 

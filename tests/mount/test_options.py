@@ -24,6 +24,7 @@ from scoutfs.mount.options import (
 TABLE = [
     ("data_prealloc_blocks", 1, 2**52 - 1, 2048, "last wins", True),
     ("data_prealloc_contig_only", 0, 1, 1, "last wins", True),
+    ("evict_timeout_ms", 5000, 3_600_000, 30000, "last wins", True),
     ("ino_alloc_per_lock", 1, 1024, 1024, "last wins", True),
     ("lock_idle_count", 32, 100000, 10000, "last wins", True),
     ("log_merge_wait_timeout_ms", 100, 60000, 500, "last wins", True),

@@ -17,7 +17,7 @@ from scoutfs.metadata.blocks import StaleBlockError
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.network.framing import Frame
 from scoutfs.server import requests
-from scoutfs.server.client_recovery import RECONNECT_TIMEOUT
+from scoutfs.server.client_recovery import FENCE_RETRY_INTERVAL, RECONNECT_TIMEOUT
 from scoutfs.server.lock_and_omap import REVOKE_WARNING
 from scoutfs.server.mounted_clients import recorded_mounts
 from scoutfs.server.service import RECLAIM_RETRY_INTERVAL
@@ -481,15 +481,18 @@ async def test_a_client_that_reconnects_in_time_is_not_fenced(autojump_clock: Mo
         assert world.fences.pending() == ()
 
 
-async def test_a_fence_error_stops_the_server(autojump_clock: MockClock) -> None:
+async def test_a_fence_that_fails_is_requested_again(autojump_clock: MockClock) -> None:
     async with serving() as world:
         peer = await world.mounted(1)
         await peer.close()
         await trio.sleep(RECONNECT_TIMEOUT + 1)
         world.fences.mark_error(1)
-        await world.ended.wait()
-        assert world.failure is not None
-        assert "fence error seen for rid 0000000000000001" in str(world.failure)
+        await trio.sleep(FENCE_RETRY_INTERVAL)
+        assert [(view.rid, view.reason, view.error) for view in world.fences.pending()] == [
+            (1, "client_reconnect", False)
+        ]
+        assert list(world.clients.clients) == [1]
+        assert not world.ended.is_set()
 
 
 async def test_the_connection_of_a_fenced_mount_is_closed(autojump_clock: MockClock) -> None:

@@ -20,7 +20,9 @@ from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import Connected, Connection
 from scoutfs.network.framing import Side
 from scoutfs.server.authority import Authority
+from scoutfs.server.client_recovery import Surroundings
 from scoutfs.server.clients import Clients
+from scoutfs.server.eviction import Limits
 from scoutfs.server.group_commit import GroupCommit, OpenTransactions, RunInThread
 from scoutfs.server.mounted_clients import RecordedMount, record, recorded_mounts
 from scoutfs.server.service import Service
@@ -66,6 +68,9 @@ class Door:
 class World:
     """Running service with three slots, and its clients."""
 
+    hosts_answer = True
+    predecessor: int | None = None
+
     def __init__(
         self,
         votes_needed: int,
@@ -97,6 +102,8 @@ class World:
         self.statfs_error: ScoutfsError | None = None
         self.ports = 50000
         self.running: dict[int, int] | None = dict(expected)
+        self.limits, self.may_fence = Limits(), True
+        self.storage_error: ScoutfsError | None = None
         self.fences: FenceRequests
         self.service: Service
 
@@ -114,6 +121,9 @@ class World:
             self.statfs,
             self.roots,
             self.read_running,
+            Surroundings(
+                self.test_storage, self.host_answers, lambda: self.may_fence, lambda: self.limits, self.predecessor
+            ),
             self.log,
             self.counters,
             lambda: None,
@@ -128,6 +138,15 @@ class World:
     async def check_leads(self) -> None:
         if self.deposed is not None:
             raise self.deposed
+
+    async def test_storage(self) -> None:
+        await trio.lowlevel.checkpoint()
+        if self.storage_error is not None:
+            raise self.storage_error
+
+    async def host_answers(self, address: str) -> bool:
+        await trio.lowlevel.checkpoint()
+        return self.hosts_answer
 
     async def read_running(self) -> dict[int, int] | None:
         await trio.lowlevel.checkpoint()

@@ -56,6 +56,7 @@ class _Compaction:
 
     def run(self) -> bytes:
         asked, allocator = self._asked, self._allocator
+        failures = self._reader.device.health.failed_flushes
         if asked.flags & SrchCompactFlag.DELETE:
             done = self._delete()
         elif asked.flags & SrchCompactFlag.LOG:
@@ -64,7 +65,7 @@ class _Compaction:
             done = self._merge_sorted()
         avail, freed = allocator.prepare()
         self._writer.write()
-        self._reader.device.flush()
+        self._reader.device.flush(since=failures)
         asked.meta_avail, asked.meta_freed = avail.fields(), freed.fields()
         if done:
             asked.flags |= SrchCompactFlag.DONE

@@ -55,6 +55,7 @@ def merge_part(
 
 
 def _merged(device: Device, fsid: int, asked: Any, new_seq: Callable[[], int]) -> dict[str, Any]:
+    failures = device.health.failed_flushes
     reader = BlockReader(device, fsid, cache_bytes=CACHE_BYTES)
     writer = BlockWriter(reader, new_seq)
     avail, freed = ListHead.of(asked.meta_avail), ListHead.of(asked.meta_freed)
@@ -79,7 +80,7 @@ def _merged(device: Device, fsid: int, asked: Any, new_seq: Callable[[], int]) -
     remain = merge(tree, inputs, first, last, subtree=subtree, may_go_on=has_room)
     avail, freed = allocator.prepare()
     writer.write()
-    device.flush()
+    device.flush(since=failures)
     done: dict[str, Any] = {
         "meta_avail": avail.fields(),
         "meta_freed": freed.fields(),

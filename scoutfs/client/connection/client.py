@@ -33,7 +33,7 @@ from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import FormatError
 from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag
-from scoutfs.format.payloads import NetLease, NetRid
+from scoutfs.format.payloads import NetLease, NetRid, NetStall
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.waiting import Offload
 from scoutfs.locks.leases import LENGTH
@@ -185,6 +185,8 @@ class Client:
         self._server_rid: int | None = None
         """Mount that the connected server belongs to."""
         self.conversation: Conversation = _NoConversation()
+        self.failing_for: Callable[[], float] = lambda: 0.0
+        """Returns the seconds for which a commit has been failing in this mount, not in the server."""
         self._waiters: dict[int, _Waiter] = {}
         self._shared = {command: _SharedResponse() for command in _SHARED}
         self._sent: dict[int, float] = {}
@@ -550,7 +552,7 @@ class Client:
             return
         received = connection.receive(frame)
         if isinstance(received, Request):
-            payload = self.conversation.asked(received)
+            payload = self._stall() if received.command is Command.PROGRESS else self.conversation.asked(received)
             if payload is not None:
                 self._session.respond(received, payload)
                 connection.wake()
@@ -562,6 +564,11 @@ class Client:
             waiter.done.set()
             if waiter.ignored:
                 del self._waiters[received.id]
+
+    def _stall(self) -> bytes:
+        """Return the response to PROGRESS."""
+        seconds = max(self.failing_for(), self._volume.meta.health.blocked_for, self._volume.data.health.blocked_for)
+        return NetStall.build({"milliseconds": int(seconds * 1000)})
 
     def _fail_unsendable(self) -> None:
         """Let the requests fail that only the last server was to receive."""

@@ -44,6 +44,8 @@ class DirtyData:
         """Blocks that the device has received since its last flush began."""
         self._settling = BlockRuns()
         """Blocks that the device has received before the flush that is in progress."""
+        self._failures: int | None = None
+        """`Health.failed_flushes` before the device has received the first block of `_taken`."""
         self._freed = deque[Piece](maxlen=FREED_MAX)
         self.times_freed = 0
         """Number of calls of `forget` and `moved`."""
@@ -131,7 +133,7 @@ class DirtyData:
     def settled(self) -> None:
         """Record that the device was flushed after the last `flush`.  No block may have been written since."""
         with self._changing:
-            self._taken, self._settling = BlockRuns(), BlockRuns()
+            self._taken, self._settling, self._failures = BlockRuns(), BlockRuns(), None
         self._is_committing = False
 
     def unsettled(self) -> None:
@@ -140,7 +142,7 @@ class DirtyData:
             for received in (self._taken, self._settling):
                 for run in received:
                     self._dirty.put_missing(run)
-            self._taken, self._settling = BlockRuns(), BlockRuns()
+            self._taken, self._settling, self._failures = BlockRuns(), BlockRuns(), None
 
     def write_back(self) -> None:
         """Write all blocks that are dirty at the time of the call.  Raises DeviceError as `flush` does."""
@@ -158,8 +160,10 @@ class DirtyData:
 
     def _write(self, piece: Sequence[Run]) -> None:
         """Write consecutive blocks."""
+        failures = self._device.health.failed_flushes
         self._device.write(piece[0].start * BLOCK_SIZE, *(run.data for run in piece))
         with self._changing:
+            self._failures = failures if self._failures is None else min(failures, self._failures)
             for run in piece:
                 # blocks may have been written again or freed meanwhile
                 for now in self._dirty.find(run.start, run.end):
@@ -170,8 +174,9 @@ class DirtyData:
     def _settle(self) -> None:
         with self._changing:
             self._taken, self._settling = BlockRuns(), self._taken
+            failures, self._failures = self._failures, None
         try:
-            self._device.flush()
+            self._device.flush(since=failures)
         except DeviceError:
             self.unsettled()
             raise

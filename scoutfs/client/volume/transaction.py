@@ -171,11 +171,14 @@ class MountTransaction:
 
         Raises DeviceError; call it again then.
         """
+        meta = self._volume.meta
+        failures = meta.health.failed_flushes
         self._data.flush()
         self._writer.write_out()
         self._data.settle()
         if not self._volume.single_device:
-            self._volume.meta.flush()
+            meta.flush()
+        meta.check_flushes(since=failures)
 
     def write_unflushed(self) -> None:
         """Write everything as `write` does, but leave it to the server to flush the metadata device.

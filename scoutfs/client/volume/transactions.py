@@ -113,7 +113,7 @@ class Transactions:
         self._mutex, self._server, self._log = mutex, server, log
         self._own_log = OwnLog()
         self._scope = trio.CancelScope()
-        self._committing = False
+        self._committing = self._is_writing = False
         self._ending = False
         """True after the last commit."""
         self._open_failed = False
@@ -126,6 +126,8 @@ class Transactions:
         self._failure: ScoutfsError | None = None
         self._step = ""
         self._step_since = 0.0
+        self._unwritten_since: float | None = None
+        """Time at which the blocks of the running commit could not be prepared or written for the first time."""
 
     @property
     def waiting_for(self) -> str:
@@ -145,6 +147,10 @@ class Transactions:
         if self.current is None:
             return None
         return 0 if self.current.low else self.current.space.writable_blocks
+
+    def failing_for(self) -> float:
+        """Return the seconds for which this mount has failed to write its commit; 0 if it only waits, or is slow."""
+        return 0.0 if self._unwritten_since is None else trio.current_time() - self._unwritten_since
 
     async def wait_open(self) -> MountTransaction:
         """Wait for an open transaction and return it.  Raises ScoutfsError if the mount is abandoned or refused."""
@@ -247,6 +253,7 @@ class Transactions:
 
     async def _commit_once(self, transaction: MountTransaction) -> None:
         self._begin_step(f"commit of transaction {transaction.seq} writes blocks")
+        self._is_writing = True
         prepare = partial(transaction.prepare, self._cache)
         async with self._mutex.lock():
             if self._cache.dirty_count > FEW_ITEMS:
@@ -259,13 +266,18 @@ class Transactions:
         await self._mutex.in_thread(transaction.write)
         async with self._mutex.lock():
             payload = transaction.written()
-        await self.reads.ended()
-        self._begin_step(f"commit of transaction {transaction.seq} waits for the server")
+        await self._wait_for_server(transaction)
         try:
             await self._server.ask(Command.COMMIT_LOG_TREES, payload)
         except ScoutfsError:
             if self._server.is_abandoned() or not await self._is_recorded(payload):
                 raise
+
+    async def _wait_for_server(self, transaction: MountTransaction) -> None:
+        """Enter the last step of a commit whose blocks are written."""
+        self._unwritten_since, self._is_writing = None, False
+        await self.reads.ended()
+        self._begin_step(f"commit of transaction {transaction.seq} waits for the server")
 
     async def _is_committed_by_own_server(self, transaction: MountTransaction) -> bool:
         """Commit without a flush of the metadata device by this mount; return True if the transaction is committed.
@@ -281,8 +293,7 @@ class Transactions:
             if self._cache.dirty_count <= FEW_ITEMS and self.data.count <= FEW_BLOCKS:
                 own.announce(transaction.payload)  # the server waits for the blocks, so they must be few
             await self._mutex.in_thread(transaction.write_unflushed)
-            await self.reads.ended()
-            self._begin_step(f"commit of transaction {transaction.seq} waits for the server")
+            await self._wait_for_server(transaction)
             transaction.is_unclear = True
             try:
                 self._next = await own.ask_own_server(Command.COMMIT_LOG_TREES, transaction.payload)
@@ -300,7 +311,7 @@ class Transactions:
         return is_committed
 
     async def _end_unflushed(self, transaction: MountTransaction, *, is_committed: bool) -> None:
-        transaction.is_unclear = False
+        transaction.is_unclear, self._is_writing = False, not is_committed
         async with self._mutex.lock():
             if is_committed:
                 transaction.flushed()
@@ -352,11 +363,13 @@ class Transactions:
         while True:
             try:
                 await function()
-                self.failing = ""
+                self.failing, self._unwritten_since = "", None
                 return
             except ScoutfsError as error:
                 if self._server.is_abandoned():
                     raise
+                if self._is_writing and self._unwritten_since is None:
+                    self._unwritten_since = trio.current_time()
                 self.failing = f"{what} failed, retrying every {RETRY_PAUSE:.0f} s: {error}"
                 failures.changed(what, logging.ERROR, self.failing)
                 if self._ending:

@@ -155,6 +155,7 @@ class VolumeClient:
         self.worker: Worker | None = None
         """Background worker; stopped before the mount leaves."""
         client.conversation = self
+        client.failing_for = self.transactions.failing_for
 
     # -- state -----------------------------------------------------------------------------------------------------
 
@@ -404,7 +405,7 @@ class VolumeClient:
         return self._writeback.has_room()
 
     async def wait_for_room(self) -> None:
-        """Wait until there is room for more dirty file data.  Raises ScoutfsError if write-back fails."""
+        """Wait until there is room for more dirty file data.  Raises ScoutfsError if the mount is abandoned."""
         if not self._writeback.has_room():
             self.gate.check()
             await self._writeback.wait_for_room()

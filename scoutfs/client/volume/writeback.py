@@ -9,6 +9,7 @@ import trio
 
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.errors import ScoutfsError
+from scoutfs.log import RepeatFilter
 from scoutfs.storage.device import DeviceError
 
 BEGIN = 256
@@ -27,14 +28,14 @@ class Writeback:
     """Background tasks that write dirty data to the device, and flush the device meanwhile."""
 
     def __init__(self, data: DirtyData, log: Callable[[int, str], None]) -> None:
-        self._data, self._log = data, log
+        self._data = data
         self._scope = trio.CancelScope()
         self._wanted, self._progress = trio.Event(), trio.Event()
         self._flushed = trio.Event()
         """Set while no flush of the device is in progress."""
         self._flushed.set()
-        self._failures: dict[object, ScoutfsError] = {}
-        """Last error of each step that fails."""
+        self._stopped: ScoutfsError | None = None
+        self._failures = RepeatFilter(log)
 
     def has_room(self) -> bool:
         """Return True if writers may add data without blocking; start write-back if there is much dirty data."""
@@ -46,17 +47,17 @@ class Writeback:
     async def wait_for_room(self) -> None:
         """Wait until there is room for more dirty data; no checkpoint if there is room now.
 
-        Raises ScoutfsError if there is no room because write-back fails.
+        Raises the error of `stop`.  A device that fails only delays this.
         """
         while not self.has_room():
-            for failure in self._failures.values():
-                raise failure
+            if self._stopped is not None:
+                raise self._stopped
             await self._progress.wait()
 
     def stop(self, error: ScoutfsError) -> None:
         """Write nothing more; writers that wait for room get `error`."""
         self._scope.cancel()
-        self._failures = {self.stop: error}
+        self._stopped = error
         self._report_progress()
 
     async def run(self) -> None:
@@ -86,14 +87,12 @@ class Writeback:
             await trio.to_thread.run_sync(step)
         except DeviceError as error:
             await trio.lowlevel.checkpoint_if_cancelled()  # the end of the lease is no news
-            if step not in self._failures:
-                self._log(logging.ERROR, f"writing data failed, retrying every {RETRY_PAUSE:.0f} s: {error}")
-            self._failures[step] = error
-            self._report_progress()
+            text = f"writing data failed, retrying every {RETRY_PAUSE:.0f} s: {error}"
+            self._failures.once(step, logging.ERROR, text)
             await trio.sleep(RETRY_PAUSE)
             self._wanted.set()
         else:
-            self._failures.pop(step, None)
+            self._failures.clear(step)
             self._report_progress()
 
     def _report_progress(self) -> None:

@@ -158,7 +158,7 @@ async def test_writers_wait_until_there_is_room(nursery) -> None:
     assert data.count < LIMIT
 
 
-async def test_writers_get_an_error_if_the_device_fails(nursery, autojump_clock) -> None:
+async def test_writers_wait_while_the_device_fails(nursery, autojump_clock) -> None:
     disk, io = device(LIMIT)
     said: list[tuple[int, str]] = []
     data = DirtyData(disk)
@@ -166,9 +166,11 @@ async def test_writers_get_an_error_if_the_device_fails(nursery, autojump_clock)
     nursery.start_soon(writing.run)
     io.broken = True
     data.write(0, b"a" * LIMIT * BLOCK)
-    with pytest.raises(DeviceError, match="data: writing"):
+    with trio.move_on_after(5 * writeback.RETRY_PAUSE) as waiting:
         await writing.wait_for_room()
-    await trio.sleep(5 * writeback.RETRY_PAUSE)
+    assert waiting.cancelled_caught
+    while not said:
+        await trio.sleep(writeback.RETRY_PAUSE)
     assert [level for level, _ in said] == [logging.ERROR]
     io.broken = False
     while data.count:

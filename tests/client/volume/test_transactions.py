@@ -314,7 +314,7 @@ async def test_data_is_flushed_before_the_commit_request(autojump_clock: MockClo
         events: list[Any] = []
         for name in ("data", "meta"):
             device = getattr(world.mount.server.volume, name)
-            device.flush = lambda name=name: events.append(f"{name} is flushed")
+            device.flush = lambda name=name, since=None: events.append(f"{name} is flushed")
         original = world.ask
 
         async def ask(command: Command, payload: bytes) -> bytes:

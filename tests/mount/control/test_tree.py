@@ -20,6 +20,7 @@ from tests.mount.fakes import FakeMember, FakeMount
 
 RECORDED = Path(__file__).parents[2] / "data" / "kernel" / "sysfs"
 OURS = {"connection", "control", "errors", "log", "metrics", "options", "pids", "requests", "waiting"}
+OUR_OPTION = "mount_options/evict_timeout_ms"
 PRIVATE = {"errors", "log", "requests"}
 """Files that show names of files, which other users may not be allowed to see."""
 
@@ -78,6 +79,7 @@ def as_recorded(name: str) -> FakeMount:
 def test_a_client_has_the_files_of_the_original():
     mount = as_recorded("sysfs-mount3-clientonly.txt")
     tree = shown(control_directory(mount))
+    assert tree.pop(OUR_OPTION) == ("-rw-r--r--", b"30000")
     assert {path: entry for path, entry in tree.items() if path not in OURS} == recorded("sysfs-mount3-clientonly.txt")
     assert set(tree) >= OURS
     assert {path: tree[path][0] for path in OURS} == {
@@ -103,7 +105,7 @@ def test_a_leader_has_the_files_of_the_original():
         ),
         is_leader=True,
     )
-    tree = {path: entry for path, entry in shown(control_directory(mount)).items() if path not in OURS}
+    tree = {path: entry for path, entry in shown(control_directory(mount)).items() if path not in {*OURS, OUR_OPTION}}
     assert tree == recorded("sysfs-mount0-leader.txt")
 
 

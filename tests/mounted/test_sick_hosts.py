@@ -1,0 +1,47 @@
+"""One host of three is sick, and holds a lock that another one needs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from scoutfs.tools.cluster.storage import StorageFault
+from tests.budget import budget, soak
+from tests.mounted.cluster import at_once
+from tests.mounted.hosts import Hosts
+
+FAULTS: dict[str, Callable[[Hosts, int], None]] = {
+    "read_only": lambda hosts, nr: hosts[nr].storage.set_fault(StorageFault.READ_ONLY),
+    "stopped": lambda hosts, nr: hosts[nr].pause(),
+    "large_packets": lambda hosts, nr: hosts[nr].drop_large_packets(),
+    "powered_off": lambda hosts, nr: hosts[nr].power_off(),
+}
+ALL = [
+    (fault, role) for fault in FAULTS for role in ("follower", "leader") if (fault, role) != ("large_packets", "leader")
+]
+
+
+@soak
+@pytest.mark.slow
+def test_the_healthy_hosts_go_on(make_hosts: Callable[..., Hosts]):
+    cases = budget([("read_only", "follower")], ALL)
+    at_once(*(partial(go_on, make_hosts(f"{fault}_{role}"), fault, role) for fault, role in cases))
+
+
+def go_on(hosts: Hosts, fault: str, role: str) -> None:
+    leader, follower, healthy = hosts.start()
+    sick = leader if role == "leader" else follower
+    for mount in hosts.mounts.values():
+        (mount.directory / ".scoutfs/mount_options/evict_timeout_ms").write_text("9000\n")
+    with (hosts.mounts[sick].directory / "file").open("wb", buffering=0) as file:
+        file.write(b"synced")
+        os.fsync(file.fileno())
+    (hosts.mounts[sick].directory / "unsynced").mkdir()
+    FAULTS[fault](hosts, sick)
+    directory = hosts.mounts[healthy].directory
+    script = f"echo new >{directory}/new && sync {directory}/new && cat {directory}/file"
+    assert hosts.clusters[healthy].run("sh", "-c", script, timeout=120).stdout == "synced"
+    assert set(hosts.fenced()) == {sick}
