@@ -512,6 +512,7 @@ class VolumeClient:
             nursery.start_soon(self.transactions.run)
             nursery.start_soon(self._writeback.run)
             task_status.started()
+            await trio.sleep_forever()  # a mount whose farewell is held back still releases its locks
 
     async def leave(self, hold_back: Callable[[str], None]) -> None:
         """Commit the last changes and send the farewell, see `Client.farewell`.  No changes are possible afterwards."""
