@@ -143,7 +143,8 @@ def check_writable(volume: Volume, options: MountOptions) -> None:
     for device in written:
         if device.is_read_only:
             remedy = f"'blockdev --setrw {device.path}' may change that, and ro,norecovery reads the volume as it is"
-            raise ScoutfsError(f"{device.path}: the device is read-only: {remedy}", errno.EROFS)
+            fence = "if a fence command has done this, it can be undone once no earlier mount runs on this host"
+            raise ScoutfsError(f"{device.path}: the device is read-only: {remedy}; {fence}", errno.EROFS)
 
 
 def check_not_a_copy(volume: Volume) -> None:

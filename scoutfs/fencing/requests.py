@@ -40,6 +40,9 @@ LEADERS_TIMEOUT = 15.0
 
 _KEY_RETRY_INTERVAL = 0.5
 
+CONFIRMATION_INTERVAL = 1.0
+"""Seconds between two looks for a confirmation while a request is open."""
+
 Answer = Literal["fenced", "error"]
 
 
@@ -94,14 +97,14 @@ class _Request:
         self.fenced = self.error = self.dead = False
         self.shown = False
         self.scope = trio.CancelScope()
-        self.removed = False
+        self.is_settled = False
 
     def give_up(self) -> None:
-        self.removed = True
+        self.is_settled = True
         self.scope.cancel()
 
     def given_up(self) -> bool:
-        return self.removed
+        return self.is_settled
 
     def view(self) -> FenceView:
         return FenceView(self.rid, self.address, str(self.reason), self.started, self.fenced, self.error, self.dead)
@@ -115,6 +118,7 @@ class FenceRequests:
     nursery: runs the tasks of the requests; they end with it, or with `clear`
     fencer: None leaves every request to the fence daemon
     fence_by_device: returns when the devices refuse the writes of a rid for good; blocks, and raises ScoutfsError
+    is_confirmed: returns True if the death of a rid is confirmed on the device; blocks
     daemon_runs: returns False if no fence daemon runs on this host; must not block
     on_change: called in the event loop with each new `snapshot`
     """
@@ -126,12 +130,14 @@ class FenceRequests:
         *,
         fencer: LocalFencer | None = None,
         fence_by_device: Callable[[int], None] | None = None,
+        is_confirmed: Callable[[int], bool] | None = None,
         daemon_runs: Callable[[], bool] = lambda: True,
         on_change: Callable[[tuple[FenceView, ...]], None] | None = None,
     ) -> None:
         self._nursery, self._log = nursery, log
         self._fencer, self._on_change, self._daemon_runs = fencer, on_change, daemon_runs
         self._fence_by_device = fence_by_device
+        self._is_confirmed = is_confirmed
         self._requests: dict[int, _Request] = {}
         self._views: tuple[FenceView, ...] = ()
         self._changed = trio.Event()
@@ -147,14 +153,16 @@ class FenceRequests:
         request = _Request(rid, address, reason, trio.current_time())
         self._requests[rid] = request
         self._nursery.start_soon(self._service, request)
+        if self._is_confirmed is not None:
+            self._nursery.start_soon(self._await_confirmation, request)
         self._publish()
 
     async def is_dead(self, rid: int) -> bool:
-        """Return True if this host has proof that the mount `rid` is dead, without requesting its fencing."""
-        if self._fencer is None:
-            return False
-        verdict = await trio.to_thread.run_sync(self._fencer.look, rid, abandon_on_cancel=True)
-        return verdict.dead
+        """Return True if this host has proof or a confirmation that the mount `rid` is dead, without a request."""
+        fencer = self._fencer
+        if fencer is not None and (await trio.to_thread.run_sync(fencer.look, rid, abandon_on_cancel=True)).dead:
+            return True
+        return await self._has_confirmation(rid)
 
     def mark_fenced(self, rid: int) -> None:
         """Note that `rid` can certainly not write any more; an unknown rid is ignored."""
@@ -174,9 +182,9 @@ class FenceRequests:
             self._publish()
 
     def mark_error(self, rid: int) -> None:
-        """Note that `rid` cannot be fenced, which overrides `mark_fenced`.  An unknown or dead rid is ignored."""
+        """Note that `rid` cannot be fenced, which overrides `mark_fenced`.  Ignored if that is needed no more."""
         request = self._requests.get(rid)
-        if request is not None and not request.error and not request.dead:
+        if request is not None and not request.error and not request.is_settled:
             request.error = True
             self._log(logging.ERROR, f"error indicated by fence action for rid {rid:016x}")
             self._publish()
@@ -259,10 +267,12 @@ class FenceRequests:
         if self._fence_by_device is not None:
             await self._remove_key(request, self._fence_by_device)
             return
+        if await self._take_confirmation(request):
+            return
         self._log(logging.INFO, f"rid {request.rid:016x} at {request.address} is left to the fence daemon: {reason}")
         if not self._daemon_runs():
             text = "scoutfs-fenced does not run on this host: make sure that"
-            confirm = f"echo 1 > /run/scoutfs/*/fence/{request.rid:016x}/fenced"
+            confirm = f"scoutfs confirm-dead {request.rid:016x}"
             self._log(logging.WARNING, f"{text} {request.address} is off, then run: {confirm}")
         request.shown = True
         self._publish()
@@ -281,6 +291,25 @@ class FenceRequests:
             self._publish()
             if not request.fenced:
                 await trio.sleep(_KEY_RETRY_INTERVAL)
+
+    async def _await_confirmation(self, request: _Request) -> None:
+        while not (request.fenced or request.is_settled):
+            await trio.sleep(CONFIRMATION_INTERVAL)
+            await self._take_confirmation(request)
+
+    async def _take_confirmation(self, request: _Request) -> bool:
+        """Finish a request if its mount is confirmed dead.  That is no proof, so it counts only as fenced."""
+        confirmed = await self._has_confirmation(request.rid)
+        if confirmed and not (request.fenced or request.is_settled):
+            self._log(logging.INFO, f"fenced rid {request.rid:016x}: its death is confirmed on the metadata device")
+            request.shown, request.fenced, request.error = True, True, False
+            request.give_up()
+            self._publish()
+        return confirmed
+
+    async def _has_confirmation(self, rid: int) -> bool:
+        ask = self._is_confirmed
+        return ask is not None and await trio.to_thread.run_sync(ask, rid, abandon_on_cancel=True)
 
     async def _until_fenced(self, request: _Request) -> None:
         while not request.fenced:

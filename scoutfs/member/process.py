@@ -46,6 +46,7 @@ from scoutfs.quorum.agent import Agent, bind_socket
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import QuorumStatus
 from scoutfs.server.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
+from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.volume import Volume
 
 if TYPE_CHECKING:
@@ -360,6 +361,7 @@ class _Member:
             self._log,
             fencer=self._fencer,
             fence_by_device=None if key is None else partial(key.fence, self._slot),
+            is_confirmed=partial(is_confirmed, self._volume.meta, self._volume.fsid, self._config),
             daemon_runs=daemon.is_running,
             on_change=self._on_fences,
         )

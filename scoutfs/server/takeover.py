@@ -176,7 +176,7 @@ class _LeaderRequests:
         self._log(
             logging.ERROR,
             f"{error}: retrying, because an earlier mount of this slot, rid {names}, may still lead and giving up "
-            "would hide it from later leaders: make sure that it is dead, then write 1 to its 'fenced' file",
+            "would hide it from later leaders: make sure that it is dead, then run 'scoutfs confirm-dead' with its rid",
         )
         self._retry_at = self._deadline - LEADERS_TIMEOUT + RETRY_INTERVAL
 

@@ -265,7 +265,7 @@ async def test_the_log_says_what_to_do_without_a_daemon() -> None:
         f.requests.start(0xAB, "10.0.0.1", LEADER)
         await until(f.requests.snapshot)
         text = "scoutfs-fenced does not run on this host: make sure that 10.0.0.1 is off, then run"
-        confirm = "echo 1 > /run/scoutfs/*/fence/00000000000000ab/fenced"
+        confirm = "scoutfs confirm-dead 00000000000000ab"
         assert f.lines[1:] == [(logging.WARNING, f"{text}: {confirm}")]
 
 

@@ -162,6 +162,17 @@ def test_a_user_mounts_an_image_and_writes_to_it(users_cluster: Cluster):
     assert mount.processes_gone()
 
 
+def test_a_user_mounts_again_after_a_crash(users_cluster: Cluster):
+    del users_cluster.environment["SCOUTFS_STATE_DIR"]
+    users_cluster.environment["XDG_STATE_HOME"] = str(users_cluster.directory / "runtime" / "state")
+    volume = users_cluster.volume(1, loop=False)
+    mount = users_cluster.mount(volume, 0, "wait=20")
+    pids = users_cluster.run("cat", str(mount.control("pids"))).stdout.split()[1::2]
+    users_cluster.run("kill", "-9", *pids)
+    wait_until(mount.processes_gone, "the end of the processes")
+    users_cluster.mount(volume, 0, "wait=20").umount()
+
+
 def test_a_user_gets_the_reason_for_a_refusal(users_cluster: Cluster):
     volume = users_cluster.volume(1, loop=False)
     directory = users_cluster.directory / "m"

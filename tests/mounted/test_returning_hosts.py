@@ -48,3 +48,25 @@ def test_hosts_that_come_back_are_not_fenced(make_hosts: Callable[..., Hosts]):
     for host in hosts:
         records = host.state_directory / "mounts"
         wait_until(lambda records=records: len(list(records.iterdir())) == 1, "the removal of the records")
+
+
+@pytest.mark.slow
+def test_the_volume_goes_on_without_a_fence_daemon(make_hosts: Callable[..., Hosts]):
+    """The host of a dead leader comes back as a client.  Then a leader is lost, and that client confirms it."""
+    hosts = make_hosts("h", 5, fence_daemons=False)
+    first, *members = hosts.start()
+    append(hosts, first)
+    hosts[first].reboot()
+    hosts.mounts[first] = hosts.clusters[first].mount(hosts.volumes[first], None, name="m")
+    append(hosts, members[0])
+    second = hosts.await_leader(*members)
+    append(hosts, second)
+    rid = hosts.mounts[second].rid
+    hosts[second].power_off()
+    waiting = hosts.mounts[first].control("waiting")
+    wait_until(lambda: f"scoutfs confirm-dead {rid}" in waiting.read_text(), "the advice", 60)
+    done = hosts.clusters[first].run("scoutfs", "confirm-dead", hosts[second].address)
+    assert f"mount {rid} at {hosts[second].address} is confirmed dead" in done.stdout
+    append(hosts, first)
+    written = [first, members[0], second, first]
+    assert (hosts.mounts[first].directory / "f").read_text().split() == list(map(str, written))

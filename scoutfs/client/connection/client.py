@@ -490,6 +490,8 @@ class Client:
             self._unreached_since = None
             self._wait_for(_no_leader_text(quorum))
             return False
+        if self._proofs is not None:
+            await self._proofs.confirm_dead_leaders(quorum)
         if self._unreached_since is None:
             self._unreached_since = trio.current_time()
         try:

@@ -75,11 +75,15 @@ def refused_text(quorum: Quorum, server: Server) -> str:
     """
     leader = server.leader
     name = f"the server of slot {leader.slot} at {server.address}"
-    earlier = previous_leaders(quorum.blocks, leader.rid, leader.term)
+    block = quorum.blocks[leader.slot]
+    # ELECT names an earlier leader of the slot until that one is fenced; the server is that of the slot's last mount
+    earlier = previous_leaders(quorum.blocks, block.event(Event.BEGIN).rid if block else leader.rid, leader.term)
     if not earlier:
         return f"{name} does not answer: {os.strerror(errno.ECONNREFUSED)}"
     mounts = ", ".join(f"mount {lost.rid:016x} of slot {lost.slot}" for lost in earlier)
-    return f"{name} cannot start before the fencing of {mounts}; its log says what to do"
+    rids = " ".join(f"{lost.rid:016x}" for lost in earlier)
+    remedy = f"if that lasts, make sure that it is dead, then run: scoutfs confirm-dead {rids}"
+    return f"{name} cannot start before the fencing of {mounts}; {remedy}"
 
 
 def has_left(volume: Volume, rid: int) -> bool:

@@ -8,11 +8,13 @@ from collections.abc import Awaitable, Callable, Iterable
 
 import trio
 
-from scoutfs.client.connection.discovery import has_left, read_quorum
+from scoutfs.client.connection.discovery import Quorum, has_left, read_quorum
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
+from scoutfs.host.addresses import is_local
 from scoutfs.host.waiting import Offload
-from scoutfs.quorum.leaders import may_name
+from scoutfs.quorum.leaders import greatest_term, may_name, previous_leaders
+from scoutfs.storage.confirmations import confirm
 from scoutfs.storage.volume import Volume
 
 LOOK_INTERVAL = 1.0
@@ -28,6 +30,7 @@ class Proofs:
     def __init__(self, fencer: LocalFencer, volume: Volume) -> None:
         self._fencer, self._volume = fencer, volume
         self._offload = Offload()
+        self._confirm_at = -math.inf
 
     async def offer(self, tell: Callable[[int], Awaitable[None]]) -> None:
         """Pass the rid of each dead mount to `tell` once, until cancelled.  Call this for each connection.
@@ -47,6 +50,24 @@ class Proofs:
                     forget_at = trio.current_time() + FORGET_INTERVAL
                     await self._offload(self._forget_unneeded, dead)
             await trio.sleep(LOOK_INTERVAL)
+
+    async def confirm_dead_leaders(self, quorum: Quorum) -> None:
+        """Confirm the death of leaders of this host on the device, since no server listens before they are fenced.
+
+        Call this often while there is no server.  It is for a leader whose slot is not mounted again, and for servers
+        on other hosts.
+        """
+        if trio.current_time() >= self._confirm_at:
+            self._confirm_at = trio.current_time() + LOOK_INTERVAL
+            with contextlib.suppress(ScoutfsError):
+                await self._offload(self._confirm_dead_leaders, quorum)
+
+    def _confirm_dead_leaders(self, quorum: Quorum) -> None:
+        if all(is_local(slot.address) for slot in quorum.config.slots.values()):
+            return
+        leaders = previous_leaders(quorum.blocks, 0, greatest_term(quorum.blocks))
+        if dead := [leader.rid for leader in leaders if self._fencer.look(leader.rid).dead]:
+            confirm(self._volume.meta, self._volume.fsid, quorum.config, dead)
 
     def _forget_unneeded(self, dead: Iterable[int]) -> None:
         volume = self._volume

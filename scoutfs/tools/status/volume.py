@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
 from scoutfs.format.keys import Key
+from scoutfs.format.quorum import MountedClient, address_from_struct
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader, StaleBlockError
 from scoutfs.metadata.btree import Btree, Root
@@ -26,14 +27,14 @@ _ATTEMPTS = 20
 class Trees:
     """Contents of the trees of a volume.
 
-    clients: rids of the mounts that the server has recorded
+    clients: addresses of the mounts that the server has recorded, by rid
     log_trees: number of log trees
     finalized: number of those that wait for a merge
     merging: True while a merge runs
     """
 
     space: Statfs
-    clients: frozenset[int]
+    clients: dict[int, str]
     log_trees: int
     finalized: int
     merging: bool
@@ -96,8 +97,14 @@ def _trees_of(device: Device, super_block: SuperBlock) -> Trees:
     logs = read_log_trees(blocks, Root.of(raw.logs_root))
     return Trees(
         count_free(blocks, super_block),
-        frozenset(Key.from_sort_bytes(item.key).first for item in clients),
+        {Key.from_sort_bytes(item.key).first: _address(bytes(item.value)) for item in clients},
         len(logs),
         sum(tree.finalized for tree in logs),
         read_merge_seq(blocks, Root.of(raw.log_merge)) != 0,
     )
+
+
+def _address(value: bytes) -> str:
+    """Return the IPv4 address in the record of a mount, 0.0.0.0 if it has none."""
+    address = address_from_struct(MountedClient.parse(value).addr) if len(value) == MountedClient.sizeof() else None
+    return "0.0.0.0" if address is None else address.address

@@ -206,12 +206,17 @@ async def test_a_server_blocked_by_fencing_is_reported(autojump_clock: MockClock
         await trio.sleep(2)
         assert cluster.client.waiting_for == (
             "the server of slot 2 at 127.0.0.3:23450 cannot start before the fencing of mount 00000000000000b2 of "
-            "slot 1; its log says what to do"
+            "slot 1; if that lasts, make sure that it is dead, then run: scoutfs confirm-dead 00000000000000b2"
         )
         # it completed the fencing, and died
         cluster.volume.record(2, Event.FENCE, C, 6)
         await trio.sleep(2)
         assert cluster.client.waiting_for.endswith("does not answer: Connection refused")
+        # a new mount of the slot leads, and its ELECT names the dead leader
+        cluster.volume.record(2, Event.BEGIN, 0xD4, 6)
+        cluster.volume.record(2, Event.ELECT, C, 7)
+        await trio.sleep(2)
+        assert f"before the fencing of mount {C:016x} of slot 2" in cluster.client.waiting_for
 
 
 async def test_w11_an_unreadable_block_does_not_hide_the_server_of_another_slot(autojump_clock: MockClock) -> None:

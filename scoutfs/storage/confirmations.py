@@ -1,0 +1,47 @@
+"""Confirmations on the metadata device that mounts are dead (spec 02 §6.6).  Blocks.
+
+Every host can write them, and every server reads them, also before it listens.  Of two concurrent writes one may be
+lost; that only leaves a mount unconfirmed.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterable
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.format.block import SMALL_BLOCK_SIZE, BlockError
+from scoutfs.format.confirmations import build_confirmations, parse_confirmations, spare_slot
+from scoutfs.format.quorum import QuorumBlock, QuorumConfig
+from scoutfs.storage.device import Device, DeviceError
+from scoutfs.storage.volume import QUORUM_OFFSET
+
+
+def is_confirmed(device: Device, fsid: int, config: QuorumConfig, rid: int) -> bool:
+    """Return True if the death of a mount is confirmed; False also if the device cannot be read."""
+    slot = spare_slot(config)
+    try:
+        return slot is not None and rid in _read(device, fsid, slot)[1]
+    except DeviceError:
+        return False
+
+
+def confirm(device: Device, fsid: int, config: QuorumConfig, rids: Iterable[int]) -> None:
+    """Record durably that mounts are dead.  Raises ScoutfsError."""
+    slot = spare_slot(config)
+    if slot is None:
+        remedy = "on the host of the leader, run: echo 1 > /run/scoutfs/*/fence/RID/fenced"
+        raise ScoutfsError(
+            f"confirmations need an unused quorum slot, and this volume has none: {remedy}", errno.ENOSPC
+        )
+    block, known = _read(device, fsid, slot)
+    if new := [rid for rid in rids if rid not in known]:
+        device.write(QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE, build_confirmations(block, [*known, *new]), durable=True)
+
+
+def _read(device: Device, fsid: int, slot: int) -> tuple[QuorumBlock, tuple[int, ...]]:
+    raw = device.read(QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE, SMALL_BLOCK_SIZE)
+    try:
+        return QuorumBlock.parse(raw, fsid=fsid, slot=slot), parse_confirmations(raw)
+    except BlockError:
+        return QuorumBlock(fsid, slot), ()

@@ -1,0 +1,101 @@
+"""`scoutfs confirm-dead`: confirmation that lost mounts cannot write, in place of a fence (spec 02 §6.6)."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import ipaddress
+import re
+import sys
+from collections.abc import Sequence
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.registration import Host, live_mounts
+from scoutfs.host.paths import mounts_directory
+from scoutfs.storage import Device
+from scoutfs.storage.confirmations import confirm
+from scoutfs.tools.arguments import CommandParser
+from scoutfs.tools.json_output import json_id, json_line, json_name
+from scoutfs.tools.offline import read_meta_super
+from scoutfs.tools.status.volume import VolumeState, read_volume
+
+_DESCRIPTION = """\
+Confirm that lost mounts are dead, when fencing does not work.  The volume then goes on without them.
+
+Make sure first that their host is off, or cannot write to the devices: a mount that still writes destroys the volume.
+
+MOUNT is the rid of a mount, or the address of a host for all of its mounts.  Without it, the command lists the mounts
+that the volumes record, and changes nothing.  The command works on any host that can write to the metadata device,
+also while no server runs.  By default it covers the volumes that are mounted on this host.
+"""
+_EPILOG = """\
+exit status: 0 if the mounts are confirmed, 1 if nothing was changed, 64 for a wrong command line
+
+examples:
+  scoutfs confirm-dead
+  scoutfs confirm-dead 10.0.0.2
+  scoutfs confirm-dead -m /dev/meta 4e6750d60e46f817
+"""
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status.  Raises ScoutfsError."""
+    args = _parser().parse_args(sys.argv[1:] if argv is None else argv)
+    here = list(live_mounts(mounts_directory(), Host.current().boot_id))
+    paths = [args.meta] if args.meta else {record.fsid: record.devices[0] for record in here if record.devices}.values()
+    if not paths:
+        raise ScoutfsError("no volume is mounted on this host: name its metadata device with -m", errno.ENOENT)
+    found = [(volume, _mounts(volume)) for volume in map(read_volume, paths)]
+    alive = {record.rid for record in here}
+    for name in args.mounts:
+        named = {rid for _, mounts in found for rid, address in mounts.items() if name in (rid, address)}
+        shown = name if isinstance(name, str) else json_id(name)
+        if not named:
+            raise ScoutfsError(f"no mount {shown} is recorded: 'scoutfs confirm-dead' lists the mounts", errno.ENOENT)
+        if running := named & alive:
+            text = f"mount {json_id(min(running))} runs on this host: name only the rids of lost mounts"
+            raise ScoutfsError(f"{shown}: {text}", errno.EBUSY)
+    for volume, mounts in found:
+        chosen = {rid: address for rid, address in mounts.items() if {rid, address} & set(args.mounts)}
+        if chosen:
+            with Device.open(volume.path, writable=True) as device:
+                super_block = read_meta_super(device)
+                confirm(device, super_block.fsid, super_block.quorum_config, chosen)
+        for rid, address in (chosen if args.mounts else mounts).items():
+            if args.json:
+                fields = {"rid": json_id(rid), "address": address, "confirmed": rid in chosen}
+                sys.stdout.write(json_line(json_name("meta_device", volume.path) | fields))
+            else:
+                state = " is confirmed dead" if rid in chosen else " runs on this host" if rid in alive else ""
+                print(f"{volume.path}: mount {json_id(rid)} at {address}{state}")
+    return 0
+
+
+def _mounts(volume: VolumeState) -> dict[int, str]:
+    """Return the addresses of the mounts that a server may have to fence, by rid."""
+    quorum = volume.quorum
+    leaders = (*quorum.to_fence, *filter(None, [quorum.server]))
+    recorded = {} if volume.trees is None else volume.trees.clients
+    return {**recorded, **{leader.rid: quorum.config.slots[leader.slot].address for leader in leaders}}
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = CommandParser(
+        prog="scoutfs confirm-dead",
+        description=_DESCRIPTION,
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("-m", "--meta", metavar="DEV", help="metadata device of the volume, or its only device")
+    parser.add_argument("--json", action="store_true", help="print one JSON object for each mount")
+    parser.add_argument("mounts", metavar="MOUNT", nargs="*", type=_mount, help="rid of a mount, or IPv4 address")
+    return parser
+
+
+def _mount(text: str) -> int | str:
+    if re.fullmatch("[0-9a-fA-F]{16}", text):
+        return int(text, 16)
+    try:
+        return str(ipaddress.IPv4Address(text))
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"'{text}' is neither 16 hexadecimal digits nor an IPv4 address") from None

@@ -1,0 +1,67 @@
+"""Tests of `scoutfs confirm-dead` on a recorded volume with three mounts."""
+
+from __future__ import annotations
+
+import json
+import struct
+from pathlib import Path
+
+import pytest
+
+from scoutfs import cli
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.registration import Registration
+from scoutfs.format.quorum import QuorumConfig, SlotAddress
+from scoutfs.storage import Device, read_quorum_block
+from scoutfs.storage.confirmations import confirm, is_confirmed
+from scoutfs.storage.volume import read_super_block
+from tests import kernel_images
+
+FSID, LEADER = 0x8A9E71AE9A3E07DB, 0x1E97E322913247EF
+BLOCK_OF_SLOT_14 = 31 * 4096
+
+
+@pytest.fixture
+def meta(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("SCOUTFS_STATE_DIR", str(tmp_path / "state"))
+    return kernel_images.unpack("multi3-M1_busy3", "meta", tmp_path / "meta")
+
+
+def start_of(meta: Path) -> bytes:
+    with meta.open("rb") as file:
+        return file.read(BLOCK_OF_SLOT_14 + 4096)
+
+
+def test_a_confirmation_changes_only_the_end_of_an_unused_block(meta: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    before = start_of(meta)
+    assert cli.main(["confirm-dead", "--json", "-m", str(meta)]) == 0
+    rids = [int(json.loads(line)["rid"], 16) for line in capsys.readouterr().out.splitlines()]
+    assert (len(rids), start_of(meta)) == (3, before)
+    other, last = (rid for rid in rids if rid != LEADER)
+    for rid in (LEADER, other, LEADER):
+        assert cli.main(["confirm-dead", "-m", str(meta), f"{rid:016x}"]) == 0
+    after = start_of(meta)
+    assert after[:BLOCK_OF_SLOT_14] == before[:BLOCK_OF_SLOT_14]
+    assert after[-2048:] == struct.pack("<4sBQQ", b"DEAD", 2, LEADER, other).ljust(2048, b"\0")
+    with Device.open(meta) as device:
+        assert not read_quorum_block(device, FSID, 14).events
+        config = read_super_block(device).quorum_config
+        assert [is_confirmed(device, FSID, config, rid) for rid in (LEADER, other, last)] == [True, True, False]
+
+
+@pytest.mark.parametrize(("name", "text"), [(f"{LEADER:016x}", "runs on this host"), ("192.0.2.1", "is recorded")])
+def test_live_and_unknown_mounts_are_refused(
+    meta: Path, capsys: pytest.CaptureFixture[str], name: str, text: str
+) -> None:
+    before = start_of(meta)
+    alive = Registration.create(fsid=FSID, rid=LEADER, devices=[str(meta)])
+    assert cli.main(["confirm-dead", name]) == 1
+    alive.release(clean=True)
+    assert text in capsys.readouterr().err
+    assert start_of(meta) == before
+
+
+def test_the_block_of_a_used_slot_is_never_written(meta: Path) -> None:
+    config = QuorumConfig(1, {slot: SlotAddress("10.0.0.1", 100 + slot) for slot in range(15)})
+    with Device.open(meta, writable=True) as device, pytest.raises(ScoutfsError, match="unused quorum slot"):
+        confirm(device, FSID, config, [LEADER])
