@@ -106,4 +106,5 @@ class IsolatedNetwork:
         return f"{self.name}-{host}"
 
     def _ip(self, host: int | str, command: str) -> str:
-        return run("ip", "-n", self._name(host), *command.split())
+        # `ip -n` would copy the table of mounts, and so keep every mount of the machine busy while it runs
+        return run("nsenter", f"--net={_NAMESPACES / self._name(host)}", "ip", *command.split())
