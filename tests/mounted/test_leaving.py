@@ -9,7 +9,8 @@ from functools import partial
 import pytest
 
 from scoutfs.host.waiting import within
-from tests.mounted.cluster import Cluster, Mount, Volume, answers, at_once, wait_until
+from tests.mounted.cluster import Cluster, Mount, answers, at_once, wait_until
+from tests.mounted.hosts import Hosts
 
 SLOW = "quorum_heartbeat_timeout_ms=60000"
 """Longer than any step of these tests: no mount waits for one that has left."""
@@ -47,64 +48,65 @@ class Umount:
         assert self.mount.processes_gone(), "it returned before the mount was gone"
 
 
-def started(cluster: Cluster, slots: int, clients: int = 0) -> tuple[Mount, list[Mount], list[Mount]]:
-    """Return the leader, the followers and the clients of a new volume, all of them usable."""
-    volume = cluster.volume(slots, loop=False)
-    members = cluster.members(volume, SLOW)
-    others = [cluster.mount(volume, None, "wait=20", name=f"c{nr}") for nr in range(clients)]
-    leader = cluster.await_leader(members)
-    cluster.await_usable(members)
-    return leader, [mount for mount in members if mount is not leader], others
+MakeHosts = Callable[..., Hosts]
 
 
-def assert_nothing_is_left(cluster: Cluster) -> None:
-    assert cluster.mounted() == []
-    assert cluster.records() == []
-    assert cluster.links() == []
-    cluster.assert_all_have_left(Volume(str(cluster.directory / "v0.img"), {}))
+def started(
+    make: MakeHosts, slots: int, clients: int = 0, option: str = SLOW
+) -> tuple[Hosts, Mount, list[Mount], list[Mount]]:
+    """Return new hosts without fence daemons, and their leader, followers and clients, all of them usable."""
+    hosts = make(slots, clients, options=[option], fence_daemons=False)
+    leader, *others = (hosts.mounts[nr] for nr in hosts.start())
+    return hosts, leader, others[: slots - 1], others[slots - 1 :]
+
+
+def assert_nothing_is_left(hosts: Hosts) -> None:
+    for cluster in hosts.clusters:
+        assert (cluster.mounted(), cluster.records(), cluster.links()) == ([], [], [])
+    hosts.clusters[0].assert_all_have_left(hosts.volume)
 
 
 @pytest.mark.slow
-def test_orders_of_leaving(clusters: Callable[[str], Cluster]):
+def test_orders_of_leaving(make_hosts: MakeHosts):
     orders = (leader_first, followers_first, two_slots, all_together)
-    at_once(*(partial(order, clusters(order.__name__)) for order in orders))
+    at_once(*(partial(order, partial(make_hosts, order.__name__)) for order in orders))
 
 
-def leader_first(cluster: Cluster) -> None:
-    leader, followers, _ = started(cluster, 3)
+def leader_first(make: MakeHosts) -> None:
+    hosts, leader, followers, _ = started(make, 3)
     term = leader.term
     Umount(leader).leaves()
     # the others receive its resignation and read its STOP: no heartbeat timeout, no fencing
-    successor = cluster.await_leader(followers)
-    cluster.await_usable(followers)
+    successor = leader.cluster.await_leader(followers)
+    leader.cluster.await_usable(followers)
     assert successor.term > term
     assert "fencing previous leader" not in successor.log()
     assert all(answers(mount) for mount in followers)
     last = [Umount(mount) for mount in followers]
     for umount in last:
         umount.leaves()
-    assert_nothing_is_left(cluster)
+    assert_nothing_is_left(hosts)
 
 
-def followers_first(cluster: Cluster) -> None:
-    leader, (first, second), _ = started(cluster, 3)
+def followers_first(make: MakeHosts) -> None:
+    hosts, leader, (first, second), _ = started(make, 3)
     term = leader.term
     Umount(first).leaves()
     held = Umount(second)
     why = held.held_back()
     assert "the last 2 quorum members leave together" in why
     # the message names the slot that is still mounted, and no other
-    assert f"unmount slot {leader.status['quorum_slot_nr']} at 127." in why
+    assert f"unmount slot {leader.status['quorum_slot_nr']} at 10.77.7." in why
     assert why.count("slot") == 2
     assert (leader.is_leader, leader.term, answers(leader)) == (True, term, True)
     assert held.is_waiting()
     Umount(leader).leaves()
     held.leaves()
-    assert_nothing_is_left(cluster)
+    assert_nothing_is_left(hosts)
 
 
-def two_slots(cluster: Cluster) -> None:
-    leader, (follower,), (client,) = started(cluster, 2, 1)
+def two_slots(make: MakeHosts) -> None:
+    hosts, leader, (follower,), (client,) = started(make, 2, 1)
     Umount(leader).leaves()
     wait_until(lambda: follower.is_leader, "another leader")
     wait_until(lambda: client.usable, "a server for the client")
@@ -114,30 +116,30 @@ def two_slots(cluster: Cluster) -> None:
     assert answers(client)
     Umount(client).leaves()
     held.leaves()
-    assert_nothing_is_left(cluster)
+    assert_nothing_is_left(hosts)
 
 
-def all_together(cluster: Cluster) -> None:
-    leader, followers, clients = started(cluster, 3, 2)
+def all_together(make: MakeHosts) -> None:
+    hosts, leader, followers, clients = started(make, 3, 2)
     mounts = (*followers, *clients, leader)
-    cluster.run("umount.scoutfs", *(str(mount.directory) for mount in mounts))
+    leader.cluster.run("umount.scoutfs", *(str(mount.directory) for mount in mounts))
     assert all(mount.processes_gone() for mount in mounts)
-    assert_nothing_is_left(cluster)
+    assert_nothing_is_left(hosts)
 
 
 @pytest.mark.slow
-def test_mounts_that_have_to_wait_before_they_leave(clusters: Callable[[str], Cluster]):
+def test_mounts_that_have_to_wait_before_they_leave(make_hosts: MakeHosts):
     cases = (
         a_majority_of_five_stays_for_a_client,
         an_interrupted_umount_goes_on_in_the_background,
         the_leader_dies_meanwhile,
         it_is_asked_again_and_forced,
     )
-    at_once(*(partial(case, clusters(case.__name__)) for case in cases))
+    at_once(*(partial(case, partial(make_hosts, case.__name__)) for case in cases))
 
 
-def a_majority_of_five_stays_for_a_client(cluster: Cluster) -> None:
-    leader, followers, (client,) = started(cluster, 5, 1)
+def a_majority_of_five_stays_for_a_client(make: MakeHosts) -> None:
+    hosts, leader, followers, (client,) = started(make, 5, 1)
     for mount in followers[:2]:
         Umount(mount).leaves()
     last = [Umount(mount) for mount in (*followers[2:], leader)]
@@ -149,11 +151,11 @@ def a_majority_of_five_stays_for_a_client(cluster: Cluster) -> None:
     Umount(client).leaves()
     for umount in last:
         umount.leaves()
-    assert_nothing_is_left(cluster)
+    assert_nothing_is_left(hosts)
 
 
-def an_interrupted_umount_goes_on_in_the_background(cluster: Cluster) -> None:
-    leader, (first, second), _ = started(cluster, 3)
+def an_interrupted_umount_goes_on_in_the_background(make: MakeHosts) -> None:
+    hosts, leader, (first, second), _ = started(make, 3)
     Umount(first).leaves()
     held = Umount(second)
     held.held_back()
@@ -163,33 +165,29 @@ def an_interrupted_umount_goes_on_in_the_background(cluster: Cluster) -> None:
     assert leader.is_leader
     Umount(leader).leaves()
     wait_until(second.processes_gone, "the end of the mount that was left to itself")
-    assert_nothing_is_left(cluster)
+    assert_nothing_is_left(hosts)
 
 
-def the_leader_dies_meanwhile(cluster: Cluster) -> None:
-    volume = cluster.volume(loop=False)
-    members = cluster.members(volume, "quorum_heartbeat_timeout_ms=2000")
-    leader = cluster.await_leader(members)
-    cluster.await_usable(members)
-    dead = leader.rid
-    first, second = (mount for mount in members if mount is not leader)
+def the_leader_dies_meanwhile(make: MakeHosts) -> None:
+    hosts, leader, (first, second), _ = started(make, 3, option="quorum_heartbeat_timeout_ms=2000")
+    dead, slot = leader.rid, int(leader.status["quorum_slot_nr"])
     Umount(first).leaves()
     held = Umount(second)
     assert "leave together" in held.held_back()
     leader.kill()
     assert "no server can be told that this mount leaves" in held.held_back()
     # it needs only a vote
-    again = cluster.mount(volume, members.index(leader), "wait=20")
+    again = hosts.mount(slot, "wait=20")
     assert answers(again)
     assert held.is_waiting()
     again.umount()
     held.leaves()
-    assert [f"{record.rid:016x}" for record in cluster.records()] == [dead]
-    cluster.assert_all_have_left(volume)
+    assert [f"{record.rid:016x}" for cluster in hosts.clusters for record in cluster.records()] == [dead]
+    hosts.clusters[0].assert_all_have_left(hosts.volume)
 
 
-def it_is_asked_again_and_forced(cluster: Cluster) -> None:
-    leader, (first, second), _ = started(cluster, 3)
+def it_is_asked_again_and_forced(make: MakeHosts) -> None:
+    _, leader, (first, second), _ = started(make, 3)
     Umount(first).leaves()
     held, again = Umount(second), None
     why = held.held_back()
@@ -198,7 +196,7 @@ def it_is_asked_again_and_forced(cluster: Cluster) -> None:
     held.process.send_signal(signal.SIGINT)
     held.returns(8)
     # another mount at the same directory is a different one
-    assert cluster.run("umount.scoutfs", "-l", str(second.directory), check=False).returncode == 32
+    assert second.cluster.run("umount.scoutfs", "-l", str(second.directory), check=False).returncode == 32
     second.umount("-f")
     assert second.processes_gone()
     again.leaves()
