@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 
 from tests.mounted.cluster import Cluster
+from tests.mounted.hosts import Hosts
 
 FORCE_UNMOUNT = """
 for link in "$SCOUTFS_RUN_DIR"/f.*; do
@@ -34,6 +35,11 @@ class FenceDaemon:
             f"SCOUTFS_FENCED_DELAY={delay}\nSCOUTFS_FENCED_RUN={command}\nSCOUTFS_FENCED_RUN_ARGS='some words'\n"
         )
         cluster.environment["SCOUTFS_FENCED_CONFIG_FILE"] = str(config)
+
+    @classmethod
+    def on(cls, hosts: Hosts, nr: int) -> FenceDaemon:
+        """Return a daemon with the real fence command, for one of separate hosts that were made without daemons."""
+        return cls(hosts.clusters[nr], f"SCOUTFS_CLUSTER_HOST={nr} exec {hosts.separate.fence_command}\n")
 
     def start(self) -> None:
         """Run it until the test ends."""

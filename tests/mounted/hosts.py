@@ -84,9 +84,18 @@ class Hosts:
         return [leader, *(host.nr for host in self if host.nr != leader)]
 
     def await_leader(self, *members: int, timeout: float = 40.0) -> int:
-        """Wait until these members follow one of them, and return its number."""
-        leader = self.clusters[0].await_leader([self.mounts[nr] for nr in members], timeout)
-        return next(nr for nr in members if self.mounts[nr] is leader)
+        """Wait until these members follow one of them, and return its number.
+
+        A follower may have a higher term than its leader, from an election that it has lost.
+        """
+        roles: list[str] = []
+
+        def agree() -> bool:
+            roles[:] = [self.mounts[nr].role for nr in members]
+            return sorted(roles) == ["follower"] * (len(members) - 1) + ["leader"]
+
+        wait_until(agree, "agreement on a leader", timeout)
+        return members[roles.index("leader")]
 
     def scoutfs(self, nr: int, *words: str) -> subprocess.CompletedProcess[str]:
         """Run `scoutfs` on a host, and return its result; `status` and `metrics` see only the mounts of that host."""

@@ -1,4 +1,7 @@
-"""Members that die: another one leads, the host fences the dead one, and its slot can be mounted again."""
+"""Members that die: another one leads, and their slots can be mounted again.
+
+The tests with `cluster` are about mounts of one host, which fences a dead one without a daemon.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +20,17 @@ import pytest
 from scoutfs.format.quorum import Event
 from scoutfs.host.waiting import within
 from tests.mounted.cluster import Cluster, Mount, Volume, answers, at_once, wait_until
+from tests.mounted.hosts import Hosts
 
 FAST = "quorum_heartbeat_timeout_ms=2000"
 SLOW = "quorum_heartbeat_timeout_ms=60000"
 """Longer than any step of these tests: an event within their deadlines did not depend on this timeout."""
 
 
-def started(cluster: Cluster, slots: int = 3, option: str = FAST) -> tuple[list[Mount], Mount]:
-    """Mount all members of a new volume; return them, usable, and their leader."""
-    members = cluster.members(cluster.volume(slots), option)
-    leader = cluster.await_leader(members)
-    cluster.await_usable(members)
-    return members, leader
+@pytest.fixture
+def patient(make_hosts: Callable[..., Hosts]) -> Hosts:
+    """Three hosts that cannot fence, and whose heartbeat timeout does not run out."""
+    return make_hosts("patient", options=[SLOW], fence_daemons=False)
 
 
 @pytest.mark.slow
@@ -79,9 +81,8 @@ def kill_the_leader(cluster: Cluster, roles: tuple[str, ...]) -> None:
     cluster.assert_all_have_left(volume)
 
 
-def test_a_member_process_that_dies_leaves_a_client(cluster: Cluster):
-    members, leader = started(cluster, option=SLOW)
-    follower = next(mount for mount in members if mount is not leader)
+def test_a_member_process_that_dies_leaves_a_client(patient: Hosts):
+    follower = patient.mounts[patient.start()[1]]
     follower.kill(signal.SIGKILL, "member")
     wait_until(lambda: "no longer takes part in quorum" in follower.log(), "the news that the member is gone")
     assert list(follower.note_pids()) == ["mount", "member"]
@@ -93,31 +94,28 @@ def test_a_member_process_that_dies_leaves_a_client(cluster: Cluster):
     assert answers(follower)
 
 
-def test_a_follower_is_killed(clusters: Callable[[str], Cluster]):
+def test_a_follower_is_killed(make_hosts: Callable[..., Hosts]):
     kinds = (("mount", "member"), ("mount",))
-    at_once(*(partial(kill_a_follower, clusters("+".join(roles)), roles) for roles in kinds))
+    make = partial(make_hosts, options=[SLOW], fence_daemons=False)
+    at_once(*(partial(kill_a_follower, make("+".join(roles)), roles) for roles in kinds))
 
 
-def kill_a_follower(cluster: Cluster, roles: tuple[str, ...]) -> None:
-    volume = cluster.volume()
-    members = cluster.members(volume, SLOW)
-    leader = cluster.await_leader(members)
-    cluster.await_usable(members)
-    term = leader.term
-    slot = next(slot for slot, mount in enumerate(members) if mount is not leader)
+def kill_a_follower(hosts: Hosts, roles: tuple[str, ...]) -> None:
+    nr, slot, other = hosts.start()
+    members = hosts.mounts
+    leader, term = members[nr], members[nr].term
     members[slot].kill(signal.SIGKILL, *roles)
     wait_until(members[slot].processes_gone, "the end of the processes")
     with pytest.raises(OSError) as caught:
         within(20.0, lambda: str(os.statvfs(members[slot].directory)))
     assert caught.value.errno in (errno.ENOTCONN, errno.ECONNABORTED)
-    for mount in members[:slot] + members[slot + 1 :]:
-        assert answers(mount)
-    assert volume.quorum_blocks()[slot].agent_may_run, "that is what a killed member leaves behind"
+    assert answers(leader)
+    assert answers(members[other])
+    assert hosts.volume.quorum_blocks()[slot].agent_may_run, "that is what a killed member leaves behind"
 
-    members[slot] = cluster.mount(volume, slot, SLOW)
-    assert cluster.await_leader(members) is leader
+    hosts.mount(slot, "wait=20")
+    assert hosts.await_leader(*members) == nr
     assert leader.term == term
-    cluster.await_usable(members)
     assert answers(members[slot])
     wait_until(lambda: leader.fences == [], "the end of any fence request")
 
@@ -161,47 +159,37 @@ def test_a_member_whose_port_is_in_use_logs_it_once_and_another_one_leads(cluste
     assert answers(first)
 
 
-def test_all_members_are_killed(cluster: Cluster):
-    volume = cluster.volume()
-    members = cluster.members(volume, FAST)
-    client = cluster.mount(volume, None, "wait=20")
-    leader = cluster.await_leader(members)
-    rid, term = leader.rid, leader.term
-    for mount in (*members, client):
+def test_all_members_are_killed(make_hosts: Callable[..., Hosts]):
+    hosts = make_hosts("all", 3, 1, fence_daemons=False)
+    old = hosts.mounts[hosts.start()[0]]
+    rid, term = old.rid, old.term
+    for mount in hosts.mounts.values():
         mount.kill()
-    for mount in (*members, client):
+    for mount in hosts.mounts.values():
         wait_until(mount.processes_gone, "the end of the processes")
-    members = cluster.members(volume, FAST)
-    client = cluster.mount(volume, None, "wait=20")
-    leader = cluster.await_leader(members)
-    cluster.await_usable(members)
+    leader = hosts.mounts[hosts.start()[0]]
     assert leader.term > term
     wait_until(lambda: f"fenced rid {rid}: " in leader.log(), "the end of the old leader's mount")
-    for mount in (*members, client):
+    for mount in hosts.mounts.values():
         assert answers(mount)
 
 
-def test_leaders_die_one_after_the_other(cluster: Cluster):
-    volume = cluster.volume()
-    members = cluster.members(volume, FAST)
-    term = 0
+def test_leaders_die_one_after_the_other(make_hosts: Callable[..., Hosts]):
+    hosts = make_hosts("leaders", fence_daemons=False)
+    leader = hosts.start()[0]
     for _ in range(2):
-        leader = cluster.await_leader(members)
-        cluster.await_usable(members)
-        assert leader.term > term
-        slot, term = members.index(leader), leader.term
-        leader.kill()
-        wait_until(leader.processes_gone, "the end of the processes")
-        members[slot] = cluster.mount(volume, slot, FAST)
-    cluster.await_leader(members)
-    cluster.await_usable(members)
-    cluster.umount_all(members)
-    cluster.assert_all_have_left(volume)
+        term = hosts.mounts[leader].term
+        hosts[leader].reboot()
+        hosts.mount(leader)
+        leader = hosts.await_leader(*hosts.mounts)
+        hosts.clusters[0].await_usable(list(hosts.mounts.values()))
+        assert hosts.mounts[leader].term > term
+    hosts.clusters[0].umount_all(list(hosts.mounts.values()))
+    hosts.clusters[0].assert_all_have_left(hosts.volume)
 
 
-def test_followers_use_a_changed_heartbeat_timeout(cluster: Cluster):
-    members, leader = started(cluster, option=SLOW)
-    others = [mount for mount in members if mount is not leader]
+def test_followers_use_a_changed_heartbeat_timeout(patient: Hosts):
+    leader, *others = (patient.mounts[nr] for nr in patient.start())
     for mount in others:
         path = mount.control("mount_options/quorum_heartbeat_timeout_ms")
         path.write_text("2000")

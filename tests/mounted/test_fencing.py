@@ -12,6 +12,7 @@ import pytest
 
 from tests.mounted.cluster import Cluster, Mount, Volume, answers, at_once, wait_until, waits_for_answer
 from tests.mounted.fence_daemon import FenceDaemon
+from tests.mounted.hosts import Hosts
 
 AGENT = "quorum_heartbeat_timeout_ms=2000,fence=agent"
 LOCAL = "quorum_heartbeat_timeout_ms=2000"
@@ -19,8 +20,8 @@ FENCED_WITHIN = 90.0
 """Seconds in which the original's test expects all lost mounts to be fenced."""
 TIMEOUTS = {
     "scoutfs.server.takeover.LEADERS_TIMEOUT": 6.0,
-    "scoutfs.server.service.RECONNECT_TIMEOUT": 8.0,
-    "scoutfs.server.service.RECOVERY_TIME": 12.0,
+    "scoutfs.server.client_recovery.RECONNECT_TIMEOUT": 8.0,
+    "scoutfs.server.client_recovery.RECOVERY_TIME": 12.0,
     "scoutfs.server.clients.RECOVERY_TIME": 12.0,
 }
 """Seconds instead of 15, 20 and 30: enough for mounts of a busy machine to reconnect."""
@@ -56,56 +57,67 @@ def await_reclaimed(server: Mount, rids: list[str]) -> None:
 
 
 @pytest.mark.slow
-def test_lost_mounts_are_fenced(clusters: Callable[[str], Cluster]):
-    cases = (one_client, all_but_the_server, the_server, everything, a_client_of_this_host, nobody_can_fence)
-    at_once(*(partial(case, clusters(case.__name__)) for case in cases))
+def test_lost_mounts_are_fenced(make_hosts: Callable[..., Hosts], clusters: Callable[[str], Cluster]):
+    shapes = {one_client: (1, 2), all_but_the_server: (3, 1), the_server: (3, 1), nobody_can_fence: (3, 0)}
+    jobs = [partial(case, clusters(case.__name__)) for case in (everything, a_client_of_this_host)]
+    for case, counts in shapes.items():
+        hosts = make_hosts(case.__name__, *counts, options=[LOCAL], fence_daemons=False)
+        hosts.set_constants(TIMEOUTS)
+        jobs.append(partial(case, hosts))
+    at_once(*jobs)
 
 
-def one_client(cluster: Cluster) -> None:
-    volume, [member, lost, kept], _ = started(cluster, 1, 2, AGENT)
-    daemon = FenceDaemon(cluster)
-    rid, rest = lost.rid, [member, kept]
-    lost.umount("-f")
+def reboot(hosts: Hosts, nr: int) -> Mount:
+    """Reboot a host, which must be fenced, and mount it again."""
+    assert hosts[nr].storage.is_fenced
+    hosts[nr].reboot()
+    return hosts.mount(nr)
+
+
+def one_client(hosts: Hosts) -> None:
+    leader, lost, kept = hosts.start()
+    member, rid = hosts.mounts[leader], hosts.mounts[lost].rid
+    hosts.mounts[lost].umount("-f")
     wait_until(lambda: member.fences == [rid], "the fence request", FENCED_WITHIN)
     assert (member.control("fence") / rid / "reason").read_text() == "client_reconnect"
+    daemon = FenceDaemon.on(hosts, leader)
     daemon.start()  # not before: it might answer the request before the test has seen it
     await_fenced(daemon, [rid])
     await_reclaimed(member, [rid])
-    assert all(answers(mount) for mount in [mount_again(cluster, volume, lost, AGENT), *rest])
+    assert all(answers(mount) for mount in [reboot(hosts, lost), member, hosts.mounts[kept]])
 
 
-def all_but_the_server(cluster: Cluster) -> None:
-    volume, mounts, leader = started(cluster, 3, 1, AGENT)
-    daemon = FenceDaemon(cluster)
+def all_but_the_server(hosts: Hosts) -> None:
+    nr, *lost = hosts.start()
+    daemon = FenceDaemon.on(hosts, nr)
     daemon.start()
-    term = leader.term
-    lost = [mount for mount in mounts if mount is not leader]
-    rids = [mount.rid for mount in lost]
-    for mount in lost:
-        mount.umount("-f")
+    leader = hosts.mounts[nr]
+    term, rids = leader.term, [hosts.mounts[each].rid for each in lost]
+    for each in lost:
+        hosts.mounts[each].umount("-f")
     await_fenced(daemon, rids)
     await_reclaimed(leader, rids)
-    again = [mount_again(cluster, volume, mount, AGENT) for mount in lost]
+    again = [reboot(hosts, each) for each in lost]
     assert all(answers(mount) for mount in [*again, leader])
     assert (leader.is_leader, leader.term) == (True, term)
 
 
-def the_server(cluster: Cluster) -> None:
-    volume, mounts, leader = started(cluster, 3, 1, AGENT)
-    daemon = FenceDaemon(cluster)
-    daemon.start()
-    rid, address = leader.rid, volume.slots[mounts.index(leader)].split(",")[0]
-    leader.umount("-f")
-    rest = [mount for mount in mounts if mount is not leader]
-    wait_until(lambda: any(mount.is_leader for mount in rest[:2]), "another leader")
-    assert all(answers(mount) for mount in rest)
-    assert daemon.calls() == [(rid, address)]
-    [successor] = [mount for mount in rest[:2] if mount.is_leader]
-    await_reclaimed(successor, [rid])
-    assert answers(mount_again(cluster, volume, leader, AGENT))
+def the_server(hosts: Hosts) -> None:
+    leader, *rest = hosts.start()
+    daemons = {nr: FenceDaemon.on(hosts, nr) for nr in rest[:2]}
+    for daemon in daemons.values():
+        daemon.start()
+    rid = hosts.mounts[leader].rid
+    hosts[leader].power_off()
+    successor = hosts.await_leader(*daemons)
+    assert all(answers(hosts.mounts[nr]) for nr in rest)
+    assert [call for daemon in daemons.values() for call in daemon.calls()] == [(rid, hosts[leader].address)]
+    await_reclaimed(hosts.mounts[successor], [rid])
+    assert answers(reboot(hosts, leader))
 
 
 def everything(cluster: Cluster) -> None:
+    """With `fence=agent`, even the mounts of the leader's own host are left to the daemon."""
     volume, mounts, leader = started(cluster, 3, 1, AGENT)
     daemon = FenceDaemon(cluster)
     daemon.start()
@@ -139,35 +151,37 @@ def a_client_of_this_host(cluster: Cluster) -> None:
     assert answers(mount_again(cluster, volume, client, LOCAL))
 
 
-def nobody_can_fence(cluster: Cluster) -> None:
+def nobody_can_fence(hosts: Hosts) -> None:
     """The command fails, then no daemon runs for longer than a server waits; each time the next leader retries."""
-    _, mounts, leader = started(cluster, 3, 0, AGENT)
+    lost, *others = hosts.start()
+    leader, rest = hosts.mounts[lost], [hosts.mounts[nr] for nr in others]
     rid = leader.rid
-    rest = [mount for mount in mounts if mount is not leader]
 
-    def asked() -> Mount | None:
-        """Return the mount whose server waits for the fence."""
-        return next(
-            (m for m in rest if m.fences == [rid] and (m.control("fence") / rid / "error").read_text() == "0"), None
-        )
+    def asks(mount: Mount) -> bool:
+        return mount.fences == [rid] and (mount.control("fence") / rid / "error").read_text() == "0"
+
+    def host_that_asks() -> int:
+        """Wait until a server waits for the fence, and return its host."""
+        found: list[int] = []
+        wait_until(lambda: found.extend(nr for nr in others if asks(hosts.mounts[nr])) or found, "the fence request")
+        return found[0]
 
     def failures(error: str) -> int:
         text = f"server failed to fence previous leaders: mount {rid} {error}"
         return sum(mount.log().count(text) for mount in rest)
 
     leader.umount("-f")
-    waiting = cluster.start("mkdir", str(rest[0].directory / "waits"))
+    waiting = rest[0].cluster.start("mkdir", str(rest[0].directory / "waits"))
     wait_until(lambda: waits_for_answer(waiting.pid), "the wait for a server")
-    wait_until(asked, "the fence request")
-    done = FenceDaemon(cluster, "exit 3\n").once()
+    done = FenceDaemon(hosts.clusters[host_that_asks()], "exit 3\n").once()
     assert done.returncode == 1
     assert f"failed to fence rid {rid}: " in done.stderr
     wait_until(lambda: failures("could not be fenced, error -5") == 1, "the end of that server")
     assert sum(mount.log().count(f"error indicated by fence action for rid {rid}") for mount in rest) == 1
     wait_until(lambda: failures("was not fenced within 6 s, error -110") == 1, "the end of the next server", 40)
-    wait_until(asked, "the fence request of the third server")
+    third = host_that_asks()
     assert waiting.poll() is None
-    # no progress while the state of the mount is unknown; its host finds out with the next check
-    assert FenceDaemon(cluster).once().returncode == 0
+    # no progress while the state of the mount is unknown
+    assert FenceDaemon.on(hosts, third).once().returncode == 0
     assert waiting.wait(timeout=30) == 0
     assert all(answers(mount) for mount in rest)

@@ -155,6 +155,7 @@ def _be_the_command(
         os.environ.update(environment)
         for name, value in constants.items():
             module, _, constant = name.rpartition(".")
+            getattr(importlib.import_module(module), constant)  # fails for a constant that has moved
             setattr(importlib.import_module(module), constant, value)
         sys.argv = command
         status = int(importlib.import_module(MODULES[command[0]]).main())

@@ -30,8 +30,12 @@ from tests.mounted.nemesis.blame import Excuses
 from tests.mounted.nemesis.ledger import Complaint, Journal, Ledger
 from tests.mounted.nemesis.plan import ALL, ENDING, HOSTS, LEADER, MEMBERS, STORAGE, Fault, Kind, Round
 
-OPTIONS = ("quorum_heartbeat_timeout_ms=3000", "tcp_keepalive_timeout_ms=4000")
-CONSTANTS = {"scoutfs.server.client_recovery.RECONNECT_TIMEOUT": 8.0}
+OPTIONS = ("quorum_heartbeat_timeout_ms=3000", "tcp_keepalive_timeout_ms=4000", "evict_timeout_ms=5000")
+CONSTANTS = {
+    "scoutfs.server.client_recovery.RECONNECT_TIMEOUT": 8.0,
+    "scoutfs.server.client_recovery.RECOVERY_TIME": 12.0,
+    "scoutfs.server.clients.RECOVERY_TIME": 12.0,
+}
 """Short timeouts, which a busy machine still keeps."""
 RECOVERY_TIMEOUT = 60.0
 """Seconds after the last fault until all hosts must write."""
@@ -42,7 +46,7 @@ _NOTICED = 8.0
 """Seconds after which the status must show that a member is silent."""
 _UNFENCED = 3.0
 """Seconds that a fenced mount gets to do damage."""
-_ENDED = "all requests fail from now on"
+_ENDED = "all requests fail"
 _TICK = 0.05
 
 
@@ -160,8 +164,8 @@ class Nemesis:
             else:
                 self.summary.counts["overlapping"] += bool(begun)
                 begun[index] = self._begin(plan.faults[index])
-                if plan.faults[index].kind is Kind.UNMOUNT:
-                    origin = time.monotonic()
+                # a fault that begins late lasts no shorter
+                origin = max(origin, time.monotonic() - at)
 
     def _begin(self, fault: Fault) -> _Active:
         target = self._find_leader() if fault.target == LEADER else fault.target

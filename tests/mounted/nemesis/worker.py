@@ -79,7 +79,7 @@ class Worker:
 
     def run(self) -> None:
         """Work without end."""
-        for step in itertools.cycle((self._append, self._create, self._read, self._remove, self._create, self._read)):
+        for step in itertools.cycle((self._append, self._create, self._remove, self._append, self._read)):
             try:
                 step()
             except OSError as error:
@@ -95,16 +95,18 @@ class Worker:
             self._report(f"appended {number}")
 
     def _create(self) -> None:
-        path = f"{self._random.choice(DIRECTORIES)}/{self._name}.{next(self._numbers)}"
-        with opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as fd:
-            self._own.append(path)
-            data = contents(path)
-            while data:
-                data = data[os.write(fd, data) :]
-            self._report(f"written {path}")
-            if self._random.random() < 0.5:
-                os.fsync(fd)
-                self._report("synced")
+        directory = self._random.choice(DIRECTORIES)
+        for _ in range(self._random.randint(1, 6)):
+            path = f"{directory}/{self._name}.{next(self._numbers)}"
+            with opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as fd:
+                self._own.append(path)
+                data = contents(path)
+                while data:
+                    data = data[os.write(fd, data) :]
+                self._report(f"written {path}")
+                if self._random.random() < 0.3:
+                    os.fsync(fd)
+                    self._report("synced")
 
     def _remove(self) -> None:
         """Remove old files, so that other files get their blocks."""
