@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -44,7 +44,7 @@ from scoutfs.member.link import (
 )
 from scoutfs.quorum.agent import Agent, bind_socket
 from scoutfs.quorum.led_server import ServerStatus
-from scoutfs.quorum.status import QuorumStatus
+from scoutfs.quorum.status import Exchange, QuorumStatus
 from scoutfs.server.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
 from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.volume import Volume
@@ -101,6 +101,7 @@ class Server(Protocol):
     """Server of this member; no method blocks."""
 
     limits: Limits
+    last_received: Mapping[int, Exchange]
 
     @property
     def status(self) -> ServerStatus: ...
@@ -341,6 +342,7 @@ class _Member:
         self._outbox.append("log", [level, text])
 
     def _publish(self, status: QuorumStatus) -> None:
+        self._server.last_received = status.last_recv
         self._outbox.put("status", status.to_dict)
         self._outbox.put("counters", self._changed_counters)
         now = trio.current_time()

@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
+from scoutfs.quorum.status import Exchange
 
 Blocks = Mapping[int, QuorumBlock | None]
 
@@ -115,6 +117,12 @@ def time_to_stop(blocks: Blocks, leader: Leader) -> float:
     if block is None or block.event(Event.BEGIN).rid != leader.rid:
         return 0.0
     return TIME_TO_STOP if block.event(Event.TERM).write_nr > block.event(Event.ELECT).write_nr else TIME_TO_NOTICE
+
+
+def has_stepped_down(leader: Leader, last_received: Mapping[int, Exchange]) -> bool:
+    """Return True if the last datagram from the slot of a leader shows that it lives, and leads no more."""
+    last = last_received.get(leader.slot)
+    return last is not None and (last.term > leader.term or last[:2] == (leader.term, MessageType.RESIGNATION))
 
 
 def dead_leader(blocks: Blocks, slot: int, dead: Collection[int]) -> Leader | None:

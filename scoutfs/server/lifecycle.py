@@ -13,7 +13,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -34,8 +34,9 @@ from scoutfs.network.connection import KEEPALIVE_DEFAULT_MS, host_answers
 from scoutfs.network.listener import Listener, listen
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.leader_check import LeaderCheck
-from scoutfs.quorum.leaders import fenced_rids
+from scoutfs.quorum.leaders import Leader, fenced_rids, has_stepped_down, time_to_stop
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.status import Exchange
 from scoutfs.server.authority import Authority
 from scoutfs.server.client_recovery import Surroundings
 from scoutfs.server.clients import Clients
@@ -129,6 +130,8 @@ class ServerThread:
         self.keepalive_ms, self.merge_wait_ms = keepalive_ms, merge_wait_ms
         self.limits = Limits()
         """Timeouts for mounts that others wait for; may be changed at any time."""
+        self.last_received: Mapping[int, Exchange] = {}
+        """Last datagram that the member has received from each slot; may be replaced at any time."""
         self.may_fence: Callable[[], bool] = lambda: True
         """Returns False while this leader must not fence; called in the thread of the server."""
         self.failure = ""
@@ -314,6 +317,7 @@ class ServerRun:
                 server.log,
                 server.counters,
                 wait_confirmed=self._wait_confirmed if self._confirm else None,
+                patience=self._patience,
             ),
         )
         try:
@@ -385,6 +389,13 @@ class ServerRun:
     async def _roots(self, volume: GroupCommit) -> Roots:
         raw = volume.stable.raw
         return Roots(*(Root.of(raw[name]) for name in Roots._fields))
+
+    def _patience(self, blocks: Blocks, leader: Leader) -> float:
+        """Return the seconds that a previous leader gets to record its STOP."""
+        server = self._server
+        if time_to_stop(blocks, leader) and has_stepped_down(leader, server.last_received):
+            return server.limits.evict_timeout  # it is alive, and only its storage fails
+        return time_to_stop(blocks, leader)
 
     async def _host_answers(self, address: str) -> bool:
         """Check another host at the port of its quorum slot, which a firewall has to leave open, or else at ours."""
