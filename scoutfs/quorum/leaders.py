@@ -125,6 +125,16 @@ def has_stepped_down(leader: Leader, last_received: Mapping[int, Exchange]) -> b
     return last is not None and (last.term > leader.term or last[:2] == (leader.term, MessageType.RESIGNATION))
 
 
+def silent_predecessor(blocks: Blocks, term: int, last_received: Mapping[int, Exchange]) -> int | None:
+    """Return the rid of the last leader before `term`, unless it has stepped down: its heartbeats have timed out."""
+    elected = {slot: block.event(Event.ELECT) for slot, block in blocks.items() if block is not None}
+    earlier = (Leader(slot, event.term, event.rid) for slot, event in elected.items() if 0 < event.term < term)
+    last = max(earlier, key=lambda leader: leader.term, default=None)
+    if last is None or last.slot not in last_received or has_stepped_down(last, last_received):
+        return None
+    return last.rid
+
+
 def dead_leader(blocks: Blocks, slot: int, dead: Collection[int]) -> Leader | None:
     """Return the leader of `slot` if a new mount of the slot may record its STOP, because it is one of the `dead`.
 

@@ -56,7 +56,7 @@ class Surroundings:
     host_answers: returns True if the host with this IP address answers on the network
     may_fence: returns False while the leader must not fence
     limits: returns the present timeouts
-    predecessor: mount of the previous leader
+    predecessor: mount of the previous leader, if its heartbeats have timed out
     """
 
     test_storage: Callable[[], Awaitable[None]]

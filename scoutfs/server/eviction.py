@@ -27,8 +27,8 @@ SILENCE_MARGIN = 1.0
 SILENCE_MIN = 6.0
 """Seconds of silence that are always tolerated: TCP needs them to recover from a short loss of packets."""
 
-PREDECESSOR_SILENCE = 2.0
-"""Seconds of silence for the host of the previous leader: it was silent for the heartbeat timeout before."""
+PREDECESSOR_SILENCE = 1.25
+"""Seconds of silence for a previous leader whose heartbeats have timed out: enough for one attempt to connect."""
 
 SUSPICION = 1.5
 """Seconds after which a running timeout makes the server test its storage."""
@@ -72,7 +72,7 @@ class MountState(NamedTuple):
     waits: everything that other mounts need from it; always empty for a mount that cannot report progress
     heard: last sign of life of its host, infinity if silence means nothing
     progress: last time up to which its I/O is known to have worked
-    is_predecessor: True for the mount of the previous leader until it returns
+    is_predecessor: True for a previous leader whose heartbeats have timed out, until its mount returns
     """
 
     absence: Absence | None = None

@@ -34,7 +34,7 @@ from scoutfs.network.connection import KEEPALIVE_DEFAULT_MS, host_answers
 from scoutfs.network.listener import Listener, listen
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.leader_check import LeaderCheck
-from scoutfs.quorum.leaders import Leader, fenced_rids, has_stepped_down, time_to_stop
+from scoutfs.quorum.leaders import Leader, fenced_rids, has_stepped_down, silent_predecessor, time_to_stop
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Exchange
 from scoutfs.server.authority import Authority
@@ -365,7 +365,7 @@ class ServerRun:
                 self._host_answers,
                 lambda: server.may_fence(),
                 lambda: server.limits,
-                _predecessor(blocks, own.term),
+                silent_predecessor(blocks, own.term, server.last_received),
             ),
             server.log,
             server.counters,
@@ -453,12 +453,6 @@ def _read_recorded(transactions: OpenTransactions) -> list[RecordedMount]:
 async def _cancel_when(event: trio.Event, scope: trio.CancelScope) -> None:
     await event.wait()
     scope.cancel()
-
-
-def _predecessor(blocks: Blocks, term: int) -> int | None:
-    """Return the rid of the last leader before `term`."""
-    elected = (block.event(Event.ELECT) for block in blocks.values())
-    return max(((event.term, event.rid) for event in elected if event.term < term), default=(0, None))[1]
 
 
 def _running_members(blocks: Blocks) -> dict[int, int]:

@@ -6,10 +6,12 @@ import pytest
 import trio
 
 from scoutfs.client.volume import transactions
+from scoutfs.files.filesystem import Filesystem
 from scoutfs.format.payloads import NetStall
 from scoutfs.fsck.check import check_volume
 from scoutfs.fsck.kinds import Severity
 from scoutfs.storage.device import DeviceError
+from scoutfs.storage.volume import Volume
 from tests.client.host_storage import HostIO, contents_of, make, until
 from tests.client.memory_cluster import LEADER, MemoryCluster, MemoryMount, cluster_on, new_images
 from tests.memory import MemoryIO
@@ -116,3 +118,21 @@ async def test_blocks_are_written_again_if_a_flush_of_another_thread_has_lost_th
         await mount.files.sync()
         assert host.failures == 1
         await assert_kept(cluster, ino)
+
+
+async def test_a_reader_that_skips_damage_does_not_remember_a_read_error_of_a_device_that_was_down() -> None:
+    images = new_images()
+    async with cluster_on(MemoryIO(images)) as cluster:
+        mount = await cluster.mount(0xA000, works=False)
+        ino = await make(mount.files, b"file", CONTENTS)
+        await mount.files.sync()
+    host, reports = HostIO(images), []
+    files = Filesystem(Volume.open("data", "meta", io=host), report_damage=lambda *report: reports.append(report))
+    files.forest._has_damage = True  # as after a damaged block elsewhere
+    files.forest.refresh()
+    host.failing = {("meta", "read")}
+    with pytest.raises(DeviceError):
+        files.inode(ino)
+    host.failing = set()
+    assert files.inode(ino).size == len(CONTENTS)
+    assert reports == []

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event, QuorumBlock
-from scoutfs.quorum.leaders import find_server, greatest_term, later_leader, previous_leaders
+from scoutfs.quorum.leaders import find_server, greatest_term, later_leader, previous_leaders, silent_predecessor
+from scoutfs.quorum.status import Exchange
 from tests.quorum.machine import FSID, block_with
 
 A, B, C, D = (0xA000000000000001, 0xB000000000000002, 0xC000000000000003, 0xD000000000000004)
@@ -92,3 +94,20 @@ def test_terms_and_later_leaders() -> None:
     assert later is not None
     assert (later.slot, later.term) == (2, 8)
     assert later_leader(blocks, 8) is None
+
+
+@pytest.mark.parametrize(
+    ("last", "is_silent"),
+    [
+        ((3, MessageType.HEARTBEAT), True),
+        ((2, MessageType.RESIGNATION), True),
+        ((3, MessageType.RESIGNATION), False),
+        ((4, MessageType.VOTE), False),
+        (None, False),
+    ],
+)
+def test_only_a_predecessor_whose_heartbeats_have_timed_out_is_silent(last, is_silent):
+    terms = {0: 2, 1: 3, 2: 4}
+    elected = {slot: QuorumBlock(1, slot).updated(Event.ELECT, 100 + slot, term, 0) for slot, term in terms.items()}
+    received = {} if last is None else {1: Exchange(*last, 0.0)}
+    assert silent_predecessor(elected, 4, received) == (101 if is_silent else None)

@@ -175,7 +175,7 @@ def first_outcome(mount: MountState, *, rid: int = 2, fails_until: float = 0.0) 
         (MountState(waits=["lock"]), {}, (30.0, "stalled")),
         (MountState(waits=["lock"], progress=100.0), {}, (130.0, "stalled")),
         (MountState(waits=["lock"], heard=0.0), {}, (11.0, "silent")),
-        (MountState(waits=["recovery"], heard=0.0, is_predecessor=True), {}, (2.0, "silent")),
+        (MountState(waits=["recovery"], heard=0.0, is_predecessor=True), {}, (1.5, "silent")),
         (MountState(Absence(0.0, 20.0)), {}, (20.0, "absent")),
         (MountState(waits=["lock"]), {"fails_until": 8.0}, (38.0, "stalled")),
         (MountState(waits=["lock"]), {"fails_until": 100.0}, (11.5, "step down")),

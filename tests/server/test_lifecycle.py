@@ -16,11 +16,15 @@ import trio
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceRequests
+from scoutfs.format.message import MessageType
 from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.format.quorum import Event
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.network.connection import connect
+from scoutfs.quorum import leaders
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.status import Exchange
+from scoutfs.server.eviction import Limits
 from scoutfs.server.lifecycle import ServerThread
 from tests.network.peer import Peer
 from tests.server.fakes import FakeVolume, RecordedLog, quorum_config, record_mount
@@ -206,6 +210,22 @@ def test_nothing_else_is_read_before_previous_leaders_are_fenced(member: Member)
     member.server.answer_fence(THEM, "fenced")
     member.reaches(UP)
     member.logs(f"successfully reclaimed resources for fenced rid {THEM:016x}")
+
+
+def test_a_leader_that_has_resigned_gets_the_evict_timeout_to_record_its_stop(
+    member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leaders, "TIME_TO_NOTICE", 0.01)
+    member.volume.elected(1, THEM, 3)
+    member.server.last_received = {1: Exchange(3, MessageType.RESIGNATION, 0.0)}
+    member.server.limits = Limits(evict_timeout=1000)
+    member.start(5)
+    member.reaches(STARTING)
+    with pytest.raises(queue.Empty):
+        member.statuses.get(timeout=0.3)
+    assert not member.log.has("fencing previous leader")
+    member.server.limits = Limits(evict_timeout=0.1)
+    member.logs("fencing previous leader")
 
 
 def test_a_stop_does_not_wait_for_fencing(member: Member) -> None:

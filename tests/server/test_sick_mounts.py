@@ -176,7 +176,7 @@ async def test_a_failed_fence_is_repeated_until_the_mount_recovers(autojump_cloc
 
 @pytest.mark.parametrize(
     ("flags", "answers", "predecessor", "seconds"),
-    [(OURS, False, None, 11), (OURS, False, SICK, 2), (OURS, True, SICK, 30), (MEMBER, False, SICK, 30)],
+    [(OURS, False, None, 11), (OURS, False, SICK, 1.25), (OURS, True, SICK, 30), (MEMBER, False, SICK, 30)],
 )
 async def test_time_for_a_missing_mount_after_a_failover(
     flags, answers, predecessor, seconds, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
