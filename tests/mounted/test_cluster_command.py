@@ -55,7 +55,13 @@ def namespaces_of(directory: Path) -> list[Path]:
 
 @pytest.mark.slow
 def test_clusters_for_developers(cluster: Cluster, target: Callable[[str], Path]):
-    cases = (its_leader_is_cut_off, its_members_are_paused_and_killed, it_is_interrupted, it_is_refused)
+    cases = (
+        its_leader_is_cut_off,
+        its_hosts_have_faults,
+        its_members_are_paused_and_killed,
+        it_is_interrupted,
+        it_is_refused,
+    )
     at_once(*(partial(case, cluster, target(case.__name__)) for case in cases))
 
 
@@ -87,8 +93,33 @@ def its_leader_is_cut_off(cluster: Cluster, directory: Path) -> None:
     assert not any(path.exists() for path in namespaces)
 
 
+def its_hosts_have_faults(cluster: Cluster, directory: Path) -> None:
+    made = json.loads(command(cluster, "up", "--json", "--clients", "1", "1", directory))
+    assert (made["separate_hosts"], [member["slot"] for member in made["members"]]) == (True, [0, None])
+    command(cluster, "freeze", directory, "1")
+    command(cluster, "drop-large", directory, "1")
+    command(cluster, "power-off", directory, "0")
+    command(cluster, "storage", directory, "fails", "all")
+    assert [(member["state"], member["faults"]) for member in members(cluster, directory)] == [
+        ("ended", ["powered off", "storage fails"]),
+        ("paused", ["large packets dropped", "storage fails"]),
+    ]
+    command(cluster, "storage", directory, "works", "0")
+    command(cluster, "reboot", directory, "0")
+    found = members(cluster, directory)
+    assert found[0]["state"] == "running"
+    assert str(directory) in cluster.run("losetup", "--list").stdout
+    # also with faults
+    command(cluster, "down", directory)
+    assert_nothing_is_left(directory, [pid for member in found for pid in member["pids"]])
+    wait_until(lambda: str(directory) not in cluster.run("losetup", "--list").stdout, "the end of the loop devices")
+
+
 def its_members_are_paused_and_killed(cluster: Cluster, directory: Path) -> None:
-    table = command(cluster, "up", "--one-host", "-o", SLOW, "2", directory).splitlines()
+    without_rights = ("setpriv", "--bounding-set=-net_admin", "--inh-caps=-net_admin")
+    done = cluster.run(*without_rights, "scoutfs", "cluster", "up", "-o", SLOW, "2", str(directory), timeout=100)
+    assert done.stderr.startswith("scoutfs: no separate hosts, all members are on this one: ")
+    table = done.stdout.splitlines()
     assert [line.split()[0] for line in table] == ["DIRECTORY", f"{directory}/0", f"{directory}/1", "volume:"]
     assert "this needs separate hosts" in command(cluster, "cut", directory, "0", status=1)
     assert "there is no member '2'" in command(cluster, "kill", directory, "2", status=1)
@@ -129,7 +160,7 @@ def it_is_interrupted(cluster: Cluster, directory: Path) -> None:
 
 def it_is_refused(cluster: Cluster, directory: Path) -> None:
     assert "there is no cluster here: `scoutfs cluster up 3" in command(cluster, "down", directory, status=1)
-    assert '"bogus"' in command(cluster, "up", "-o", "bogus", "1", directory, status=1)
+    assert '"bogus"' in command(cluster, "up", "--one-host", "-o", "bogus", "1", directory, status=1)
     assert_nothing_is_left(directory, [])
     directory.mkdir()
     (directory / "file").touch()

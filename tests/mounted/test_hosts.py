@@ -40,6 +40,7 @@ def a_leader_is_fenced_by_an_agent(hosts: Hosts) -> None:
     hosts[slot].cut()
     others = [mount for mount in members if mount is not leader]
     successor = hosts.clusters[0].await_leader(others)
+    wait_until(lambda: f"reclaimed resources for fenced rid {rid}" in successor.log(), "the fence", 60)
     assert all(answers(mount) for mount in others)
     wait_until(lambda: f"reclaimed resources for fenced rid {rid}" in successor.log(), "the fence")
     assert f"rid {rid} at {hosts[slot].address} is left to the fence daemon: this host has no record of it" in (

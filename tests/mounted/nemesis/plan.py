@@ -36,7 +36,7 @@ ENDING = (Kind.POWER_OFF, Kind.REBOOT, Kind.KILL, Kind.UNMOUNT)
 STORAGE = tuple(Kind(fault.value) for fault in StorageFault)
 _FOR_ALL = (Kind.POWER_OFF, Kind.UNMOUNT, Kind.CUT, *STORAGE)
 _DURATIONS = ((0.1, 1.5), (1.5, 6.0), (6.0, 14.0))
-"""Seconds: below all timeouts of a run, about as long as those of heartbeats and leases, and about as long as the longest."""
+"""Seconds: below all timeouts of a run, near those of heartbeats and leases, and near the longest ones."""
 
 
 @dataclass(frozen=True, slots=True)
