@@ -43,6 +43,7 @@ class Command(IntEnum):
     FAREWELL = 19
     RENEW = 128
     PROVE_DEAD = 132
+    GET_HEALTH = 133
     PROGRESS = 136
 
 

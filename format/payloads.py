@@ -26,6 +26,10 @@ NetCount = FixedStruct("count" / Int64ul)
 NetRid = FixedStruct("rid" / Int64ul)
 """8 bytes: the mount that PROVE_DEAD names."""
 
+HEALTH_ABSENT_MAX = 32
+NetHealth = FixedStruct("lacks_fencing" / Int64ul, "absent" / Array(HEALTH_ABSENT_MAX, Int64ul))
+"""264 bytes: response to GET_HEALTH; 1 if the server cannot fence other hosts, and rids, filled up with 0."""
+
 NetSeq = FixedStruct("seq" / Int64ul)
 """8 bytes: response to GET_LAST_SEQ."""
 

@@ -253,7 +253,7 @@ class RunningMount:
         )
         if writing is not None:
             self.operations.immediate = writing.fast_path(self.operations)
-        view.metrics = MountMetrics(self._free_space.statfs, self.operations, view.counters, writing)
+        view.metrics = MountMetrics(self._free_space.statfs, self.operations, view.counters, writing, view.health)
         view.errors_text = errors.text
         if writing is not None:
             view.failing_text = lambda: writing.failing

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import trio
 
 from scoutfs.mount.session.free_space import SpaceNow
+from scoutfs.mount.session.health import ClusterHealth
 from scoutfs.mount.session.latencies import RequestLatencies
 
 PATIENCE = 1.0
@@ -75,6 +76,7 @@ class MountMetrics:
     statfs: returns the free space
     counters: returns the counters of the original by name
     writing: None for a mount that writes nothing
+    health: None for a mount without a cluster
     """
 
     def __init__(
@@ -83,17 +85,21 @@ class MountMetrics:
         requests: Requests,
         counters: Callable[[], Mapping[str, int]],
         writing: Writing | None,
+        health: ClusterHealth | None = None,
     ) -> None:
+        self._health = health
         self._statfs, self._requests, self._counters, self._writing = statfs, requests, counters, writing
         self._space: SpaceNow | None = None
         self._blocked: list[float] = []
 
     async def refresh(self) -> None:
-        """Count the blocked requests, and refresh the free space."""
+        """Count the blocked requests, and refresh the free space and the health of the cluster."""
         # first: the request of the reader is blocked itself until the free space is known
         self._blocked = self._requests.inflight.blocked(trio.current_time())
         with trio.move_on_after(PATIENCE):
             self._space = await self._statfs()
+            if self._health is not None:
+                await self._health.refresh()
 
     def text(self) -> str:
         """Return one line of JSON."""
@@ -105,6 +111,8 @@ class MountMetrics:
             "requests": requests.latencies.fields(),
             "counters": {name: value for name, value in self._counters().items() if value},
         }
+        if self._health is not None:
+            found["cluster"] = self._health.fields()
         if self._writing is not None:
             commits = self._writing.commits
             found["commits"] = {

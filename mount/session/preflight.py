@@ -244,13 +244,16 @@ def _check_log(path: str | None, directory: str) -> None:
         raise ScoutfsError(f"log={path}: {text}", errno.EINVAL)
 
 
-def check_fence_daemon(volume: Volume, options: MountOptions, say: Callable[[str], None]) -> None:
-    """Warn a member that may have to fence mounts of other hosts, if no fence daemon runs on this host."""
-    if not options.is_member:
-        return
+def lacks_fence_daemon(volume: Volume, options: MountOptions) -> bool:
+    """Return True for a member that may have to fence mounts of other hosts, if no fence daemon runs on this host."""
     slots = volume.super.quorum_config.slots
     members = (slot.address for slot in slots.values())
-    if daemon.is_needed(slots[options.slot].address, members) and not daemon.is_running():
+    return options.is_member and daemon.is_needed(slots[options.slot].address, members) and not daemon.is_running()
+
+
+def check_fence_daemon(volume: Volume, options: MountOptions, say: Callable[[str], None]) -> None:
+    """Warn a member that lacks a fence daemon."""
+    if lacks_fence_daemon(volume, options):
         say(
             "warning: the mount does not fence by persistent reservations, and"
             " scoutfs-fenced does not run on this host: if another host fails, the volume may stop until you"

@@ -26,6 +26,7 @@ import trio
 
 from scoutfs.client.connection.client import Client as ClusterClient
 from scoutfs.client.connection.proofs import Proofs
+from scoutfs.client.connection.discovery import find, lacking_members_text, read_quorum
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer, Registration
@@ -50,8 +51,9 @@ from scoutfs.mount.readonly.offline_client import OfflineClient
 from scoutfs.mount.session import rundir
 from scoutfs.mount.session.device_key import register_key
 from scoutfs.mount.session.guardian import Guardian
+from scoutfs.mount.session.health import ClusterHealth
 from scoutfs.mount.session.main_loop import ENDING_SIGNALS, Attached, Client, Outcome, RunningMount
-from scoutfs.mount.session.preflight import MountRequest, Prepared, prepare
+from scoutfs.mount.session.preflight import MountRequest, Prepared, lacks_fence_daemon, prepare
 from scoutfs.mount.session.state import MountView
 from scoutfs.mount.session.volume_options import LiveVolumeOptions
 from scoutfs.mount.session.writable import COMMIT_INTERVAL, WritableVolume
@@ -218,7 +220,16 @@ class _MountProcess:
                 raise
             guardian.guard(attached.device)
             self._say("attached")
+            if member is not None and self._options.wait is None:
+                self._note_missing_majority()
             return self._run_loop(attached, member)
+
+    def _note_missing_majority(self) -> None:
+        """Tell the user of a member that files cannot be used yet, if too few members run for an election."""
+        with contextlib.suppress(ScoutfsError):
+            quorum = read_quorum(self._volume)
+            if find(quorum) is None and (lacking := lacking_members_text(quorum)):
+                self._readiness.say(f"{lacking}; until then, operations on files wait")
 
     def _run_loop(self, attached: Attached, member: MemberHandle | None) -> Outcome:
         try:
@@ -273,12 +284,14 @@ class _MountProcess:
 
         options = RunningOptions(self._options, self._log, changed)
         client: Client
+        health: ClusterHealth | None = None
         volume_options = LiveVolumeOptions(self._volume, None)
         if self._options.norecovery:
             client = OfflineClient(self._volume)
         else:
             client = connected = self._client(counters)
             volume_options = LiveVolumeOptions(self._volume, connected.ask)
+            health = ClusterHealth(connected, None if member is None else lambda: member.alive, self._lacks_fencing)
             if not self._options.read_only:
                 notifications = Notifications(
                     attached.fuse, attached.drop_unused, attached.probe_size, attached.revalidate
@@ -300,6 +313,7 @@ class _MountProcess:
             volume_options=volume_options,
             control_path=str(self._socket_path or ""),
             ioctl_path=str(self._ioctl_path or ""),
+            health=health,
         )
         running = RunningMount(
             attached,
@@ -320,6 +334,10 @@ class _MountProcess:
         # in the foreground, the log goes to the same terminal
         say = None if self._options.foreground else self._readiness.say
         return await running.run(self._ready, self._options.wait, say)
+
+    def _lacks_fencing(self) -> bool:
+        has_key = self._prepared.needs_key and self._options.local_fencing
+        return not has_key and lacks_fence_daemon(self._volume, self._options)
 
     def _ready(self) -> None:
         if self._table_error:

@@ -11,6 +11,7 @@ from typing import Protocol
 from scoutfs.counters import Counters
 from scoutfs.mount.control.tree import Member, RunningOptions
 from scoutfs.mount.host.daemonize import MountLog
+from scoutfs.mount.session.health import ClusterHealth
 from scoutfs.mount.session.volume_options import LiveVolumeOptions
 from scoutfs.storage.volume import Volume
 
@@ -76,6 +77,7 @@ class MountView:
     requests_text: Callable[[], str] = str
     failing_text: Callable[[], str] = str
     metrics: Metrics | None = None
+    health: ClusterHealth | None = None
     leaving: bool = False
 
     @property

@@ -17,6 +17,7 @@ import trio
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import FenceOutcome, Host, LocalFencer, Registration, Verdict
+from scoutfs.host.addresses import is_local
 from scoutfs.log import Log
 
 __all__ = [
@@ -163,6 +164,10 @@ class FenceRequests:
         if fencer is not None and (await trio.to_thread.run_sync(fencer.look, rid, abandon_on_cancel=True)).dead:
             return True
         return await self._has_confirmation(rid)
+
+    def can_fence(self, address: str) -> bool:
+        """Return False if the mounts at an address are of another host, and nothing here would fence them."""
+        return self._fence_by_device is not None or is_local(address) or self._daemon_runs()
 
     def mark_fenced(self, rid: int) -> None:
         """Note that `rid` can certainly not write any more; an unknown rid is ignored."""

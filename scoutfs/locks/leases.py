@@ -53,6 +53,10 @@ class Grants:
         self._granted[rid] = now
         return self.authority - now
 
+    def has_lapsed(self, rid: int, now: float) -> bool:
+        """Return True if a mount had a lease of this server, and has not renewed it in time."""
+        return now > self._granted.get(rid, math.inf) + LENGTH
+
     def revoke(self, rid: int) -> float:
         """Grant nothing to a mount any more; return the time at which its leases from all servers have ended."""
         self._revoked.add(rid)

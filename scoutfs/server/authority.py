@@ -64,6 +64,10 @@ class Authority:
         granted = self._grants.grant(rid, self.lease.now())
         session.respond(request, NetLease.build({"milliseconds": int(granted * 1000)}))
 
+    def has_lapsed(self, rid: int) -> bool:
+        """Return True if a mount has not renewed its lease in time."""
+        return self._grants.has_lapsed(rid, self.lease.now())
+
     def revoke(self, rid: int) -> float:
         """Grant nothing to a mount any more; return the seconds until its lease has ended, 0 if it has."""
         return max(0.0, self._grants.revoke(rid) - self.lease.now())

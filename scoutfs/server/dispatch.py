@@ -64,7 +64,7 @@ class RequestDispatcher:
     statfs: counts the free space
     roots: reads the roots of the committed trees
     farewell: handler of FAREWELL
-    prove_dead: handler of PROVE_DEAD
+    prove_dead, health: handlers of PROVE_DEAD and GET_HEALTH
     renew: handler of RENEW
     spawn: starts the tasks that answer requests
     wake: called after a task has queued responses
@@ -78,6 +78,7 @@ class RequestDispatcher:
         roots: Callable[[], Awaitable[Roots]],
         farewell: Handler,
         prove_dead: Handler,
+        health: Handler,
         renew: Handler,
         spawn: Spawn,
         wake: Callable[[], None],
@@ -108,6 +109,7 @@ class RequestDispatcher:
             Command.STATFS: _Route(shared("statfs", statfs, Statfs.build)),
             Command.FAREWELL: _Route(farewell, None, _disconnect),
             Command.PROVE_DEAD: _Route(prove_dead, NetRid),
+            Command.GET_HEALTH: _Route(health),
             Command.RENEW: _Route(renew),
         }
 

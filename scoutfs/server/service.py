@@ -16,7 +16,7 @@ from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceReason, FenceRequests, FenceView
 from scoutfs.format.net import EXTENSIONS, Command, Greeting, NetError
-from scoutfs.format.payloads import NetRid
+from scoutfs.format.payloads import HEALTH_ABSENT_MAX, NetHealth, NetRid
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.snapshot import Roots
@@ -26,10 +26,11 @@ from scoutfs.network.listener import GREETING_TIMEOUT, Listener
 from scoutfs.network.session import Request, Response, ServerSession
 from scoutfs.server.authority import Authority
 from scoutfs.server.client_recovery import ClientRecovery, Surroundings
-from scoutfs.server.clients import Clients, Farewell, Verdict, Welcome
+from scoutfs.server.clients import Client, Clients, Farewell, Verdict, Welcome
 from scoutfs.server.dispatch import RequestDispatcher
 from scoutfs.server.group_commit import GroupCommit
 from scoutfs.server.lock_and_omap import LockAndOmapService
+from scoutfs.server.mounted_clients import RecordedMount
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS, VolumeRequests
 
 RECLAIM_INTERVAL = 1.0
@@ -86,6 +87,7 @@ class Service:
             roots,
             self._farewell,
             self._prove_dead,
+            self._health,
             authority.renew,
             self._spawn,
             self._wake_all,
@@ -308,6 +310,20 @@ class Service:
             self._fences.start(dead, mount.address.address, FenceReason.CLIENT_RECONNECT)
         self._fences.mark_dead(dead, f"mount {rid:016x} of its host has proof of its death")
         session.respond(request)
+
+    def _health(self, rid: int, session: ServerSession, request: Request) -> None:
+        """Handle GET_HEALTH.  Absent mounts have no connection, or do not renew their lease though they stay."""
+        clients = self.clients
+        mounts: list[Client | RecordedMount] = [*clients.recorded.values(), *clients.clients.values()]
+        leaving = clients.held_back(trio.current_time())
+        absent = [
+            mount.rid
+            for mount in sorted(mounts, key=lambda mount: not mount.member)
+            if not self.connected(mount.rid) or (self._authority.has_lapsed(mount.rid) and mount.rid not in leaving)
+        ]
+        can_fence = all(map(self._fences.can_fence, {mount.address.address for mount in mounts}))
+        rids = [*absent, *[0] * HEALTH_ABSENT_MAX][:HEALTH_ABSENT_MAX]
+        session.respond(request, NetHealth.build({"lacks_fencing": int(not can_fence), "absent": rids}))
 
     def _clients_changed(self) -> None:
         """Continue everything that may have waited for a client to greet, to recover or to leave."""

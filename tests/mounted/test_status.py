@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 
 from scoutfs import cli
+from collections.abc import Callable
+from tests.mounted.hosts import Hosts
 from tests.mounted.cluster import Cluster, Mount, Volume, wait_until
 
 text_string_to_metric_families = pytest.importorskip(
@@ -128,3 +130,27 @@ def test_the_state_of_a_cluster(
     assert (done.returncode, done.stdout.startswith("SCOUTFS WARNING - slot ")) == (1, True)
     cluster.umount_all(others)
     assert look(cluster, volume.device)[0] == 2
+
+
+@pytest.mark.slow
+def test_the_state_of_separate_hosts(make_hosts: Callable[..., Hosts]) -> None:
+    hosts = make_hosts("h", 3, 1, options=("quorum_heartbeat_timeout_ms=60000",), fence_daemons=False)
+    client = 3
+
+    def seen_by(nr: int) -> tuple[str, list[int], str]:
+        view = json.loads(hosts.scoutfs(nr, "status", "--json", *PATIENT, str(hosts.mounts[nr].directory)).stdout)
+        problems = "\n".join(problem["text"] for problem in view["problems"])
+        return view["state"], [slot["slot"] for slot in view["slots"] if slot["missing"]], problems
+
+    assert "the volume waits for a second member" in hosts.mount(0).started.stderr
+    assert seen_by(0)[:2] == ("down", [1, 2])
+    for nr in (1, 2, client):
+        hosts.mount(nr, "wait=60")
+    leader = hosts.await_leader(0, 1, 2)
+    follower, other = {0, 1, 2} - {leader}
+    hosts[follower].pause()
+    wait_until(lambda: seen_by(client)[:2] == ("degraded", [follower]), "the stopped follower", 60)
+    wait_until(lambda: "scoutfs-fenced does not run on the host of the leader" in seen_by(client)[2], "the warning")
+    hosts[follower].resume()
+    hosts[leader].freeze()
+    wait_until(lambda: seen_by(other)[:2] == ("down", [leader]), "the frozen leader", 60)

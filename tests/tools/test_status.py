@@ -18,6 +18,9 @@ from scoutfs.tools.quorum.live import FenceRequest, MountView
 from scoutfs.tools.status.mounts import MountState
 from scoutfs.tools.status.output import plugin_line, text
 from scoutfs.tools.status.report import Severity, Thresholds, judge
+from scoutfs.format.message import MessageType
+from scoutfs.quorum.status import Exchange, QuorumStatus, Role
+from scoutfs.tools.status.volume import read_volume
 from tests import kernel_images
 from tests.tools.control_directories import LEADER, add_fence, recreate
 
@@ -268,3 +271,35 @@ def test_wrong_options_of_a_plugin(words: list[str], capsys: pytest.CaptureFixtu
         cli.main(["status", *words])
     assert ended.value.code == 3
     assert capsys.readouterr().out.startswith("SCOUTFS UNKNOWN - ")
+
+
+def member(slot: int, role: Role, heard: dict[int, float], waiting: str = "", **cluster: Any) -> MountState:
+    """Return a mount of the recorded volume that got heartbeats of slots, some seconds ago."""
+    received = {nr: Exchange(1, MessageType.HEARTBEAT, -age) for nr, age in heard.items()}
+    view = MountView("/mnt/a", BUSY_FSID, 2, slot, QuorumStatus(slot, 1, role, -1, 0, 0.0, last_recv=received), False)
+    return MountState("/mnt/a", "", view, True, "10.0.0.1:1", 1, waiting, metrics={"cluster": cluster})
+
+
+NO_LEASE = "waiting for a server for 1.0 s: the server at 10.0.0.1:1 does not renew the lease"
+
+
+@pytest.mark.parametrize(
+    ("mount", "severity", "missing"),
+    [
+        pytest.param(member(1, Role.FOLLOWER, {0: 0.1}), Severity.FINE, [], id="healthy"),
+        pytest.param(member(1, Role.FOLLOWER, {0: 5.0}, NO_LEASE), Severity.DOWN, [0], id="frozen leader"),
+        pytest.param(member(1, Role.FOLLOWER, {0: 0.1}, NO_LEASE), Severity.DOWN, [], id="slow server"),
+        pytest.param(member(1, Role.CANDIDATE, {0: 20.0}, NO_LEASE), Severity.DOWN, [0, 2], id="lost majority"),
+        pytest.param(member(1, Role.CANDIDATE, {0: 20.0, 2: 0.2}, NO_LEASE), Severity.DOWN, [0], id="election"),
+        pytest.param(MountState("/mnt/a", waiting=NO_LEASE), Severity.DOWN, [0], id="client of a frozen leader"),
+        pytest.param(member(1, Role.FOLLOWER, {}, absent=["17"]), Severity.DEGRADED, [], id="lost client"),
+        pytest.param(member(1, Role.FOLLOWER, {}, member_lacks_fencing=True), Severity.DEGRADED, [], id="no daemon"),
+        pytest.param(member(1, Role.FOLLOWER, {}, leader_lacks_fencing=True), Severity.DEGRADED, [], id="nor there"),
+    ],
+)
+def test_what_mounts_know_beyond_the_device(busy: Path, mount: MountState, severity: Severity, missing: list[int]):
+    report = judge(BUSY_FSID, read_volume(str(busy)), (mount,), Thresholds())
+    assert (report.severity, [slot.slot for slot in report.slots if slot.missing]) == (severity, missing)
+    assert f"{3 - len(missing)} of 3 slots" in text(report)
+    assert report.leader is not None
+    assert report.leader.is_confirmed == (not mount.waiting)

@@ -24,6 +24,7 @@ from scoutfs.client.connection.discovery import (
     find,
     has_left,
     held_back_text,
+    no_leader_text,
     read_quorum,
     refused_text,
 )
@@ -360,6 +361,10 @@ class Client:
             raise _error(errno.ECONNABORTED, command)
         return (await self._request(command, payload, resent=False)).payload
 
+    async def ask_if_shared(self, extension: GreetingFlag, command: Command, payload: bytes = b"") -> bytes | None:
+        """Send a request of an extension once, as `ask_own_server` does; None without a server that has it."""
+        return (await self._request(command, payload, resent=False)).payload if self.shares(extension) else None
+
     def send(self, command: Command, payload: bytes) -> None:
         """Send a request whose response `conversation` handles.  Does nothing after a forced unmount."""
         if not self._abandoned:
@@ -488,7 +493,7 @@ class Client:
         quorum = await self._read_quorum()
         if isinstance(quorum, ScoutfsError) or (server := find(quorum)) is None:
             self._unreached_since = None
-            self._wait_for(_no_leader_text(quorum))
+            self._wait_for(no_leader_text(quorum))
             return False
         if self._proofs is not None:
             await self._proofs.confirm_dead_leaders(quorum)
@@ -534,8 +539,7 @@ class Client:
 
     async def _offer_proofs(self, proofs: Proofs) -> None:
         async def tell(rid: int) -> None:
-            if self.shares(GreetingFlag.PROOFS):
-                await self._request(Command.PROVE_DEAD, NetRid.build({"rid": rid}), resent=False)
+            await self.ask_if_shared(GreetingFlag.PROOFS, Command.PROVE_DEAD, NetRid.build({"rid": rid}))
 
         await self._usable.wait()
         await proofs.offer(tell)
@@ -642,13 +646,6 @@ class Client:
             return await self._offload(read_quorum, self._volume)
         except ScoutfsError as error:
             return error
-
-
-def _no_leader_text(quorum: Quorum | ScoutfsError) -> str:
-    if isinstance(quorum, ScoutfsError):
-        return str(quorum)
-    unreadable = "".join(f"; the block of slot {slot} cannot be read" for slot in quorum.unreadable)
-    return f"no quorum slot has a leader{unreadable}"
 
 
 def _error(number: int, command: Command) -> ScoutfsError:

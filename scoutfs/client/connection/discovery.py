@@ -68,6 +68,28 @@ def find(quorum: Quorum) -> Server | None:
     return None if leader is None else Server(leader, quorum.config.slots[leader.slot])
 
 
+def no_leader_text(quorum: Quorum | ScoutfsError) -> str:
+    """Return the reason why `find` has no result."""
+    if isinstance(quorum, ScoutfsError):
+        return str(quorum)
+    reasons = [f"the block of slot {slot} cannot be read" for slot in quorum.unreadable]
+    if lacking := lacking_members_text(quorum):
+        reasons.append(lacking)
+    return "; ".join(["no quorum slot has a leader", *reasons])
+
+
+def lacking_members_text(quorum: Quorum) -> str:
+    """Return how many members an election lacks, empty if enough may be running."""
+    config, mounted = quorum.config, len(quorum.mounted_slots(but_rid=0))
+    lacking = config.votes_needed - mounted
+    if lacking <= 0:
+        return ""
+    more = f"{lacking} {'more ' if mounted else ''}member{'s' if lacking > 1 else ''}"
+    if (mounted, lacking) == (1, 1):
+        more = "a second member"
+    return f"the volume waits for {more}: {config.votes_needed} of its {len(config.slots)} slots must be mounted"
+
+
 def refused_text(quorum: Quorum, server: Server) -> str:
     """Return the reason for a refused connection.
 

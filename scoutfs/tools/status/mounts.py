@@ -76,6 +76,21 @@ class MountState:
         """True if the mount has a server, and its commits succeed."""
         return self.is_connected and not self.waiting
 
+    @property
+    def lacks_server(self) -> bool:
+        """True if the mount waits for a server: it has none, or one that does not renew its lease."""
+        return self.waiting.startswith("waiting for a server")
+
+    @property
+    def is_served(self) -> bool:
+        """True if the mount has a server that answers."""
+        return self.is_connected and not self.is_offline and not self.lacks_server
+
+    @property
+    def cluster(self) -> dict[str, Any]:
+        """Group `cluster` of the metrics, empty if the mount does not have it."""
+        return self.metrics.get("cluster") or {}
+
     def number(self, group: str, name: str) -> float | None:
         """Return a number of the metrics, None if the mount does not have it."""
         found = (self.metrics.get(group) or {}).get(name)

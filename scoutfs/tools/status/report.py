@@ -11,6 +11,7 @@ from scoutfs.format.quorum import SlotAddress
 from scoutfs.quorum.overview import SlotState, SlotView
 from scoutfs.tools.quorum.live import FenceRequest
 from scoutfs.tools.status.mounts import MountState
+from scoutfs.tools.status.presence import absent_mounts, silent_slots
 from scoutfs.tools.status.volume import VolumeState
 
 LATE_COMMIT = 60.0
@@ -82,7 +83,7 @@ class Thresholds:
 class Leading:
     """Leader of a volume; `address` and `slot` are None if they are unknown.
 
-    is_confirmed: a mount of this host is connected to its server
+    is_confirmed: its server answers a mount of this host
     """
 
     term: int
@@ -159,7 +160,7 @@ def judge(
     failure: the reason why the metadata device cannot be read, if that is a problem
     """
     leader = _leader(volume, mounts)
-    slots = () if volume is None else tuple(_slot(volume, view) for view in volume.quorum.slots)
+    slots = () if volume is None else _slots(volume, mounts)
     space = _space(volume, mounts)
     fences = tuple(fence for mount in mounts if mount.view for fence in mount.view.fences)
     problems = [
@@ -167,11 +168,14 @@ def judge(
         *_problems_of_mounts(mounts),
         *_problems_of_space(space, mounts, thresholds),
         *_problems_of_fencing(fences),
+        *_problems_of_the_cluster(volume, mounts),
     ]
     if volume is not None and volume.damage:
         problems.append(Problem(Severity.DEGRADED, f"{volume.damage}: run fsck.scoutfs"))
     if failure:
         problems.append(Problem(Severity.DEGRADED, failure))
+    if volume is not None and volume.quorum.members and all(mount.error or mount.is_offline for mount in mounts):
+        notes = (*notes, "whether the recorded members still run, and can fence: only a mount of this host can tell")
     problems.sort(key=lambda problem: -problem.severity)
     return Report(fsid, volume, mounts, leader, slots, space, fences, tuple(problems), notes)
 
@@ -180,17 +184,21 @@ def _leader(volume: VolumeState | None, mounts: tuple[MountState, ...]) -> Leadi
     connected = max((mount for mount in mounts if mount.server), key=lambda mount: mount.term, default=None)
     recorded = volume.quorum.server if volume is not None else None
     if recorded is not None and volume is not None and recorded.rid not in volume.dead:
-        confirmed = connected is not None and connected.term >= recorded.term
+        confirmed = connected is not None and connected.term >= recorded.term and connected.is_served
         if connected is None or connected.term <= recorded.term:
             address = str(volume.quorum.config.slots[recorded.slot])
             return Leading(recorded.term, address, recorded.slot, recorded.rid, confirmed)
     if connected is None:
         return None
-    return Leading(connected.term, connected.server, None, None, True)
+    return Leading(connected.term, connected.server, None, None, connected.is_served)
 
 
-def _slot(volume: VolumeState, view: SlotView) -> SlotReport:
-    return SlotReport(view.slot, view.address, view.rid, _missing(volume, view))
+def _slots(volume: VolumeState, mounts: tuple[MountState, ...]) -> tuple[SlotReport, ...]:
+    silent = silent_slots(volume.quorum, mounts)
+    return tuple(
+        SlotReport(view.slot, view.address, view.rid, _missing(volume, view) or silent.get(view.slot, ""))
+        for view in volume.quorum.slots
+    )
 
 
 def _missing(volume: VolumeState, view: SlotView) -> str:
@@ -295,4 +303,24 @@ def _problems_of_fencing(fences: tuple[FenceRequest, ...]) -> Iterator[Problem]:
         if fence.state != "fenced":
             state = "has failed" if fence.error else f"waits for {fence.elapsed} s"
             text = f"fencing of mount {fence.rid:016x} at {fence.address} {state}: see scoutfs-fenced(8)"
+            text += f"; if its host is off, run: scoutfs confirm-dead {fence.rid:016x}"
             yield Problem(Severity.DEGRADED, text)
+
+
+def _problems_of_the_cluster(volume: VolumeState | None, mounts: tuple[MountState, ...]) -> Iterator[Problem]:
+    """Yield missing means of fencing, absent mounts that no slot shows, and leaders that hold up a server."""
+    lacking = [name for name in ("member", "leader") if any(m.cluster.get(f"{name}_lacks_fencing") for m in mounts)]
+    if lacking:
+        where = "this host" if lacking[0] == "member" else "the host of the leader"
+        text = f"no fencing: the mounts use no persistent reservations, and scoutfs-fenced does not run on {where}"
+        yield Problem(Severity.DEGRADED, f"{text}: the volume stops if another host fails")
+    in_slots = set() if volume is None else {slot.rid for slot in volume.quorum.slots}
+    addresses = volume.trees.clients if volume is not None and volume.trees is not None else {}
+    for rid in sorted(absent_mounts(mounts) - in_slots):
+        at = f" at {addresses[rid]}" if rid in addresses else ""
+        text = f"mount {rid:016x}{at} has no contact with the leader: other mounts may wait for its locks"
+        yield Problem(Severity.DEGRADED, text)
+    if volume is not None and not any(mount.is_served for mount in mounts):
+        for lost in volume.quorum.to_fence:
+            text = f"no server can start before the fencing of mount {lost.rid:016x}, the leader of term {lost.term}"
+            yield Problem(Severity.DOWN, text)
