@@ -1,4 +1,4 @@
-"""Confirmations that mounts are dead, an extension in the quorum block of an unused slot (spec 02 §6.6)."""
+"""Confirmations that mounts are dead, an extension in the quorum block of an unused slot (spec 02 §6.7)."""
 
 from __future__ import annotations
 

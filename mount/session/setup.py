@@ -25,8 +25,8 @@ import pyfuse3
 import trio
 
 from scoutfs.client.connection.client import Client as ClusterClient
-from scoutfs.client.connection.proofs import Proofs
 from scoutfs.client.connection.discovery import find, lacking_members_text, read_quorum
+from scoutfs.client.connection.proofs import Proofs
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer, Registration

@@ -47,7 +47,7 @@ from scoutfs.quorum.candidacy import NO_SLOT, Ballot
 from scoutfs.quorum.leaders import Blocks, greatest_fence, later_leader
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
-from scoutfs.quorum.timeouts import HEARTBEAT_INTERVAL, LEASE, POLL_INTERVAL, RESIGNATION_BACK_OFF
+from scoutfs.quorum.timeouts import BOOT_TIMEOUTS, HEARTBEAT_INTERVAL, LEASE, POLL_INTERVAL, RESIGNATION_BACK_OFF
 
 ABSURD_TERM_STEP = 1 << 32
 """A message whose term is greater than ours by more than this is refused."""
@@ -105,6 +105,8 @@ class Election(Campaign):
             case Event.BEGIN:
                 self._begun = True
                 self._timeout = self._timeouts.heartbeat(now) if self._expects_leader else self._timeouts.election(now)
+                if self._expects_leader and self._awaits_boot:
+                    self._timeout += (BOOT_TIMEOUTS - 1) * self._timeouts.heartbeat_timeout
                 self._receive_held(now)
             case Event.TERM:
                 self._term_is_durable(now)

@@ -23,7 +23,7 @@ from scoutfs.quorum.actions import (
     Send,
 )
 from scoutfs.quorum.candidacy import Ballot, votes_to_win
-from scoutfs.quorum.leaders import Blocks, dead_leader, expects_leader, greatest_term
+from scoutfs.quorum.leaders import Blocks, dead_leader, expects_leader, find_server, greatest_term
 from scoutfs.quorum.led_server import LedServer
 from scoutfs.quorum.liveness import LeaderLease, QuorumBlockPolls, UnreachableMembers
 from scoutfs.quorum.own_block import QuorumBlockUpdates
@@ -107,6 +107,9 @@ class MemberState:
             self._report(logging.INFO, f"leader {ended.rid:016x} of term {ended.term} is dead: recording its STOP")
         elif rules.remember_overwritten_leader and own is not None:
             self._block = QuorumBlockUpdates.taken_over(own, rid)
+        recorded = find_server(blocks)
+        has_crashed = own is not None and own.agent_may_run and own.event(Event.BEGIN).rid in dead
+        self._awaits_boot = has_crashed and recorded is not None and recorded.rid not in dead
         own_slot = slot if rules.campaign_after_own_death else None
         self._expects_leader = expects_leader(blocks, own_slot)  # the first timeout is that of heartbeats
 

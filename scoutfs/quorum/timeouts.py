@@ -25,6 +25,9 @@ RESIGNATION_BACK_OFF = 5.0
 QUICK_FAILURE = 5.0
 """A server that fails within this time of its start delays our next campaign, so that another member can lead."""
 
+BOOT_TIMEOUTS = 3
+"""Heartbeat timeouts that a member waits after a crash for the recorded leader, whose host may be booting too."""
+
 _DOUBLINGS_MAX = 8
 
 

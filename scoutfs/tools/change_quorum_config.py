@@ -109,6 +109,7 @@ def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
         new = SuperBlock.parse(block)
         if not request.dry_run:
             end_mounts(device, old)
+            end_mounts(device, new)  # a slot that another tool has removed may still name a leader
             device.write(SUPER_OFFSET, block, durable=True)
         for line in (*map(_replaced, damaged.values()), *slot_warnings(request.slots)):
             print(line, file=sys.stderr)

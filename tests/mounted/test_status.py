@@ -6,15 +6,15 @@ import json
 import signal
 import socket
 import urllib.request
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from scoutfs import cli
-from collections.abc import Callable
-from tests.mounted.hosts import Hosts
 from tests.mounted.cluster import Cluster, Mount, Volume, wait_until
+from tests.mounted.hosts import Hosts
 
 text_string_to_metric_families = pytest.importorskip(
     "prometheus_client.openmetrics.parser"

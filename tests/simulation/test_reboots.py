@@ -30,9 +30,25 @@ def test_a_cluster_serves_after_a_power_failure_without_fencing(seed: int) -> No
     old = scene.lead()
     scene.fencing = dict.fromkeys(scene.slots, Fencing.ABSENT)
     for slot in scene.slots:
-        scene.fault(Kind.REBOOT, slot, 60.0 + 8.0 * scene.random.random())
-    scene.until_other_serves(old, 68.0 + 2.0)
+        scene.fault(Kind.REBOOT, slot, 60.0 + 28.0 * scene.random.random())
+    scene.until_other_serves(old, 88.0 + 2.0)
     assert fence_requests(scene) == []
+
+
+def test_a_leader_that_stays_off_after_a_power_failure_is_fenced(seed: int) -> None:
+    scene = Scene(seed)
+    old = scene.lead()
+    for slot in scene.slots:
+        scene.fault(Kind.REBOOT, slot, 1e6 if slot == old.slot else 1.0)
+    assert old.rid in scene.until_other_serves(old, 1.0 + 30.0 + 6.0).server.fenced
+
+
+def test_a_survivor_does_not_wait_for_the_boot_of_the_leader(seed: int) -> None:
+    scene = Scene(seed)
+    old = scene.lead()
+    scene.fault(Kind.REBOOT, scene.followers()[0].slot, 1.0)
+    scene.fault(Kind.REBOOT, old.slot)
+    scene.until_other_leads(old, 11.0)
 
 
 def test_the_proof_for_one_mount_does_not_hide_a_live_leader_of_the_slot(seed: int) -> None:

@@ -69,6 +69,15 @@ def test_a_fenced_leader_is_not_fenced_again_after_the_slot_of_its_successor_is_
     assert not block.agent_may_run
 
 
+def test_a_leader_in_the_block_of_an_added_slot_is_not_fenced():
+    """The original leaves such a block when it removes a slot."""
+    image = load("v2-3slot", "meta")
+    put_block(image, 3, (Event.BEGIN, 1, 0), (Event.TERM, 1, 1), (Event.ELECT, 1, 1), (Event.FENCE, 1, 1))
+    assert main({"m": image}, *NEW, "m") == 0
+    block = QuorumBlock.parse(image.read(20 * 4096, 4096), fsid=int(FSID, 16), slot=3)
+    assert previous_leaders({3: block}, rid=3, term=3) == []
+
+
 # Comparison with the original
 
 
@@ -464,7 +473,7 @@ def test_the_nth_failure(kind, capsys):
         assert "m" in err
         assert err.endswith(f"scoutfs: change-quorum-config failed: {os.strerror(code)} ({code})\n")
     assert images["m"] == new
-    assert n == 13, "open, stat, lock, lock_bytes, 2 size, drop_cache, 4 pread, pwrite: 12 calls can fail"
+    assert n == 15, "open, stat, lock, lock_bytes, 2 size, drop_cache, 6 pread, pwrite: 14 calls can fail"
 
 
 def test_the_change_is_one_durable_write():

@@ -14,12 +14,12 @@ import pytest
 
 from scoutfs import cli
 from scoutfs.fencing.registration import Registration
+from scoutfs.format.message import MessageType
+from scoutfs.quorum.status import Exchange, QuorumStatus, Role
 from scoutfs.tools.quorum.live import FenceRequest, MountView
 from scoutfs.tools.status.mounts import MountState
 from scoutfs.tools.status.output import plugin_line, text
 from scoutfs.tools.status.report import Severity, Thresholds, judge
-from scoutfs.format.message import MessageType
-from scoutfs.quorum.status import Exchange, QuorumStatus, Role
 from scoutfs.tools.status.volume import read_volume
 from tests import kernel_images
 from tests.tools.control_directories import LEADER, add_fence, recreate

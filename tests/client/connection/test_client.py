@@ -169,10 +169,8 @@ async def test_a_long_wait_for_a_server_is_logged_once_and_at_its_end(autojump_c
         await trio.sleep(0.9)
         assert cluster.log.lines == []
         await trio.sleep(60)
-        assert cluster.log.lines == [
-            "waiting for a server: no quorum slot has a leader; the volume waits for 2 members: 2 of its 3 slots must "
-            "be mounted"
-        ]
+        lacking = "the volume waits for 2 members: 2 of its 3 slots must be mounted"
+        assert cluster.log.lines == [f"waiting for a server: no quorum slot has a leader; {lacking}"]
         async with cluster.server(1, B, 5):
             await cluster.client.wait_usable()
             assert cluster.log.lines[1] == "client connected 10.0.0.9:50001 -> 127.0.0.1:23450"
