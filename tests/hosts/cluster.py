@@ -99,7 +99,7 @@ class Cluster:
     def __init__(self, image: Path, directory: Path) -> None:
         self._directory = directory
         disks = [f"ubd{number}={directory}/lun{number}.img" for number in (1, 2, 3)]
-        self.target = Guest("target", 9, image, directory, ["mem=256M", "init=/usr/local/sbin/guest-target", *disks])
+        self.target = Guest("target", 8, image, directory, ["mem=256M", "init=/usr/local/sbin/guest-target", *disks])
         self.hosts = [
             Guest(
                 f"host{n}", n, image, directory, ["mem=1G", f"systemd.hostname=host{n}", f"systemd.machine_id={n:032}"]
@@ -133,7 +133,7 @@ class Cluster:
         if multipath:
             service = "systemctl unmask multipathd.service multipathd.socket; systemctl start multipathd"
             self.run_on_all(f"echo '{multipath_conf}' >/etc/multipath.conf; {service}")
-            login += "\n" + login.replace("10.1.0.9", "10.2.0.9").partition("\n")[2]
+            login += "\n" + login.replace("10.1.0.8", "10.2.0.8").partition("\n")[2]
         self.run_on_all(f"{login}\nudevadm wait {self.meta} {self.data}")
         self.run_on_all(f"cd /packages; {package}")
         assert self.hosts[0].run(mkfs).splitlines()[-1].startswith("Fencing is built in")
@@ -175,7 +175,7 @@ class Cluster:
         hosts = self.hosts
 
         def leaders() -> list[Guest]:
-            found = [host for host in hosts if host.run("cat /mnt/.scoutfs/quorum/is_leader") == "1"]
+            found = [host for host in hosts if host.run("echo $(</mnt/.scoutfs/quorum/is_leader)") == "1"]
             return found if len(found) == 1 else []
 
         (leader,) = eventually("one leader", leaders)
@@ -183,16 +183,16 @@ class Cluster:
 
     def rid(self, host: Guest) -> int:
         """Return the rid of the mount of a host."""
-        return int(host.run("cat /mnt/.scoutfs/rid"), 16)
+        return int(host.run("echo $(</mnt/.scoutfs/rid)"), 16)
 
     def keys(self, host: Guest) -> list[int]:
-        """Return the keys as sg_persist on `host` lists them, once for each path; none if the devices differ."""
+        """Return the keys as sg_persist on `host` lists them, once for each path.
+
+        There are none if the devices differ or are not reserved, and if a command has only fetched a unit attention.
+        """
         found = []
         for device in (self.meta, self.data):
-            # the first command may only fetch a unit attention
-            status, text = host.attempt(
-                f"sg_turs -n 3 {device} || true; sg_persist -nk {device}; sg_persist -nr {device}"
-            )
+            status, text = host.attempt(f"sg_persist -nr {device}; sg_persist -nk {device}")
             is_reserved = status == 0 and "Write Exclusive, all registrants" in text
             found.append(sorted(int(key, 16) for key in re.findall(r"^ +(0x\w+)$", text, re.MULTILINE) if is_reserved))
         return found[0] if found[0] == found[1] else []
@@ -218,9 +218,10 @@ class Cluster:
 
     def check_files(self) -> None:
         """Check that every host reads all files that were ever synced, and writes."""
-        for host in self.hosts:
-            assert host.run(f"guest-files check /mnt/shared {' '.join(self._synced)}") == ""
-            host.run(f"dd if=/dev/zero of=/mnt/{host} count=1 conv=fsync")
+        script = f"guest-files check /mnt/shared {' '.join(self._synced)}"
+        assert (
+            self.run_on_all(f"{script}; dd if=/dev/zero of=/mnt/$HOSTNAME count=1 conv=fsync status=none") == [""] * 3
+        )
 
     def save_logs(self, name: str) -> None:
         """Copy the journals of the running hosts to the directory."""

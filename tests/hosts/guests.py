@@ -72,17 +72,12 @@ class Guest:
             for index, network in enumerate(NETWORKS)
         ]
         command = ["linux.uml", disk, "root=/dev/ubda", "rw", *interfaces, "con=null", "ssl=null", "con0=null,fd:1"]
+        # each system call in the guest switches between two processes, which is much faster on one processor
+        processors = sorted(os.sched_getaffinity(0))
+        wrappers = ["taskset", "-c", str(processors[self.number % len(processors)]), "setpriv", "--pdeathsig", "KILL"]
         with (self._directory / f"{self.name}.log").open("ab") as console:
             self._process = subprocess.Popen(
-                [
-                    "setpriv",
-                    "--pdeathsig",
-                    "KILL",
-                    *command,
-                    f"uml_dir={self._directory}",
-                    *self._arguments,
-                    *arguments,
-                ],
+                [*wrappers, *command, f"uml_dir={self._directory}", *self._arguments, *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=console,
                 stderr=console,

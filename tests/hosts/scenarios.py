@@ -37,20 +37,19 @@ def guests() -> Iterator[Cluster]:
 @pytest.fixture
 def cluster(guests: Cluster, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     multipath = "multipath" in request.node.name
-    failures = request.session.testsfailed
+    failures, has_passed = request.session.testsfailed, False
     try:
         if guests.is_multipath is not multipath:
             guests.install(multipath=multipath)
         yield guests
         if request.session.testsfailed == failures:
-            guests.is_multipath, installed = None, guests.is_multipath
             guests.check_files()
-            guests.is_multipath = installed
             guests.has_keys_of(guests.hosts)
-        else:
-            guests.is_multipath = None  # the next scenario installs again
+            has_passed = True
     finally:
-        guests.save_logs(request.node.name)
+        if not has_passed:
+            guests.is_multipath = None  # the next scenario installs again
+            guests.save_logs(request.node.name)
 
 
 def go_on(writers: dict[Guest, Writer], *, without: Guest | None = None) -> None:
@@ -161,7 +160,7 @@ def test_cut(cluster: Cluster, network: str, role: int) -> None:
         lost.cut(network)
         go_on(writers, without=lost)
         # a host that loses its storage at a moment when it holds no lock need not be fenced
-        is_fenced = network == "cluster" or rid not in cluster.keys(others[0])
+        is_fenced = network == "cluster" or rid not in eventually("the keys", lambda: cluster.keys(others[0]))
         if is_fenced:
             cluster.has_keys_of(others)
         lost.connect(network)
@@ -253,7 +252,7 @@ def test_multipath_gets_a_new_path(cluster: Cluster) -> None:
     host = cluster.leader_first()[0]
     with cluster.writing() as writers:
         # a new session is a path without a key; then it is the only one
-        host.run("iscsiadm -m node -p 10.1.0.9 --logout; iscsiadm -m node -p 10.1.0.9 --login")
+        host.run("iscsiadm -m node -p 10.1.0.8 --logout; iscsiadm -m node -p 10.1.0.8 --login")
         host.run("until [ $(multipath -ll | grep -c 'active ready') = 6 ]; do sleep 1; done")
         host.cut("path2")
         go_on(writers)
