@@ -15,10 +15,14 @@ from scoutfs.storage import SystemIO
 
 @dataclass
 class Disk:
-    """Logical unit, with a key for each registered nexus: a path from a host."""
+    """Logical unit, with a key for each registered nexus: a path from a host.
+
+    forgotten: paths that are refused until they register anew, as on Linux's target
+    """
 
     keys: dict[str, int] = field(default_factory=dict)
     reserved: Reserved = Reserved.NOT
+    forgotten: set[str] = field(default_factory=set)
 
 
 class Target:
@@ -60,7 +64,7 @@ class Initiator(SystemIO):
     def pwritev(self, fd: int, parts: Sequence[Buffer], offset: int, *, durable: bool = False) -> int:
         self.before()
         disk = self.target.disks[os.fstat(fd).st_ino]
-        if disk.reserved is not Reserved.NOT and self.paths[-1] not in disk.keys:
+        if disk.reserved is not Reserved.NOT and self.paths[-1] not in disk.keys.keys() - disk.forgotten:
             raise OSError(errno.EBADE, os.strerror(errno.EBADE))
         return super().pwritev(fd, parts, offset)
 
@@ -117,5 +121,6 @@ def _require(condition: bool) -> None:
 def _remove(disk: Disk, paths: list[str]) -> None:
     for path in paths:
         del disk.keys[path]
+        disk.forgotten.discard(path)
     if not disk.keys:
         disk.reserved = Reserved.NOT

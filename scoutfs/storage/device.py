@@ -7,7 +7,6 @@ import ctypes
 import errno
 import mmap
 import os
-import secrets
 import stat
 import time
 from collections import deque
@@ -324,7 +323,7 @@ class _OpenFile:
             if sharing is Sharing.EXCLUSIVE:
                 # if this fails and a key is needed, the first write says so
                 with contextlib.suppress(NoReservations, ReservationError):
-                    self.visitor = Visitor(secrets.randbits(64) or 1, self.logical_unit())
+                    self.visitor = Visitor(int.from_bytes(os.urandom(8)) or 1, self.logical_unit())
                     self.visitor.enter()
         except ClaimRefused as error:
             self.close()

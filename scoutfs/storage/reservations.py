@@ -7,7 +7,6 @@ import errno
 import fcntl
 import mmap
 import os
-import secrets
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, MutableSequence, Sequence
@@ -84,7 +83,7 @@ class FenceRecords:
 
     def begin_epoch(self) -> None:
         """Write another epoch durably."""
-        self._write(EPOCH_INDEX, RecordBlock(self._fsid, secrets.randbits(64)))
+        self._write(EPOCH_INDEX, RecordBlock(self._fsid, int.from_bytes(os.urandom(8))))
 
     def _write(self, index: int, block: RecordBlock) -> None:
         self._data.write((RECORDS_BLKNO + index) * SMALL_BLOCK_SIZE, block.build(), durable=True)

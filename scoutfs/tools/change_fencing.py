@@ -36,7 +36,7 @@ def add_parser(subparsers: Any) -> None:
     parser.add_argument("method", choices=(RESERVATIONS, DAEMON), help="method of fencing")
     parser.add_argument("device", metavar="DEVICE", help="device of the volume")
     parser.add_argument("other", metavar="DEVICE", nargs="?", help="its second device, if it has two")
-    parser.add_argument("-f", "--force", action="store_true", help="ignore recorded mounts: for a copy of a volume")
+    parser.add_argument("-f", "--force", action="store_true", help="ignore the records of crashed mounts")
 
 
 def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:

@@ -165,6 +165,14 @@ def test_a_healthy_mount_registers_again(storage: Storage, cause: Cause, notices
         assert (disk.reserved, disk.keys) == (Reserved.FOR_REGISTRANTS, {"a": 1} | dict.fromkeys(second.host.paths, 2))
 
 
+def test_a_path_that_is_refused_with_its_key_registers_anew(storage: Storage) -> None:
+    mount = Mount(storage, 1, "a")
+    for disk in storage.target.disks.values():
+        disk.forgotten.add("a")
+    assert mount.writes() == [True, True]
+    assert not mount.key.keep()
+
+
 @CAUSES
 def test_a_fence_at_any_moment_of_a_registration_lasts(storage: Storage, cause: Cause) -> None:
     for number, leader, victim in pairs(storage):
