@@ -85,6 +85,8 @@ ADMISSION_PATIENCE = 5.0
 
 ABORT_PATIENCE = 5.0
 """Seconds in which a mount may leave cleanly after umount2(2) with MNT_FORCE has removed its last directory."""
+ABORT_CHECKS = 10
+"""Number of checks in that time for a directory or a command that refers to the mount."""
 
 DETACH_PATIENCE = 5.0
 """Timeout in seconds for detaching the directory of an abandoned mount."""
@@ -415,11 +417,12 @@ class RunningMount:
         """
         text = "the kernel has aborted the connection, as for a forced unmount of this directory or of a bind mount"
         self._log(logging.WARNING, f"{text}: writing all changes and leaving; mount the volume again to use it")
-        while True:
-            await trio.sleep(ABORT_PATIENCE)
-            if not (self._attached.may_be_shown() or self._watchers.connected.is_set()):
-                self._end_as(Departure.FORCED)
-                return
+        # Several checks in a row: a command connects before it detaches, but the accept takes some turns of the loop.
+        unused = 0
+        while unused < ABORT_CHECKS:
+            await trio.sleep(ABORT_PATIENCE / ABORT_CHECKS)
+            unused = 0 if self._attached.may_be_shown() or self._watchers.connected.is_set() else unused + 1
+        self._end_as(Departure.FORCED)
 
     async def _keep_control_cached(self) -> None:
         await self._serves_kernel.wait()
