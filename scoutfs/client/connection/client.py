@@ -263,8 +263,13 @@ class Client:
         return await self._ask(Command.STATFS, Statfs.parse)
 
     async def roots(self) -> Roots:
-        """Request the roots of the trees from the server.  Blocks until a server responds.  Raises ScoutfsError."""
-        return await self._ask(Command.GET_ROOTS, parse_roots)
+        """Request the roots of the trees.  Blocks until a server responds and the lease is valid.
+
+        Raises ScoutfsError.
+        """
+        roots = await self._ask(Command.GET_ROOTS, parse_roots)
+        await self.renewals.wait_valid()  # a read-only mount answers from its caches for as long as it gets roots
+        return roots
 
     async def wait_usable(self) -> None:
         """Wait until connected to a server.  Raises ScoutfsError (ENOLINK) after a forced unmount."""

@@ -79,6 +79,9 @@ async def test_a_server_without_the_extension(autojump_clock: MockClock, monkeyp
         cluster.volume.record(2, Event.ELECT, C, 6)
         await trio.sleep(LENGTH)
         assert not cluster.client.lease.is_valid()
+        with trio.move_on_after(0.5):
+            await cluster.client.roots()
+            pytest.fail("a mount without a lease has got roots")
 
 
 async def test_a_mount_without_its_record_ends(autojump_clock: MockClock) -> None:
