@@ -165,7 +165,8 @@ class ClientRecovery:
         clients = self._clients
         if clients.recorded:
             self._log(logging.INFO, f"waiting for {len(clients.recorded)} clients that the volume records")
-        for rid in clients.refused & clients.recorded.keys():
+        requested = {view.rid for view in self._fences.pending()}
+        for rid in (clients.refused & clients.recorded.keys()) - requested:
             self._give_up(rid, "was fenced, but not reclaimed")
         while True:
             for rid in self._disconnected():

@@ -49,6 +49,7 @@ async def test_a_write_waits_for_the_rescan_and_holds_no_lock_meanwhile() -> Non
             await until(lambda: "rescan" in late.files.waiting_for)
             await make(other.files, b"other", b"x")
             await other.files.sync()
+            assert late.client.failing_for() > 0
             host.rescan()
         await late.files.sync()
         assert cluster.errors() == []

@@ -187,7 +187,7 @@ class Client:
         """Mount that the connected server belongs to."""
         self.conversation: Conversation = _NoConversation()
         self.failing_for: Callable[[], float] = lambda: 0.0
-        """Returns the seconds for which a commit has been failing in this mount, not in the server."""
+        """Returns the seconds for which changes have been failing in this mount, not in the server."""
         self._waiters: dict[int, _Waiter] = {}
         self._shared = {command: _SharedResponse() for command in _SHARED}
         self._sent: dict[int, float] = {}

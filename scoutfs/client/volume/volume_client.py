@@ -129,8 +129,8 @@ class VolumeClient:
         self.delete_at_once: Callable[[int], bool] = lambda ino: False
         """Deletes an unlinked inode that no mount has open, unless it returns False: compiled code for simple cases."""
         self._log, self._repeats = log, RepeatFilter(log)
-        self._too_small: list[str] = []
-        """Reason of each operation that waits for a device to grow."""
+        self._too_small: dict[Holder, tuple[float, str]] = {}
+        """Start and reason of the wait of each operation that needs a rescan, the oldest first."""
         reader = BlockReader(volume.meta, volume.fsid, cache_bytes=cache_bytes)
         reader.report_damage = DamageLog(log)
         writer = BlockWriter(reader, new_seq)
@@ -155,7 +155,7 @@ class VolumeClient:
         self.worker: Worker | None = None
         """Background worker; stopped before the mount leaves."""
         client.conversation = self
-        client.failing_for = self.transactions.failing_for
+        client.failing_for = self._failing_for
 
     # -- state -----------------------------------------------------------------------------------------------------
 
@@ -178,7 +178,7 @@ class VolumeClient:
     def waiting_for(self) -> str:
         """Reasons why requests are blocked, as far as they are known; empty if there are none."""
         waiting = [self.client.lease_text or self.client.waiting_for, self.transactions.waiting_for]
-        waiting += [*self._too_small[:1], self._locking.waiting_for]
+        waiting += [*[text for _, text in self._too_small.values()][:1], self._locking.waiting_for]
         return "; ".join(text for text in waiting if text)
 
     @property
@@ -345,18 +345,17 @@ class VolumeClient:
                         self._likely_locks[kind] = wanted
                 except DeviceTooSmall as error:
                     self._locking.release_to(holder, kept)
-                    await self._wait_for_rescan(error)
+                    self._repeats.changed("size", logging.WARNING, f"changes wait: {error}")
+                    self._too_small.setdefault(holder, (trio.current_time(), str(error)))
+                    await trio.sleep(RESCAN_INTERVAL)
         finally:
+            self._too_small.pop(holder, None)
             self._locking.release_to(holder, kept)
 
-    async def _wait_for_rescan(self, error: DeviceTooSmall) -> None:
-        """Pause an operation that needs blocks beyond the end of a device."""
-        self._repeats.changed("size", logging.WARNING, f"changes wait: {error}")
-        self._too_small.append(str(error))
-        try:
-            await trio.sleep(RESCAN_INTERVAL)
-        finally:
-            self._too_small.pop()
+    def _failing_for(self) -> float:
+        """Return the seconds for which a commit has failed here, or an operation has waited for a rescan."""
+        waits = (trio.current_time() - since for since, _ in self._too_small.values())
+        return max([self.transactions.failing_for(), *waits])
 
     async def rename(self, names: Names, flags: int, asker: int | None = None) -> None:
         """Take the locks for `scoutfs.files.namespace.rename.rename` and run it."""
