@@ -86,7 +86,7 @@ class GreetingFlag(IntFlag):
     LEASES = 1 << 63
 
 
-EXTENSIONS = GreetingFlag.PROOFS | GreetingFlag.LEASES | GreetingFlag.PROGRESS
+EXTENSIONS = GreetingFlag.PROOFS | GreetingFlag.LEASES | GreetingFlag.PROGRESS | GreetingFlag.HAND_OVER
 """Extensions that a client offers in its greeting; a server answers with those that it shares (spec 03 §3.1)."""
 
 

@@ -55,6 +55,55 @@ QuorumBlockEvent = Struct("write_nr" / Int64ul, "rid" / Int64ul, "term" / Int64u
 QuorumBlockStruct = FixedStruct("hdr" / BlockHeader, "write_nr" / Int64ul, "events" / Array(6, QuorumBlockEvent))
 """First 280 bytes of a quorum block (spec 01 §3.4)."""
 
+MarkStruct = FixedStruct(
+    "magic" / Bytes(8),
+    "rid" / Int64ul,
+    "features" / Int32ul,
+    "state" / Int32ul,
+    "fenced" / Array(QUORUM_MAX_SLOTS, Int64ul),
+)
+"""144 bytes at offset 280 of a quorum block.  The original ignores them, and writes zeros (spec 02 §5.1)."""
+
+MARK_MAGIC = b"usermark"
+_MARK_OFFSET = QuorumBlockStruct.sizeof()
+
+
+class MemberFeature(IntFlag):
+    """`features` of a mark; unknown bits are ignored."""
+
+    NONE = 0
+    HAND_OVER = 1
+    """The member needs no votes of slots whose mounts have left or were fenced."""
+
+
+@dataclass(frozen=True, slots=True)
+class Mark:
+    """Extension that the member `rid` adds to its quorum block.
+
+    fenced: rids of at most 15 members that were fenced; their own blocks still show them running
+    is_unled: True if the member received no heartbeats when it wrote the block
+    """
+
+    rid: int
+    features: MemberFeature = MemberFeature.NONE
+    fenced: frozenset[int] = frozenset()
+    is_unled: bool = False
+
+    @classmethod
+    def parse(cls, data: bytes) -> Mark | None:
+        """Decode the bytes behind the events of a verified block; None if they are no mark."""
+        parsed = MarkStruct.parse(data)
+        if parsed.magic != MARK_MAGIC:
+            return None
+        return cls(parsed.rid, MemberFeature(parsed.features), frozenset(parsed.fenced) - {0}, bool(parsed.state & 1))
+
+    def build(self) -> bytes:
+        """Encode the mark.  Raises FormatError for a number out of range, or too many rids."""
+        fenced = sorted(self.fenced) + [0] * (QUORUM_MAX_SLOTS - len(self.fenced))
+        state = int(self.is_unled)
+        fields = {"magic": MARK_MAGIC, "rid": self.rid, "features": self.features, "state": state, "fenced": fenced}
+        return build(MarkStruct, fields, "mark of a quorum block")
+
 
 class Event(IntEnum):
     """Events recorded in a quorum block (spec 02 §5.3), in disk order."""
@@ -156,6 +205,7 @@ class QuorumBlock:
     write_nr: int = 0
     events: Mapping[Event, EventRecord] = field(default_factory=dict)
     seq: int = 1
+    mark: Mark | None = None
 
     def event(self, event: Event) -> EventRecord:
         """Return the record of `event`, all zero if it never happened."""
@@ -177,11 +227,15 @@ class QuorumBlock:
         """True if BEGIN.write_nr > END.write_nr; offline tools check this."""
         return self.event(Event.BEGIN).write_nr > self.event(Event.END).write_nr
 
-    def updated(self, event: Event, rid: int, term: int, ts: int) -> QuorumBlock:
-        """Return the block with a new record of `event` (spec 02 §5.2)."""
+    def has(self, feature: MemberFeature) -> bool:
+        """Return True if the mount that recorded BEGIN has announced `feature`."""
+        return self.mark is not None and self.mark.rid == self.event(Event.BEGIN).rid and feature in self.mark.features
+
+    def updated(self, event: Event, rid: int, term: int, ts: int, mark: Mark | None = None) -> QuorumBlock:
+        """Return the block with a new record of `event`, and with `mark` if one is given (spec 02 §5.2)."""
         write_nr = self.write_nr + 1
         record = EventRecord(write_nr, rid, term, ts)
-        return replace(self, write_nr=write_nr, events={**self.events, event: record})
+        return replace(self, write_nr=write_nr, events={**self.events, event: record}, mark=mark or self.mark)
 
     @classmethod
     def parse(cls, data: Buffer, *, fsid: int, slot: int) -> QuorumBlock:
@@ -194,7 +248,7 @@ class QuorumBlock:
             for event, record in zip(Event, parsed.events, strict=True)
         }
         recorded = {event: record for event, record in events.items() if record != _NEVER}
-        return cls(fsid, slot, parsed.write_nr, recorded, parsed.hdr.seq)
+        return cls(fsid, slot, parsed.write_nr, recorded, parsed.hdr.seq, Mark.parse(bytes(data[_MARK_OFFSET:])))
 
     def build(self) -> bytes:
         """Encode the block to 4096 bytes with a valid checksum.  Raises FormatError for a number out of range."""
@@ -212,7 +266,8 @@ class QuorumBlock:
             "blkno": QUORUM_BLKNO + self.slot,
         }
         fields = {"hdr": header, "write_nr": self.write_nr, "events": events}
-        return seal(build(QuorumBlockStruct, fields, f"quorum block {header['blkno']}"), SMALL_BLOCK_SIZE)
+        mark = b"" if self.mark is None else self.mark.build()
+        return seal(build(QuorumBlockStruct, fields, f"quorum block {header['blkno']}") + mark, SMALL_BLOCK_SIZE)
 
 
 class MountedClientFlag(IntFlag):

@@ -35,10 +35,10 @@ PROGRAM = "umount.scoutfs"
 USAGE = """\
 usage: umount.scoutfs [-flnrv] DIRECTORY...
 
-Unmounts ScoutFS volumes, and returns when the mounts have left their clusters.  A member that other mounts still need
-prints the reason and waits for them: name the last members of a cluster in one command, which unmounts all directories
-concurrently.  If the command is interrupted, the mount processes continue in the background; run the same command again
-to wait for them, or with -f to end them.
+Unmounts ScoutFS volumes, and returns when the mounts have left their clusters.  Members leave in any order; mounts
+without a quorum slot need a member to leave.  A mount that has to wait prints the reason.  If the command is
+interrupted, the mount processes continue in the background; run the same command again to wait for them, or with -f to
+end them.
 
   -f, --force      end the mount immediately; it writes nothing further, and the cluster has to fence it
   -l, --lazy       detach the directory immediately; the mount leaves when it is no longer in use
@@ -50,7 +50,7 @@ to wait for them, or with -f to end them.
 
 examples:
   umount.scoutfs /mnt/scoutfs
-  umount.scoutfs /mnt/a /mnt/b /mnt/c      # the last members leave together
+  umount.scoutfs /mnt/a /mnt/b /mnt/c      # first those without a quorum slot, then the members
 
 exit status: 0 unmounted, 1 wrong usage or not permitted, 2 system error, 8 interrupted, 32 failed, 64 some directories
 were unmounted, and others were not
@@ -123,23 +123,29 @@ def parse_command_line(arguments: Sequence[str]) -> CommandLine:
 
 
 def _unmount_all(line: CommandLine) -> int:
-    """Unmount all directories concurrently, as the last members of a cluster require; return the exit status."""
+    """Unmount all directories; return the exit status.
+
+    Mounts without a quorum slot go first, since they need a server.  Members leave concurrently: beside members of the
+    kernel module, the last ones can only leave together.
+    """
     statuses: dict[str, int] = {}
 
     def unmount(target: str) -> None:
         statuses[target] = _unmount(target, line)
 
     try:
-        threads = []
-        for target in line.targets:
-            try:
-                threads.append(start_thread(partial(unmount, target)))
-            except NoThread as error:
-                _print(target, str(error))
-                statuses[target] = ExitCode.SYSTEM
-        for thread in threads:
-            while thread.is_alive():
-                thread.join(_JOIN_MAX)
+        clients = [target for target in line.targets if len(line.targets) > 1 and _is_client(target)]
+        for targets in (clients, [target for target in line.targets if target not in clients]):
+            threads = []
+            for target in targets:
+                try:
+                    threads.append(start_thread(partial(unmount, target)))
+                except NoThread as error:
+                    _print(target, str(error))
+                    statuses[target] = ExitCode.SYSTEM
+            for thread in threads:
+                while thread.is_alive():
+                    thread.join(_JOIN_MAX)
     except KeyboardInterrupt:
         for target in line.targets:
             if target not in statuses:
@@ -150,6 +156,11 @@ def _unmount_all(line: CommandLine) -> int:
     if len(found) == 1:
         return found.pop()
     return ExitCode.SOME if ExitCode.SUCCESS in found else ExitCode.FAILURE
+
+
+def _is_client(target: str) -> bool:
+    """Return True if the mount at `target` is known to have no quorum slot."""
+    return any(record.slot < 0 for record in registered(os.path.abspath(target)))
 
 
 def _failed(error: ScoutfsError) -> int:

@@ -44,6 +44,7 @@ from scoutfs.member.link import (
 )
 from scoutfs.quorum.agent import Agent, bind_socket
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.roster import MemberWatch
 from scoutfs.quorum.status import Exchange, QuorumStatus
 from scoutfs.server.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
 from scoutfs.storage.confirmations import is_confirmed
@@ -101,6 +102,8 @@ class Server(Protocol):
     """Server of this member; no method blocks."""
 
     limits: Limits
+    members: Callable[[], MemberWatch]
+    on_fenced: Callable[[int], None]
     last_received: Mapping[int, Exchange]
 
     @property
@@ -283,6 +286,8 @@ class _Member:
             publish=self._publish,
             dead=() if self._fencer is None else self._fencer.dead_mounts(),
         )
+        self._server.members = lambda: self._agent.watch
+        self._server.on_fenced = self._agent.mount_fenced
 
     async def _take_part(self) -> None:
         """Run the agent until it has left or failed, then stop the server."""

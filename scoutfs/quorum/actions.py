@@ -20,7 +20,7 @@ class WriteEvent(NamedTuple):
     """Update one event of our quorum block (spec 02 §5.2); answer with `wrote` or `write_failed`.
 
     At most one update is in progress.  The block must belong to our mount, except for BEGIN and the STOP of a dead
-    leader before it.
+    leader before it.  Each update also writes the current `Election.mark`.
 
     rid: mount that the record names, 0 for our own
     """
@@ -58,6 +58,8 @@ class Reading(Enum):
 
     CAMPAIGN = 1
     WATCH = 2
+    RETRY = 3
+    UNLED = 4
 
 
 class Report(NamedTuple):
@@ -117,6 +119,9 @@ class Rules(NamedTuple):
     back_off_after_failed_server: bool = True
     resign_if_unreachable: bool = True
     check_senders: bool = True
+    repeat_failed_writes: bool = True
+    show_life_without_leader: bool = True
+    count_remaining_members: bool = True
 
 
 STRICT_RULES = Rules()

@@ -37,12 +37,14 @@ from scoutfs.quorum.actions import (
     StopServer,
     WriteEvent,
 )
-from scoutfs.quorum.blocks import QuorumBlockError, update_block
+from scoutfs.quorum.blocks import QuorumBlockError, UpdateRefused, update_block
 from scoutfs.quorum.election import Election
 from scoutfs.quorum.leaders import Blocks
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.roster import MemberWatch
 from scoutfs.quorum.senders import SenderFilter
 from scoutfs.quorum.status import QuorumStatus, Role
+from scoutfs.quorum.timeouts import STOP_TIMEOUT
 from scoutfs.storage.volume import Volume
 
 PUBLISH_INTERVAL = 0.1
@@ -149,6 +151,8 @@ class Agent:
         self._random = random or _random.Random()
         self._rules, self._run_sync = rules, run_sync
         self._dead = dead
+        self.watch = MemberWatch()
+        """Knowledge of a leader about the members, with times of trio's clock; any thread may read it."""
         self._token: trio.lowlevel.TrioToken | None = None
         self._election: Election
         self._senders: SenderFilter
@@ -184,6 +188,10 @@ class Agent:
     def report_unreachable_server(self) -> None:
         """Report that our mount cannot connect to the server of the leader."""
         self._post(lambda now: self._election.report_unreachable_server(now))
+
+    def mount_fenced(self, rid: int) -> None:
+        """Report that our server has fenced a mount."""
+        self._post(lambda now: self._election.mount_fenced(rid, now))
 
     def server_changed(self, status: ServerStatus) -> None:
         """Report a new status of our server."""
@@ -239,6 +247,8 @@ class Agent:
         if self._left is None and now >= self._senders.deadline:
             self._senders.begin_read(now)
             self._nursery.start_soon(self._check_senders)
+        if self._left is None and self._volume.meta.health.blocked_for > STOP_TIMEOUT:
+            self._perform(self._election.storage_hangs(now))
         if self._left is None and now > self._timer:
             self._perform(self._election.timer(now))
         if self._status_changed and now >= self._publish_time:
@@ -324,6 +334,7 @@ class Agent:
 
     def _perform(self, actions: list[Action]) -> None:
         self._status_changed = self._status_changed or bool(actions)
+        self.watch = self._election.watch
         regular = Count("quorum_send_heartbeat") in actions
         for action in actions:
             match action:
@@ -363,11 +374,14 @@ class Agent:
         if self._is_abandoned:
             return
         event, term, named = action
+        mark = self._election.mark
         try:
-            await self._run_sync(lambda: update_block(self._volume, self._slot, event, self._rid, term, named=named))
+            await self._run_sync(
+                lambda: update_block(self._volume, self._slot, event, self._rid, term, named=named, mark=mark)
+            )
         except QuorumBlockError as error:
-            text = str(error)
-            self._feed(lambda now: self._election.write_failed(text, now))
+            text, final = str(error), isinstance(error, UpdateRefused)
+            self._feed(lambda now: self._election.write_failed(text, now, final=final))
         else:
             self._has_begun |= event is Event.BEGIN
             if event is Event.TERM and self._senders.awaits_request(term):

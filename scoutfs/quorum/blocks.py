@@ -7,7 +7,7 @@ import time
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_BLKNO, BlockError
-from scoutfs.format.quorum import Event, QuorumBlock
+from scoutfs.format.quorum import Event, Mark, QuorumBlock
 from scoutfs.storage.volume import Volume
 
 _U64_MAX = 2**64 - 1
@@ -17,10 +17,16 @@ class QuorumBlockError(ScoutfsError):
     """A quorum block could not be read, verified or written (EIO, or the errno of the device)."""
 
 
-def update_block(volume: Volume, slot: int, event: Event, rid: int, term: int, *, named: int = 0) -> QuorumBlock:
+class UpdateRefused(QuorumBlockError):
+    """The contents of a quorum block forbid an update, so repeating it cannot help (EIO)."""
+
+
+def update_block(
+    volume: Volume, slot: int, event: Event, rid: int, term: int, *, named: int = 0, mark: Mark | None = None
+) -> QuorumBlock:
     """Record `event` with `term` in the block of `slot`.  Blocks until the update is durable; returns the new block.
 
-    The record has the time of this host's monotonic clock.  Raises QuorumBlockError, also unless `may_record`.
+    The record has the time of this host's monotonic clock.  Raises QuorumBlockError; UpdateRefused unless `may_record`.
 
     rid: our mount
     named: mount that the record names if not 0: an earlier leader of the slot
@@ -32,14 +38,14 @@ def update_block(volume: Volume, slot: int, event: Event, rid: int, term: int, *
         raise QuorumBlockError(f"error reading {update}: {error}", _errno_of(error)) from error
     owner = block.event(Event.BEGIN).rid
     if not may_record(block, event, rid, named):
-        raise QuorumBlockError(
+        raise UpdateRefused(
             f"error updating {update}: the slot belongs to mount {owner:016x}, this is {rid:016x}: "
             "are several mounts configured with this slot?",
             errno.EIO,
         )
     if block.write_nr >= _U64_MAX or not 0 <= term <= _U64_MAX:
-        raise QuorumBlockError(f"error updating {update}: the term or the write number exceeds 64 bits", errno.EIO)
-    updated = block.updated(event, named or rid, term, time.monotonic_ns())
+        raise UpdateRefused(f"error updating {update}: the term or the write number exceeds 64 bits", errno.EIO)
+    updated = block.updated(event, named or rid, term, time.monotonic_ns(), mark)
     try:
         volume.write_quorum_block(updated)
     except (ScoutfsError, BlockError) as error:

@@ -14,11 +14,12 @@ from scoutfs.quorum.actions import (
     WriteEvent,
 )
 from scoutfs.quorum.candidacy import NO_SLOT, Ballot, Candidacy, is_recorded_leader, next_candidacy
-from scoutfs.quorum.leaders import Blocks
+from scoutfs.quorum.leaders import Blocks, greatest_stop
 from scoutfs.quorum.liveness import UnreachableMembers
 from scoutfs.quorum.member_state import MemberState
+from scoutfs.quorum.roster import MemberWatch, Roster
 from scoutfs.quorum.status import Role
-from scoutfs.quorum.timeouts import HEARTBEAT_INTERVAL, LEASE, POLL_INTERVAL
+from scoutfs.quorum.timeouts import HEARTBEAT_INTERVAL, LEASE, POLL_INTERVAL, RETURN_TIME
 
 
 class Campaign(MemberState):
@@ -27,7 +28,7 @@ class Campaign(MemberState):
     def _campaign_if_possible(self, now: float) -> None:
         """Handle the expired timeout of a follower or candidate (§4.3 step 8)."""
         self._note_heartbeat(False, now)
-        if not self.server.is_gone or self._block.writes:
+        if not self.server.is_gone or self._block.delays_campaign:
             self._count("quorum_candidate_server_stopping")
             self._timeout = self._timeouts.election(now)
         elif self.rules.read_before_campaign:
@@ -50,8 +51,15 @@ class Campaign(MemberState):
         unanswered = may_repeat and not self._heard_since_request
         last = Candidacy(self.term, self._repeats)
         term, self._repeats = next_candidacy(blocks, self.slot, last, unanswered=unanswered)
+        if self._repeats > 1:
+            self._isolated_at = now
+        self._has_joined = self._has_joined or greatest_stop(blocks) > self._start_stop
+        counts_roster = self._has_joined and self.rules.count_remaining_members
+        self._votes_to_win = Roster.of(blocks).votes_needed if counts_roster else self.votes_needed
+        self.watch = MemberWatch(self._isolated_at + RETURN_TIME).polled(blocks, now)
         if term == self.term:
             self._request_votes(now)
+            self._lead_if_elected(now)
         else:
             self._campaign(term, now)
 
@@ -90,17 +98,18 @@ class Campaign(MemberState):
 
     def _rival_asked_first(self) -> bool:
         """Return True if a rival requested our vote before we sent any request: voting for it avoids a split vote."""
-        return self.votes_needed > 1 and any(
+        return self._votes_to_win > 1 and any(
             message.type is MessageType.REQUEST_VOTE and message.term == self.term for message in self._held
         )
 
     def _lead_if_elected(self, now: float) -> None:
-        if self.role is not Role.CANDIDATE or self._ballot.total < self.votes_needed:
+        if self.role is not Role.CANDIDATE or self._ballot.total < self._votes_to_win:
             return
         self.role = Role.LEADER
         self._count("quorum_elected")
         self._send(self.others, MessageType.HEARTBEAT, self.term)
         self._timeout = now + HEARTBEAT_INTERVAL
+        self._has_leader(now)
         self._timeouts.elected()
         if self.rules.watch_blocks_while_leading:
             self._polls = self._polls.watching(now)

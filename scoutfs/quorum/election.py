@@ -10,6 +10,8 @@
 | message of a greater term | record the term, then handle it | likewise, become follower | likewise, stop the server |
 | message of an older term | ignore, unless it defers to the sender | ignore | ignore |
 | blocks show a later leader | campaign above its term | likewise | become follower, stop the server |
+| no heartbeat for a second | write the block twice a second | likewise | |
+| block update fails | repeat it until it is durable | likewise | stop the server, resign, repeat it |
 | server is down | record STOP | record STOP | resign, record STOP |
 | leave | stop the server, record END | likewise | stop the server, resign, record STOP and END |
 
@@ -44,10 +46,20 @@ from scoutfs.quorum.actions import (
 )
 from scoutfs.quorum.campaign import Campaign
 from scoutfs.quorum.candidacy import NO_SLOT, Ballot
-from scoutfs.quorum.leaders import Blocks, greatest_fence, later_leader
+from scoutfs.quorum.leaders import Blocks, greatest_fence, later_leader, was_fenced_while_serving
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.roster import marked_as_fenced, running_rids
 from scoutfs.quorum.status import Role
-from scoutfs.quorum.timeouts import BOOT_TIMEOUTS, HEARTBEAT_INTERVAL, LEASE, POLL_INTERVAL, RESIGNATION_BACK_OFF
+from scoutfs.quorum.timeouts import (
+    BOOT_TIMEOUTS,
+    HEARTBEAT_INTERVAL,
+    LEASE,
+    LEAVE_TIMEOUT,
+    LIFE_INTERVAL,
+    POLL_INTERVAL,
+    RESIGNATION_BACK_OFF,
+    RETRY_INTERVAL,
+)
 
 ABSURD_TERM_STEP = 1 << 32
 """A message whose term is greater than ours by more than this is refused."""
@@ -92,15 +104,23 @@ class Election(Campaign):
             return []
         if self.role is Role.LEADER:
             self._lead(now)
-        else:
+        elif self._block.retry_at is not None:
+            self._read(Reading.RETRY, now)
+        elif now > self._timeout:
             self._campaign_if_possible(now)
+        else:
+            self._life_due, self._is_unled = now + LIFE_INTERVAL, True
+            self._read(Reading.UNLED, now)
         return self._finish_input(now)
 
     def wrote(self, now: float) -> list[Action]:
         """Continue after the last WriteEvent, which is durable."""
-        write, self._block = self._block.writes[0], self._block.written()
+        write, had_failed = self._block.writes[0], self._block.has_failed
+        self._block = self._block.written()
         if self.finished:
             return []
+        if had_failed:
+            self._report(logging.INFO, f"the block of quorum slot {self.slot} can be written again")
         match write.event:
             case Event.BEGIN:
                 self._begun = True
@@ -108,7 +128,7 @@ class Election(Campaign):
                 if self._expects_leader and self._awaits_boot:
                     self._timeout += (BOOT_TIMEOUTS - 1) * self._timeouts.heartbeat_timeout
                 self._receive_held(now)
-            case Event.TERM:
+            case Event.TERM if self._holding:
                 self._term_is_durable(now)
                 self._receive_held(now)
             case Event.ELECT:
@@ -121,28 +141,50 @@ class Election(Campaign):
             case Event.END:
                 self.finished = True
                 self._actions += [Publish(), Left(None)]
-            case Event.STOP:
+            case Event.TERM | Event.STOP:
                 pass
         return self._finish_input(now)
 
-    def write_failed(self, error: str, now: float) -> list[Action]:
-        """End the agent because the last WriteEvent failed (§4.6)."""
+    def write_failed(self, error: str, now: float, *, final: bool = False) -> list[Action]:
+        """Handle the failure of the last WriteEvent: stop our server, and repeat the update until it is durable.
+
+        final: True if repeating cannot help.  The agent then ends (§4.6), as it does before BEGIN is durable.
+        """
         if self.finished:
             return []
         write = self._block.writes[0]
-        return self._fail(f"{error} while recording {write.event.name} of term {write.term}")
+        text = f"{error} while recording {write.event.name} of term {write.term}"
+        if final or not self._begun or not self.rules.repeat_failed_writes or now > self._leave_by:
+            return self._fail(text)
+        if not self._block.has_failed:
+            self._report(logging.ERROR, f"{text}: repeating it; until then this member neither leads nor votes")
+        self._block = self._block.failed(now + RETRY_INTERVAL)
+        if write.event is Event.ELECT and self.server.elect_is_due:
+            self.server = self.server.elect_is_durable(write.term)
+        self._request_stop()
+        return self._finish_input(now)
 
     def blocks_read(self, blocks: Blocks, now: float) -> list[Action]:
         """Handle the result of ReadBlocks; None stands for an unreadable block."""
         reading, self._polls = self._polls.reading, self._polls.ended()
-        if self.finished or self._ending or reading is None:
+        if self.finished or reading is None or (self._ending and reading is not Reading.RETRY):
             return []
         own = blocks.get(self.slot)
         if own is not None and own.event(Event.BEGIN).rid not in (0, self.rid):
             other = own.event(Event.BEGIN).rid
             return self._fail(f"mount {other:016x} has taken quorum slot {self.slot}: two mounts with one slot")
+        marked = marked_as_fenced(blocks) if self.rules.count_remaining_members else frozenset()
+        if self.rid in marked or (reading is Reading.RETRY and was_fenced_while_serving(blocks, self.slot, self.rid)):
+            return self._fail("the quorum blocks show that this mount was fenced")
+        if None not in blocks.values():
+            self._fenced = (self._fenced | marked) & running_rids(blocks)
         self._block = self._block.all_are_fenced_before(greatest_fence(blocks))
-        if reading is Reading.WATCH:
+        if reading is Reading.RETRY:
+            still_fails = own is None and now <= self._leave_by
+            self._block = self._block.failed(now + RETRY_INTERVAL) if still_fails else self._block.resumed()
+        elif reading is Reading.UNLED:
+            self._show_life(blocks, now)
+        elif reading is Reading.WATCH:
             self._check_leadership(blocks, now)
         elif self.role is not Role.LEADER and self._timeout == self._campaign_timeout and not self._leaving:
             self._campaign_or_defer(blocks, now)
@@ -159,6 +201,22 @@ class Election(Campaign):
                 self._update(Event.ELECT, self.term)
         if self.finished:
             return []
+        return self._finish_input(now)
+
+    def mount_fenced(self, rid: int, now: float) -> list[Action]:
+        """Record in our mark that our server has fenced a mount, if that was a member: it has no vote any more."""
+        if self.finished or self._ending or rid not in self.watch.roster.rids - self._fenced or self.mark is None:
+            return []
+        self._fenced = self._fenced & running_rids(self.watch.blocks) | {rid}
+        if self._leads_its_server and self.server.status is ServerStatus.UP:
+            self._update(Event.FENCE, self.term)
+        return self._take_actions()
+
+    def storage_hangs(self, now: float) -> list[Action]:
+        """Give up the leadership because I/O on the metadata device does not return; reads may still work."""
+        if self.finished or self.role is not Role.LEADER:
+            return []
+        self._resign("the metadata device does not answer: shutting down the server, another member will lead", now)
         return self._finish_input(now)
 
     def report_unreachable_server(self, now: float) -> list[Action]:
@@ -181,7 +239,7 @@ class Election(Campaign):
         """Leave cleanly: stop the server, send RESIGNATION, record STOP and END, return Left (§4.5, remedy W15)."""
         if self.finished or self._leaving:
             return []
-        self._leaving = True
+        self._leaving, self._leave_by = True, now + LEAVE_TIMEOUT
         stops_already = self.server.status is ServerStatus.STOPPING or self.server.has_ended
         self._waits_for_stop = self.rules.wait_for_server_when_leaving or not stops_already
         self._actions.append(Publish())
@@ -211,6 +269,7 @@ class Election(Campaign):
         kind = message.type
         if kind is MessageType.HEARTBEAT:
             self._leader = self._leader.heartbeat_from(message.sender, now)
+            self._has_leader(now)
         elif kind is MessageType.RESIGNATION:
             self._leader = self._leader.resignation_of(message.sender)
         beat = False
@@ -316,18 +375,31 @@ class Election(Campaign):
         while self._held and not self._holding and not self.finished:
             self._receive(self._held.popleft(), now)
 
+    def _show_life(self, blocks: Blocks, now: float) -> None:
+        """Write our block while no heartbeats arrive; the STOP of our leader replaces a RESIGNATION that was lost."""
+        if not self._is_unled or self._leaving:
+            return
+        heard = self._leader.slot
+        block = blocks.get(heard)
+        if block is not None and self.role is Role.FOLLOWER and block.event(Event.STOP).term == block.greatest_term:
+            self._leader = self._leader.resignation_of(heard).not_deferring()
+            self._timeout = min(self._timeout, self._timeouts.election(now))
+        elif not self._block.writes:
+            self._update(Event.TERM, self.term)
+
     # -- leading -----------------------------------------------------------------------------------------------------
 
     def _lead(self, now: float) -> None:
         """Handle the deadline of a leader: send a heartbeat, poll the blocks, or give up on a poll that hangs."""
         if self.rules.watch_blocks_while_leading and self._timeouts.is_stuck(self.server.is_waiting, now):
             problem = "the server does not stop" if self.server.is_stopping else "the server does not start"
-            self._step_down(logging.ERROR, f"{problem}, does a device hang? Another member will lead", now)
+            self._resign(f"{problem}, does a device hang? Another member will lead", now)
             return
         if now > self._timeout:
             self._count("quorum_send_heartbeat")
             self._send(self.others, MessageType.HEARTBEAT, self.term)
             self._timeout = now + HEARTBEAT_INTERVAL
+            self._has_leader(now)
             self._note_heartbeat(True, now)
         limit = self._timeouts.heartbeat_timeout
         if now <= self._polls.deadline(limit):
@@ -336,9 +408,13 @@ class Election(Campaign):
             self._polls = self._polls.watching(now)
             self._read(Reading.WATCH, now)
         else:
-            self._polls = self._polls.overdue()
-            self._report(logging.ERROR, f"reading quorum blocks took over {limit:g} s: shutting down the server")
-            self._request_stop()
+            self._resign(f"reading quorum blocks took over {limit:g} s: shutting down the server", now)
+
+    def _resign(self, text: str, now: float) -> None:
+        """Step down without waiting for our server, which may hang; a successor fences it unless it records STOP."""
+        self._count("quorum_send_resignation")
+        self._send(self.others, MessageType.RESIGNATION, self.term)
+        self._step_down(logging.ERROR, text, now)
 
     def _step_down(self, level: int, text: str, now: float) -> None:
         self._report(level, text)
@@ -350,6 +426,7 @@ class Election(Campaign):
         """Renew the lease of a leader with the blocks of a poll, or step down if they show a later leader."""
         if self.role is not Role.LEADER:
             return
+        self.watch = self.watch.polled(blocks, now)
         later = later_leader(blocks, self.term)
         if later is None:
             if blocks.get(self.slot) is not None:
@@ -361,7 +438,7 @@ class Election(Campaign):
         self._update(Event.TERM, self.term)  # the successor then waits for our STOP, see `time_to_stop`
 
     def _resign_if_unreachable(self, blocks: Blocks) -> None:
-        """Stop the server if a votes_to_win of members is alive but cannot connect to it.
+        """Stop the server if a majority of members is alive but cannot connect to it.
 
         Otherwise our heartbeats would keep those members from campaigning while we have them fenced one by one.
         """

@@ -40,6 +40,22 @@ def greatest_fence(blocks: Blocks) -> int:
     return max((block.event(Event.FENCE).term for block in blocks.values() if block is not None), default=0)
 
 
+def greatest_stop(blocks: Blocks) -> int:
+    """Return the term of the last leader that has stopped."""
+    return max((block.event(Event.STOP).term for block in blocks.values() if block is not None), default=0)
+
+
+def was_fenced_while_serving(blocks: Blocks, slot: int, rid: int) -> bool:
+    """Return True if a later server has started although that of the mount `rid` had not recorded STOP.
+
+    Blocks are read one after the other, so the block of `slot` must not have been written during the read.
+    """
+    block = blocks.get(slot)
+    if block is None or (fence := block.event(Event.FENCE)).rid != rid:
+        return False
+    return block.event(Event.STOP).term < fence.term < greatest_fence(blocks)
+
+
 def find_server(blocks: Blocks) -> Leader | None:
     """Return the leader whose server may run: the greatest ELECT that is neither stopped nor fenced (§5.4).
 

@@ -88,10 +88,6 @@ class QuorumBlockPolls(NamedTuple):
         """Stop polling: only leaders poll."""
         return self._replace(due=_FOREVER)
 
-    def overdue(self) -> QuorumBlockPolls:
-        """Note that the slow read was reported; it is reported once."""
-        return self._replace(since=_FOREVER)
-
     def deadline(self, limit: float) -> float:
         """Return the time of the next poll, or the time at which the read in progress exceeds `limit` seconds."""
         return self.due if self.reading is None else self.since + limit
@@ -103,6 +99,8 @@ POLLS = 5
 
 class UnreachableMembers(NamedTuple):
     """Members that cannot connect to our server, which they signal by writing their block again and again.
+
+    Members without heartbeats do that too, but they can campaign by themselves, so they do not count.
 
     Immutable: `polled` returns the new state.
 
@@ -116,7 +114,7 @@ class UnreachableMembers(NamedTuple):
         seen: dict[int, tuple[int, int]] = {}
         for slot in slots:
             block = blocks.get(slot)
-            if block is not None:
+            if block is not None and not (block.mark and block.mark.is_unled):
                 before, polls = self.seen.get(slot, (block.write_nr, 0))
                 seen[slot] = block.write_nr, polls + 1 if block.write_nr > before else 0
         return UnreachableMembers(seen)

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from random import Random
 
 from scoutfs.format.message import Message, MessageType
-from scoutfs.format.quorum import Event
+from scoutfs.format.quorum import Event, Mark, MemberFeature
 from scoutfs.quorum.actions import (
     STRICT_RULES,
     Action,
@@ -23,12 +23,13 @@ from scoutfs.quorum.actions import (
     Send,
 )
 from scoutfs.quorum.candidacy import Ballot, votes_to_win
-from scoutfs.quorum.leaders import Blocks, dead_leader, expects_leader, find_server, greatest_term
+from scoutfs.quorum.leaders import Blocks, dead_leader, expects_leader, find_server, greatest_stop, greatest_term
 from scoutfs.quorum.led_server import LedServer
 from scoutfs.quorum.liveness import LeaderLease, QuorumBlockPolls, UnreachableMembers
 from scoutfs.quorum.own_block import QuorumBlockUpdates
+from scoutfs.quorum.roster import MemberWatch, marked_as_fenced, running_rids
 from scoutfs.quorum.status import Exchanges, QuorumStatus, Role
-from scoutfs.quorum.timeouts import Timeouts
+from scoutfs.quorum.timeouts import LEASE, Timeouts
 
 _HELD_MESSAGES_MAX = 64
 _FOREVER = float("inf")
@@ -71,6 +72,7 @@ class MemberState:
         # life of the agent
         self._begun = False  # BEGIN is durable, the slot is ours
         self._leaving = False  # a clean unmount was requested
+        self._leave_by = _FOREVER  # failed updates are not repeated after this time
         self._waits_for_stop = True  # END must follow the STOP of the server
         self._ending = False  # END is being written
         self.finished = False  # the agent ignores all further input
@@ -86,11 +88,19 @@ class MemberState:
         self._campaign_timeout = now  # `_timeout` when the blocks were requested; a newer one cancels the campaign
         self._heard_since_request = False  # a candidate without any answer is probably isolated
         self._repeats = 0  # consecutive unanswered vote requests
+        self._isolated_at = -_FOREVER  # last time at which several requests in a row had no answer
+        self._votes_to_win = self.votes_needed  # in the current candidacy
+        self._has_joined = False  # the cluster has had a leader since our start
+        self._start_stop = greatest_stop(blocks)  # a greater STOP shows that as well
 
         # other members
         self._leader = LeaderLease(lease_until=now)  # last heartbeat received, and the lease of that leader
         self._polls = QuorumBlockPolls()  # read of the blocks in progress, and the next one of a leader
         self._unreachable = UnreachableMembers()  # members that cannot connect to our server
+        self._life_due = _FOREVER  # next write that shows a leader out of reach that we are alive
+        self._is_unled = False  # such writes have begun since the last heartbeat
+        self._fenced = marked_as_fenced(blocks) & running_rids(blocks)  # fenced members, for our mark
+        self.watch = MemberWatch()  # what the polls of a leader show
         self._exchanges = Exchanges()  # last messages, for the status only
 
         # server and own block
@@ -118,13 +128,21 @@ class MemberState:
     @property
     def deadline(self) -> float:
         """Monotonic seconds; call `timer` when the time is strictly greater and the socket is empty."""
-        if self.finished or not self._begun or self._holding or self._ending:
+        if self.finished or not self._begun:
             return _FOREVER
-        if self.role is Role.LEADER:
+        if self.role is Role.LEADER and not self._ending:
             return min(self._timeout, self._polls.deadline(self._timeouts.heartbeat_timeout))
-        if self._polls.reading is not None or self._leaving:
+        if self._polls.reading is not None:
             return _FOREVER
-        return self._timeout
+        if self._block.retry_at is not None:
+            return self._block.retry_at
+        return _FOREVER if self._holding or self._leaving else min(self._timeout, self._life_due)
+
+    @property
+    def mark(self) -> Mark | None:
+        """Mark to write with each update of our block."""
+        features = MemberFeature.HAND_OVER if self.rules.count_remaining_members else MemberFeature.NONE
+        return Mark(self.rid, features, self._fenced, self._is_unled) if features or self._is_unled else None
 
     @property
     def status(self) -> QuorumStatus:
@@ -155,6 +173,12 @@ class MemberState:
         self._ballot = Ballot(given_to=vote_for)
         self._leader = self._leader.expired()
         self._polls = self._polls.not_watching()
+
+    def _has_leader(self, now: float) -> None:
+        """Note a heartbeat that was received or sent."""
+        self._has_joined, self._is_unled = True, False
+        if self.rules.show_life_without_leader:
+            self._life_due = now + LEASE
 
     def _hold(self, term: int) -> None:
         self._holding = True

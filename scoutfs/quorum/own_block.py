@@ -20,11 +20,15 @@ class QuorumBlockUpdates(NamedTuple):
     earlier: leader of an earlier mount of the slot that may still be serving
     writes: pending updates
     writing: True while the first of them is being written
+    retry_at: monotonic seconds at which to read the blocks before the first one is repeated; None unless it has failed
+    has_failed: True from a failure until an update is durable
     """
 
     earlier: Leader | None = None
     writes: tuple[WriteEvent, ...] = ()
     writing: bool = False
+    retry_at: float | None = None
+    has_failed: bool = False
 
     @classmethod
     def after_death_of(cls, leader: Leader) -> QuorumBlockUpdates:
@@ -45,7 +49,7 @@ class QuorumBlockUpdates(NamedTuple):
     @property
     def due(self) -> WriteEvent | None:
         """Update to write now; at most one is in progress."""
-        return self.writes[0] if self.writes and not self.writing else None
+        return self.writes[0] if self.writes and not self.writing and self.retry_at is None else None
 
     @property
     def warning(self) -> str:
@@ -66,7 +70,25 @@ class QuorumBlockUpdates(NamedTuple):
 
     def written(self) -> QuorumBlockUpdates:
         """Remove the update in progress, which is durable."""
-        return self._replace(writes=self.writes[1:], writing=False)
+        return self._replace(writes=self.writes[1:], writing=False, has_failed=False)
+
+    def failed(self, retry_at: float) -> QuorumBlockUpdates:
+        """Suspend all updates after a failure.
+
+        A failed ELECT is not repeated: by then it would name a leader that has resigned.  It may have reached the
+        disk, so its STOP follows as usual.
+        """
+        writes = self.writes[1:] if self.writing and self.writes[0].event is Event.ELECT else self.writes
+        return self._replace(writes=writes, writing=False, retry_at=retry_at, has_failed=True)
+
+    def resumed(self) -> QuorumBlockUpdates:
+        """Make the first update due again."""
+        return self._replace(retry_at=None)
+
+    @property
+    def delays_campaign(self) -> bool:
+        """True while updates fail, or one is pending that does not merely repeat our term."""
+        return self.retry_at is not None or any(write.event is not Event.TERM for write in self.writes)
 
     def update(self, event: Event, term: int, rid: int = 0) -> QuorumBlockUpdates:
         """Append an update of `event`."""

@@ -16,6 +16,18 @@ LEASE = 1.0
 REPEAT_DELAY_MAX = 5.0
 """Maximum pause between two vote requests of an isolated candidate."""
 
+RETRY_INTERVAL = 0.1
+"""Pause before a failed block update is repeated; a successor waits only briefly for the STOP of a leader."""
+
+LEAVE_TIMEOUT = 5.0
+"""Time for which a member that leaves repeats a failed block update."""
+
+LIFE_INTERVAL = 0.5
+"""Interval at which a member without heartbeats writes its block, so that every poll of a leader finds a write."""
+
+RETURN_TIME = 15.0
+"""Time after its own isolation in which a new leader waits for members that are alive, but still out of reach."""
+
 STOP_TIMEOUT = 10.0
 """Limit for stopping the server and for recording ELECT; after that a device probably hangs: the leader steps down."""
 
@@ -23,7 +35,7 @@ RESIGNATION_BACK_OFF = 5.0
 """Extra time before a leader campaigns again that resigned because a majority could not reach it."""
 
 QUICK_FAILURE = 5.0
-"""A server that fails within this time of its start delays our next campaign, so that another member can lead."""
+"""A server that fails within this time of its start doubles the delay of our next campaign."""
 
 BOOT_TIMEOUTS = 3
 """Heartbeat timeouts that a member waits after a crash for the recorded leader, whose host may be booting too."""
@@ -35,8 +47,8 @@ class Timeouts:
     """Random timeouts of one agent.
 
     heartbeat_timeout: may be changed at any time; applies from the next timeout
-    back_off: after each quick failure of our server, wait longer before the next campaign: half a second, doubled each
-        time, at most REPEAT_DELAY_MAX
+    back_off: after a failure of our server, wait longer before the next campaign: half a second, doubled after each
+        quick one, at most REPEAT_DELAY_MAX
     """
 
     def __init__(self, heartbeat_timeout: float, random: Random, *, jitter: bool, back_off: bool) -> None:
@@ -59,7 +71,7 @@ class Timeouts:
     def server_ended(self, now: float, *, failed: bool) -> None:
         """Note that our server is down; `failed` is False if it was asked to stop."""
         quickly = failed and now - self._started < QUICK_FAILURE
-        self._failures = self._failures + 1 if quickly else 0
+        self._failures = self._failures + 1 if quickly else int(failed)
 
     def is_stuck(self, waits: bool, now: float) -> bool:
         """Return True if our server `waits` for its start or end for too long; call this regularly while leading."""

@@ -27,6 +27,9 @@ from scoutfs.server.lock_and_omap import LockAndOmapService
 RECONNECT_TIMEOUT = 20.0
 """Seconds that a client has to reconnect; after that it is fenced."""
 
+HEARD_TIME = 3.0
+"""Seconds after its last sign of life in which a member counts for the majority that the leader hears."""
+
 MEMBERS_INTERVAL = 1.0
 """Seconds between two reads of the quorum blocks while members of the previous server are missing."""
 
@@ -54,16 +57,18 @@ class Surroundings:
 
     test_storage: writes to both devices; raises ScoutfsError
     host_answers: returns True if the host with this IP address answers on the network
-    may_fence: returns False while the leader must not fence
+    may_fence: gets the mounts that the server hears; returns False while the leader must not fence
     limits: returns the present timeouts
     predecessor: mount of the previous leader, if its heartbeats have timed out
+    on_fenced: called with each mount that is fenced, until it is reclaimed
     """
 
     test_storage: Callable[[], Awaitable[None]]
     host_answers: Callable[[str], Awaitable[bool]]
-    may_fence: Callable[[], bool] = lambda: True
+    may_fence: Callable[[Collection[int]], bool] = lambda heard: True
     limits: Callable[[], Limits] = Limits
     predecessor: int | None = None
+    on_fenced: Callable[[int], None] = lambda rid: None
 
 
 @dataclass(slots=True)
@@ -202,7 +207,8 @@ class ClientRecovery:
         """Make one decision and act on it; return the reason for stepping down, if there is one."""
         mounts = self._states(now)
         surroundings = self._surroundings
-        decision = self._eviction.step(now, mounts, surroundings.limits(), may_fence=surroundings.may_fence())
+        may_fence = surroundings.may_fence(self._heard_mounts(now))
+        decision = self._eviction.step(now, mounts, surroundings.limits(), may_fence=may_fence)
         self._next_step = min(now + STEP_INTERVAL, decision.deadline)
         if decision.tests_storage and now >= self._next_test:
             self._next_test = math.inf
@@ -251,6 +257,11 @@ class ClientRecovery:
             else:
                 states[rid] = MountState(absence)
         return states
+
+    def _heard_mounts(self, now: float) -> set[int]:
+        """Return the connected mounts, except those that should have sent a sign of life and have not."""
+        silent = {rid for rid, signs in self._signs.items() if self._reports(rid) and now > signs.heard + HEARD_TIME}
+        return {rid for rid, client in self._clients.clients.items() if _is_connected(client)} - silent
 
     def _reports(self, rid: int) -> bool:
         """Return True if a mount answers PROGRESS: only the timeouts of the original apply to the others."""

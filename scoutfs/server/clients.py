@@ -3,11 +3,14 @@
 Pure.  The volume records the clients of the previous server.  A recorded mount that has not reconnected may be alive,
 so the last quorum members wait for it during the recovery time before they may leave.  If a client reports an earlier
 server, they also wait for members whose quorum blocks show them running, and briefly for mounts that are not recorded.
+
+That is the rule of the original, which keeps a majority of the slots mounted.  If all members can hand over
+(`scoutfs.quorum.roster`), only the leader waits: for members that can elect its successor, or briefly for the clients.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
@@ -16,6 +19,7 @@ from scoutfs.format.block import FormatError
 from scoutfs.format.net import EXTENSIONS, Greeting, GreetingFlag, Header
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.network.session import Request, ServerSession
+from scoutfs.quorum.roster import Roster
 from scoutfs.server.mounted_clients import RecordedMount
 
 RECOVERY_TIME = 30.0
@@ -23,6 +27,12 @@ RECOVERY_TIME = 30.0
 
 SETTLING_TIME = 2.0
 """Seconds after a failover in which mounts without a quorum slot may still reconnect, though none is recorded."""
+
+LAST_MEMBER_PATIENCE = 7.0
+"""Seconds for which the last member serves other mounts that may be leaving too; they need a server for that."""
+
+ROSTER_INTERVAL = 0.25
+"""Seconds between two checks of the roster while a farewell waits."""
 
 CLIENTS_MAX = 1024
 """Maximum number of clients of a server."""
@@ -100,6 +110,8 @@ class Clients:
     recorded: mounts that the volume recorded at the start and that have not greeted yet
     clients: mounts that have greeted
     took_over: True if a client has reported an earlier server
+    own_rid: mount of the leader
+    roster: returns the members that the quorum blocks showed last
     """
 
     fsid: int
@@ -112,7 +124,11 @@ class Clients:
     recorded: dict[int, RecordedMount] = field(default_factory=dict)
     clients: dict[int, Client] = field(default_factory=dict)
     took_over: bool = False
+    own_rid: int | None = None
+    roster: Callable[[], Roster] = Roster
     _farewells: dict[int, Farewell] = field(default_factory=dict)
+    _last_since: float | None = None
+    """Start of the time in which the last member waits to leave."""
 
     # -- greetings -----------------------------------------------------------------------------------------------
 
@@ -246,13 +262,17 @@ class Clients:
             if client is not None and client.recorded:
                 others -= 1
             ready.append(farewell)
-        leaving_members = len(undecided)
         awaited = bool(self.awaited(now)) or self._may_come_back(now) or self._is_settling(now)
-        for farewell in undecided:
-            if members > self.votes_needed or (leaving_members == members and others == 0 and not awaited):
-                ready.append(farewell)
-                members -= 1
-                leaving_members -= 1
+        is_last = bool(undecided) and self._hands_over() and not self._staying_members()
+        self._last_since = (now if self._last_since is None else self._last_since) if is_last else None
+        if len(undecided) == members and others == 0 and not awaited:
+            ready += undecided
+        elif not self._hands_over():
+            ready += undecided[: max(0, members - self.votes_needed)]
+        else:
+            leader_stays = self.own_rid in self.clients or self.own_rid in self.recorded
+            may_end = self._has_successor() or self._has_waited(now)
+            ready += [each for each in undecided if may_end or (leader_stays and each.rid != self.own_rid)]
         ready = [farewell for farewell in ready if farewell.rid not in unrecovered or farewell.rid in self.refused]
         for farewell in ready:
             del self._farewells[farewell.rid]
@@ -267,8 +287,12 @@ class Clients:
         _, others = self._counts()
         remaining = sorted(rid for rid, client in self.clients.items() if client.member and rid not in self._farewells)
         reasons = []
-        if remaining:
+        if self._hands_over() and self._staying_members():
+            return dict.fromkeys(self._farewells, "the members that stay cannot elect a leader while others are absent")
+        if remaining and not self._hands_over():
             reasons.append(f"the last members leave together: {_listed(remaining)} not leaving yet")
+        elif remaining:
+            reasons.append(f"{_listed(remaining)} not connected")
         if others:
             reasons.append(f"{others} mount{'s' if others > 1 else ''} without a quorum slot must leave first")
         awaited = self.awaited(now)
@@ -281,6 +305,11 @@ class Clients:
             reasons.append("mounts of the previous server may not have reconnected yet")
         text = "; ".join(reasons)
         return dict.fromkeys(self._farewells, text)
+
+    @property
+    def is_ending(self) -> bool:
+        """True while the last member waits to leave: the other mounts are about to lose their server."""
+        return self._last_since is not None
 
     def awaited(self, now: float) -> dict[int, int]:
         """Return the members of the previous server that may be mounted and have not reconnected, rid to slot."""
@@ -296,10 +325,34 @@ class Clients:
 
     def deadline(self, now: float) -> float | None:
         """Return the next time at which `leaving` or `awaited` may change without an event; None for never."""
+        if self._farewells and self.roster().slots:
+            return now + ROSTER_INTERVAL
         if not (self.took_over or self.recorded):
             return None
         times = (self.started + SETTLING_TIME, self.started + RECOVERY_TIME)
         return next((time for time in times if time > now), None)
+
+    def _hands_over(self) -> bool:
+        """Return True if no member needs the votes of those that have left."""
+        members = (client for client in self.clients.values() if client.member and client.recorded)
+        return self.roster().hands_over and all(GreetingFlag.HAND_OVER in client.extensions for client in members)
+
+    def _staying_members(self) -> list[int]:
+        """Return the members that are connected and have not asked to leave."""
+        connected = (client for client in self.clients.values() if client.session and client.parked_since is None)
+        return [each.rid for each in connected if each.member and each.recorded and each.rid not in self._farewells]
+
+    def _has_successor(self) -> bool:
+        return self.roster().without(self._farewells).can_elect(self._staying_members())
+
+    def _has_waited(self, now: float) -> bool:
+        """Return True if the last member may leave other mounts without a server; never mounts of the original."""
+        return (
+            self._last_since is not None
+            and now >= self._last_since + LAST_MEMBER_PATIENCE
+            and all(GreetingFlag.HAND_OVER in client.extensions for client in self.clients.values())
+            and all(mount.reports for mount in self.recorded.values())
+        )
 
     def _may_come_back(self, now: float) -> bool:
         """Return True while recorded mounts may reconnect; afterwards they are fenced."""

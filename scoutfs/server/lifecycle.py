@@ -36,6 +36,7 @@ from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.leader_check import LeaderCheck
 from scoutfs.quorum.leaders import Leader, fenced_rids, has_stepped_down, silent_predecessor, time_to_stop
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.roster import MemberWatch
 from scoutfs.quorum.status import Exchange
 from scoutfs.server.authority import Authority
 from scoutfs.server.client_recovery import Surroundings
@@ -132,8 +133,10 @@ class ServerThread:
         """Timeouts for mounts that others wait for; may be changed at any time."""
         self.last_received: Mapping[int, Exchange] = {}
         """Last datagram that the member has received from each slot; may be replaced at any time."""
-        self.may_fence: Callable[[], bool] = lambda: True
-        """Returns False while this leader must not fence; called in the thread of the server."""
+        self.members: Callable[[], MemberWatch] = MemberWatch
+        """Returns what the agent knows about the members, with times of `time.monotonic`; must be thread-safe."""
+        self.on_fenced: Callable[[int], None] = lambda rid: None
+        """Called in the thread of the server with each mount that it has fenced."""
         self.failure = ""
         """Logged failure that will repeat at every start: the same one is not logged again."""
         self._on_status = on_status
@@ -347,6 +350,8 @@ class ServerRun:
             expected={rid: slot for rid, slot in running.items() if rid not in refused},
             refused=refused,
             recorded={mount.rid: mount for mount in recorded},
+            own_rid=own.rid,
+            roster=lambda: server.members().roster,
         )
         peers = PeerCheck(volume.metadata_path)
         listener = Listener(listening[0], server.counters, server.log, lambda: server.keepalive_ms, peers)
@@ -363,9 +368,10 @@ class ServerRun:
             Surroundings(
                 partial(Offload(), transactions.test_storage),
                 self._host_answers,
-                lambda: server.may_fence(),
+                lambda heard: server.members().may_fence(heard, time.monotonic()),
                 lambda: server.limits,
                 silent_predecessor(blocks, own.term, server.last_received),
+                server.on_fenced,
             ),
             server.log,
             server.counters,

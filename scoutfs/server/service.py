@@ -77,7 +77,7 @@ class Service:
         self.clients, self._own_rid = clients, own_rid
         self._listener, self._fences, self._volume = listener, fences, volume
         self._authority = authority
-        self._log, self._changed = log, changed
+        self._log, self._changed, self._on_fenced = log, changed, surroundings.on_fenced
         self._locks = LockAndOmapService(volume.seqs, clients.recorded, self._session)
         self._requests = VolumeRequests(volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid)
         self._dispatcher = RequestDispatcher(
@@ -337,7 +337,11 @@ class Service:
 
     def _let_leave(self) -> None:
         """Start the departure of all mounts that may leave (spec 02 §8.3)."""
+        was_ending = self.clients.is_ending
         leaving = self.clients.leaving(trio.current_time(), self._locks.locks.recovering)
+        if self.clients.is_ending and not was_ending:
+            for rid in self.clients.clients.keys() - {self.clients.own_rid}:
+                self._locks.ask_to_commit(rid)
         if leaving:
             self._leaving += leaving
             if self._no_farewells.is_set():
@@ -416,5 +420,6 @@ class Service:
         if connection is not None:
             connection.close("the mount is fenced")
         self.clients.refused.add(view.rid)
+        self._on_fenced(view.rid)
         seconds = self._authority.revoke(view.rid)
         return 0.0 if view.dead else seconds

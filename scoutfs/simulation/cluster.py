@@ -43,6 +43,7 @@ class ClusterConfig:
     originals: slots whose mounts follow the rules of the original
     clock_drift: maximum relative error of a host's clock
     forger: True if a program uses the port of each slot that is not mounted, and sends messages in its name
+    evicts: True if servers fence silent members, as if other mounts always waited for their locks
     """
 
     members: int = 3
@@ -55,6 +56,7 @@ class ClusterConfig:
     server_rules: ServerRules = STRICT_SERVER_RULES
     originals: frozenset[int] = frozenset()
     forger: bool = False
+    evicts: bool = False
 
     @property
     def present(self) -> tuple[int, ...]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from random import Random
 from types import MappingProxyType
@@ -37,6 +37,8 @@ class Kind(StrEnum):
     """No datagram gets from `slot` to any other slot for `seconds`."""
     SPLIT = "split"
     """The slots below `slot` and the others cannot reach each other for `seconds`."""
+    OUTAGE = "outage"
+    """No datagram arrives for `seconds`, as when a switch reboots."""
     LOSS = "loss"
     """A datagram is lost with probability `amount`, for `seconds`."""
     CORRUPTION = "corruption"
@@ -54,7 +56,11 @@ class Kind(StrEnum):
     FLAKY_READS = "flaky reads"
     """Each read of a block by `slot` fails with probability `amount`, for `seconds`."""
     WRITE_ERROR = "write error"
-    """Updates of `slot` fail for `seconds`; a mount that failed is mounted again afterwards."""
+    """Updates of `slot` fail for `seconds`."""
+    STORAGE_FAILS = "storage fails"
+    """Updates of all slots fail for `seconds`, and so do servers; reads fail too if `amount` is above a quarter."""
+    STORAGE_HANGS = "storage hangs"
+    """Disk operations of all slots do not complete for `seconds`."""
     SERVER_FAILURE = "server failure"
     """The server of `slot` fails."""
     FENCE_ERROR = "fence error"
@@ -93,6 +99,7 @@ _TEXT: Mapping[Kind, str] = MappingProxyType(
         Kind.ISOLATE: "slot {slot} is isolated for {s:.3f} s",
         Kind.MUTE: "no datagram from slot {slot} arrives for {s:.3f} s",
         Kind.SPLIT: "slots below {slot} and the others cannot reach each other for {s:.3f} s",
+        Kind.OUTAGE: "no datagram arrives for {s:.3f} s",
         Kind.LOSS: "datagrams are lost with probability {p:.2f} for {s:.3f} s",
         Kind.CORRUPTION: "datagrams are corrupted with probability {p:.2f} for {s:.3f} s",
         Kind.DUPLICATION: "datagrams arrive twice with probability {p:.2f} for {s:.3f} s",
@@ -103,6 +110,8 @@ _TEXT: Mapping[Kind, str] = MappingProxyType(
         Kind.READ_ERROR: "slot {slot} cannot read the block of slot {peer} for {s:.3f} s",
         Kind.FLAKY_READS: "reads of slot {slot} fail with probability {p:.2f} for {s:.3f} s",
         Kind.WRITE_ERROR: "writes of slot {slot} fail for {s:.3f} s",
+        Kind.STORAGE_FAILS: "the storage fails for all slots for {s:.3f} s",
+        Kind.STORAGE_HANGS: "the storage hangs for all slots for {s:.3f} s",
         Kind.SERVER_FAILURE: "the server of slot {slot} fails",
         Kind.FENCE_ERROR: "the fence agent of slot {slot} reports errors for {s:.3f} s",
         Kind.FENCE_ABSENT: "the fence agent of slot {slot} is not running for {s:.3f} s",
@@ -118,6 +127,7 @@ class Scenario:
     weights: relative frequency of each kind
     gap: mean seconds between two faults
     originals: number of members that follow the rules of the original
+    evicts: see `ClusterConfig`
     """
 
     text: str
@@ -126,6 +136,7 @@ class Scenario:
     originals: int = 0
     heartbeat_timeouts: tuple[float, ...] = (2.0, 10.0)
     clock_drift: float = 0.0005
+    evicts: bool = False
 
 
 _NETWORK = {
@@ -178,6 +189,11 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
             "hosts reboot and prove that their mounts are dead",
             {**_ALL, Kind.REBOOT: 20.0, Kind.REPLACE: 2.0},
             gap=1.5,
+        ),
+        "outages": Scenario(
+            "the network or the storage fails for all hosts, and servers fence silent members",
+            {**_ALL, Kind.OUTAGE: 8.0, Kind.STORAGE_FAILS: 8.0, Kind.STORAGE_HANGS: 4.0, Kind.UNMOUNT: 8.0},
+            evicts=True,
         ),
         "mixed": Scenario("one member follows the rules of the original", _ALL, originals=1),
         "original": Scenario("all members follow the rules of the original", _ALL, originals=15),
@@ -232,6 +248,9 @@ def _apply(cluster: Cluster, fault: Fault) -> None:
     elif fault.kind in (Kind.FENCE_ERROR, Kind.FENCE_ABSENT):
         cluster.fencing[fault.slot] = Fencing.FAILS if fault.kind is Kind.FENCE_ERROR else Fencing.ABSENT
         _later(cluster, fault, lambda: cluster.fencing.update({fault.slot: Fencing.WORKS}))
+    elif fault.kind in (Kind.STORAGE_FAILS, Kind.STORAGE_HANGS):
+        for slot in cluster.slots:
+            _disk_fault(cluster, replace(fault, slot=slot))
     else:
         _disk_fault(cluster, fault)
 
@@ -247,6 +266,7 @@ _LINKS: dict[Kind, Callable[[Cluster, Fault], list[tuple[int, int]]]] = {
     Kind.CUT: lambda cluster, fault: [(fault.slot, fault.peer)],
     Kind.MUTE: lambda cluster, fault: [(fault.slot, peer) for peer in cluster.slots],
     Kind.ISOLATE: lambda cluster, fault: links_between((fault.slot,), cluster.slots),
+    Kind.OUTAGE: lambda cluster, fault: links_between(cluster.slots, cluster.slots),
     Kind.SPLIT: lambda cluster, fault: links_between(
         [slot for slot in cluster.slots if slot < fault.slot], [slot for slot in cluster.slots if slot >= fault.slot]
     ),
@@ -285,7 +305,7 @@ def _disk_fault(cluster: Cluster, fault: Fault) -> None:
     match fault.kind:
         case Kind.SLOW_DISK:
             path.slowness = 1.0 + 200.0 * fault.amount
-        case Kind.STALLED_DISK:
+        case Kind.STALLED_DISK | Kind.STORAGE_HANGS:
             path.stalled_until = cluster.now + fault.seconds
         case Kind.READ_ERROR:
             path.unreadable |= {fault.peer}
@@ -293,6 +313,10 @@ def _disk_fault(cluster: Cluster, fault: Fault) -> None:
             path.flakiness = fault.amount
         case Kind.WRITE_ERROR:
             path.unwritable = True
+        case Kind.STORAGE_FAILS:
+            path.unwritable, path.flakiness = True, float(fault.amount > 0.25)
+            if fault.slot in cluster.members:
+                cluster.members[fault.slot].server.fail()
     _later(cluster, fault, lambda: _mend_disk(cluster, fault))
 
 

@@ -2,6 +2,8 @@
 
 The rules of this project change some of them:
 
+* I9: the votes of a majority of the members that have neither left nor been fenced are enough, too.
+* I10 does not apply to such an election: as with two slots, only fencing separates two leaders of one term.
 * I14: a candidate may use a term above all terms that it knows or finds on the disk.
 * I15: stale heartbeats of a leader extend the timeout of a follower that defers to it.
 * I11: a leader with a valid lease may decline a REQUEST_VOTE of a greater term; every agent refuses an absurd term and
@@ -56,6 +58,11 @@ class Invariants:
         self._shared_slots: set[int] = set()
         # by rid: the last term for which the mount itself wrote ELECT, not a later mount of its slot
         self._led: dict[int, int] = {}
+        # by rid: the terms in which the mount was elected
+        self._won: set[tuple[int, int]] = set()
+        # by rid: the mounts that were running, by the disk, when it last began to read the blocks
+        self._running: dict[int, set[int]] = {}
+        self._fenced: set[int] = set()
 
     # -- the agent ---------------------------------------------------------------------------------------------------
 
@@ -147,7 +154,11 @@ class Invariants:
         if len(cluster.slots) >= 3:
             votes = self._granted.get((term, member.slot), 0) | 1 << member.slot
             if votes.bit_count() < cluster.votes_needed:
-                self._fail("I9", member, f"leads term {term} with votes {votes:#b} only")
+                remaining = self._running.get(member.rid, set()) & self._running_now() - self._fenced
+                if not member.rules.count_remaining_members or 2 * votes.bit_count() <= len(remaining):
+                    self._fail("I9", member, f"leads term {term} with votes {votes:#b} only")
+                self._excused_terms.add(term)
+        self._won.add((member.rid, term))
         other = self._leaders.get(term)
         counts = cluster.votes_needed >= 2 and term not in self._excused_terms
         if counts and other is not None and other.rid != member.rid:
@@ -160,6 +171,8 @@ class Invariants:
         """Check a read of the blocks that is about to start: I16."""
         if member.abandoned:
             self._fail("I16", member, "reads blocks after a forced unmount")
+        if member.election is not None and member.role is not Role.LEADER:
+            self._running[member.rid] = self._running_now()
 
     def writing(self, member: Member, action: WriteEvent, *, busy: bool) -> None:
         """Check a block update that is about to start: I6, I7, I16, and one update at a time."""
@@ -177,7 +190,9 @@ class Invariants:
                 self._fail("I7", member, f"writes STOP {action.term} for mount {action.rid:x}, which is alive")
             if server.status is not ServerStatus.DOWN:
                 self._fail("I7", member, f"writes STOP {action.term} while its server is {server.status.name}")
-            if action.term != self._own_block(member).event(Event.ELECT).term and not self._is_shared(member):
+            elected = self._own_block(member).event(Event.ELECT).term
+            elect_failed = action.term > elected and (member.rid, action.term) in self._won
+            if action.term != elected and not elect_failed and not self._is_shared(member):
                 self._fail("I7", member, f"writes STOP {action.term}, which is not the term of its server")
 
     def written(self, member: Member, old: QuorumBlock, new: QuorumBlock) -> None:
@@ -261,6 +276,10 @@ class Invariants:
                 )
         self._serving[member.rid] = member
 
+    def fenced(self, rid: int) -> None:
+        """Note a mount that a fence agent has reported as fenced."""
+        self._fenced.add(rid)
+
     def server_ended(self, member: Member) -> None:
         """Note a server that is down, or whose process is gone."""
         self._serving.pop(member.rid, None)
@@ -287,6 +306,9 @@ class Invariants:
                 if record.term and fenced_below <= record.term <= term and record.rid != member.rid:
                     found.append((slot, record))
         return found
+
+    def _running_now(self) -> set[int]:
+        return {block.event(Event.BEGIN).rid for block in self._cluster.disk.blocks.values() if block.agent_may_run}
 
     def _greatest_recorded(self) -> int:
         return max(block.greatest_term for block in self._cluster.disk.blocks.values())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -37,6 +38,7 @@ TIMER_LATENESS = 0.001
 """Maximum seconds by which a timer is late on an idle host."""
 
 _NEVER = float("inf")
+_STRANGER = "two mounts with one slot"
 
 
 class Member:
@@ -51,6 +53,7 @@ class Member:
         "_committed",
         "_completions",
         "_inbox",
+        "_last_write",
         "_offset",
         "_parameters",
         "_pending",
@@ -116,6 +119,7 @@ class Member:
         self._inbox: list[Message | None] = []
         self._completions: list[tuple[Any, Any]] = []
         self._pending: QuorumBlock | None = None
+        self._last_write: WriteEvent | None = None
         self._committed = False
         self._postponed = False
         self._senders: SenderFilter | None = None
@@ -224,6 +228,10 @@ class Member:
         """Report a new status of the server to the agent."""
         self._after_pause(self._server_changed, status)
 
+    def has_fenced(self, rid: int) -> None:
+        """Report to the agent that its server has fenced a mount."""
+        self._after_pause(self._mount_fenced, rid)
+
     def report_unreachable_server(self) -> None:
         """Report to the agent that the mount cannot connect to the server of the leader."""
         self._after_pause(self._misses_server, None)
@@ -266,6 +274,10 @@ class Member:
         if self.election is not None:
             self._perform(self.election.server_changed(status, self.now))
             self._stepped()
+
+    def _mount_fenced(self, rid: int) -> None:
+        if self.election is not None and self.alive:
+            self._perform(self.election.mount_fenced(rid, self.now))
 
     def _misses_server(self, _: None) -> None:
         if self.election is not None:
@@ -313,7 +325,7 @@ class Member:
         if error is None:
             self._perform(self.election.wrote(self.now))
         else:
-            self._perform(self.election.write_failed(error, self.now))
+            self._perform(self.election.write_failed(error, self.now, final=error == _STRANGER))
         self._stepped()
 
     def _blocks_read(self, blocks: Blocks) -> None:
@@ -410,10 +422,13 @@ class Member:
         stranger = not may_record(block, action.event, self.rid, action.rid)
         unreadable = path.fails_to_read(self.slot, cluster.random)
         self._committed = False
-        self._pending = block.updated(action.event, action.rid or self.rid, action.term, int(self.now * 1e9))
-        cluster.tell(self, "write", f"writes {action.event.name} {action.term}")
+        assert self.election is not None
+        named, mark = action.rid or self.rid, self.election.mark
+        self._pending = replace(block.updated(action.event, named, action.term, int(self.now * 1e9)), mark=mark)
+        is_repeated, self._last_write = action == self._last_write, action
+        cluster.tell(self, "beat" if is_repeated else "write", f"writes {action.event.name} {action.term}")
         if stranger or unreadable:
-            cluster.schedule.at(done, self._complete, None, "begin rid of another mount" if stranger else "read error")
+            cluster.schedule.at(done, self._complete, None, _STRANGER if stranger else "read error")
             return
         cluster.schedule.at(cluster.now + (done - cluster.now) * cluster.random.random(), self._commit, self._pending)
         cluster.schedule.at(done, self._complete, None, "write error" if path.unwritable else None)
@@ -433,7 +448,7 @@ class Member:
         if not self.alive:
             return
         if error is not None:
-            self.cluster.tell(self, "write", f"update fails: {error}")
+            self.cluster.tell(self, "beat", f"update fails: {error}")
         elif not self._committed:
             error = "write error"
         self._after_pause(self._wrote, error)

@@ -74,6 +74,10 @@ class Network:
             if cuts > 0:
                 self._blocked[link] = cuts
 
+    def connects(self, one: int, other: int) -> bool:
+        """Return True if neither direction between two slots is cut."""
+        return (one, other) not in self._blocked and (other, one) not in self._blocked
+
     def hold(self, links: Iterable[tuple[int, int]]) -> None:
         """Hold datagrams from the first to the second slot of each of these pairs, and no others.
 

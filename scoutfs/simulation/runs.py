@@ -59,6 +59,7 @@ def configure(
         members=members,
         heartbeat_timeout=heartbeat_timeout or timeout,
         clock_drift=scenario.clock_drift,
+        evicts=scenario.evicts,
         rules=rules,
         originals=frozenset(random.sample(range(members), min(scenario.originals, members))),
     )

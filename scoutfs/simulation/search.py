@@ -39,6 +39,12 @@ _EXCLUDED = frozenset(
         "_campaign_timeout",
         "_polls",
         "_unreachable",
+        "_life_due",
+        "_is_unled",
+        "_isolated_at",
+        "_has_joined",
+        "_start_stop",
+        "watch",
         "_ballot",
         "_heard_since_request",
         "_actions",
@@ -50,7 +56,7 @@ _EXCLUDED = frozenset(
 """Attributes of a machine that its key leaves out.
 
 They are times, leases and constants, or depend on the number of block writes, which the search does not model.  Of some
-`_key` uses a part.
+`_key` uses a part.  No member leaves or is fenced in the search, so it does not matter which have joined.
 """
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from scoutfs.quorum.actions import StartServer
 from scoutfs.quorum.leaders import Blocks, Leader, later_leader, previous_leaders, time_to_stop
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.simulation.evictor import Evictor
 
 if TYPE_CHECKING:
     from scoutfs.simulation.member import Member
@@ -189,6 +190,7 @@ class Server:
         self._requests[rid] = result
         if result is FenceResult.FENCED:
             self.fenced.add(rid)
+            cluster.invariants.fenced(rid)
         cluster.tell(self._member, "server", f"fence request for {rid:x}: {result.value}")
         self._continue_if_all_fenced()
 
@@ -225,6 +227,10 @@ class Server:
         self.served = True
         self._member.cluster.invariants.server_up(self._member, self._seen)
         self._become(ServerStatus.UP)
+        for rid in sorted(self.fenced):
+            self._member.has_fenced(rid)
+        if self._member.cluster.config.evicts and not self._member.original:
+            Evictor(self._member, self._seen, lambda: run == self._run).step()
 
     # -- the end ---------------------------------------------------------------------------------------------------
 

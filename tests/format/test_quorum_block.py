@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import struct
 
 import pytest
 
@@ -13,6 +14,8 @@ from scoutfs.format.quorum import (
     EventRecord,
     InetAddr4,
     InetAddr6,
+    Mark,
+    MemberFeature,
     QuorumBlock,
     QuorumConfig,
     QuorumConfigStruct,
@@ -188,3 +191,16 @@ def test_every_event_has_its_own_place() -> None:
         block = QuorumBlock(FSID, 0).updated(one, 1, 1, 1)
         assert block.event(other) == EventRecord()
         assert block.build()[40 + 40 * one : 48 + 40 * one] == (1).to_bytes(8, "little")
+
+
+def test_the_mark_follows_the_events_and_counts_only_for_the_mount_that_began() -> None:
+    """Offsets of spec 02 §5.1."""
+    plain = QuorumBlock(7, 0).updated(Event.BEGIN, 0xA, 1, 0)
+    marked = QuorumBlock(7, 0).updated(Event.BEGIN, 0xA, 1, 0, Mark(0xA, MemberFeature(5), frozenset({0xC, 0xB}), True))
+    data = marked.build()
+    assert data[4:280] == plain.build()[4:280]
+    assert data[280:].rstrip(b"\0") == b"usermark" + struct.pack("<QIIQB", 0xA, 5, 1, 0xB, 0xC)
+    assert QuorumBlock.parse(data, fsid=7, slot=0) == marked
+    assert marked.has(MemberFeature.HAND_OVER)
+    assert not plain.has(MemberFeature.HAND_OVER)
+    assert not marked.updated(Event.BEGIN, 0xD, 1, 0).has(MemberFeature.HAND_OVER)

@@ -312,8 +312,11 @@ class Cluster:
         return next(mount for mount in mounts if mount.is_leader)
 
     def umount_all(self, mounts: list[Mount], timeout: float = 60.0) -> None:
-        """Unmount several mounts concurrently, which the last members require."""
-        at_once(*(partial(mount.umount, timeout=timeout) for mount in mounts))
+        """Unmount several mounts concurrently; first those without a slot, which need a member."""
+        places = {record.mount_point for mount in mounts for record in mount.cluster.records() if record.slot < 0}
+        clients = [mount for mount in mounts if str(mount.directory) in places]
+        for some in (clients, [mount for mount in mounts if mount not in clients]):
+            at_once(*(partial(mount.umount, timeout=timeout) for mount in some))
 
     def assert_all_have_left(self, volume: Volume) -> None:
         """Check that the volume records no running member, and none that would have to be fenced."""

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from scoutfs.host.waiting import within
+from scoutfs.server.clients import LAST_MEMBER_PATIENCE
 from tests.mounted.cluster import Cluster, Mount, answers, at_once, wait_until
 from tests.mounted.hosts import Hosts
 
@@ -52,10 +53,11 @@ MakeHosts = Callable[..., Hosts]
 
 
 def started(
-    make: MakeHosts, slots: int, clients: int = 0, option: str = SLOW
+    make: MakeHosts, slots: int, clients: int = 0, option: str = SLOW, patience: float = LAST_MEMBER_PATIENCE
 ) -> tuple[Hosts, Mount, list[Mount], list[Mount]]:
     """Return new hosts without fence daemons, and their leader, followers and clients, all of them usable."""
     hosts = make(slots, clients, options=[option], fence_daemons=False)
+    hosts.set_constants({"scoutfs.server.clients.LAST_MEMBER_PATIENCE": patience})
     leader, *others = (hosts.mounts[nr] for nr in hosts.start())
     return hosts, leader, others[: slots - 1], others[slots - 1 :]
 
@@ -68,59 +70,46 @@ def assert_nothing_is_left(hosts: Hosts) -> None:
 
 @pytest.mark.slow
 def test_orders_of_leaving(make_hosts: MakeHosts):
-    orders = (leader_first, followers_first, two_slots, all_together)
+    orders = (leader_first, leader_hands_over_to_the_last, followers_first, all_together)
     at_once(*(partial(order, partial(make_hosts, order.__name__)) for order in orders))
 
 
-def leader_first(make: MakeHosts) -> None:
-    hosts, leader, followers, _ = started(make, 3)
-    term = leader.term
-    Umount(leader).leaves()
-    # the others receive its resignation and read its STOP: no heartbeat timeout, no fencing
-    successor = leader.cluster.await_leader(followers)
-    leader.cluster.await_usable(followers)
-    assert successor.term > term
-    assert "fencing previous leader" not in successor.log()
-    assert all(answers(mount) for mount in followers)
-    last = [Umount(mount) for mount in followers]
-    for umount in last:
-        umount.leaves()
+def leave_one_by_one(hosts: Hosts, members: list[Mount], client: Mount) -> None:
+    """Unmount the members in order; the others and the client write after each step."""
+    while len(members) > 1:
+        first, *members = members
+        Umount(first).leaves()
+        for mount in (*members, client):
+            script = f"echo x >>{mount.directory}/file && sync {mount.directory}/file"
+            mount.cluster.run("sh", "-c", script, timeout=30)
+    Umount(client).leaves()
+    Umount(members[0]).leaves()
+    assert not any("fencing" in hosts.log_file(nr).read_text() for nr in hosts.mounts)
     assert_nothing_is_left(hosts)
+
+
+def leader_first(make: MakeHosts) -> None:
+    hosts, leader, followers, (client,) = started(make, 3, 1)
+    leave_one_by_one(hosts, [leader, *followers], client)
+
+
+def leader_hands_over_to_the_last(make: MakeHosts) -> None:
+    hosts, leader, (first, last), (client,) = started(make, 3, 1)
+    leave_one_by_one(hosts, [first, leader, last], client)
 
 
 def followers_first(make: MakeHosts) -> None:
-    hosts, leader, (first, second), _ = started(make, 3)
+    hosts, leader, followers, _ = started(make, 3)
     term = leader.term
-    Umount(first).leaves()
-    held = Umount(second)
-    why = held.held_back()
-    assert "the last 2 quorum members leave together" in why
-    # the message names the slot that is still mounted, and no other
-    assert f"unmount slot {leader.status['quorum_slot_nr']} at 10.77.7." in why
-    assert why.count("slot") == 2
+    for follower in followers:
+        Umount(follower).leaves()
     assert (leader.is_leader, leader.term, answers(leader)) == (True, term, True)
-    assert held.is_waiting()
     Umount(leader).leaves()
-    held.leaves()
-    assert_nothing_is_left(hosts)
-
-
-def two_slots(make: MakeHosts) -> None:
-    hosts, leader, (follower,), (client,) = started(make, 2, 1)
-    Umount(leader).leaves()
-    wait_until(lambda: follower.is_leader, "another leader")
-    wait_until(lambda: client.usable, "a server for the client")
-    # one vote is enough, so only the client needs the last member
-    held = Umount(follower)
-    assert "mount without a quorum slot" in held.held_back()
-    assert answers(client)
-    Umount(client).leaves()
-    held.leaves()
     assert_nothing_is_left(hosts)
 
 
 def all_together(make: MakeHosts) -> None:
-    hosts, leader, followers, clients = started(make, 3, 2)
+    hosts, leader, followers, clients = started(make, 3, 2, patience=600)
     mounts = (*followers, *clients, leader)
     leader.cluster.run("umount.scoutfs", *(str(mount.directory) for mount in mounts))
     assert all(mount.processes_gone() for mount in mounts)
@@ -130,77 +119,68 @@ def all_together(make: MakeHosts) -> None:
 @pytest.mark.slow
 def test_mounts_that_have_to_wait_before_they_leave(make_hosts: MakeHosts):
     cases = (
-        a_majority_of_five_stays_for_a_client,
+        a_client_outlasts_the_last_member,
         an_interrupted_umount_goes_on_in_the_background,
-        the_leader_dies_meanwhile,
+        the_leader_is_dead,
         it_is_asked_again_and_forced,
     )
     at_once(*(partial(case, partial(make_hosts, case.__name__)) for case in cases))
 
 
-def a_majority_of_five_stays_for_a_client(make: MakeHosts) -> None:
-    hosts, leader, followers, (client,) = started(make, 5, 1)
-    for mount in followers[:2]:
-        Umount(mount).leaves()
-    last = [Umount(mount) for mount in (*followers[2:], leader)]
-    for umount in last:
-        assert "mount without a quorum slot" in umount.held_back()
-    # all three are leaving, and still serve
-    assert answers(client)
-    assert all(umount.is_waiting() for umount in last)
-    Umount(client).leaves()
-    for umount in last:
-        umount.leaves()
+def a_client_outlasts_the_last_member(make: MakeHosts) -> None:
+    hosts, leader, _, (client,) = started(make, 1, 1, patience=2)
+    (client.directory / "file").write_text("contents")
+    Umount(leader).leaves()
+    held = Umount(client)
+    held.held_back()
+    again = hosts.mount(0, "wait=20")
+    held.leaves()
+    assert (again.directory / "file").read_text() == "contents"
+    again.umount()
     assert_nothing_is_left(hosts)
 
 
 def an_interrupted_umount_goes_on_in_the_background(make: MakeHosts) -> None:
-    hosts, leader, (first, second), _ = started(make, 3)
-    Umount(first).leaves()
-    held = Umount(second)
-    held.held_back()
+    hosts, leader, _, (client,) = started(make, 1, 1, patience=600)
+    held = Umount(leader)
+    assert "mount without a quorum slot" in held.held_back()
     held.process.send_signal(signal.SIGINT)
     assert "interrupted; if it is detached, the mount continues to leave in the background" in held.returns(8)
-    assert not second.processes_gone()
-    assert leader.is_leader
-    Umount(leader).leaves()
-    wait_until(second.processes_gone, "the end of the mount that was left to itself")
+    assert not leader.processes_gone()
+    assert answers(client)
+    Umount(client).leaves()
+    wait_until(leader.processes_gone, "the end of the mount that was left to itself")
     assert_nothing_is_left(hosts)
 
 
-def the_leader_dies_meanwhile(make: MakeHosts) -> None:
+def the_leader_is_dead(make: MakeHosts) -> None:
     hosts, leader, (first, second), _ = started(make, 3, option="quorum_heartbeat_timeout_ms=2000")
-    dead, slot = leader.rid, int(leader.status["quorum_slot_nr"])
+    slot = int(leader.status["quorum_slot_nr"])
     Umount(first).leaves()
-    held = Umount(second)
-    assert "leave together" in held.held_back()
     leader.kill()
-    assert "no server can be told that this mount leaves" in held.held_back()
+    held = Umount(second)
+    held.held_back()
     # it needs only a vote
     again = hosts.mount(slot, "wait=20")
-    assert answers(again)
-    assert held.is_waiting()
-    again.umount()
     held.leaves()
-    assert [f"{record.rid:016x}" for cluster in hosts.clusters for record in cluster.records()] == [dead]
+    wait_until(lambda: answers(again), "a server for the last member")
+    again.umount()
     hosts.clusters[0].assert_all_have_left(hosts.volume)
 
 
 def it_is_asked_again_and_forced(make: MakeHosts) -> None:
-    _, leader, (first, second), _ = started(make, 3)
-    Umount(first).leaves()
-    held, again = Umount(second), None
+    _, leader, _, _ = started(make, 1, 1, patience=600)
+    held = Umount(leader)
     why = held.held_back()
-    again = Umount(second)
+    again = Umount(leader)
     assert again.held_back() == why
     held.process.send_signal(signal.SIGINT)
     held.returns(8)
     # another mount at the same directory is a different one
-    assert second.cluster.run("umount.scoutfs", "-l", str(second.directory), check=False).returncode == 32
-    second.umount("-f")
-    assert second.processes_gone()
+    assert leader.cluster.run("umount.scoutfs", "-l", str(leader.directory), check=False).returncode == 32
+    leader.umount("-f")
+    assert leader.processes_gone()
     again.leaves()
-    assert leader.is_leader
 
 
 def test_a_mount_that_cannot_commit_reports_the_reason(cluster: Cluster):

@@ -339,21 +339,6 @@ def test_a_dead_mount_is_replaced(cluster: Cluster):
     mount.umount()
 
 
-def test_the_last_majority_leaves_together_and_reports_it(cluster: Cluster):
-    volume = cluster.volume()
-    members = [cluster.mount(volume, slot, FAST) for slot in (0, 1)]
-    cluster.await_leader(members)
-    for mount in members:
-        wait_until(lambda mount=mount: mount.usable, "a connection to the server")
-    first = members[0].umount_started()
-    line = first.stderr.readline()
-    assert line.startswith(f"umount.scoutfs: {members[0].directory}: waits: ")
-    assert first.poll() is None
-    members[1].umount()
-    assert first.wait(timeout=30) == 0
-    assert cluster.records() == []
-
-
 def test_wait_fails_with_a_reason_and_unmounts_again(cluster: Cluster):
     volume = cluster.volume()
     start = time.monotonic()
@@ -424,6 +409,7 @@ def test_a_forced_umount_with_pending_requests(cluster: Cluster):
 
 
 def test_a_client_without_a_slot(cluster: Cluster):
+    cluster.constants["scoutfs.server.clients.LAST_MEMBER_PATIENCE"] = 600
     volume = cluster.volume(1)
     member = cluster.mount(volume, 0, "wait=20")
     client = cluster.mount(volume, None, "wait=20")

@@ -110,13 +110,13 @@ class Machine:
         self.pending = None
         own = self.blocks[self.slot]
         assert own is not None
-        self.blocks[self.slot] = own.updated(event, named or self.rid, term, int(self.now * 1e9))
+        self.blocks[self.slot] = own.updated(event, named or self.rid, term, int(self.now * 1e9), self.election.mark)
         self.log.append(f"{event.name} {term}")
         self.perform(self.election.wrote(self.now))
 
-    def fail_write(self, error: str = "Input/output error") -> None:
+    def fail_write(self, error: str = "Input/output error", *, final: bool = False) -> None:
         self.pending = None
-        self.perform(self.election.write_failed(error, self.now))
+        self.perform(self.election.write_failed(error, self.now, final=final))
 
     def receive(self, kind: MessageType, term: int, sender: int) -> None:
         self.perform(self.election.received(Message(term, kind, sender), self.now))

@@ -404,26 +404,23 @@ async def test_thousands_of_valid_datagrams_keep_the_block_valid_and_the_agent_a
 # failures
 
 
-async def test_a_failed_update_ends_the_agent_after_its_server(disk: Disk, autojump_clock: Clock) -> None:
+async def test_a_failed_update_stops_the_server_and_is_repeated(disk: Disk, autojump_clock: Clock) -> None:
     alone = free_config([0])
     bad = BadSectors(range(17 * 4096, 18 * 4096), reads=False, writes=False)
     member = Member(disk, alone, 0, run_sync=inline, io=bad)
-    order: list[str] = []
     member.server.ups = False
     async with running(member):
         await until(lambda: member.server.log == ["start 1"], 2)
         bad.writes = True
         member.server.become(ServerStatus.UP)
-        await until(lambda: member.result != "running", 2)
-        order = member.server.log
-        assert order == ["start 1", "stop"]
-        assert member.result is not None
-        assert "for event FENCE of term 1" in member.result
+        await trio.sleep(3)
+        assert member.server.log == ["start 1", "stop"]
         (line,) = [text for level, text in member.lines if level == logging.ERROR]
-        assert "no longer takes part in quorum" in line
-        # the last status stays readable
-        assert member.status.term == 1
+        assert "for event FENCE of term 1" in line
         assert disk.terms(0) == {"BEGIN": 0, "TERM": 1, "ELECT": 1}
+        bad.writes = False
+        await until(lambda: member.server.log == ["start 1", "stop", "start 2"], 2)
+        assert disk.terms(0) == {"BEGIN": 0, "TERM": 2, "ELECT": 2, "FENCE": 1, "STOP": 1}
 
 
 async def test_a_mount_whose_begin_fails_never_takes_part(

@@ -136,6 +136,7 @@ def test_every_disk_operation_may_fail(tmp_path: Path, kind: str, leads: bool) -
 
         member = trio.run(main, clock=Clock(autojump_threshold=0))
         ended += member.result is not None
+        assert member.result is None or "BEGIN" in member.result or "cannot read the own block" in member.result
         if io.happened is None and delays.count < delays.n:
             break
     assert n > 4

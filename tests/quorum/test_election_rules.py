@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from scoutfs.format.message import MessageType
-from scoutfs.format.quorum import Event
+from scoutfs.format.quorum import Event, Mark
 from scoutfs.quorum.actions import STRICT_RULES
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
@@ -212,15 +212,13 @@ def test_a_leader_that_cannot_read_the_blocks_declines_no_longer_and_then_stops(
 
 def test_a_leader_whose_server_does_not_stop_lets_others_lead() -> None:
     """The server waits for a device that hangs; heartbeats would keep the other members from campaigning."""
-    leader = led(Machine(heartbeat_timeout=2.0))
-    leader.slow_reads = leader.slow_disk = True
-    leader.advance(3.2)
-    assert "stop server" in leader.taken()
+    leader = led(without("show_life_without_leader", heartbeat_timeout=2.0))
+    leader.slow_disk = True
     leader.server(ServerStatus.STOPPING)
     leader.advance(STOP_TIMEOUT - 0.2)
     assert "HEARTBEAT 1 to 1" in leader.taken()
     leader.advance(0.5)
-    leader.taken()
+    assert "RESIGNATION 1 to 1" in leader.taken()
     leader.advance(60.0)
     assert (leader.election.role, leader.taken()) == (Role.FOLLOWER, [])
     leader.slow_disk = False
@@ -245,7 +243,7 @@ def test_a_leader_whose_election_cannot_be_recorded_lets_others_lead() -> None:
 
 def test_a_leader_has_time_to_record_its_election_each_time() -> None:
     """The time spent waiting for the last server does not count."""
-    leader = led(Machine())
+    leader = led(without("count_remaining_members"))
     leader.server(ServerStatus.STOPPING)
     leader.advance(1.0)
     leader.server(ServerStatus.DOWN)
@@ -272,13 +270,67 @@ def test_a_fatal_error_stops_the_server_first() -> None:
     member.slow_disk = True
     member.server(ServerStatus.UP)
     member.taken()
-    member.fail_write()
+    member.fail_write(final=True)
     assert member.taken() == ["stop server"]
     assert isinstance(member.left, str)
     assert "Input/output error" in member.left
     assert member.election.deadline == float("inf")
     member.receive(REQUEST, 9, 1)
     assert member.taken() == []
+
+
+def test_a_leader_whose_device_hangs_resigns_without_waiting_for_its_server() -> None:
+    leader = led(Machine())
+    leader.perform(leader.election.storage_hangs(leader.now))
+    assert leader.taken() == ["RESIGNATION 1 to 1", "RESIGNATION 1 to 2", "stop server"]
+
+
+def test_no_vote_is_sent_before_the_failed_update_of_its_term_is_repeated() -> None:
+    member = Machine()
+    member.taken()
+    member.slow_disk = True
+    member.receive(REQUEST, 1, 1)
+    for _ in range(30):
+        member.fail_write()
+        member.advance(0.11)
+    assert (member.taken(), len(member.reports)) == ([], 1)
+    member.write()
+    assert member.taken() == ["TERM 1", "VOTE 1 to 1"]
+
+
+def test_a_failed_election_record_is_followed_by_stop_and_not_repeated() -> None:
+    member = Machine()
+    member.advance(0.301)
+    member.slow_disk = True
+    member.receive(VOTE, 1, 1)
+    member.taken()
+    member.fail_write()
+    member.slow_disk = False
+    member.advance(0.11)
+    assert member.taken() == ["RESIGNATION 1 to 1", "RESIGNATION 1 to 2", "STOP 1"]
+
+
+@pytest.mark.parametrize("by_mark", [False, True])
+def test_a_member_that_was_fenced_meanwhile_does_not_repeat_its_update(by_mark: bool) -> None:
+    leader = led(Machine())
+    leader.slow_disk = True
+    leader.server(ServerStatus.DOWN)
+    leader.fail_write()
+    marked = block_with(1).updated(Event.BEGIN, OTHER, 1, 0, Mark(OTHER, fenced=frozenset({RID})))
+    leader.blocks[1] = marked if by_mark else block_with(1, (Event.FENCE, OTHER, 2))
+    leader.advance(5.0)
+    assert (leader.pending, leader.left) == (None, "the quorum blocks show that this mount was fenced")
+
+
+def test_a_member_that_leaves_gives_up_on_a_block_that_it_cannot_write() -> None:
+    member = Machine()
+    member.slow_disk = True
+    member.perform(member.election.leave(member.now))
+    while member.left is False:
+        member.fail_write()
+        member.advance(0.11)
+    assert 5.0 < member.now < 5.3
+    assert member.left == "Input/output error while recording END of term 0"
 
 
 def test_a_rival_of_the_same_term_does_not_silence_a_leader() -> None:
@@ -329,7 +381,7 @@ def test_heartbeat_timeouts_are_jittered() -> None:
     for jitter in (0, HEARTBEAT_JITTER_MS - 1):
         member = Machine(random=FixedRandom(jitter))
         member.receive(HEARTBEAT, 1, 1)
-        deadlines.add(round(member.election.deadline, 3))
+        deadlines.add(round(member.election.status.timeout, 3))
     assert deadlines == {10.0, 10.149}
 
 
@@ -345,24 +397,24 @@ def test_leaving_while_the_server_stops_waits_and_records_stop() -> None:
 
 
 def test_a_member_backs_off_after_its_server_failed() -> None:
-    member = Machine()
+    member = without("count_remaining_members")
     for delay in (0.8, 1.3, 2.3, 4.3, 5.3, 5.3):
         member.advance(6)
         term = member.election.term
         member.receive(VOTE, term, 1)
         member.server(ServerStatus.DOWN)
         assert member.election.role is Role.FOLLOWER
-        assert member.election.deadline - member.now == pytest.approx(delay)
+        assert member.election.status.timeout - member.now == pytest.approx(delay)
     # the back-off also applies to the heartbeat timeout
     member.receive(HEARTBEAT, term + 1, 1)
-    assert member.election.deadline - member.now == pytest.approx(10 + 5)
-    # there is no back-off for a server that fails later or is asked to stop
+    assert member.election.status.timeout - member.now == pytest.approx(10 + 5)
+    # after a server that fails later, the other members only get a head start
     member.advance(16)
     member.receive(VOTE, member.election.term, 1)
     member.server(ServerStatus.UP)
     member.advance(6)
     member.server(ServerStatus.DOWN)
-    assert member.election.deadline - member.now == pytest.approx(0.3)
+    assert member.election.deadline - member.now == pytest.approx(0.8)
     member = led(without("back_off_after_failed_server"))
     member.server(ServerStatus.DOWN)
     assert member.election.deadline - member.now == pytest.approx(0.3)
@@ -469,7 +521,7 @@ def test_an_agent_that_cannot_read_its_own_block_does_not_begin() -> None:
 
 
 def test_a_member_that_cannot_reach_the_server_writes_its_block_again() -> None:
-    member = Machine()
+    member = without("show_life_without_leader")
     member.receive(HEARTBEAT, 3, 1)
     member.taken()
     for _ in range(2):

@@ -9,7 +9,17 @@ from hypothesis import strategies as st
 from scoutfs.format.net import Command, Greeting, GreetingFlag, Header
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.network.session import Request, ServerSession
-from scoutfs.server.clients import CLIENTS_MAX, RECOVERY_TIME, RID_MAX, SETTLING_TIME, Clients, Verdict, Welcome
+from scoutfs.quorum.roster import Roster
+from scoutfs.server.clients import (
+    CLIENTS_MAX,
+    LAST_MEMBER_PATIENCE,
+    RECOVERY_TIME,
+    RID_MAX,
+    SETTLING_TIME,
+    Clients,
+    Verdict,
+    Welcome,
+)
 
 FSID, TERM = 0x62F572033142D14C, 7
 PEER = SlotAddress("10.1.2.3", 50000)
@@ -338,3 +348,50 @@ def test_a_majority_remains_until_all_mounts_leave(slots: int, others: int, orde
             members = sum(client.member for client in clients.clients.values())
             assert members >= needed or not clients.clients
     assert not clients.clients
+
+
+# -- members that hand over ------------------------------------------------------------------------------------------
+
+HAND_OVER = GreetingFlag.HAND_OVER
+
+
+def handing_over(*running: int, hands_over: bool = True) -> Clients:
+    """Return the server of mount 1 with the members 1 to 3, of which the quorum blocks show `running`."""
+    clients = server()
+    clients.own_rid, clients.roster = 1, lambda: Roster(frozenset(running), 3, hands_over)
+    mounted(clients, 1, 2, 3, flags=QUORUM | HAND_OVER)
+    return clients
+
+
+def test_followers_leave_at_once_and_then_the_leader() -> None:
+    assert leave(handing_over(1, 2, 3), 2, 3, 1) == [2, 3, 1]
+
+
+def test_the_leader_leaves_when_the_members_that_stay_can_elect_another_one() -> None:
+    clients = handing_over(1, 2, 3)
+    clients.parked(3, clients.clients[3].session, 999.0)
+    assert leave(clients, 1) == []
+    assert clients.leaving(2000.0) == []
+    assert "cannot elect a leader" in clients.held_back(2000.0)[1]
+    clients.fenced(3)
+    clients.roster = lambda: Roster(frozenset({1, 2}), 3, True)
+    assert [farewell.rid for farewell in clients.leaving(2000.0)] == [1]
+
+
+@pytest.mark.parametrize(("flags", "left"), [(HAND_OVER, [1]), (NONE, [])])
+def test_the_last_member_waits_briefly_for_our_clients_and_always_for_others(
+    flags: GreetingFlag, left: list[int]
+) -> None:
+    clients = handing_over(1)
+    mounted(clients, 11, flags=flags)
+    assert leave(clients, 2, 3, 1) == [2, 3]
+    assert clients.is_ending
+    assert clients.leaving(1000.0 + LAST_MEMBER_PATIENCE - 0.1) == []
+    assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_PATIENCE)] == left
+
+
+def test_a_member_without_the_mark_or_the_flag_keeps_the_rule_of_the_original() -> None:
+    assert leave(handing_over(1, 2, 3, hands_over=False), 2, 3) == [2]
+    clients = handing_over(1, 2, 3)
+    mounted(clients, 4)
+    assert leave(clients, 2, 3, 1) == [2, 3]

@@ -122,7 +122,11 @@ class World:
             self.roots,
             self.read_running,
             Surroundings(
-                self.test_storage, self.host_answers, lambda: self.may_fence, lambda: self.limits, self.predecessor
+                self.test_storage,
+                self.host_answers,
+                lambda heard: self.may_fence,
+                lambda: self.limits,
+                self.predecessor,
             ),
             self.log,
             self.counters,

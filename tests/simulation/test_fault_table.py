@@ -222,7 +222,7 @@ def test_two_slots_that_start_together_without_network_leave_one_server(seed: in
     scene.settle()
 
 
-def test_own_block_unreadable_ends_a_follower_at_its_next_update(seed: int) -> None:
+def test_own_block_unreadable_keeps_a_follower_out_of_elections(seed: int) -> None:
     scene = Scene(seed, members=5)
     old = scene.lead()
     blind = scene.followers()[0]
@@ -233,11 +233,12 @@ def test_own_block_unreadable_ends_a_follower_at_its_next_update(seed: int) -> N
     scene.fault(Kind.CRASH, old.slot)
     new = scene.until_other_serves(old, FAILOVER[1] + FENCE_WAIT)
     assert new is not blind
-    assert not blind.participates
+    assert blind.participates
+    assert not scene.texts(blind.slot, "send", 30.0)
     assert any("read error while recording TERM" in text for text in scene.texts(blind.slot, "log"))
 
 
-def test_own_block_unreadable_ends_a_leader_and_its_server_first(seed: int) -> None:
+def test_own_block_unreadable_makes_a_leader_stop_its_server(seed: int) -> None:
     """The server of the original keeps running until it is fenced (W6)."""
     scene = Scene(seed)
     scene.start_all()
@@ -246,7 +247,7 @@ def test_own_block_unreadable_ends_a_leader_and_its_server_first(seed: int) -> N
     scene.fault(Kind.READ_ERROR, leader.slot, peer=leader.slot)
     scene.run(0.05)
     assert any("while recording FENCE" in text for text in scene.texts(leader.slot, "log"))
-    assert not leader.participates
+    assert leader.participates
     assert leader.server.status is not ServerStatus.UP
     new = scene.until_other_serves(leader, FAILOVER[1] + FENCE_WAIT)
     assert scene.leaders == [new]
@@ -287,7 +288,7 @@ def test_block_of_another_slot_unreadable_fails_every_server_start(seed: int) ->
     assert "is UP" not in " ".join(scene.texts(blind.slot, "server"))
 
 
-def test_write_error_in_the_middle_of_an_election_ends_the_agent(seed: int) -> None:
+def test_write_error_in_the_middle_of_an_election_lets_another_member_win(seed: int) -> None:
     scene = Scene(seed)
     scene.start_all()
     scene.until(lambda: any(m.role is Role.CANDIDATE for m in scene.members.values()), 1.0)
@@ -296,8 +297,7 @@ def test_write_error_in_the_middle_of_an_election_ends_the_agent(seed: int) -> N
     # if it sent a heartbeat before ELECT failed, the others wait for more
     scene.until(lambda: scene.serving_leader is not None, FAILOVER[1] + FENCE_WAIT)
     assert scene.serving_leader is not broken
-    assert not broken.participates
-    assert any("This mount no longer takes part in quorum" in text for text in scene.texts(broken.slot, "log"))
+    assert any("this member neither leads nor votes" in text for text in scene.texts(broken.slot, "log"))
 
 
 def test_slot_of_a_leader_taken_on_another_host(seed: int) -> None:

@@ -56,7 +56,11 @@ def elections_with_forger(seed: int, rules: Rules = STRICT_RULES) -> int:
 def test_programs_at_the_ports_of_unmounted_slots_cause_no_elections() -> None:
     """Only the first election and the unmounts of leaders cause any."""
     assert max(elections_with_forger(seed) for seed in range(8)) <= 9
-    assert elections_with_forger(0, STRICT_RULES._replace(check_senders=False)) > 9
+    try:
+        assert elections_with_forger(0, STRICT_RULES._replace(check_senders=False)) > 9
+    except SimulationFailure as failure:
+        if failure.violation.invariant != "I9":  # a forged vote has elected a leader
+            raise
 
 
 @pytest.mark.parametrize(

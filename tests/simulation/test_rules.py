@@ -334,13 +334,40 @@ def all_followers_campaign_together_after_the_death_of_their_leader(seed: int, *
 @scenario("stop_server_on_fatal_error")
 def the_server_of_a_failed_agent_keeps_running(seed: int, **config: Any) -> bool:
     scene = Scene(seed, **config)
-    scene.start_all()
-    scene.until(lambda: bool(scene.servers), 5.0)
-    (leader,) = scene.servers
-    scene.fault(Kind.READ_ERROR, leader.slot, peer=leader.slot)
-    scene.run(2.0)
-    assert not leader.participates
+    leader = scene.lead(calm=0.2)
+    scene.start(leader.slot)
+    scene.until(lambda: not leader.participates, 2.0)
+    scene.run(0.3)
     return leader.server.status is ServerStatus.UP
+
+
+@scenario("repeat_failed_writes")
+def a_short_fault_of_the_storage_ends_members(seed: int, **config: Any) -> bool:
+    scene = Scene(seed, **config)
+    scene.lead(calm=0.2)
+    mounted = list(scene.members.values())
+    scene.fault(Kind.STORAGE_FAILS, seconds=0.7)
+    scene.run(4.0)
+    return scene.serving_leader is None or not all(member.participates for member in mounted)
+
+
+@scenario("show_life_without_leader", SOME)
+def a_switch_that_reboots_gets_followers_fenced(seed: int, **config: Any) -> bool:
+    """Without the rule, only candidates that outbid each other write their blocks."""
+    scene = Scene(seed, evicts=True, **config)
+    scene.lead(calm=4.0)
+    scene.fault(Kind.OUTAGE)
+    scene.run(35.0)
+    return len(scene.members) < 3
+
+
+@scenario("count_remaining_members")
+def the_last_member_cannot_take_over(seed: int, **config: Any) -> bool:
+    scene = Scene(seed, **config)
+    for member in (scene.lead(calm=0.2), scene.followers()[0]):
+        member.unmount()
+    scene.run(3.0)
+    return scene.serving_leader is None
 
 
 @scenario("refuse_absurd_terms")

@@ -15,6 +15,7 @@ from scoutfs.format.keys import Key, Zone
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.metadata.btree import tree_of
 from scoutfs.quorum.leaders import Leader, fenced_rids, find_server, previous_leaders
+from scoutfs.quorum.roster import Roster, marked_as_fenced
 from scoutfs.storage.volume import Volume
 
 
@@ -35,7 +36,7 @@ class Quorum:
 
         The block of a fenced mount looks in use until the slot is used again; such slots are left out.
         """
-        gone = {but_rid, *fenced_rids(self.blocks)}
+        gone = {but_rid, *fenced_rids(self.blocks), *marked_as_fenced(self.blocks)}
         return [
             slot
             for slot, block in self.blocks.items()
@@ -134,8 +135,10 @@ def held_back_text(quorum: Quorum, rid: int, member: bool, waiting_for: str) -> 
         return "the server has not answered yet; if that lasts, its log says why"
     others = quorum.mounted_slots(but_rid=rid)
     if not others:
-        text = "the last quorum member leaves after every mount without a quorum slot: unmount those first"
-        return f"{text}; if there is none, it leaves by itself within half a minute"
+        text = "the last quorum member gives every mount without a quorum slot a few seconds to leave"
+        return f"{text}, and waits for those of the kernel module: unmount them first"
+    if Roster.of(quorum.blocks).hands_over:
+        return "the leader hands over to the members that stay; it waits for absent ones to return or to be fenced"
     needed = quorum.config.votes_needed
     slots = ", ".join(f"slot {slot} at {quorum.config.slots[slot].address}" for slot in others)
     run = "it still runs" if len(others) == 1 else "they still run"

@@ -82,7 +82,7 @@ def test_reasons_for_a_pending_farewell() -> None:
     assert "the server has not answered yet" in held_back_text(quorum, 0x99, False, "")
     assert "no quorum slot has a leader" in held_back_text(quorum, US, True, "no quorum slot has a leader")
     volume.record(1, Event.END, B, 1)
-    assert "the last quorum member leaves after every mount" in held_back_text(quorum_of(volume), US, True, "")
+    assert "the last quorum member gives every mount" in held_back_text(quorum_of(volume), US, True, "")
 
 
 def test_fenced_mounts_are_not_listed_for_unmounting() -> None:

@@ -1,0 +1,67 @@
+"""Eviction of silent members by a simulated server, with the decisions of real servers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from scoutfs.format.quorum import Event
+from scoutfs.quorum.leaders import Blocks
+from scoutfs.server.eviction import Eviction, Limits, MountState
+
+if TYPE_CHECKING:
+    from scoutfs.simulation.member import Member
+    from scoutfs.simulation.server import FenceResult
+
+_STEP_INTERVAL = 0.25
+
+
+class Evictor:
+    """Watch of one server over the other members.  It hears a member that is alive and whose links are not cut.
+
+    blocks: quorum blocks at the start of the server
+    serves: returns False once the server has begun to stop
+    """
+
+    def __init__(self, member: Member, blocks: Blocks, serves: Callable[[], bool]) -> None:
+        self._member, self._serves = member, serves
+        self._eviction = Eviction(member.rid, member.now)
+        self._heard_at: dict[int, float] = {}
+        self._requested: set[int] = set()
+        elected = (block.event(Event.ELECT) for block in blocks.values() if block and block.slot != member.slot)
+        self._predecessor = max(((record.term, record.rid) for record in elected), default=(0, 0))[1]
+
+    def step(self, _: None = None, __: None = None) -> None:
+        """Decide now, and again after a quarter of a second."""
+        member, cluster = self._member, self._member.cluster
+        if not self._serves():
+            return
+        cluster.schedule.at(cluster.now + _STEP_INTERVAL, self.step, None)
+        if cluster.now < member.paused_until:
+            return
+        assert member.election is not None
+        watch, now, path = member.election.watch, member.now, cluster.paths[member.slot]
+        heard = {other.rid for other in cluster.members.values() if cluster.network.connects(member.slot, other.slot)}
+        self._heard_at = {rid: now if rid in heard else self._heard_at.get(rid, now) for rid in watch.roster.rids}
+        if self._predecessor in heard:
+            self._predecessor = 0
+        mounts = {
+            rid: MountState(None, ("a lock",), heard_at, now, rid == self._predecessor)
+            for rid, heard_at in self._heard_at.items()
+        }
+        self._eviction.test_began(now)
+        self._eviction.test_ended(now, works=not path.unwritable and cluster.now >= path.stalled_until)
+        limits = Limits(heartbeat_timeout=cluster.config.heartbeat_timeout)
+        decision = self._eviction.step(now, mounts, limits, may_fence=watch.may_fence(heard, now))
+        for rid in sorted(decision.fence.keys() - self._requested):
+            self._requested.add(rid)
+            cluster.tell(member, "server", f"evicting silent mount {rid:x}")
+            cluster.fence(member, rid, partial(self._fence_ended, rid))
+
+    def _fence_ended(self, rid: int, result: FenceResult) -> None:
+        if result is not result.FENCED:
+            self._requested.discard(rid)
+        elif self._serves():
+            self._member.cluster.invariants.fenced(rid)
+            self._member.has_fenced(rid)
