@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
@@ -52,6 +53,19 @@ def absolute(path: str) -> str:
     except OSError as error:
         text = f"{path}: the working directory was deleted: use an absolute path, or change the directory"
         raise ScoutfsError(text, error.errno or 0) from error
+
+
+@contextlib.contextmanager
+def walked_once(directory: Path) -> Iterator[Path]:
+    """Yield a path of a directory that does not lead through its parents.  Raises OSError.
+
+    Each walk through the root directory of a mount takes a fifth of a second while the mount waits for its lock.
+    """
+    fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        yield Path(f"/proc/self/fd/{fd}")
+    finally:
+        os.close(fd)
 
 
 def _owner(path: Path) -> int | None:

@@ -28,7 +28,7 @@ from typing import NoReturn, TypeVar
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.daemon import announce
 from scoutfs.host.background_log import never_blocking
-from scoutfs.host.paths import run_directory
+from scoutfs.host.paths import run_directory, walked_once
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.tools.arguments import CommandParser
@@ -229,7 +229,11 @@ class Daemon:
 
 def read_request(directory: Path, server: str) -> Request | None:
     """Return the request in `directory`, None if it is gone, already handled, or invalid."""
-    texts = {name: _read(directory / name) for name in ("fenced", "error", "rid", "ipv4_addr", "reason")}
+    try:
+        with walked_once(directory) as opened:
+            texts = {name: _read(opened / name) for name in ("fenced", "error", "rid", "ipv4_addr", "reason")}
+    except OSError:
+        return None
     if texts["fenced"] != "0" or texts["error"] != "0":
         return None
     request = Request(directory, server, texts["rid"], texts["ipv4_addr"], texts["reason"])

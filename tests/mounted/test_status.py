@@ -132,6 +132,13 @@ def test_the_state_of_a_cluster(
     assert look(cluster, volume.device)[0] == 2
 
 
+def root_attributes_read(mount: Mount) -> int:
+    """Return the number of GETATTR requests that took a tenth of a second or longer."""
+    requests = json.loads(mount.read("metrics"))["requests"]
+    counts = requests["kinds"]["getattr"]["counts"]
+    return sum(counts[sum(bound <= 0.1 for bound in requests["bounds_secs"]) :])
+
+
 @pytest.mark.slow
 def test_the_state_of_separate_hosts(make_hosts: Callable[..., Hosts]) -> None:
     hosts = make_hosts("h", 3, 1, options=("quorum_heartbeat_timeout_ms=60000",), fence_daemons=False)
@@ -144,6 +151,10 @@ def test_the_state_of_separate_hosts(make_hosts: Callable[..., Hosts]) -> None:
 
     assert "the volume waits for a second member" in hosts.mount(0).started.stderr
     assert seen_by(0)[:2] == ("down", [1, 2])
+    # each walk through the root directory waits for its lock, so the command must not walk for each file
+    before = root_attributes_read(hosts.mounts[0])
+    seen_by(0)
+    assert root_attributes_read(hosts.mounts[0]) - before <= 6
     for nr in (1, 2, client):
         hosts.mount(nr, "wait=60")
     leader = hosts.await_leader(0, 1, 2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import shlex
@@ -9,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.host.paths import mount_name
+from scoutfs.host.paths import mount_name, walked_once
 from scoutfs.quorum.status_parser import parse_status
 from scoutfs.tools.quorum.live import FenceRequest, MountView
 
@@ -37,24 +38,32 @@ def control_directory(directory: Path) -> Path:
     raise ControlError(f"{directory}: {text}", errno.ENOENT)
 
 
-def read_mount(control: Path, shown_as: str) -> MountView:
-    """Read the state that a mount publishes; `shown_as` is its name in the output. Raises ControlError. May block."""
+@contextlib.contextmanager
+def reading(control: Path) -> Iterator[Path]:
+    """Yield a fast path of a control directory, and raise ControlError for errors in reading it.  May block."""
     try:
-        status = optional_text(control / "quorum" / "status")
-        return MountView(
-            path=shown_as,
-            fsid=_hexadecimal(control / "fsid"),
-            rid=_hexadecimal(control / "rid"),
-            slot=_slot(control, status),
-            status=parse_status(status, 0.0) if status else None,
-            is_leader=optional_text(control / "quorum" / "is_leader").strip() == "1",
-            fences=tuple(_fences(control / "fence")),
-            notes=tuple(_notes(control)),
-        )
+        with walked_once(control) as opened:
+            yield opened
     except OSError as error:
         raise _failed(control, error) from error
     except ValueError as error:
         raise ControlError(f"{control}: {error}", errno.EPROTO) from error
+
+
+def read_mount(control: Path, shown_as: str) -> MountView:
+    """Read the state that a mount publishes; `shown_as` is its name in the output. Raises ControlError. May block."""
+    with reading(control) as opened:
+        status = optional_text(opened / "quorum" / "status")
+        return MountView(
+            path=shown_as,
+            fsid=_hexadecimal(opened / "fsid"),
+            rid=_hexadecimal(opened / "rid"),
+            slot=_slot(opened, status),
+            status=parse_status(status, 0.0) if status else None,
+            is_leader=optional_text(opened / "quorum" / "is_leader").strip() == "1",
+            fences=tuple(_fences(opened / "fence")),
+            notes=tuple(_notes(opened)),
+        )
 
 
 def optional_text(path: Path) -> str:
@@ -67,12 +76,8 @@ def optional_text(path: Path) -> str:
 
 def read_counters(control: Path) -> dict[str, int]:
     """Return the statistics counters of a mount by name.  Raises ControlError.  May block."""
-    try:
-        return {name: int(_read(control / "counters" / name)) for name in os.listdir(control / "counters")}
-    except OSError as error:
-        raise _failed(control, error) from error
-    except ValueError as error:
-        raise ControlError(f"{control}: {error}", errno.EPROTO) from error
+    with reading(control) as opened:
+        return {name: int(_read(opened / "counters" / name)) for name in os.listdir(opened / "counters")}
 
 
 def mounts_of(fsid: int, directories: Iterable[Path]) -> list[Path]:

@@ -14,7 +14,7 @@ from typing import Any
 from scoutfs.fencing.registration import Host, MountRecord
 from scoutfs.host.mount_table import MountEntry, metadata_path
 from scoutfs.host.paths import mounts_directory
-from scoutfs.tools.quorum.control import NAME, optional_text, read_mount
+from scoutfs.tools.quorum.control import NAME, optional_text, read_mount, reading
 from scoutfs.tools.quorum.live import MountView
 
 
@@ -161,6 +161,11 @@ def registered() -> list[MountRecord]:
 def read_state(control: Path, directory: str) -> MountState:
     """Read the state that a mount publishes.  Blocks; raises ControlError."""
     view = read_mount(control, directory)
+    with reading(control) as opened:
+        return _state(opened, directory, view)
+
+
+def _state(control: Path, directory: str, view: MountView) -> MountState:
     server, _, term = optional_text(control / "connection").partition("\n")
     requests, metadata = "", ""
     with contextlib.suppress(FileNotFoundError):  # a mount that leaves has no options any more
