@@ -381,7 +381,8 @@ class Election(Campaign):
             return
         heard = self._leader.slot
         block = blocks.get(heard)
-        if block is not None and self.role is Role.FOLLOWER and block.event(Event.STOP).term == block.greatest_term:
+        has_stopped = block is not None and 0 < block.event(Event.STOP).term == block.greatest_term
+        if has_stopped and self.role is Role.FOLLOWER:
             self._leader = self._leader.resignation_of(heard).not_deferring()
             self._timeout = min(self._timeout, self._timeouts.election(now))
         elif not self._block.writes:

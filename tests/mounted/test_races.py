@@ -39,8 +39,8 @@ def test_concurrent_mounts_and_unmounts(cluster: Cluster):
     mounts |= {f"c{nr}": cluster.mount(volume, None, name=f"c{nr}") for nr in range(2)}
     cluster.await_usable(list(mounts.values()))
     until = time.monotonic() + SECONDS
-    # without two of five members the others are still a majority; more members could not leave
-    may_be_away = threading.Semaphore(2)
+    # one of the five members always stays
+    may_be_away = threading.Semaphore(4)
     seed = random.getrandbits(32)
     print(f"seed {seed}")
     times: list[float] = []
