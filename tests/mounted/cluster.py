@@ -315,7 +315,7 @@ class Cluster:
         """Unmount several mounts concurrently; first those without a slot, which need a member."""
         places = {record.mount_point for mount in mounts for record in mount.cluster.records() if record.slot < 0}
         clients = [mount for mount in mounts if str(mount.directory) in places]
-        for some in (clients, [mount for mount in mounts if mount not in clients]):
+        for some in filter(None, (clients, [mount for mount in mounts if mount not in clients])):
             at_once(*(partial(mount.umount, timeout=timeout) for mount in some))
 
     def assert_all_have_left(self, volume: Volume) -> None:
