@@ -13,6 +13,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.quorum.leaders import Leader, find_server, greatest_fence, greatest_term, previous_leaders
+from scoutfs.quorum.roster import Roster
 from scoutfs.quorum.slots import verify_slots
 
 _ANY_TERM = 2**64 - 1
@@ -85,6 +86,7 @@ class Overview:
 
     to_fence: earlier leaders that have not stopped and are not fenced yet; `server` is not among them
     problems: lines of text for people
+    roster: members that have neither left nor been fenced
     """
 
     fsid: int
@@ -97,6 +99,7 @@ class Overview:
     to_fence: tuple[Leader, ...]
     mounts_recorded: bool
     problems: tuple[str, ...]
+    roster: Roster
 
     @property
     def unreadable(self) -> int:
@@ -136,6 +139,7 @@ def overview(super_block: SuperBlock, blocks: Mapping[int, QuorumBlock | str]) -
         to_fence=tuple(previous_leaders(readable, server.rid if server else _NO_RID, _ANY_TERM)),
         mounts_recorded=super_block.raw.mounted_clients.ref.blkno != 0,
         problems=tuple(_problems(config, slots, blocks)),
+        roster=Roster.of(readable),
     )
 
 

@@ -85,6 +85,11 @@ def test_the_state_of_a_cluster(
         asked["total_data_blocks"],
     )
 
+    # members are recorded, and so fenced, with the addresses of their slots, not with 127.0.0.1
+    listed = cluster.run("scoutfs", "confirm-dead", "--json").stdout.splitlines()
+    addresses = {mount["rid"]: mount["address"] for mount in map(json.loads, listed)}
+    assert addresses == {slot["rid"]: slot["address"] for slot in view["slots"]}
+
     # without an argument: the mounts of the host, here only those of the test
     table = tmp_path / "mountinfo"
     lines = Path("/proc/self/mountinfo").read_text().splitlines(keepends=True)

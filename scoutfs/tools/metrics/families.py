@@ -20,7 +20,7 @@ from prometheus_client.core import (
 
 from scoutfs.tools.json_output import json_id
 from scoutfs.tools.status.mounts import MountState
-from scoutfs.tools.status.report import Report
+from scoutfs.tools.status.report import Report, votes_needed
 
 
 class Families:
@@ -106,7 +106,7 @@ def _add_volume(found: Families, report: Report) -> None:
     if report.leader is not None:
         found.gauge("scoutfs_quorum_term", "Election term of the leader.", labels, report.leader.term)
     if report.volume is not None:
-        needed = report.volume.quorum.config.votes_needed
+        needed = votes_needed(report.volume, report.leader)
         found.gauge("scoutfs_quorum_slots", "Number of quorum slots.", labels, len(report.slots))
         present = sum(not slot.missing for slot in report.slots)
         found.gauge("scoutfs_quorum_members", "Number of quorum slots with a member.", labels, present)

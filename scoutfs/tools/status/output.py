@@ -11,7 +11,7 @@ from scoutfs.tools.quorum.as_json import fence_fields
 from scoutfs.tools.quorum.report import Table, plain_lines
 from scoutfs.tools.sizes import size_text
 from scoutfs.tools.status.mounts import MountState
-from scoutfs.tools.status.report import Leading, Report, Severity, Space, Thresholds
+from scoutfs.tools.status.report import Leading, Report, Severity, Space, Thresholds, votes_needed
 
 _REQUESTS_SHOWN = 5
 """Maximum number of blocked requests of a mount that the text lists: it should fit on a screen."""
@@ -41,7 +41,7 @@ def fields(report: Report) -> dict[str, Any]:
     if volume is not None:
         trees = volume.trees
         found |= json_name("meta_device", volume.path) | {
-            "votes_needed": volume.quorum.config.votes_needed,
+            "votes_needed": votes_needed(volume, leader),
             "log_trees": None if trees is None else trees.log_trees,
             "log_trees_to_merge": None if trees is None else trees.finalized,
             "merging": None if trees is None else trees.merging,
@@ -135,7 +135,7 @@ def _volume_lines(report: Report) -> list[str]:
         rows.append(("Leader", "none"))
     if report.slots and report.volume is not None:
         present = [str(slot.slot) for slot in report.slots if not slot.missing]
-        needed = report.volume.quorum.config.votes_needed
+        needed = votes_needed(report.volume, report.leader)
         there = f"{len(present)} of {len(report.slots)} slots" + (f": {', '.join(present)}" if present else "")
         rows.append(("Members", f"{there}; {needed} can elect a leader"))
     rows += [

@@ -140,6 +140,12 @@ class Report:
         return max((age for age in ages if age is not None), default=None)
 
 
+def votes_needed(volume: VolumeState, leader: Leading | None) -> int:
+    """Return the number of members that can elect a leader: a running cluster does not count those that have left."""
+    quorum = volume.quorum
+    return quorum.config.votes_needed if leader is None else quorum.roster.votes_needed
+
+
 def unreachable(text: str) -> Report:
     """Return the report about a volume of which only is known that it cannot be reached, for the reason in `text`."""
     return Report(None, None, (), None, (), (), (), (Problem(Severity.DOWN, text),))
@@ -223,7 +229,7 @@ def _problems_of_the_quorum(
 ) -> Iterator[Problem]:
     if volume is None:
         return
-    needed, present = volume.quorum.config.votes_needed, sum(not slot.missing for slot in slots)
+    needed, present = votes_needed(volume, leader), sum(not slot.missing for slot in slots)
     if not volume.quorum.members and leader is None:
         yield Problem(Severity.DOWN, "the volume is not mounted: no quorum slot has a member")
         return
