@@ -419,6 +419,22 @@ async def test_a_client_that_is_known_to_be_dead_is_fenced_immediately(
         assert list(world.clients.clients) == [silent.rid]
 
 
+async def test_a_proof_frees_the_locks_of_a_mount_that_seems_connected(autojump_clock: MockClock) -> None:
+    """After a reboot, the connection of the earlier mount ends only with the next packet."""
+    wanted = LockMessage(Key(16, 1024).sort_bytes, LockMode.NULL, LockMode.WRITE).build()
+    async with serving() as world:
+        dead, new = await world.mounted(0x1234), await world.mounted(0x5678)
+        assert (await dead.call(Command.LOCK, wanted)).error == 0
+        begun = trio.current_time()
+        assert (await new.call(Command.PROVE_DEAD, new.rid.to_bytes(8, "little"))).error == NetError.EINVAL
+        assert (await new.call(Command.PROVE_DEAD, dead.rid.to_bytes(8, "little"))).error == 0
+        assert (await new.call(Command.LOCK, wanted)).error == 0
+        await wait_all_tasks_blocked()
+        assert trio.current_time() == begun
+        assert list(world.clients.clients) == [new.rid]
+        assert not world.log.has("left to the fence daemon")
+
+
 async def test_a_mount_that_does_not_release_a_lock_is_logged(autojump_clock: MockClock) -> None:
     """Its connection lasts as long as its host runs, and waiting mounts know only the name of the lock."""
     key = Key(16, 1024).sort_bytes
