@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any
 
-from construct import Array, Bytes, Container, Int8ul, Int16ul, Int64ul
+from construct import Array, Bytes, Container, Int8ul, Int16ul, Int64ul, Padding
 
 from scoutfs.format.block import FormatError, build
 from scoutfs.format.btree import BtreeRoot
@@ -35,8 +35,8 @@ NetSeq = FixedStruct("seq" / Int64ul)
 
 NetLease = FixedStruct("milliseconds" / Int64ul)
 """8 bytes: response to RENEW, the duration of the lease from the moment at which the request was sent."""
-NetStall = FixedStruct("milliseconds" / Int64ul)
-"""8 bytes: response to PROGRESS, the time for which I/O of the mount has been failing or hanging."""
+NetStall = FixedStruct("milliseconds" / Int64ul, "pad" / Padding(1092))
+"""1100 bytes: response to PROGRESS, the time for which I/O of the mount has been failing or hanging."""
 
 NetInodeAlloc = FixedStruct("ino" / Int64ul, "nr" / Int64ul)
 """16 bytes: range of allocated inode numbers; `nr` is 0 if none are left."""

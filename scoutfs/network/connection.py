@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import math
 import os
 import socket as _socket
+import termios
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -143,6 +145,13 @@ class Connection:
     def closed(self) -> bool:
         """True after `close` or the end of the socket; messages received after that are ignored."""
         return self._scope.cancel_called
+
+    @property
+    def is_unacknowledged(self) -> bool:
+        """True if the host of the peer has not acknowledged all bytes that the socket has taken."""
+        if self.closed or not isinstance(self._stream, trio.SocketStream):
+            return False
+        return fcntl.ioctl(self._stream.socket.fileno(), termios.TIOCOUTQ, bytes(4)) != bytes(4)
 
     async def run(self, on_frame: OnFrame, *, greeting_timeout: float = math.inf) -> None:
         """Read and write until the connection ends; the socket is closed on return.

@@ -15,7 +15,7 @@ import trio
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceReason, FenceRequests
-from scoutfs.format.net import Command, GreetingFlag
+from scoutfs.format.net import MAX_DATA_LEN, Command, GreetingFlag
 from scoutfs.format.payloads import NetStall, parse_payload
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.log import Log, RepeatFilter
@@ -78,6 +78,7 @@ class _Signs:
     knocked: start of the last check of its host
     asked: time of the last PROGRESS request
     question: session in which that request is unanswered
+    is_blocked: True if that request or its response does not get through, although the host answers
     """
 
     heard: float
@@ -85,6 +86,7 @@ class _Signs:
     knocked: float = -math.inf
     asked: float = -math.inf
     question: ServerSession | None = None
+    is_blocked: bool = False
 
 
 class ClientRecovery:
@@ -96,6 +98,7 @@ class ClientRecovery:
     work_waits: returns the commits and merges that other mounts wait for, by the rid that owes them
     running_members: reads the quorum blocks and returns the members that may run, rid to slot; None if they cannot
         be read
+    is_unacknowledged: returns True if the host of a mount has not acknowledged all bytes that were sent to it
     own_rid: mount of the leader
     changed: called after each change of the clients or of time that may end the recovery or let mounts leave, and
         after new messages were queued
@@ -109,13 +112,14 @@ class ClientRecovery:
         work_waits: Callable[[], Collection[tuple[int, Hashable]]],
         running_members: Callable[[], Awaitable[Mapping[int, int] | None]],
         surroundings: Surroundings,
+        is_unacknowledged: Callable[[int], bool],
         own_rid: int | None,
         changed: Callable[[], None],
         log: Log,
     ) -> None:
         self._clients, self._fences, self._locks = clients, fences, locks
         self._work_waits, self._running_members = work_waits, running_members
-        self._surroundings = surroundings
+        self._surroundings, self._is_unacknowledged = surroundings, is_unacknowledged
         self._own_rid = own_rid
         self._changed = changed
         self._log, self._repeats = log, RepeatFilter(log)
@@ -150,10 +154,16 @@ class ClientRecovery:
         if (signs := self._signs.get(rid)) is not None:
             signs.heard = trio.current_time()
 
+    def greeted(self, rid: int) -> None:
+        """Note a new connection of a mount: the mount runs, so it has tried to answer what it was asked before."""
+        self.heard(rid)
+        if (signs := self._signs.get(rid)) is not None and signs.question is not None:
+            signs.is_blocked = True
+
     def answered(self, rid: int, response: Response) -> None:
         """Handle the response to PROGRESS.  Raises FormatError: close the connection."""
         if (signs := self._signs.get(rid)) is not None:
-            signs.question = None
+            signs.question, signs.is_blocked = None, False
             stalled = parse_payload(NetStall, response.payload, "PROGRESS").milliseconds / 1000
             signs.progress = max(signs.progress, signs.asked - stalled)
 
@@ -213,18 +223,19 @@ class ClientRecovery:
         if decision.tests_storage and now >= self._next_test:
             self._next_test = math.inf
             nursery.start_soon(self._test_storage)
-        for rid, mount in mounts.items():
+        is_any_blocked = any(mount.is_blocked for mount in mounts.values())
+        for rid in filter(self._reports, mounts):
             signs = self._signs[rid]
-            if mount.waits:
-                self._ask_for_progress(rid, signs, now)
             is_quiet = rid in self._clients.recorded or now >= signs.heard + QUIET_TIME
-            if is_quiet and self._reports(rid) and now >= signs.knocked + QUESTION_INTERVAL:
+            if (mounts[rid].waits and decision.tests_storage) or is_quiet or is_any_blocked:
+                self._ask_for_progress(rid, signs, now)
+            if is_quiet and now >= signs.knocked + QUESTION_INTERVAL:
                 signs.knocked = now
                 nursery.start_soon(self._knock, rid, self._address(rid))
         self._fence(decision, now)
         others = (client for client in self._clients.clients.values() if client.rid != self._own_rid)
         if decision.step_down and any(client.member and _is_connected(client) for client in others):
-            return "mounts wait for the mount of this host, or for a fence that needs the storage of this host"
+            return "other mounts wait because of the mount, the storage or the network of this host"
         return ""
 
     # -- the state of the mounts -------------------------------------------------------------------------------------
@@ -253,10 +264,20 @@ class ClientRecovery:
                 # after a power failure of all hosts, no mount returns, and the hosts start one after the other
                 heard = signs.heard if client is not None or clients.took_over else math.inf
                 is_predecessor = client is None and rid == self._surroundings.predecessor
-                states[rid] = MountState(absence, waits.get(rid, ()), heard, signs.progress, is_predecessor)
+                is_blocked = None if client is None else self._is_blocked(client, signs, now)
+                states[rid] = MountState(absence, waits.get(rid, ()), heard, signs.progress, is_predecessor, is_blocked)
             else:
                 states[rid] = MountState(absence)
         return states
+
+    def _is_blocked(self, client: Client, signs: _Signs, now: float) -> bool | None:
+        """Return `MountState.is_blocked`.  The host of a mount that is only stopped acknowledges all messages."""
+        own = self._clients.clients.get(self._own_rid or 0)
+        if now > signs.heard + HEARD_TIME or (own is not None and own.address.address == client.address.address):
+            return None
+        if signs.question is not None and signs.heard > signs.asked + QUIET_TIME:
+            signs.is_blocked = signs.is_blocked or self._is_unacknowledged(client.rid)
+        return signs.is_blocked
 
     def _heard_mounts(self, now: float) -> set[int]:
         """Return the connected mounts, except those that should have sent a sign of life and have not."""
@@ -280,7 +301,8 @@ class ClientRecovery:
         session = None if client is None else client.session
         if session is not None and signs.question is not session and now >= signs.asked + QUESTION_INTERVAL:
             signs.asked, signs.question = now, session
-            session.request(Command.PROGRESS, b"")
+            for _ in range(2):  # together they fill a packet, and so do the responses
+                session.request(Command.PROGRESS, bytes(MAX_DATA_LEN))
             self._changed()
 
     async def _knock(self, rid: int, address: SlotAddress) -> None:

@@ -7,7 +7,8 @@ Three rules give a mount a deadline:
 * stalled: other mounts wait for it, and it does not report progress.
 
 A fault of the server's own host, or of all hosts, looks the same.  So no time counts in which the leader may not fence,
-its own storage fails, or it does not run.  All times are seconds of one monotonic clock.
+its own storage fails, large messages reach no other host, or it does not run.  Times are seconds of one monotonic
+clock.
 """
 
 from __future__ import annotations
@@ -73,6 +74,7 @@ class MountState(NamedTuple):
     heard: last sign of life of its host, infinity if silence means nothing
     progress: last time up to which its I/O is known to have worked
     is_predecessor: True for a previous leader whose heartbeats have timed out, until its mount returns
+    is_blocked: True if large messages to or from the mount get lost; None unless it is on another host that answers
     """
 
     absence: Absence | None = None
@@ -80,6 +82,7 @@ class MountState(NamedTuple):
     heard: float = math.inf
     progress: float = -math.inf
     is_predecessor: bool = False
+    is_blocked: bool | None = None
 
 
 @dataclass(slots=True)
@@ -87,7 +90,7 @@ class Decision:
     """Result of a step; it holds until the next one.
 
     fence: mounts to fence, never the leader's own
-    step_down: True if another member has to lead, because mounts wait for one that this server cannot fence
+    step_down: True if another member has to lead, because the fault is on the host of this one
     tests_storage: True if the storage has to be tested about once a second
     deadline: next time at which a timeout ends
     """
@@ -114,6 +117,8 @@ class Eviction:
         self._tested = -math.inf
         """Start of the last successful test."""
         self._failing_since: float | None = None
+        self._reaching = now
+        """Last time at which the network of this host was not the likely cause of lost messages."""
 
     def test_began(self, now: float) -> None:
         """Note the start of a test that writes to both devices; only one runs at a time."""
@@ -135,13 +140,17 @@ class Eviction:
         patience = limits.evict_timeout / PATIENCE_SHARE
         if self._failing_since is None and self._test_began is not None and now - self._test_began >= patience:
             self._failing_since = self._test_began
-        if not may_fence or self._failing_since is not None or now - self._stepped > STEP_GAP_MAX:
+        blocked = [mount.is_blocked for mount in mounts.values() if mount.is_blocked is not None]
+        is_cut = len(blocked) > 1 and all(blocked)
+        if not is_cut:
+            self._reaching = now
+        if not may_fence or is_cut or self._failing_since is not None or now - self._stepped > STEP_GAP_MAX:
             self._doubted = now
         was_paused, self._stepped = now - self._stepped > STEP_GAP_MAX, now
         known = {} if was_paused else self._waits
         self._waits = {(rid, wait): known.get((rid, wait), now) for rid in mounts for wait in mounts[rid].waits}
         # a failure is forgotten only after a successful test
-        decision = Decision(tests_storage=self._failing_since is not None)
+        decision = Decision(tests_storage=self._failing_since is not None, step_down=now - self._reaching >= patience)
         is_sick = self._failing_since is not None and now - self._failing_since >= patience
         for rid, mount in mounts.items():
             for rule, (start, length) in self._timeouts(rid, mount, limits).items():

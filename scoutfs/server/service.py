@@ -101,6 +101,7 @@ class Service:
             self._requests.waits,
             running_members,
             surroundings,
+            lambda rid: rid in self._connections and self._connections[rid].is_unacknowledged,
             own_rid,
             self._clients_changed,
             log,
@@ -256,6 +257,7 @@ class Service:
             older.close("a newer connection of the mount")
         self._connections[rid], self._rids[connection] = connection, rid
         self._log(logging.INFO, f"server accepted {connection}")
+        self._recovery.greeted(rid)
         shared = Greeting.parse(frame.payload).flags & EXTENSIONS
         answer = Greeting(clients.fsid, clients.fmt_vers, clients.term, rid, shared)
         connection.greet(greeting_response(frame.header, answer.build()))

@@ -19,9 +19,7 @@ FAULTS: dict[str, Callable[[Hosts, int], None]] = {
     "large_packets": lambda hosts, nr: hosts[nr].drop_large_packets(),
     "powered_off": lambda hosts, nr: hosts[nr].power_off(),
 }
-ALL = [
-    (fault, role) for fault in FAULTS for role in ("follower", "leader") if (fault, role) != ("large_packets", "leader")
-]
+ALL = [(fault, role) for fault in FAULTS for role in ("follower", "leader")]
 
 
 @soak

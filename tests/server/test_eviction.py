@@ -15,7 +15,7 @@ from tests.budget import SEED, budget, soak
 STEP = 0.25
 OWN = 1
 OWN_FAULTS = ("off", "stopped", "fails")
-COMMON_FAULTS = ("storage fails", "storage hangs", "leader is cut off", "leader is paused")
+COMMON_FAULTS = ("storage fails", "storage hangs", "leader is cut off", "leader is paused", "leader drops packets")
 
 
 @dataclass
@@ -83,7 +83,8 @@ class Simulation:
                 host.parked_since = None
                 if now % 1 == 0:
                     host.heard = now
-                    if host.fault != "stopped" and host.awaited_since is not None:
+                    is_lost = rid != OWN and self.common == "leader drops packets"
+                    if host.fault != "stopped" and host.awaited_since is not None and not is_lost:
                         stalled = now if host.stalled_since is None else host.stalled_since
                         host.progress = max(host.progress, stalled)
             elif host.parked_since is None and now > host.heard + 24:
@@ -99,9 +100,12 @@ class Simulation:
                 () if host.awaited_since is None else (host.awaited_since,),
                 host.heard,
                 host.progress,
+                is_blocked=None if rid == OWN or host.fault == "off" else self.common == "leader drops packets",
             )
             for rid, host in self.hosts.items()
         }
+        # two mounts without faults or locks, so that the leader can always tell its own path from that of another host
+        states |= dict.fromkeys((8, 9), MountState(is_blocked=self.common == "leader drops packets"))
         decision = self.eviction.step(now, states, self.limits, may_fence=self.common != "leader is cut off")
         if decision.tests_storage and self.test_began is None and now >= self.tested + 1:
             self.test_began = now

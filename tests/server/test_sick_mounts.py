@@ -15,6 +15,7 @@ from scoutfs.format.keys import Key
 from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.format.payloads import LockMode, NetStall, OpenInoMapArgs
 from scoutfs.locks.messages import LockMessage
+from scoutfs.network.connection import Connection
 from scoutfs.network.session import Request
 from scoutfs.server import get_log_trees
 from scoutfs.server.eviction import Limits
@@ -157,6 +158,15 @@ async def test_a_server_without_storage_ends_instead_of_fencing(autojump_clock: 
         await world.ended.wait()
         assert "another member has to lead" in str(world.failure)
         assert not world.log.has("fencing")
+
+
+@pytest.mark.parametrize("stopped", [False, True])
+async def test_a_server_whose_large_packets_reach_no_mount_ends(stopped: bool, autojump_clock: MockClock, monkeypatch):
+    monkeypatch.setattr(Connection, "is_unacknowledged", not stopped)
+    async with serving() as world:
+        await contended(world)
+        assert await seconds_until_request(world) == (about(30) if stopped else None)
+        assert world.ended.is_set() != stopped
 
 
 async def test_a_failed_fence_is_repeated_until_the_mount_recovers(autojump_clock: MockClock) -> None:
