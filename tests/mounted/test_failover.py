@@ -221,15 +221,12 @@ def test_a_mount_killed_while_the_kernel_waits_for_it_ends(cluster: Cluster):
     mount = cluster.mount(volume, 0, SLOW, "wait=20")
     path = mount.directory / "file"
     path.write_bytes(bytes(4096))
-    version = cluster.run("scoutfs", "stat", "-s", "data_version", str(path)).stdout.strip()
     program = cluster.start(sys.executable, "-c", MAPS, str(path))
     assert program.stdout is not None
     assert program.stdout.readline() == "written\n"
-    # writes block while a commit waits for the server
+    # without a lease the mount invalidates the dirty page, and its write blocks
     mount.kill(signal.SIGSTOP, "member")
-    cluster.start("scoutfs", "sync", "-p", str(mount.directory))
-    wait_until(lambda: "waits for the server" in mount.read("requests"), "the commit")
-    cluster.start("scoutfs", "release", "-V", version, str(path))
+    wait_until(lambda: "write_pages" in mount.read("requests"), "the write of the page")
     threads = Path(f"/proc/{mount.pids['mount']}/task")
     wait_until(
         lambda: any("fuse_reverse_inval" in (thread / "stack").read_text() for thread in threads.iterdir()),

@@ -39,7 +39,7 @@ def started(cluster: Cluster, *options: str) -> tuple[Volume, list[Mount], Mount
 def test_pauses(clusters: Callable[[str], Cluster]):
     cases = (
         a_leader_is_ended_by_its_host,
-        a_leader_steps_down_when_it_goes_on,
+        a_fenced_leader_ends_when_it_goes_on,
         a_follower_changes_nothing,
         whatever_is_asked_has_an_end,
     )
@@ -60,10 +60,10 @@ def a_leader_is_ended_by_its_host(cluster: Cluster) -> None:
     assert all(answers(mount) for mount in others)
 
 
-def a_leader_steps_down_when_it_goes_on(cluster: Cluster) -> None:
+def a_fenced_leader_ends_when_it_goes_on(cluster: Cluster) -> None:
     volume, members, leader = started(cluster, "fence=agent")
     wait_until(lambda: leader.status["server_event"] == "3", "the record that leaders before are fenced")
-    slot, rid, term = members.index(leader), leader.rid, leader.term
+    slot, rid = members.index(leader), leader.rid
     leader.kill(signal.SIGSTOP)
     others = [mount for mount in members if mount is not leader]
     successor = cluster.await_leader(others)
@@ -90,13 +90,12 @@ def a_leader_steps_down_when_it_goes_on(cluster: Cluster) -> None:
     assert not leader.processes_gone()
 
     leader.kill(signal.SIGCONT)
-    wait_until(lambda: (leader.role, leader.term) == ("follower", successor.term), "the end of the old leadership")
-    wait_until(lambda: volume.quorum_blocks()[slot].event(Event.STOP).term == term, "the record that it has stopped")
-    assert cluster.await_leader(members) is successor
-    # it was declared dead, so the server refuses it and tells it the reason
-    wait_until(lambda: "as it does if this mount was fenced" in leader.read("waiting"), "the refusal")
+    wait_until(lambda: "this mount was fenced: all requests fail" in leader.read("waiting"), "the end of the mount")
+    wait_until(lambda: "member" not in leader.read("pids"), "the end of its member")
+    assert not leader.is_leader
+    assert cluster.await_leader(others) is successor
     assert all(answers(mount) for mount in others)
-    leader.umount("-f")
+    leader.umount()
     members[slot] = cluster.mount(volume, slot, FAST, "fence=agent", "wait=20")
     assert cluster.await_leader(members) is successor
     cluster.umount_all(members)
