@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Protocol
 
 import trio
@@ -97,6 +99,15 @@ class ControlDentry:
 
     async def _close(self) -> None:
         held, self._held = self._held, None
-        if held is not None:
-            # in a thread: this may be the last use of the filesystem, and then the kernel sends requests
-            await trio.to_thread.run_sync(os.close, held, abandon_on_cancel=True)
+        if held is None:
+            return
+        closed, token = trio.Event(), trio.lowlevel.current_trio_token()
+
+        def deliver(outcome: object) -> None:
+            with suppress(trio.RunFinishedError):
+                token.run_sync_soon(closed.set)
+
+        # In a thread: this may be the last use of the filesystem, and then the kernel sends requests.  Unlike
+        # `trio.to_thread.run_sync`, this starts the thread even if the caller is cancelled.
+        trio.lowlevel.start_thread_soon(partial(os.close, held), deliver)
+        await closed.wait()

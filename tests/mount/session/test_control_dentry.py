@@ -104,3 +104,13 @@ async def test_the_dentry_is_closed_before_the_mount_is_detached(world):
     assert kernel.held == 0
     await dentry.run()  # ends at once, and does not open the dentry again
     assert kernel.held == 0
+
+
+async def test_a_timeout_does_not_leak_the_descriptor(world):
+    """It would keep the filesystem after its unmount."""
+    kernel, dentry = world
+    async with dentry._opening:
+        assert kernel.held == 1
+        with trio.move_on_after(0):
+            await dentry._close()
+        await until(lambda: kernel.held == 0)
