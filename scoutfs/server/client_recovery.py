@@ -78,7 +78,7 @@ class _Signs:
     knocked: start of the last check of its host
     asked: time of the last PROGRESS request
     question: session in which that request is unanswered
-    is_blocked: True if that request or its response does not get through, although the host answers
+    is_blocked: True if that request or its response does not get through
     """
 
     heard: float
@@ -223,11 +223,12 @@ class ClientRecovery:
         if decision.tests_storage and now >= self._next_test:
             self._next_test = math.inf
             nursery.start_soon(self._test_storage)
-        is_any_blocked = any(mount.is_blocked for mount in mounts.values())
+        # the answers of the other mounts show on which side messages get lost
+        asks_all = any(mount.is_blocked or (mount.waits and decision.tests_storage) for mount in mounts.values())
         for rid in filter(self._reports, mounts):
             signs = self._signs[rid]
             is_quiet = rid in self._clients.recorded or now >= signs.heard + QUIET_TIME
-            if (mounts[rid].waits and decision.tests_storage) or is_quiet or is_any_blocked:
+            if asks_all or is_quiet:
                 self._ask_for_progress(rid, signs, now)
             if is_quiet and now >= signs.knocked + QUESTION_INTERVAL:
                 signs.knocked = now
@@ -272,11 +273,11 @@ class ClientRecovery:
 
     def _is_blocked(self, client: Client, signs: _Signs, now: float) -> bool | None:
         """Return `MountState.is_blocked`.  The host of a mount that is only stopped acknowledges all messages."""
+        if signs.question is not None and now >= signs.asked + QUESTION_INTERVAL:
+            signs.is_blocked = signs.is_blocked or self._is_unacknowledged(client.rid)
         own = self._clients.clients.get(self._own_rid or 0)
         if now > signs.heard + HEARD_TIME or (own is not None and own.address.address == client.address.address):
             return None
-        if signs.question is not None and signs.heard > signs.asked + QUIET_TIME:
-            signs.is_blocked = signs.is_blocked or self._is_unacknowledged(client.rid)
         return signs.is_blocked
 
     def _heard_mounts(self, now: float) -> set[int]:

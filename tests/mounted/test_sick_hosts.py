@@ -8,18 +8,19 @@ from functools import partial
 
 import pytest
 
-from scoutfs.tools.cluster.storage import StorageFault
+from scoutfs.tools.cluster.storage import StorageFault, can_hang
 from tests.budget import budget, soak
 from tests.mounted.cluster import at_once
 from tests.mounted.hosts import Hosts
 
 FAULTS: dict[str, Callable[[Hosts, int], None]] = {
     "read_only": lambda hosts, nr: hosts[nr].storage.set_fault(StorageFault.READ_ONLY),
+    "hangs": lambda hosts, nr: hosts[nr].storage.set_fault(StorageFault.HANGS),
     "stopped": lambda hosts, nr: hosts[nr].pause(),
     "large_packets": lambda hosts, nr: hosts[nr].drop_large_packets(),
     "powered_off": lambda hosts, nr: hosts[nr].power_off(),
 }
-ALL = [(fault, role) for fault in FAULTS for role in ("follower", "leader")]
+ALL = [(fault, role) for fault in FAULTS for role in ("follower", "leader") if fault != "hangs" or can_hang()]
 
 
 @soak
