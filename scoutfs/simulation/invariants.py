@@ -202,7 +202,8 @@ class Invariants:
         member.durable_term = max(member.durable_term, record.term)
         if event is Event.ELECT and record.rid == member.rid:
             self._led[record.rid] = record.term
-        if event is Event.BEGIN and self._cluster.has_other_incarnation(member):
+        takes_slot = event is Event.BEGIN or (event is Event.STOP and record.rid != member.rid)
+        if takes_slot and self._cluster.has_other_incarnation(member):
             self._shared_slots.add(member.slot)
         if self._is_shared(member):
             return
