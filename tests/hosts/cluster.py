@@ -109,12 +109,13 @@ class Cluster:
         self.meta = self.data = self.spare = ""
         self.is_multipath: bool | None = None
         self._synced: list[str] = []
+        self._checked = 0
         self._numbers = itertools.count()
 
     def install(self, *, multipath: bool) -> None:
         """Start all guests with new disks, and follow the guide."""
         self.power_off()
-        self.is_multipath, self._synced = None, []
+        self.is_multipath, self._synced, self._checked = None, [], 0
         for path in self._directory.glob("*.cow"):
             path.unlink()
         for number in (1, 2, 3):
@@ -216,9 +217,10 @@ class Cluster:
         pauses = ", ".join(f"{host} {writer.longest_pause:.1f} s" for host, writer in writers.items())
         print(f"\nlongest pauses: {pauses}")
 
-    def check_files(self) -> None:
-        """Check that every host reads all files that were ever synced, and writes."""
-        script = f"guest-files check /mnt/shared {' '.join(self._synced)}"
+    def check_files(self, *, again: bool = False) -> None:
+        """Check that every host writes, and reads the files that were synced since the last check, or all `again`."""
+        script = f"guest-files check /mnt/shared {' '.join(self._synced[0 if again else self._checked :])}"
+        self._checked = len(self._synced)
         assert (
             self.run_on_all(f"{script}; dd if=/dev/zero of=/mnt/$HOSTNAME count=1 conv=fsync status=none") == [""] * 3
         )

@@ -1,6 +1,6 @@
 """Faults of real hosts, as in the table of the guide.  `make test-hosts` runs them, and `make test` does not.
 
-Every scenario begins and ends with three mounted hosts, on which all files that were ever synced are intact.
+Every scenario begins and ends with three mounted hosts, on which all files that it has synced are intact.
 """
 
 from __future__ import annotations
@@ -237,6 +237,7 @@ def test_volume_is_clean(cluster: Cluster) -> None:
     cluster.run_on_all("umount /mnt")
     cluster.hosts[0].run(f"fsck.scoutfs -n {cluster.meta} {cluster.data}")
     cluster.run_on_all("mount /mnt")
+    cluster.check_files(again=True)
 
 
 def test_multipath_loses_each_path(cluster: Cluster) -> None:
