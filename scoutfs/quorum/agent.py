@@ -44,7 +44,6 @@ from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import MemberWatch
 from scoutfs.quorum.senders import SenderFilter
 from scoutfs.quorum.status import QuorumStatus, Role
-from scoutfs.quorum.timeouts import STOP_TIMEOUT
 from scoutfs.storage.volume import Volume
 
 PUBLISH_INTERVAL = 0.1
@@ -247,8 +246,8 @@ class Agent:
         if self._left is None and now >= self._senders.deadline:
             self._senders.begin_read(now)
             self._nursery.start_soon(self._check_senders)
-        if self._left is None and self._volume.meta.health.blocked_for > STOP_TIMEOUT:
-            self._perform(self._election.storage_hangs(now))
+        if self._left is None and (blocked := self._volume.meta.health.blocked_for):
+            self._perform(self._election.storage_blocked(blocked, now))
         if self._left is None and now > self._timer:
             self._perform(self._election.timer(now))
         if self._status_changed and now >= self._publish_time:

@@ -59,6 +59,7 @@ from scoutfs.quorum.timeouts import (
     POLL_INTERVAL,
     RESIGNATION_BACK_OFF,
     RETRY_INTERVAL,
+    STOP_TIMEOUT,
 )
 
 ABSURD_TERM_STEP = 1 << 32
@@ -212,9 +213,10 @@ class Election(Campaign):
             self._update(Event.FENCE, self.term)
         return self._take_actions()
 
-    def storage_hangs(self, now: float) -> list[Action]:
-        """Give up the leadership because I/O on the metadata device does not return; reads may still work."""
-        if self.finished or self.role is not Role.LEADER:
+    def storage_blocked(self, seconds: float, now: float) -> list[Action]:
+        """Resign if I/O on the metadata device has not returned for too many `seconds`; polls may still work."""
+        limit = max(STOP_TIMEOUT, self._timeouts.heartbeat_timeout)
+        if self.finished or self.role is not Role.LEADER or seconds <= limit:
             return []
         self._resign("the metadata device does not answer: shutting down the server, another member will lead", now)
         return self._finish_input(now)

@@ -281,7 +281,8 @@ def test_a_fatal_error_stops_the_server_first() -> None:
 
 def test_a_leader_whose_device_hangs_resigns_without_waiting_for_its_server() -> None:
     leader = led(Machine())
-    leader.perform(leader.election.storage_hangs(leader.now))
+    assert leader.election.storage_blocked(9.9, leader.now) == []
+    leader.perform(leader.election.storage_blocked(10.1, leader.now))
     assert leader.taken() == ["RESIGNATION 1 to 1", "RESIGNATION 1 to 2", "stop server"]
 
 
