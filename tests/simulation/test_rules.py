@@ -235,6 +235,8 @@ def a_leader_that_leaves_while_its_server_stops_is_fenced(seed: int, **config: A
 
 @scenario("read_before_campaign")
 def an_isolated_member_stands_in_a_term_that_is_over(seed: int, **config: Any) -> bool:
+    # otherwise the member would campaign at the first STOP, before the later terms
+    config["rules"] = config.get("rules", STRICT_RULES)._replace(show_life_without_leader=False)
     scene = Scene(seed, **config)
     scene.lead()
     isolated = scene.followers()[0]
