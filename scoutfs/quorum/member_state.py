@@ -139,6 +139,11 @@ class MemberState:
         return _FOREVER if self._holding or self._leaving else min(self._timeout, self._life_due)
 
     @property
+    def reading(self) -> Reading | None:
+        """Purpose of the read of the blocks that is in progress."""
+        return self._polls.reading
+
+    @property
     def mark(self) -> Mark | None:
         """Mark to write with each update of our block."""
         features = MemberFeature.HAND_OVER if self.rules.count_remaining_members else MemberFeature.NONE
