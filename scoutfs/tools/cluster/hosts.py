@@ -19,6 +19,7 @@ import time
 import uuid
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
@@ -165,7 +166,7 @@ class SeparateHost:
         if hangs:
             self.storage.set_fault(StorageFault.FAILS)
         # The guardians go last: a mount process that waits for its own mount ends only with their help.
-        self._signal(signal.SIGCONT)
+        self._continue()
         failure = f"{self.directory}: its processes have not ended {_TIMEOUT:.0f} s after SIGKILL"
         wait_for(lambda: not self._kill(self._mount_processes()) and not self._has_live_mounts(), failure)
         wait_for(lambda: not self._kill(self.processes()), failure)
@@ -183,8 +184,12 @@ class SeparateHost:
         self.boot()
 
     def pause(self) -> None:
-        """Stop all processes, as on an overloaded host; its kernel still acknowledges packets."""
-        self._signal(signal.SIGSTOP)
+        """Stop all processes, as on an overloaded host; its kernel still acknowledges packets.
+
+        A fence command that has begun goes on: it holds a lock on the storage of another host.
+        """
+        for process in self.processes():
+            process.send_signal(signal.SIGSTOP, partial(_is_no_fence_command, process))
 
     def freeze(self) -> None:
         """Stop all processes and the network card, as in a paused virtual machine."""
@@ -195,7 +200,7 @@ class SeparateHost:
         """End `pause` or `freeze`."""
         if self.is_on:
             self._network.set_card(self.nr, up=True)
-            self._signal(signal.SIGCONT)
+            self._continue()
 
     def cut(self) -> None:
         """Disconnect its network."""
@@ -262,9 +267,9 @@ class SeparateHost:
     def _mount_processes(self) -> list[Process]:
         return [process for _, process in mount_processes(self.state_directory)]
 
-    def _signal(self, number: int) -> None:
+    def _continue(self) -> None:
         for process in self.processes():
-            process.send_signal(number)
+            process.send_signal(signal.SIGCONT)
 
     @staticmethod
     def _kill(processes: Sequence[Process]) -> bool:
@@ -288,3 +293,8 @@ def wait_for(condition: Callable[[], object], failure: str) -> None:
         if time.monotonic() > deadline:
             raise ScoutfsError(failure, errno.ETIMEDOUT)
         time.sleep(POLL)
+
+
+def _is_no_fence_command(process: Process) -> bool:
+    """Return False for the processes of a fence command.  Raises OSError."""
+    return b"SCOUTFS_FENCED_REQ_RID=" not in Path(f"/proc/{process.pid}/environ").read_bytes()
