@@ -35,6 +35,7 @@ from scoutfs.mount.host.credentials import known_caller
 from scoutfs.mount.session.inflight import InflightRequests, shown
 from scoutfs.mount.session.latencies import RequestLatencies
 from scoutfs.mount.session.syncing import commit_in_time
+from scoutfs.storage.device import DeviceError
 
 if TYPE_CHECKING:
     from scoutfs.mount.fastpath.requests import FastPath
@@ -49,7 +50,7 @@ TEXTS_MAX = 200
 
 
 class RequestErrors:
-    """Counts of failed requests: damage of the volume, and exceptions that no handler expects.
+    """Counts of failed requests: damage of the volume, errors of its devices, and exceptions that no handler expects.
 
     has_ended: returns True once all requests fail because the mount has ended for good, which is no damage
     """
@@ -58,6 +59,7 @@ class RequestErrors:
         self._log, self._has_ended = log, has_ended
         self._unexpected: Counter[str] = Counter()
         self._damage: Counter[str] = Counter()
+        self._device: Counter[str] = Counter()
 
     def unexpected(self, request: str, error: Exception) -> None:
         """Count an unexpected exception; log the first of its kind with the request."""
@@ -68,12 +70,16 @@ class RequestErrors:
             self._log(logging.ERROR, f"{request} failed with an internal error: {error!r}{where}")
 
     def damaged(self, request: str, error: ScoutfsError) -> None:
-        """Count damage that a request has found; log the first of its kind with the request."""
+        """Count damage that a request has found; log the first of its kind with the request.
+
+        An error of a device is counted apart: it may pass, and fsck cannot mend it.
+        """
         if self._has_ended():
             return
-        text = str(error) if str(error) in self._damage or len(self._damage) < TEXTS_MAX else "more"
-        self._damage[text] += 1
-        if self._damage[text] == 1:
+        counts = self._device if isinstance(error, DeviceError) else self._damage
+        text = str(error) if str(error) in counts or len(counts) < TEXTS_MAX else "more"
+        counts[text] += 1
+        if counts[text] == 1:
             self._log(logging.ERROR, f"{request} failed: {error}")
 
     @property
@@ -87,8 +93,9 @@ class RequestErrors:
         return self._damage.total()
 
     def text(self) -> str:
-        """Return the contents of the control file: a line for each kind of exception and of damage, with its count."""
+        """Return the contents of the control file: a line for each kind of failure, with its count."""
         lines = [*sorted(self._unexpected.items()), *((f"damage: {text}:", n) for text, n in self._damage.items())]
+        lines += [(f"device: {text}:", n) for text, n in self._device.items()]
         return "".join(f"{name} {count}\n" for name, count in lines)
 
 
