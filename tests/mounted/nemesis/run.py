@@ -175,6 +175,10 @@ class Nemesis:
         self.summary.counts["for all"] += target == ALL
         active = _Active(fault, numbers, time.time())
         self._active.append(active)
+        for nr, life in self._lives.items():
+            # the fault may keep a new mount from proving the death of the one before it
+            if not life.journal.appended_at and self._own_faults.covers(nr, active.since):
+                self._own_faults.begin(nr, active.since)
         for nr in numbers:
             if self._is_own(active):
                 self._own_faults.begin(nr, active.since)
