@@ -43,4 +43,6 @@ def go_on(hosts: Hosts, fault: str, role: str) -> None:
     directory = hosts.mounts[healthy].directory
     script = f"echo new >{directory}/new && sync {directory}/new && cat {directory}/file"
     assert hosts.clusters[healthy].run("sh", "-c", script, timeout=120).stdout == "synced"
-    assert set(hosts.fenced()) == {sick}
+    # after a commit just before the fault, a mount without storage may still release its locks
+    may_stay = (directory / "unsynced").exists()
+    assert set(hosts.fenced()) in ([{sick}, set()] if may_stay else [{sick}]), f"{fault} on a {role}"
