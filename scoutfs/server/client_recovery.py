@@ -8,7 +8,8 @@ from __future__ import annotations
 import errno
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import trio
@@ -130,6 +131,7 @@ class ClientRecovery:
         self._awaited = 0
         self._given_up: dict[int, FenceReason] = {}
         """Mounts that are refused until they are fenced."""
+        self._greeting: list[int] = []
 
     def restart_timers(self) -> None:
         """Calculate the next deadline again: clients have changed."""
@@ -148,6 +150,15 @@ class ClientRecovery:
             else:
                 self._log(logging.INFO, "all clients recovered")
         self._awaited = len(awaited)
+
+    @contextmanager
+    def greeting(self, rid: int) -> Iterator[None]:
+        """Stop the timeouts of a mount while its greeting waits for this server."""
+        self._greeting.append(rid)
+        try:
+            yield
+        finally:
+            self._greeting.remove(rid)
 
     def heard(self, rid: int) -> None:
         """Note a message of a mount."""
@@ -247,7 +258,8 @@ class ClientRecovery:
         for rid, wait in (*self._locks.waits(), *self._work_waits()):
             waits.setdefault(rid, []).append(wait)
         fenced = {view.rid for view in self._fences.pending() if view.fenced and not view.error}
-        rids = [rid for rid in (*clients.recorded, *clients.clients) if rid not in fenced]
+        exempt = fenced | (set(self._greeting) - clients.refused)
+        rids = [rid for rid in (*clients.recorded, *clients.clients) if rid not in exempt]
         self._signs = {rid: self._signs.get(rid) or _Signs(now) for rid in rids}
         self._given_up = {rid: reason for rid, reason in self._given_up.items() if rid in self._signs}
         states = {}

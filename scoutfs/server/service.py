@@ -225,7 +225,8 @@ class Service:
                 if newcomer.is_new:
                     await self._requests.record(newcomer.mount)
                 else:
-                    recorded = await self._requests.is_recorded(newcomer.mount.rid)
+                    with self._recovery.greeting(newcomer.mount.rid):
+                        recorded = await self._requests.is_recorded(newcomer.mount.rid)
             except ScoutfsError as error:
                 self._log(logging.ERROR, f"cannot record the mount at {connection.peer}: {error}")
                 connection.greet(greeting_response(frame.header, b"", NetError.from_errno(error.errno)))

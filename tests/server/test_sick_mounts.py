@@ -202,3 +202,26 @@ async def test_time_for_a_missing_mount_after_a_failover(
         await waiter.greet()
         await recover(waiter)
         assert await seconds_until_request(world) == about(seconds)
+
+
+async def test_time_in_which_a_greeting_waits_at_the_server_does_not_count(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = memory_volume()
+    async with serving(volume=volume) as world:
+        session = (await world.mounted(WAITER, OURS)).session
+    async with serving(volume=volume, term=TERM + 1) as world:
+        change = world.volume.change
+
+        async def slow_change(make):
+            await trio.sleep(60)
+            return await change(make)
+
+        monkeypatch.setattr(world.volume, "change", slow_change)
+        waiter = world.connect(WAITER, OURS, session)
+        with trio.move_on_after(59):
+            await waiter.greet()
+        assert world.fences.pending() == ()
+        await trio.sleep(10)
+        assert world.fences.pending() == ()
+        assert world.service.connected(WAITER)
