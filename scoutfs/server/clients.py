@@ -127,6 +127,8 @@ class Clients:
     own_rid: int | None = None
     roster: Callable[[], Roster] = Roster
     _farewells: dict[int, Farewell] = field(default_factory=dict)
+    _unheard: set[int] = field(default_factory=set)
+    """Mounts that renew a lease, and have sent nothing since the leader has asked to leave: their host may be off."""
     _last_since: float | None = None
     """Start of the time in which the last member waits to leave."""
 
@@ -243,6 +245,14 @@ class Clients:
     def farewell(self, rid: int, session: ServerSession, request: Request) -> None:
         """Add a FAREWELL; `leaving` returns it when the client may leave."""
         self._farewells[rid] = Farewell(rid, session, request)
+        if rid == self.own_rid:
+            self._unheard = {each.rid for each in self.clients.values() if GreetingFlag.LEASES in each.extensions}
+
+    def heard(self, rid: int) -> bool:
+        """Note a message of a mount; return True if `leaving` may have waited for it."""
+        was_awaited = rid in self._unheard
+        self._unheard.discard(rid)
+        return was_awaited
 
     def leaving(self, now: float, unrecovered: Collection[int] = ()) -> list[Farewell]:
         """Return the farewells to answer now, and remove those mounts (spec 02 §8.3).
@@ -343,7 +353,7 @@ class Clients:
         return [each.rid for each in connected if each.member and each.recorded and each.rid not in self._farewells]
 
     def _has_successor(self) -> bool:
-        return self.roster().without(self._farewells).can_elect(self._staying_members())
+        return self.roster().without(self._farewells).can_elect(set(self._staying_members()) - self._unheard)
 
     def _has_waited(self, now: float) -> bool:
         """Return True if the last member may leave other mounts without a server; never mounts of the original."""

@@ -209,6 +209,8 @@ class Service:
             self._locks.answered(self._rids[connection], received)
             if received.command is Command.LOCK_RECOVER:
                 self._clients_changed()
+        if self.clients.heard(self._rids[connection]):
+            self._let_leave()
         self._wake_all()
 
     async def _greeted(self, connection: Connection, frame: Frame) -> None:

@@ -378,6 +378,18 @@ def test_the_leader_leaves_when_the_members_that_stay_can_elect_another_one() ->
     assert [farewell.rid for farewell in clients.leaving(2000.0)] == [1]
 
 
+def test_the_leader_leaves_only_after_its_successors_have_shown_that_they_are_alive() -> None:
+    clients = handing_over(1, 2, 3)
+    for client in clients.clients.values():
+        client.extensions |= GreetingFlag.LEASES
+    assert leave(clients, 1) == []
+    assert clients.heard(2)
+    # the connection of a host that was just powered off still looks open
+    assert clients.leaving(2000.0) == []
+    assert clients.heard(3)
+    assert [farewell.rid for farewell in clients.leaving(2000.0)] == [1]
+
+
 @pytest.mark.parametrize(("flags", "left"), [(HAND_OVER, [1]), (NONE, [])])
 def test_the_last_member_waits_briefly_for_our_clients_and_always_for_others(
     flags: GreetingFlag, left: list[int]
