@@ -58,6 +58,7 @@ from scoutfs.mount.session.state import MountView
 from scoutfs.mount.session.volume_options import LiveVolumeOptions
 from scoutfs.mount.session.writable import COMMIT_INTERVAL, WritableVolume
 from scoutfs.network.connection import connect
+from scoutfs.storage.confirmations import is_confirmed
 
 _RESOURCE_ERRORS = SHORTAGES | {errno.EAGAIN}
 
@@ -290,6 +291,8 @@ class _MountProcess:
             client = OfflineClient(self._volume)
         else:
             client = connected = self._client(counters)
+            meta, config = self._volume.meta, self._volume.super.quorum_config
+            connected.is_confirmed_dead = partial(is_confirmed, meta, self._volume.fsid, config, self._rid)
             volume_options = LiveVolumeOptions(self._volume, connected.ask)
             health = ClusterHealth(connected, None if member is None else lambda: member.alive, self._lacks_fencing)
             if not self._options.read_only:

@@ -23,6 +23,7 @@ _DESCRIPTION = """\
 Confirm that lost mounts are dead, when fencing does not work.  The volume then goes on without them.
 
 Make sure first that their host is off, or cannot write to the devices: a mount that still writes destroys the volume.
+A healthy mount that is confirmed ends within 2 s, and loses its unsynced changes.
 
 MOUNT is the rid of a mount, or the address of a host for all of its mounts.  Without it, the command lists the mounts
 that the volumes record, and changes nothing.  The command works on any host that can write to the metadata device,

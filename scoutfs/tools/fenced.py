@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import errno
 import ipaddress
 import math
 import os
@@ -31,7 +32,10 @@ from scoutfs.host.background_log import never_blocking
 from scoutfs.host.paths import run_directory, walked_once
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.host.threads import NoThread, start_thread
+from scoutfs.storage import Device
+from scoutfs.storage.confirmations import confirm
 from scoutfs.tools.arguments import CommandParser
+from scoutfs.tools.offline import read_meta_super
 
 CONFIG_FILE = "/etc/scoutfs/scoutfs-fenced.conf"
 DELAY = 2.0
@@ -328,13 +332,27 @@ def _read(path: Path) -> str:
 
 
 def _write_result(path: Path) -> None:
-    # The request is gone if the mount was reclaimed or the server has stopped.
-    with contextlib.suppress(OSError):
+    try:
         fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
         try:
             os.write(fd, b"1\n")
         finally:
             os.close(fd)
+    except OSError as error:
+        # After other errors the request is gone: the mount was reclaimed, or the server has stopped.
+        if error.errno == errno.EROFS and path.name == "fenced":
+            _confirm(path.parent)
+
+
+def _confirm(request: Path) -> None:
+    """Report a fence on the metadata device: the kernel refuses all writes to a leader that is mounted with `ro`."""
+    try:
+        meta = (request.parent.parent / "mount_options" / "metadev_path").read_bytes().removesuffix(b"\n")
+        with Device.open(os.fsdecode(meta), writable=True) as device:
+            super_block = read_meta_super(device)
+            confirm(device, super_block.fsid, super_block.quorum_config, [int(request.name, 16)])
+    except (OSError, ValueError, ScoutfsError) as error:
+        _log_error(f"cannot report the fence of rid {request.name} to a read-only mount: {error}")
 
 
 def _is_valid(request: Request) -> bool:

@@ -70,3 +70,19 @@ def test_the_volume_goes_on_without_a_fence_daemon(make_hosts: Callable[..., Hos
     append(hosts, first)
     written = [first, members[0], second, first]
     assert (hosts.mounts[first].directory / "f").read_text().split() == list(map(str, written))
+
+
+@pytest.mark.slow
+def test_a_confirmation_ends_a_live_mount_and_a_read_only_leader_gets_its_fence(make_hosts: Callable[..., Hosts]):
+    hosts = make_hosts("h", 1, clients=3)
+    hosts.mount(0, "ro", "wait=60")
+    for nr in (1, 2, 3):
+        hosts.mount(nr, "wait=60")
+    # otherwise the confirmation would stand in for the fence at a later fault
+    hosts.clusters[1].run("scoutfs", "confirm-dead", hosts[3].address)
+    wait_until(lambda: "confirmed dead: all requests fail" in hosts.log_file(3).read_text(), "the end of the mount", 60)
+    append(hosts, 2)
+    hosts[2].power_off()
+    append(hosts, 1)
+    assert set(hosts.fenced()) == {2}
+    assert (hosts.mounts[1].directory / "f").read_text().split() == ["2", "1"]

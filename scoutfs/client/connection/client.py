@@ -57,6 +57,8 @@ PATIENCE = 1.0
 
 WATCH_INTERVAL = 1.0
 """Seconds between two checks for a server that has stopped responding."""
+CONFIRMATION_INTERVAL = 2.0
+"""Seconds between two checks for a confirmation of the death of this mount."""
 EXPLAIN_INTERVAL = 2.0
 """Seconds between two checks of the reason for which a farewell is pending."""
 
@@ -154,6 +156,8 @@ class Client:
 
     unchanging = False
     """False: other mounts may write to the volume."""
+    is_confirmed_dead: Callable[[], bool] | None = None
+    """Blocking check for a confirmation of the death of this mount (spec 02 §6.7); set it before `run`."""
 
     def __init__(
         self,
@@ -450,6 +454,8 @@ class Client:
             with self._life:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self.renewals.watch, self._check_fenced)
+                    if self.is_confirmed_dead is not None:
+                        nursery.start_soon(self._obey_confirmation, self.is_confirmed_dead)
                     await self._connect_until_left()
                     nursery.cancel_scope.cancel()
         finally:
@@ -485,6 +491,12 @@ class Client:
         """End the mount if a server has accepted it, and the volume does not record it any more."""
         if self._session.server_term and await self._offload(has_left, self._volume, self._rid) and not self._leaving:
             self.end("this mount was fenced")
+
+    async def _obey_confirmation(self, is_confirmed_dead: Callable[[], bool]) -> None:
+        """End the mount if it is confirmed dead by mistake: no server would fence it at a later fault."""
+        while not await self._offload(is_confirmed_dead):
+            await trio.sleep(CONFIRMATION_INTERVAL)
+        self.end("this mount was confirmed dead")
 
     def _conflict(self, token: trio.lowlevel.TrioToken, text: str) -> None:
         """End the mount after a reservation conflict; called in the thread of the I/O."""
