@@ -283,8 +283,10 @@ def test_constants_have_the_values_of_the_specification() -> None:
         "SRCH_PARENT": 0xB23A2A05,
         "ALLOC_LIST": 0x8A93AC83,
     }
-    assert [command.name for command in sorted(net.Command)] == COMMANDS.split()
-    assert [int(command) for command in net.Command] == list(range(20))
+    assert [command.name for command in sorted(net.Command) if command < 128] == COMMANDS.split()
+    extensions = {command.name: command.value for command in net.Command if command >= 128}
+    assert extensions == {"RENEW": 128, "PROVE_DEAD": 132, "GET_HEALTH": 133, "PROGRESS": 136}
+    assert [int(command) for command in net.Command if command < 128] == list(range(20))
 
 
 def test_zones_and_types_have_the_values_of_the_specification() -> None:
