@@ -49,7 +49,7 @@ QUIET_TIME = 2.0
 FENCE_RETRY_INTERVAL = 5.0
 """Seconds from the start of a fence request that fails to the next one, at least."""
 
-_RECOVERY = "recovery"
+_RECOVERY, _HAND_OVER = "recovery", "hand-over"
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,7 +255,8 @@ class ClientRecovery:
     def _states(self, now: float) -> dict[int, MountState]:
         clients, recovering = self._clients, self._locks.locks.recovering
         waits: dict[int, list[Hashable]] = {rid: [_RECOVERY] for rid in recovering}
-        for rid, wait in (*self._locks.waits(), *self._work_waits()):
+        successors = [(rid, _HAND_OVER) for rid in clients.silent_successors()]
+        for rid, wait in (*self._locks.waits(), *self._work_waits(), *successors):
             waits.setdefault(rid, []).append(wait)
         fenced = {view.rid for view in self._fences.pending() if view.fenced and not view.error}
         exempt = fenced | (set(self._greeting) - clients.refused)

@@ -247,6 +247,13 @@ class Clients:
         self._farewells[rid] = Farewell(rid, session, request)
         if rid == self.own_rid:
             self._unheard = {each.rid for each in self.clients.values() if GreetingFlag.LEASES in each.extensions}
+            self._unheard -= self._farewells.keys()
+        self._unheard.discard(rid)
+
+    def silent_successors(self) -> list[int]:
+        """Return the members whose sign of life the farewell of the leader waits for."""
+        unheard = (self.clients[rid] for rid in self._unheard & self.clients.keys())
+        return [each.rid for each in unheard if each.member] if self.own_rid in self._farewells else []
 
     def heard(self, rid: int) -> bool:
         """Note a message of a mount; return True if `leaving` may have waited for it."""

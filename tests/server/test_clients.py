@@ -386,6 +386,7 @@ def test_the_leader_leaves_only_after_its_successors_have_shown_that_they_are_al
     assert clients.heard(2)
     # the connection of a host that was just powered off still looks open
     assert clients.leaving(2000.0) == []
+    assert clients.silent_successors() == [3]
     assert clients.heard(3)
     assert [farewell.rid for farewell in clients.leaving(2000.0)] == [1]
 
