@@ -25,6 +25,7 @@ import trio
 from scoutfs.client.connection.renewals import Renewals
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import mount_table, mounted_at
+from scoutfs.host.paths import mount_name
 from scoutfs.metadata.free_space import Statfs as StoredStatfs
 from scoutfs.metadata.free_space import read_statfs
 from scoutfs.mount.control import tree as control
@@ -40,6 +41,7 @@ from scoutfs.mount.host.signals import has_pending_signal
 from scoutfs.mount.readonly.files import ReadOnlyFiles
 from scoutfs.mount.readonly.volume_reader import RootsSource, VolumeReader
 from scoutfs.mount.session.control_dentry import ControlDentry
+from scoutfs.mount.session.detached_fences import serve_detached_fences
 from scoutfs.mount.session.device_key import keep_key
 from scoutfs.mount.session.dispatch import Operations, RequestErrors
 from scoutfs.mount.session.expiry import invalidate_without_lease
@@ -482,6 +484,9 @@ class RunningMount:
         if not self._forced.is_set():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_cancel_on, self._forced, nursery.cancel_scope)
+                if self._member is not None:
+                    name = mount_name(self._view.volume.fsid, self._view.rid)
+                    nursery.start_soon(serve_detached_fences, self._member, name, self._log)
                 clean = await self._leave_cleanly()
                 nursery.cancel_scope.cancel()
         if self._forced.is_set() and not clean:

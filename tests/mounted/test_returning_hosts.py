@@ -86,3 +86,14 @@ def test_a_confirmation_ends_a_live_mount_and_a_read_only_leader_gets_its_fence(
     append(hosts, 1)
     assert set(hosts.fenced()) == {2}
     assert (hosts.mounts[1].directory / "f").read_text().split() == ["2", "1"]
+
+
+@pytest.mark.slow
+def test_a_leader_that_leaves_just_after_a_follower_was_lost_has_it_fenced_first(hosts: Hosts):
+    leader, lost, survivor = hosts.start()
+    append(hosts, lost)
+    hosts[lost].power_off()
+    hosts.mounts[leader].umount()
+    append(hosts, survivor)
+    assert set(hosts.fenced()) == {lost}
+    assert (hosts.mounts[survivor].directory / "f").read_text().split() == [str(lost), str(survivor)]
