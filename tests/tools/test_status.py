@@ -15,13 +15,15 @@ import pytest
 from scoutfs import cli
 from scoutfs.fencing.registration import Registration
 from scoutfs.format.message import MessageType
+from scoutfs.format.quorum import Event
 from scoutfs.quorum.status import Exchange, QuorumStatus, Role
 from scoutfs.tools.quorum.live import FenceRequest, MountView
 from scoutfs.tools.status.mounts import MountState
 from scoutfs.tools.status.output import plugin_line, text
 from scoutfs.tools.status.report import Severity, Thresholds, judge
-from scoutfs.tools.status.volume import read_volume
+from scoutfs.tools.status.volume import VolumeState, read_volume
 from tests import kernel_images
+from tests.quorum.test_overview import ADDRESSES, seen
 from tests.tools.control_directories import LEADER, add_fence, recreate
 
 Status = Callable[..., tuple[int, Any]]
@@ -303,3 +305,16 @@ def test_what_mounts_know_beyond_the_device(busy: Path, mount: MountState, sever
     assert f"{3 - len(missing)} of 3 slots" in text(report)
     assert report.leader is not None
     assert report.leader.is_confirmed == (not mount.waiting)
+
+
+def test_a_leader_that_waits_for_its_fence_is_no_member() -> None:
+    view = seen(
+        {
+            0: [(Event.BEGIN, 0xA, 0), (Event.ELECT, 0xA, 1), (Event.FENCE, 0xA, 1)],
+            1: [(Event.BEGIN, 0xB, 0), (Event.ELECT, 0xB, 2)],
+        },
+        {slot: ADDRESSES[slot] for slot in (0, 1)},
+    )
+    report = judge(view.fsid, VolumeState("meta", view, frozenset(), None), (), Thresholds())
+    assert [bool(slot.missing) for slot in report.slots] == [True, False]
+    assert not any("mount more slots" in problem.text for problem in report.problems)

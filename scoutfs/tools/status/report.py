@@ -219,6 +219,8 @@ def _missing(volume: VolumeState, view: SlotView) -> str:
         return "its mount was fenced"
     if not view.agent_may_run:
         return "it was unmounted"
+    if any(lost.rid == view.rid for lost in volume.quorum.to_fence):
+        return "its mount has lost the leadership without stopping, and has to be fenced"
     server = volume.quorum.server
     follows = server is None or server.slot == view.slot or volume.trees is None or view.rid in volume.trees.clients
     return "" if follows else "its mount has no connection to the leader"
@@ -233,13 +235,18 @@ def _problems_of_the_quorum(
     if not volume.quorum.members and leader is None:
         yield Problem(Severity.DOWN, "the volume is not mounted: no quorum slot has a member")
         return
+    are_mounted = all(
+        view.agent_may_run and view.state is not SlotState.FENCED and view.rid not in volume.dead
+        for view in volume.quorum.slots
+    )
+    remedy = "check their hosts, the network and the storage" if are_mounted else "mount more slots"
     if leader is None:
         why = "an election should end within seconds"
         if present < needed:
-            why = f"{present} of {len(slots)} slots have members, and {needed} can elect a leader: mount more slots"
+            why = f"{present} of {len(slots)} slots have members, and {needed} can elect a leader: {remedy}"
         yield Problem(Severity.DOWN, f"no mount leads: {why}")
     elif present < needed:
-        text = f"{present} of {len(slots)} slots have members, too few to elect another leader: mount more slots"
+        text = f"{present} of {len(slots)} slots have members, too few to elect another leader: {remedy}"
         yield Problem(Severity.DEGRADED, text)
     for slot, view in zip(slots, volume.quorum.slots, strict=True):
         # the problems of the quorum name unreadable blocks, with the consequences
