@@ -54,7 +54,7 @@ class _Probe:
     locks_inode: it brings the size with a SETATTR, after the end of all earlier writes
     size, doubts: those of the `CachedInode` at the last reply to the probe; no size before the first
     is_applied: the kernel has received a reply that it cannot ignore
-    is_confirmed: another probe has confirmed its size
+    is_confirmed: another probe has confirmed its size, and no write or truncate has followed
     has_ended: its name is not resolved any more
     """
 
@@ -107,6 +107,7 @@ class FileSizeCoherency:
         found_at: position in the file, which differs for an append with a stale size
         """
         found = self._known(ino)
+        self._changed_by_kernel(ino)
         found.expect_size(old_size)
         if found_at != offset:
             found.size = found_at + length
@@ -118,10 +119,16 @@ class FileSizeCoherency:
         """Record a truncate, immediately after its operation: the kernel keeps its size until it is finished."""
         found = self._known(ino)
         file = found.contents()
+        self._changed_by_kernel(ino)
         found.expect_size(old_size)
         had_old_size = found.doubts in (0, file.own_doubts)
         found.expect_size(size)
         file.write_end, file.own_doubts = 0, found.doubts if had_old_size else 0
+
+    def _changed_by_kernel(self, ino: int) -> None:
+        """Record that the kernel's size is not that of a running probe any more: it may exceed the file's."""
+        for probe in list(self._probes.values()):
+            probe.is_confirmed &= probe.inode.ino != ino
 
     def growing(self, ino: int) -> None:
         """Keep the present size in replies until the pages are invalidated: the last cached one ends in zeros.
@@ -201,9 +208,13 @@ class FileSizeCoherency:
             for probe in list(self._probes.values())
         )
 
-    async def wait_until_applied(self, ino: int) -> None:
-        """Wait until no probe `is_applying`, for a write that holds the inode lock: earlier writes have ended."""
+    def earlier_writes_ended(self, ino: int) -> None:
+        """Record that the kernel has processed the end of all earlier writes: a later one holds the inode lock."""
         self._known(ino).contents().write_end = 0
+
+    async def wait_until_applied(self, ino: int) -> None:
+        """Wait until no probe `is_applying`, for a write that holds the inode lock."""
+        self.earlier_writes_ended(ino)
         while self.is_applying(ino):
             await trio.sleep(PROBE_INTERVAL)
 

@@ -19,10 +19,13 @@ from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extent_map import KnownExtents, Piece, read_map
 from scoutfs.files.data.writing import write
 from scoutfs.files.errors import NotPermitted, OfflineError, TruncatePending
-from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode
+from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode, read_inode
 from scoutfs.files.items import Items, fs_key
+from scoutfs.files.store import inode_request
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.keys import FsType
+from scoutfs.format.payloads import LockMode
+from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.binding import KNOWS_PAGES
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
@@ -193,6 +196,8 @@ class ReadWriteOpenFile:
 
     async def _write_direct(self, offset: int, data: Buffer, *, appends: bool) -> int:
         cache, this = self._runner.cache, object()
+        if appends:
+            await self._shrink_before_append(offset)
         try:
             done = await self._write(self._runner.client, offset, data, past=this, appends=appends)
         except BaseException:
@@ -205,6 +210,20 @@ class ReadWriteOpenFile:
                 await cache.pages.drop(self.ino)
         await cache.pages.invalidate_older_pages(self.ino, this)
         return done
+
+    async def _shrink_before_append(self, offset: int) -> None:
+        """Give the kernel the size of a file that has become shorter than the stale `offset` of an append.
+
+        Pending READs behind the end are then answered before the write.  Otherwise its end would block on their pages,
+        and would restore the stale size just when their readers continue with pages that a probe has cleared.
+        """
+        client, sizes = self._runner.client, self._runner.cache.sizes
+        async with client.locked(inode_request(self.ino // LOCK_GROUP, LockMode.WRITE)) as held:
+            inode = await held.ask(read_inode, self.ino, client.fmt_vers)
+            if inode is not None and inode.size < offset:
+                sizes.earlier_writes_ended(self.ino)
+                if not sizes.is_confirmed(inode):
+                    await sizes.confirm(inode)
 
     async def _write_pages(self, offset: int, data: Buffer, *, pages: bool, appends: bool) -> int:
         cache = self._runner.cache

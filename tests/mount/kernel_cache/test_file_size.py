@@ -7,6 +7,7 @@ import os
 import threading
 from collections.abc import Callable
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -34,6 +35,7 @@ class Kernel(Notifications):
         self.mounted = Mounted(self)
         self.ino = self.handle = 0
         self.on_invalidation: Callable[[], None] = lambda: None
+        self.blocks_next_probe: threading.Event | None = None
 
     def _probe(self, name: bytes, locks_inode: bool, end: Callable[[], None]) -> int:
         self.probes.append(locks_inode)
@@ -48,6 +50,9 @@ class Kernel(Notifications):
                     trio.from_thread.run(operations.setattr, self.ino, None, SimpleNamespace(**FIELDS), None, caller)
         except pyfuse3.FUSEError:
             pass
+        blocked, self.blocks_next_probe = self.blocks_next_probe, None
+        if blocked is not None:
+            blocked.wait(60)
         end()
         return self.size
 
@@ -144,7 +149,26 @@ async def test_an_append_behind_the_end_is_finished_before_the_size_counts(kerne
     handle = (await operations.open(kernel.ino, os.O_WRONLY | os.O_APPEND, CALLER)).fh
     await kernel.change_elsewhere(0)
     await operations.write(handle, 10_000, b"log")
+    # pending reads behind the end were answered first: the end of the write would block on their pages
+    assert (kernel.size, any(kernel.probes)) == (0, False)
+    kernel.size, kernel.probes = 10_003, []
     assert (await kernel.read(), kernel.size, kernel.probes[0]) == (3, 3, True)
+
+
+async def test_a_blocked_probe_does_not_vouch_for_the_size_after_a_write(kernel: Kernel):
+    operations, released = kernel.mounted.operations, threading.Event()
+    handle = (await operations.open(kernel.ino, os.O_RDWR, CALLER)).fh
+    await kernel.change_elsewhere(5000)
+    kernel.blocks_next_probe = released
+    try:
+        await operations.getattr(kernel.ino, CALLER)
+        grown: Any = SimpleNamespace(ino=kernel.ino, size=8000)
+        assert kernel.mounted.cache.sizes.is_overtaken(grown)
+        # the kernel has 20,000 bytes afterwards, and would show zeros behind the end of a file of 8,000
+        await operations.write(handle, 19_999, b"x")
+        assert not kernel.mounted.cache.sizes.is_overtaken(grown)
+    finally:
+        released.set()
 
 
 async def test_no_reply_has_the_size_of_an_append_while_the_old_last_page_is_cached(kernel: Kernel):
