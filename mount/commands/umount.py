@@ -35,10 +35,9 @@ PROGRAM = "umount.scoutfs"
 USAGE = """\
 usage: umount.scoutfs [-flnrv] DIRECTORY...
 
-Unmounts ScoutFS volumes, and returns when the mounts have left their clusters.  Members leave in any order; mounts
-without a quorum slot need a member to leave.  A mount that has to wait prints the reason.  If the command is
-interrupted, the mount processes continue in the background; run the same command again to wait for them, or with -f to
-end them.
+Unmounts ScoutFS volumes, and returns when the mounts have left their clusters.  Mounts leave in any order, but need a
+member to commit their changes.  A mount that has to wait prints the reason.  If the command is interrupted, the mount
+processes continue in the background; run the same command again to wait for them, or with -f to end them.
 
   -f, --force      end the mount immediately; it writes nothing further, and the cluster has to fence it
   -l, --lazy       detach the directory immediately; the mount leaves when it is no longer in use

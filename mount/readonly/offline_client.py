@@ -18,6 +18,7 @@ class OfflineClient:
 
     unchanging = True
     connected = True
+    stays_recorded = False
     server = renewals = None
     waiting_since = None
     unreached_since = None

@@ -120,6 +120,8 @@ def all_together(make: MakeHosts) -> None:
 def test_mounts_that_have_to_wait_before_they_leave(make_hosts: MakeHosts):
     cases = (
         a_client_outlasts_the_last_member,
+        a_client_with_changes_waits_for_a_member,
+        members_do_not_wait_for_a_dead_client,
         an_interrupted_umount_goes_on_in_the_background,
         the_leader_is_dead,
         it_is_asked_again_and_forced,
@@ -130,7 +132,23 @@ def test_mounts_that_have_to_wait_before_they_leave(make_hosts: MakeHosts):
 def a_client_outlasts_the_last_member(make: MakeHosts) -> None:
     hosts, leader, _, (client,) = started(make, 1, 1, patience=2)
     (client.directory / "file").write_text("contents")
+    rid = client.rid
     Umount(leader).leaves()
+    wait_until(lambda: "the lease has run out" in client.log(), "the end of the lease")
+    Umount(client).leaves()
+    # no daemon runs: the confirmation of the client takes the place of its fence
+    again = hosts.mount(0, "wait=20")
+    assert (again.directory / "file").read_text() == "contents"
+    assert f"fenced rid {rid}: its death is confirmed" in again.log()
+    again.umount()
+    hosts.clusters[0].assert_all_have_left(hosts.volume)
+
+
+def a_client_with_changes_waits_for_a_member(make: MakeHosts) -> None:
+    hosts, leader, _, (client,) = started(make, 1, 1, patience=2)
+    with hosts.clusters[1].read_only(hosts.volumes[1].device):
+        (client.directory / "file").write_text("contents")
+        Umount(leader).leaves()
     held = Umount(client)
     held.held_back()
     again = hosts.mount(0, "wait=20")
@@ -138,6 +156,17 @@ def a_client_outlasts_the_last_member(make: MakeHosts) -> None:
     assert (again.directory / "file").read_text() == "contents"
     again.umount()
     assert_nothing_is_left(hosts)
+
+
+def members_do_not_wait_for_a_dead_client(make: MakeHosts) -> None:
+    """No server after the first one can recover the locks, so none opens a transaction."""
+    hosts, leader, followers, (client,) = started(make, 3, 1, patience=2)
+    for mount in (client, *followers):
+        (mount.directory / mount.rid).write_text("contents")
+    hosts[3].power_off()
+    for member in (leader, *followers):
+        Umount(member).leaves()
+    assert not any(block.agent_may_run or block.leader for block in hosts.volume.quorum_blocks().values())
 
 
 def an_interrupted_umount_goes_on_in_the_background(make: MakeHosts) -> None:

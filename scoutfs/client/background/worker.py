@@ -32,6 +32,8 @@ RETRY_SHARE = 10
 """These checks take at most this fraction of the time."""
 LAST_DELETIONS = 5.0
 """Seconds for which the deletion of unlinked inodes may delay an unmount."""
+LAST_DELETIONS_STALL = 2.0
+"""The same without progress: a deletion needs the answer of every mount, also of a lost one."""
 ORPHAN_SCAN_DEFAULT_MS = 10_000
 """Milliseconds between two orphan scans, randomized by 20 %."""
 
@@ -64,7 +66,7 @@ class Background:
         """
         with trio.move_on_after(LAST_DELETIONS):
             if self._files.client.connected:
-                await self._delete_unused()
+                await self.finish_deletions(LAST_DELETIONS_STALL)
         self._scope.cancel()
         if self._ended is not None:
             await self._ended.wait()

@@ -46,6 +46,7 @@ from scoutfs.network.framing import Frame, Side
 from scoutfs.network.session import ClientSession, Request, Response
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.leader_check import LeaderCheck
+from scoutfs.storage.confirmations import confirm
 from scoutfs.storage.lease import Clock, Lease, boot_time
 from scoutfs.storage.volume import Volume
 
@@ -202,6 +203,9 @@ class Client:
         self._waiting_for = "the first lookup is pending"
         self._logged_waiting = False
         self._unreached_since: float | None = None
+        self.is_deserted = False
+        """True while the quorum blocks show that no member is mounted."""
+        self._stays_recorded = False
         self._leaving = False
         self._left = trio.Event()
         self._abandoned = False
@@ -258,6 +262,11 @@ class Client:
         """Start of the time in which the leader is unreachable, in seconds of trio's clock, or None."""
         return self._unreached_since
 
+    @property
+    def stays_recorded(self) -> bool:
+        """True if `farewell` has returned because no member is mounted; the next server has to reclaim the mount."""
+        return self._stays_recorded
+
     def leased(self, volume: Volume) -> Volume:
         """Return a volume with its I/O under the lease of this mount."""
         return volume.under(self.lease)
@@ -283,7 +292,7 @@ class Client:
             await self._usable.wait()
 
     async def farewell(self, hold_back: Callable[[str], None]) -> None:
-        """Send a farewell and wait, without a time limit, until the server releases the mount.
+        """Send a farewell and wait, without a time limit, until the server releases the mount or no member is left.
 
         hold_back: called with the reason for a delay and what to do about it, again whenever the reason changes
         """
@@ -469,6 +478,21 @@ class Client:
                 self._left.set()
                 return
             delay = 0.0 if await self._connect_and_serve() else RETRY_DELAY
+            if self._leaving and self.is_deserted and not await self._offload(has_left, self._volume, self._rid):
+                await self._leave_unheard()
+                return
+
+    async def _leave_unheard(self) -> None:
+        """Leave without a server, and confirm the end of this mount so that the next one does not fence its host."""
+        text = "no member is mounted: leaving without a farewell, all changes are committed"
+        volume = self._volume
+        try:
+            await self._offload(confirm, volume.meta, volume.fsid, volume.super.quorum_config, [self._rid])
+        except ScoutfsError as error:
+            text += f"; the next leader fences this host unless it mounts again: {error}"
+        self._log(logging.WARNING, text)
+        self._stays_recorded = True
+        self._left.set()
 
     async def _renew(self) -> None:
         """Renew the lease for the time of one connection."""
@@ -508,6 +532,7 @@ class Client:
     async def _connect_and_serve(self) -> bool:
         """Run one connection from discovery to its end; return True to reconnect without a delay."""
         quorum = await self._read_quorum()
+        self.is_deserted = isinstance(quorum, Quorum) and not (self._member or find(quorum) or quorum.mounted_slots(0))
         if isinstance(quorum, ScoutfsError) or (server := find(quorum)) is None:
             self._unreached_since = None
             self._wait_for(no_leader_text(quorum))

@@ -114,6 +114,7 @@ class Transactions:
         self._own_log = OwnLog()
         self._scope = trio.CancelScope()
         self._committing = self._is_writing = False
+        self._is_empty_commit_waiting = False
         self._ending = False
         """True after the last commit."""
         self._open_failed = False
@@ -147,6 +148,11 @@ class Transactions:
         if self.current is None:
             return None
         return 0 if self.current.low else self.current.space.writable_blocks
+
+    @property
+    def only_waits(self) -> bool:
+        """True while all changes are committed, and the next step needs a server."""
+        return self._is_empty_commit_waiting or not (self.is_open or self._committing)
 
     def failing_for(self) -> float:
         """Return the seconds for which this mount has failed to write its commit; 0 if it only waits, or is slow."""
@@ -184,8 +190,7 @@ class Transactions:
     async def sync(self) -> None:
         """Commit as `commit` does, but return immediately if there are no changes."""
         self._check()
-        unchanged = self.current is not None and self.data.is_stable and not self.current.has_changes(self._cache)
-        if not (self.is_open and unchanged):
+        if not (self.only_waits or (self.is_open and self._is_unchanged())):
             await self.commit()
 
     async def end(self) -> None:
@@ -200,6 +205,10 @@ class Transactions:
             self._check()
             await self._opened.wait()
         self._check()
+        self.stop()
+
+    def stop(self) -> None:
+        """End `run`; call this only after the last commit, or if `only_waits`."""
         self._scope.cancel()
 
     async def run(self) -> None:
@@ -224,6 +233,9 @@ class Transactions:
         if self._failure is not None:
             raise ScoutfsError(f"the volume cannot be changed any more: {self._failure}", errno.EIO) from self._failure
 
+    def _is_unchanged(self) -> bool:
+        return self.current is not None and self.data.is_stable and not self.current.has_changes(self._cache)
+
     def _wake_committers(self) -> None:
         done, self._done = self._done, trio.Event()
         done.set()
@@ -238,7 +250,9 @@ class Transactions:
             self._opened = trio.Event()
             self._wanted = trio.Event()  # this commit serves all requests up to now
         self._begin_step(f"commit of transaction {transaction.seq} waits for a server")
+        self._is_empty_commit_waiting = self._is_unchanged()
         await self._server.wait_usable()
+        self._is_empty_commit_waiting = False
         await self._retry("commit", partial(self._commit_once, transaction))
         async with self._mutex.lock():
             self._cache.committed(transaction.log, transaction.revived)
