@@ -220,7 +220,9 @@ class RunningMount:
         self._writing, self._listening, self._on_detached = writing, listening, on_detached
         self._ioctl_socket = ioctl_socket
         self._log = view.log
-        self._watchers = Watchers(view.pids, lambda: self._end_as(Departure.FORCED), self._report_use)
+        self._watchers = Watchers(
+            lambda: view.pids().values(), lambda: self._end_as(Departure.FORCED), self._report_use
+        )
         self._departure: Departure | None = None
         self._ending, self._forced, self._session_over = trio.Event(), trio.Event(), trio.Event()
         self._serves_kernel = trio.Event()

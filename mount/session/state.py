@@ -41,6 +41,8 @@ class MemberProcess(Member, Protocol):
     @property
     def pid(self) -> int: ...
     @property
+    def supervisor(self) -> int: ...
+    @property
     def alive(self) -> bool: ...
     @property
     def left(self) -> str | None: ...
@@ -112,13 +114,16 @@ class MountView:
                 counted[name] = counted.get(name, 0) + value
         return counted
 
-    def pids(self) -> list[int]:
-        """Return the pids of the mount."""
-        return [os.getpid(), *([self.member.pid] if self.member is not None and self.member.alive else [])]
+    def pids(self) -> dict[str, int]:
+        """Return the running processes of the mount by their roles."""
+        pids, member = {"mount": os.getpid()}, self.member
+        if member is not None:
+            pids |= {"member": member.pid if member.alive else 0, "supervisor": member.supervisor}
+        return {role: pid for role, pid in pids.items() if pid}
 
     def pids_text(self) -> str:
-        """Return a line for each process: `mount PID`, and for a member `member PID`."""
-        return "".join(f"{role} {pid}\n" for role, pid in zip(("mount", "member"), self.pids(), strict=False))
+        """Return a line for each process: `mount PID`, and for a member `member PID` and `supervisor PID`."""
+        return "".join(f"{role} {pid}\n" for role, pid in self.pids().items())
 
     def connection_text(self) -> str:
         """Return two lines: `server ADDRESS:PORT` or `server none`, and `term TERM`."""

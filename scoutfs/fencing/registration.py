@@ -253,12 +253,10 @@ class Registration:
         """Return the descriptor that holds the lock."""
         return self._fd
 
-    def add_process(self, pid: int) -> None:
-        """Record another process of this mount, which has inherited the descriptor.  Raises OSError."""
-        process = Process.of(pid)
-        if process is None or process in self.record.processes:
-            return
-        self.record = replace(self.record, processes=(*self.record.processes, process))
+    def set_children(self, *pids: int) -> None:
+        """Record the other processes of this mount, which have inherited the descriptor.  Raises OSError."""
+        children = filter(None, map(Process.of, pids))
+        self.record = replace(self.record, processes=(*self.record.processes[:1], *children))
         os.pwrite(self._fd, self.record.build(), 0)
 
     def release(self, *, clean: bool) -> None:

@@ -12,6 +12,7 @@ import socket
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import trio
@@ -33,7 +34,8 @@ from scoutfs.member.link import (
     decode_status,
     receive,
 )
-from scoutfs.member.process import MemberOptions, ServerFactory, report_defect, run_in_child, server_thread
+from scoutfs.member.process import MemberOptions, ServerFactory, run_member, server_thread
+from scoutfs.member.supervisor import END_SIGNAL, supervise
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.quorum.status import QuorumStatus, Role, format_status
 from scoutfs.storage.volume import Volume
@@ -55,7 +57,7 @@ def spawn_member(
     make_server: ServerFactory = server_thread,
     timeout: float = START_TIMEOUT,
 ) -> MemberHandle:
-    """Fork the member of `slot`; returns once its agent takes part in the quorum.  Raises ScoutfsError with the reason.
+    """Start the member of `slot`; returns once its agent takes part in the quorum.  Raises ScoutfsError.
 
     Call this before the process has other threads or an event loop.
 
@@ -76,22 +78,16 @@ def spawn_member(
         text = f"cannot start the member process: {error.strerror}"
         raise ScoutfsError(text, error.errno or errno.EAGAIN) from error
     if pid == 0:
-        code = 1
         try:
             registrations = None if registration is None else registration.path.parent
-            run_in_child(child_end, parent, keep, volume, config, slot, rid, options, make_server, registrations)
-            code = 0
-        except BaseException as defect:  # noqa: BLE001 - the child must never return into the frames of its parent
-            report_defect(child_end, defect)
+            run = partial(run_member, child_end, volume, config, slot, rid, options, make_server, registrations)
+            supervise(child_end, parent, keep, run)
         finally:
-            os._exit(code)
+            os._exit(0)
     gc.unfreeze()
     child_end.close()
-    handle = MemberHandle(pid, our_end)
+    handle = MemberHandle(pid, our_end, registration)
     try:
-        if registration is not None:
-            with contextlib.suppress(OSError):
-                registration.add_process(pid)
         handle.wait_for_start(timeout)
     except BaseException:
         handle.reap()
@@ -100,25 +96,27 @@ def spawn_member(
 
 
 class MemberHandle:
-    """Running member process.
+    """Running member, whose process the supervisor starts again after an unexpected end.
 
     `status`, `counters`, `fences` and `server` hold the values that the member reported last.  `on_change` is called
     after each change, in the event loop of `run`.
 
-    pid: process id of the member
+    supervisor: process id of the supervisor; `pid` is that of the last member process
     sock: our end of the link
+    registration: gets each new process
     """
 
-    def __init__(self, pid: int, sock: socket.socket) -> None:
-        self.pid = pid
-        self.alive = True
+    def __init__(self, supervisor: int, sock: socket.socket, registration: Registration | None = None) -> None:
+        self.supervisor, self.pid = supervisor, 0
+        self.alive = False
         self.left: str | None = None
         self.counters: dict[str, int] = {}
         self.fences: tuple[FenceView, ...] = ()
         self.server: dict[str, Any] = {}
         self.on_change: Callable[[], None] = lambda: None
-        self._sock = sock
-        self._pidfd = linux.pidfd_open(pid)
+        self._sock, self._registration = sock, registration
+        self._pidfd = linux.pidfd_open(supervisor)
+        self._options: dict[str, int] = {}
         self._decoder = Decoder()
         self._early_lines: list[tuple[int, str]] = []
         self._outbox = Outbox()
@@ -127,7 +125,7 @@ class MemberHandle:
         self._has_left = False
         self._process_ended = trio.Event()
         self._log: Log = lambda level, text: self._early_lines.append((level, text))
-        self._started = False
+        self._failure = ""
 
     # -- state -------------------------------------------------------------------------------------------------------
 
@@ -152,6 +150,7 @@ class MemberHandle:
 
     def set_option(self, name: str, value: int) -> None:
         """Send the new value of a mount option."""
+        self._options[name] = value
         self._outbox.append("option", [name, value])
 
     def answer_fence(self, rid: int, answer: Answer) -> None:
@@ -174,17 +173,16 @@ class MemberHandle:
         await self._process_ended.wait()
 
     def kill(self) -> None:
-        """Kill the member for a forced unmount: it sends no datagram and writes nothing from now on."""
+        """Kill the member for a forced unmount: it sends no further datagram, and writes nothing."""
         self._leaving = True
-        with contextlib.suppress(OSError):
-            linux.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+        self._end_processes()
 
     # -- the link ----------------------------------------------------------------------------------------------------
 
     def wait_for_start(self, timeout: float) -> None:
         """Block until the member takes part in the quorum; raises ScoutfsError on failure or after `timeout` s."""
         deadline = time.monotonic() + timeout
-        while not self._started:
+        while not self.alive:
             self._sock.settimeout(max(0.0, deadline - time.monotonic()) or 1e-6)
             try:
                 data = self._sock.recv(65536)
@@ -197,7 +195,9 @@ class MemberHandle:
                 raise ScoutfsError("the member process ended during its start", errno.EIO)
             for entry in self._decoder.feed(data):
                 self._take(entry)
-            if self._has_left:
+                if self.left is not None and not self.pid:
+                    raise ScoutfsError("the member process ended during its start", errno.EIO)
+            if self.left is not None:
                 raise ScoutfsError(f"the member process failed: {self.left}", errno.EIO)
 
     async def run(self, log: Log, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -222,7 +222,7 @@ class MemberHandle:
     def reap(self) -> None:
         """Kill the process and wait for its end; for a member that `run` does not supervise."""
         self.kill()
-        os.waitpid(self.pid, 0)
+        os.waitpid(self.supervisor, 0)
         self.alive = False
         os.close(self._pidfd)
         self._sock.close()
@@ -246,8 +246,13 @@ class MemberHandle:
                 break
         # the mount cannot supervise a member without a link
         if not self._has_left:
+            self._end_processes()
+
+    def _end_processes(self) -> None:
+        if not self._process_ended.is_set():
             with contextlib.suppress(OSError):
-                linux.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+                linux.pidfd_send_signal(self._pidfd, END_SIGNAL)
+                linux.pidfd_send_signal(self._pidfd, signal.SIGCONT)
 
     def _take(self, entry: Entry) -> None:
         match entry:
@@ -263,39 +268,51 @@ class MemberHandle:
                 level, text = decode_pair(payload, int, str)
                 self._log(level, text)
                 return
-            case Entry("started", None):
-                self._started = True
+            case Entry("started", int(pid)):
+                self._started(pid)
+            case Entry("died", str(reason)):
+                self._died(self._failure or reason)
+                self._failure = ""
             case Entry("failed", payload):
                 code, text = decode_pair(payload, int, str)
-                raise ScoutfsError(text, code)
+                if not self.pid:
+                    raise ScoutfsError(text, code)
+                self._failure = text
+                self._died(text)
             case Entry("left", None | str() as reason):
                 self._has_left, self.left = True, reason
             case _:
                 raise LinkError(f"unknown entry of kind {entry.kind!r}")
         self.on_change()
 
+    def _started(self, pid: int) -> None:
+        if self.pid:
+            self._log(logging.INFO, f"the member has started again, as process {pid}")
+        self.pid, self.alive, self.left = pid, True, None
+        for name, value in self._options.items():
+            self.set_option(name, value)
+        if self._registration is not None:
+            with contextlib.suppress(OSError):
+                self._registration.set_children(pid, self.supervisor)
+
+    def _died(self, reason: str) -> None:
+        """Note the end of a member process, or the failure of its start; each reason is logged once."""
+        if self._leaving:
+            self._end_processes()
+        elif self.pid and reason != self.left:
+            self._log(logging.ERROR, f"member process {self.pid} ended unexpectedly ({reason}): starting it again")
+        self.alive, self.left, self.fences, self.server = False, reason, (), {}
+        self._status, self.counters = self.status, {}
+
     def _ended(self) -> None:
-        """Reap the ended process, and log its end if it was not requested."""
-        _, status = os.waitpid(self.pid, 0)
+        """Reap the supervisor, and log its end if that was not requested."""
+        os.waitpid(self.supervisor, 0)
         os.close(self._pidfd)
-        self.alive = False
-        self.fences = ()
+        self.alive, self.supervisor, self.fences = False, 0, ()
         if not self._has_left:
-            code = os.waitstatus_to_exitcode(status)
-            self.left = f"killed by signal {-code}" if code < 0 else f"exited with status {code}"
+            self.left = self.left or "killed with its supervisor"
             if not self._leaving:
-                self._log(
-                    logging.ERROR, f"member process {self.pid} ended unexpectedly ({self.left}): {self._consequence}"
-                )
+                text = "this mount no longer takes part in quorum, and is fenced if it has led; mount it again"
+                self._log(logging.ERROR, f"the supervisor of the member process has ended: {text}")
         self._process_ended.set()
         self.on_change()
-
-    @property
-    def _consequence(self) -> str:
-        """Explanation of what the unexpected end means for this mount."""
-        if self._status is not None and self._status.server_start_term:
-            return (
-                "it was the leader and did not record the end of its server. This mount continues as a client until "
-                "the next leader fences it; then mount it again"
-            )
-        return "this mount continues as a client and no longer takes part in quorum; remount it to restore that"

@@ -2,7 +2,7 @@
 
 | kind from the member | payload |
 |---|---|
-| `started` | none |
+| `started` | pid |
 | `failed` | errno and text |
 | `status` | `QuorumStatus` |
 | `counters` | values that changed |
@@ -10,6 +10,7 @@
 | `server` | `ServerInfo` |
 | `log` | level and text |
 | `left` | reason, null after a requested leave |
+| `died`, from the supervisor | reason; another member process follows |
 
 | kind from the mount | payload |
 |---|---|

@@ -1,22 +1,21 @@
 """Member process: the agent in the main thread, the server in a thread of its own, the link to the mount.
 
-The process is a forked child of the mount and never outlives it.  When the link breaks or the parent dies, it ends
+The process is forked by the supervisor, and never outlives the mount.  When the link breaks or the parent dies, it ends
 immediately, without another datagram or write.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import gc
 import logging
 import os
-import signal
 import socket
 import sys
 import threading
 import time
-import traceback
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -29,7 +28,6 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
 from scoutfs.fencing.requests import FenceRequests, FenceView, LocalFencer
 from scoutfs.format.quorum import QuorumConfig
-from scoutfs.host import linux
 from scoutfs.host.background_log import LogStream
 from scoutfs.host.workers import WorkerPool
 from scoutfs.member.link import (
@@ -38,26 +36,21 @@ from scoutfs.member.link import (
     LinkError,
     Outbox,
     decode_pair,
-    encode,
     encode_fences,
     receive,
 )
+from scoutfs.member.supervisor import traceback_lines
 from scoutfs.quorum.agent import Agent, bind_socket
 from scoutfs.quorum.led_server import ServerStatus
-from scoutfs.quorum.roster import MemberWatch
+from scoutfs.quorum.roster import MemberWatch, may_resume
 from scoutfs.quorum.status import Exchange, QuorumStatus
 from scoutfs.server.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
+from scoutfs.server.takeover import read_all_blocks
 from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.volume import Volume
 
 if TYPE_CHECKING:
     from scoutfs.server.lifecycle import ServerInfo
-
-NAME = "scoutfs-member"
-"""Process name in ps and top."""
-
-NICE = -10
-"""A slow member gets its mount fenced, so the process has priority in scheduling."""
 
 RESERVE_THREADS = 4
 """Worker threads that always exist: for the quorum blocks, a commit, and two that may wait for a fenced process."""
@@ -65,18 +58,6 @@ RESERVE_THREADS = 4
 SERVER_INFO_INTERVAL = 1.0
 _FLUSH_TIMEOUT = 5.0
 _SWITCH_INTERVAL = 0.0001
-_TRACEBACK_LINES = 40
-_PR_SET_PDEATHSIG = 1
-_IGNORED_SIGNALS = (
-    signal.SIGINT,
-    signal.SIGTERM,
-    signal.SIGHUP,
-    signal.SIGQUIT,
-    signal.SIGTSTP,
-    signal.SIGTTIN,
-    signal.SIGTTOU,
-)
-"""Signals that a terminal or service manager sends to the whole process group; only the mount handles them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,10 +152,8 @@ class MonotonicClock(trio.abc.Clock):
         return deadline - time.monotonic()
 
 
-def run_in_child(
+def run_member(
     link: socket.socket,
-    parent: int,
-    keep: Iterable[int],
     volume: Volume,
     config: QuorumConfig,
     slot: int,
@@ -182,27 +161,20 @@ def run_in_child(
     options: MemberOptions,
     make_server: ServerFactory,
     registrations: Path | None,
-) -> None:
-    """Run the member process; returns when the process should exit.
+    is_restart: bool,
+) -> bool:
+    """Run the member process until it should exit; return True if it has left for good, False if its start has failed.
 
     link: our end of the socketpair
-    parent: pid of the mount
-    keep: descriptors to keep open besides `link` and the standard ones; an inherited one would outlive the mount
     registrations: directory in which the mounts of this host are registered, None for the default
+    is_restart: True if an earlier member process of this mount has ended
     """
-    _close_others({0, 1, 2, link.fileno(), *keep})
-    for number in _IGNORED_SIGNALS:
-        signal.signal(number, signal.SIG_IGN)
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    signal.signal(signal.SIGPIPE, signal.SIG_IGN)
-    signal.set_wakeup_fd(-1)
-    _end_with_parent(parent)
-    _set_priority()
     gc.enable()
     sys.setswitchinterval(_SWITCH_INTERVAL)
     member = _Member(volume, config, slot, rid, options, make_server, registrations)
     threading.excepthook = member.on_defect
-    trio.run(member.main, link, clock=MonotonicClock())
+    trio.run(member.main, link, is_restart, clock=MonotonicClock())
+    return member.has_left
 
 
 class _Member:
@@ -229,31 +201,35 @@ class _Member:
         self._server_changed = trio.Event()
         self._info_sent = -float("inf")
         self._agent: Agent
+        self.has_left = False
 
-    async def main(self, link: socket.socket) -> None:
+    async def main(self, link: socket.socket, is_restart: bool) -> None:
         link.setblocking(False)
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(link))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send, stream)
             try:
-                self._set_up()
+                if is_restart and not self._may_resume():
+                    self._log(logging.ERROR, "the member does not start again: this mount was fenced, or lost its slot")
+                    self._leave("it has lost its slot")
+                else:
+                    self._set_up(is_restart)
+                    await self._take_part(stream)
             except ScoutfsError as error:
                 self._outbox.append("failed", [error.errno, str(error)])
-            else:
-                async with trio.open_nursery() as inner:
-                    inner.start_soon(self._receive_requests, stream)
-                    await self._take_part()
-                    inner.cancel_scope.cancel()
             self._outbox.close()
             # do not wait for a mount that reads nothing
             nursery.cancel_scope.deadline = trio.current_time() + _FLUSH_TIMEOUT
 
     def on_defect(self, defect: threading.ExceptHookArgs) -> None:
         """Log the exception that ended the thread of the server."""
-        for line in _traceback(defect.exc_value):
+        for line in traceback_lines(defect.exc_value):
             self._log(logging.ERROR, line)
 
-    def _set_up(self) -> None:
+    def _may_resume(self) -> bool:
+        return may_resume(read_all_blocks(self._volume, self._config.slots), self._slot, self._rid)
+
+    def _set_up(self, is_restart: bool) -> None:
         # a stalled standard error must not delay heartbeats
         sys.stderr = LogStream(self._log)
         WorkerPool(RESERVE_THREADS, self._log).install()
@@ -273,6 +249,7 @@ class _Member:
             )
         )
         self._server.limits = self._options.limits
+        dead = frozenset() if self._fencer is None else self._fencer.dead_mounts()
         self._agent = Agent(
             self._volume,
             self._config,
@@ -284,27 +261,37 @@ class _Member:
             log=self._log,
             counters=self._counters,
             publish=self._publish,
-            dead=() if self._fencer is None else self._fencer.dead_mounts(),
+            # for the agent, a leader is dead when its server is: that of this mount has ended with its process
+            dead=dead | {self._rid} if is_restart else dead,
         )
         self._server.members = lambda: self._agent.watch
         self._server.on_fenced = self._agent.mount_fenced
 
-    async def _take_part(self) -> None:
-        """Run the agent until it has left or failed, then stop the server."""
+    async def _take_part(self, stream: trio.SocketStream) -> None:
+        """Run the agent until it has left or failed, then stop the server.  Raises ScoutfsError if it cannot begin."""
         results: list[str | None] = []
+        has_begun = False
 
         async def run_agent(task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
             results.append(await self._agent.run(task_status))
+            nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
             await nursery.start(run_agent)
-            if not results:
-                self._outbox.append("started")
+            if has_begun := not results:
+                self._outbox.append("started", os.getpid())
+                await self._receive_requests(stream)
+        if not has_begun:
+            raise ScoutfsError(f"the member process failed: {results[0]}", errno.EIO)
         if self._server.status is not ServerStatus.DOWN:
             self._server.stop()
         while self._server.status is not ServerStatus.DOWN:
             await self._server_changed.wait()
-        self._outbox.append("left", results[0])
+        self._leave(results[0])
+
+    def _leave(self, reason: str | None) -> None:
+        self.has_left = True
+        self._outbox.append("left", reason)
 
     # -- the link ----------------------------------------------------------------------------------------------------
 
@@ -398,42 +385,3 @@ class _Member:
 def _end_now() -> None:
     """Exit without sending or writing anything, in all threads: the mount is gone."""
     os._exit(1)
-
-
-def _close_others(keep: set[int]) -> None:
-    for name in os.listdir("/proc/self/fd"):
-        if int(name) not in keep:
-            with contextlib.suppress(OSError):
-                os.close(int(name))
-
-
-def _end_with_parent(parent: int) -> None:
-    """Let the kernel kill this process together with its parent; the end of the link is noticed only later."""
-    with contextlib.suppress(OSError):
-        linux.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:
-        _end_now()
-
-
-def _set_priority() -> None:
-    """Set the process name, and ask for priority in scheduling if permitted."""
-    with contextlib.suppress(OSError):
-        Path("/proc/self/comm").write_text(NAME)
-    with contextlib.suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, 0, NICE)
-
-
-def report_defect(link: socket.socket, defect: BaseException) -> None:
-    """Send the exception that ends the member over the link, if the link still works."""
-    cause = defect
-    while isinstance(cause, BaseExceptionGroup):
-        cause = cause.exceptions[0]
-    lines = [encode("log", [logging.ERROR, line]) for line in _traceback(defect)]
-    lines.append(encode("left", f"defect in the member: {type(cause).__name__}: {cause}"))
-    with contextlib.suppress(OSError):
-        link.settimeout(1.0)
-        link.sendall(b"".join(lines))
-
-
-def _traceback(defect: BaseException | None) -> list[str]:
-    return "".join(traceback.format_exception(defect)).splitlines()[-_TRACEBACK_LINES:]

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from scoutfs.format.quorum import Event, MemberFeature, QuorumBlock
 from scoutfs.quorum.candidacy import votes_to_win
-from scoutfs.quorum.leaders import Blocks
+from scoutfs.quorum.leaders import Blocks, fenced_rids
 
 QUIET_TIME = 3.0
 """Seconds without a write after which a member is either in contact with its leader, or dead."""
@@ -28,6 +28,11 @@ def marked_as_fenced(blocks: Blocks) -> frozenset[int]:
 def running_rids(blocks: Blocks) -> frozenset[int]:
     """Return the mounts that have recorded BEGIN and no END."""
     return frozenset(block.event(Event.BEGIN).rid for block in blocks.values() if block and block.agent_may_run)
+
+
+def may_resume(blocks: Blocks, slot: int, rid: int) -> bool:
+    """Return True if the member of the mount `rid` may start again: it still has its slot, and was not fenced."""
+    return rid in running_rids({slot: blocks[slot]}) - marked_as_fenced(blocks) - fenced_rids(blocks)
 
 
 class Roster(NamedTuple):

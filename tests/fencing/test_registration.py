@@ -202,7 +202,7 @@ def test_a_stopped_mount_is_killed(directory: Path, start: Callable[[], subproce
 
 
 def test_every_recorded_process_is_killed(directory: Path, start: Callable[[str], subprocess.Popen[str]]) -> None:
-    process = start(FORK.format(record="registration.add_process(child)"))
+    process = start(FORK.format(record="registration.set_children(child)"))
     (path,) = directory.iterdir()
     record = MountRecord.parse(path.read_bytes())
     assert len(record.processes) == 2

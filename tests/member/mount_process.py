@@ -134,6 +134,7 @@ def facts(handle: MemberHandle) -> dict[str, Any]:
     status = handle.status
     return {
         "alive": handle.alive,
+        "pid": handle.pid,
         "leader": handle.is_leader,
         "term": status.term if status else None,
         "event": status.server_event if status else None,

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from scoutfs.fencing.registration import MountRecord
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, QuorumConfig
 from scoutfs.storage.volume import Volume
@@ -122,13 +123,11 @@ def test_a_member_with_a_damaged_block_is_refused_with_the_reason(start: Start, 
     )
 
 
-def test_a_defect_ends_the_member_with_its_traceback_in_the_log(start: Start, disk: Disk) -> None:
+def test_a_defect_ends_the_member_process_with_its_traceback_in_the_log(start: Start, disk: Disk) -> None:
     mount = start(server="broken")
-    facts = mount.wait_for(alive=False)
-    assert facts["left"] == "defect in the member: ZeroDivisionError: a defect"
-    assert not facts["leader"]
+    mount.wait(lambda event: "(defect in the member: ZeroDivisionError: a defect)" in event.get("log", ""))
     assert any("in start" in line for line in mount.log())
-    assert disk.terms(0) == {"BEGIN": 0, "TERM": 1, "ELECT": 1}
+    mount.wait(lambda event: "has started again" in event.get("log", ""))
 
 
 def test_signals_to_the_group_leave_the_decision_to_the_mount(start: Start) -> None:
@@ -153,20 +152,46 @@ def test_a_killed_mount_takes_its_member_with_it(start: Start, disk: Disk, stopp
     assert disk.raw() == raw
 
 
-def test_a_mount_logs_that_its_member_was_killed_and_continues_as_a_client(start: Start, disk: Disk) -> None:
-    mount = start()
+def test_a_killed_leader_starts_again_and_records_its_stop(start: Start, disk: Disk, tmp_path: Path) -> None:
+    mount = start(0, free_config([0, 1]))
     mount.wait_for(event=3)
+    os.kill(mount.member, signal.SIGKILL)
+    mount.wait(lambda event: "ended unexpectedly (killed by signal 9)" in event.get("log", ""))
+    facts = mount.wait_for(alive=True, event=3, term=2)
+    assert disk.terms(0) == {"BEGIN": 1, "STOP": 1, "TERM": 2, "ELECT": 2, "FENCE": 2}
+    (record,) = (tmp_path / "registrations").iterdir()
+    assert MountRecord.parse(record.read_bytes()).processes[1].pid == facts["pid"] != mount.member
+    assert mount.leave() is None
+
+
+@pytest.mark.parametrize("loss", ["fenced", "slot taken"])
+def test_a_member_that_has_lost_its_place_does_not_start_again(start: Start, disk: Disk, loss: str) -> None:
+    mount = start(0, free_config([0, 1]))
+    mount.wait_for(event=3)
+    os.kill(mount.member, signal.SIGSTOP)
+    if loss == "fenced":
+        disk.change(1, (Event.BEGIN, RIDS[1], 1), (Event.ELECT, RIDS[1], 2), (Event.FENCE, RIDS[1], 2))
+    else:
+        disk.change(0, (Event.BEGIN, RIDS[1], 1))
     raw = disk.raw()
     os.kill(mount.member, signal.SIGKILL)
-    facts = mount.wait_for(alive=False)
-    assert facts["left"] == "killed by signal 9"
-    assert not facts["leader"]
-    assert "role 0 (follower)" in facts["text"]
-    assert [line for line in mount.log() if "continues as a client" in line]
-    # the block names a leader that has not stopped (spec 02 §5.5)
-    assert [line for line in mount.log() if "until the next leader fences it" in line]
+    assert not mount.wait_for(left="it has lost its slot")["leader"]
+    assert mount.leave() == "it has lost its slot"
     assert disk.raw() == raw
-    assert mount.leave() == "killed by signal 9"
+
+
+def test_a_member_starts_again_when_its_block_can_be_read_again(start: Start, disk: Disk) -> None:
+    mount = start()
+    mount.wait_for(event=3)
+    os.kill(mount.member, signal.SIGSTOP)
+    with disk.meta.open("r+b", buffering=0) as file:
+        block = os.pread(file.fileno(), 4096, 17 * 4096)
+        os.pwrite(file.fileno(), b"XXXX", 17 * 4096 + 4)
+        os.kill(mount.member, signal.SIGKILL)
+        mount.wait(lambda event: "(error reading quorum block of slot 0" in event.get("log", ""))
+        os.pwrite(file.fileno(), block, 17 * 4096)
+    mount.wait_for(alive=True, event=3, term=2)
+    assert mount.leave() is None
 
 
 def test_forced_unmount_writes_nothing_more(start: Start, disk: Disk) -> None:
@@ -175,7 +200,7 @@ def test_forced_unmount_writes_nothing_more(start: Start, disk: Disk) -> None:
     raw = disk.raw()
     mount.say("kill")
     mount.wait_for(alive=False)
-    assert not [line for line in mount.log() if "continues as a client" in line]
+    assert not [line for line in mount.log() if "has ended" in line or "unexpectedly" in line]
     assert disk.raw() == raw
     assert disk.terms(0) == {"BEGIN": 0, "TERM": 1, "ELECT": 1, "FENCE": 1}
 

@@ -35,7 +35,7 @@ def patient(make_hosts: Callable[..., Hosts]) -> Hosts:
 
 @pytest.mark.slow
 def test_the_leader_is_killed(clusters: Callable[[str], Cluster]):
-    kinds = (("mount", "member"), ("member",), ("mount",))
+    kinds = (("mount", "member"), ("supervisor",), ("mount",))
     at_once(*(partial(kill_the_leader, clusters("+".join(roles)), roles) for roles in kinds))
 
 
@@ -81,17 +81,22 @@ def kill_the_leader(cluster: Cluster, roles: tuple[str, ...]) -> None:
     cluster.assert_all_have_left(volume)
 
 
-def test_a_member_process_that_dies_leaves_a_client(patient: Hosts):
-    follower = patient.mounts[patient.start()[1]]
-    follower.kill(signal.SIGKILL, "member")
-    wait_until(lambda: "no longer takes part in quorum" in follower.log(), "the news that the member is gone")
-    assert list(follower.note_pids()) == ["mount", "member"]
-    assert follower.read("pids").split() == ["mount", str(follower.pids["mount"])]
-    assert follower.read("quorum/is_leader") == "0"
-    assert follower.role == "follower"
-    # the mount still works as a client
-    assert follower.usable
-    assert answers(follower)
+def test_a_member_process_that_dies_starts_again(patient: Hosts):
+    """No timeout runs out, and no host can be fenced."""
+    leader, follower, _ = (patient.mounts[nr] for nr in patient.start())
+    for mount in (follower, leader):
+        (mount.directory / mount.rid).write_text("not synced")
+        mount.kill(signal.SIGKILL, "member")
+        wait_until(lambda mount=mount: "the member has started again" in mount.log(), "the next member process")
+        mount.note_pids()
+    patient.await_leader(*patient.mounts)
+    for mount in patient.mounts.values():
+        assert [(mount.directory / each.rid).read_text() for each in (follower, leader)] == ["not synced"] * 2
+        assert "fencing" not in mount.log()
+    for mount in patient.mounts.values():
+        mount.umount()
+    patient.clusters[0].assert_all_have_left(patient.volume)
+    assert [cluster.records() for cluster in patient.clusters] == [[]] * 3
 
 
 def test_a_follower_is_killed(make_hosts: Callable[..., Hosts]):

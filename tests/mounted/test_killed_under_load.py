@@ -58,7 +58,7 @@ def synced_often(programs: list[Program]) -> bool:
 
 def killed_under_load(mount: Mount, programs: list[Program], moments: random.Random) -> None:
     """Run workloads, and kill the processes of the mount meanwhile, one immediately after the other."""
-    roles = moments.sample(sorted(mount.pids), 2)
+    roles = moments.sample(["member", "mount"], 2)
     with ThreadPoolExecutor(len(programs)) as pool:
         working = [pool.submit(program.run_until_killed) for program in programs]
         time.sleep(moments.choice((0.02, 0.3, 2.0)) * moments.random())

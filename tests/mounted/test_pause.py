@@ -55,7 +55,7 @@ def a_leader_is_ended_by_its_host(cluster: Cluster) -> None:
     wait_until(leader.processes_gone, "the end of the paused leader")
     cluster.await_usable(others)
     # the kernel may end the member before the second signal, because a member does not outlive its mount process
-    killed = rf"fenced rid {rid}: killed process(es)? {pids['mount']}(, {pids['member']})?$"
+    killed = rf"fenced rid {rid}: killed process(es)? {pids['mount']}(, {pids['member']})?(, {pids['supervisor']})?$"
     assert re.search(killed, successor.log(), re.MULTILINE)
     assert all(answers(mount) for mount in others)
 

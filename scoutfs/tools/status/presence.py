@@ -31,7 +31,7 @@ def silent_slots(quorum: Overview, mounts: Sequence[MountState]) -> dict[int, st
         if slot.rid in absent:
             found[slot.slot] = "its mount has no contact with the leader"
         if slot.rid in ended:
-            found[slot.slot] = "the member process of its mount has ended: mount it again"
+            found[slot.slot] = "the member process of its mount has ended: mount it again if that lasts"
     return found
 
 

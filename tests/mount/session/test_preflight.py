@@ -66,7 +66,7 @@ def test_a_copy_of_a_mounted_volume_is_refused(images, tmp_path, copied):
         places = volume.meta.place, volume.data.place
         live = Registration.create(fsid=volume.fsid, rid=1, mount_point="/live", places=places)
         # as for the member process
-        live.add_process(os.getppid())
+        live.set_children(os.getppid())
     with pytest.raises(ScoutfsError, match=r"this volume is mounted at /live .* a copy only with ro,norecovery"):
         prepare(request(mixed, tmp_path, "quorum_slot_nr=1"), silent)
     prepare(request(mixed, tmp_path, "ro,norecovery"), silent).volume.close()
