@@ -318,3 +318,21 @@ def test_a_leader_that_waits_for_its_fence_is_no_member() -> None:
     report = judge(view.fsid, VolumeState("meta", view, frozenset(), None), (), Thresholds())
     assert [bool(slot.missing) for slot in report.slots] == [True, False]
     assert not any("mount more slots" in problem.text for problem in report.problems)
+
+
+@pytest.mark.parametrize(
+    ("first_leader", "verdict"),
+    [([], "nobody can write"), ([(Event.STOP, 0xA, 1)], "this host cannot write, and others may not either")],
+    ids=["the server waits for a fence", "the server does not answer"],
+)
+def test_the_headline_of_a_host_without_a_server(first_leader: list[tuple[Event, int, int]], verdict: str) -> None:
+    view = seen(
+        {
+            0: [(Event.BEGIN, 0xA, 0), (Event.ELECT, 0xA, 1), (Event.FENCE, 0xA, 1), *first_leader],
+            1: [(Event.BEGIN, 0xB, 0), (Event.ELECT, 0xB, 2)],
+        },
+        {slot: ADDRESSES[slot] for slot in (0, 1)},
+    )
+    waiting = MountState("/mnt/a", waiting=NO_LEASE)
+    report = judge(view.fsid, VolumeState("meta", view, frozenset(), None), (waiting,), Thresholds())
+    assert text(report).splitlines()[0].endswith(f": {verdict}")

@@ -113,10 +113,10 @@ def _title(report: Report) -> str:
 def _verdict(report: Report) -> str:
     if report.severity is not Severity.DOWN:
         return report.severity.name.lower()
-    # without the metadata device nothing is known about other hosts
-    others_may_write = report.leader is not None or report.volume is None
+    # A recorded leader may serve other hosts, or be as lost to them as to this one.
+    others_may_write = report.volume is None or (report.leader is not None and not report.volume.quorum.to_fence)
     only_here = others_may_write and any(not mount.is_usable for mount in report.mounts)
-    return "this host cannot write" if only_here else "nobody can write"
+    return "this host cannot write, and others may not either" if only_here else "nobody can write"
 
 
 def _summary(report: Report) -> str:
