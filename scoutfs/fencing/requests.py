@@ -202,10 +202,6 @@ class FenceRequests:
         except trio.RunFinishedError:
             return  # the server has ended, and its requests with it
 
-    def serviced(self) -> FenceView | None:
-        """Return the first request that is fenced or failed, None if there is none (spec 02 §6.4)."""
-        return next((request.view() for request in self._requests.values() if request.fenced or request.error), None)
-
     async def changed(self) -> None:
         """Wait until a request is added, removed, fenced or failed after this call."""
         await self._changed.wait()

@@ -129,20 +129,20 @@ async def test_flags_are_shown_and_unknown_rids_are_ignored(autojump_clock: trio
         f.requests.mark_fenced(2)
         f.requests.mark_error(2)
         f.requests.remove(2)
-        assert f.requests.serviced() is None
+        assert [(view.fenced, view.error) for view in f.requests.pending()] == [(False, False)]
         f.requests.mark_fenced(1)
         f.requests.mark_error(1)
         await settle()
         (view,) = f.requests.snapshot()
         assert (view.fenced, view.error) == (True, True)
-        assert f.requests.serviced() == view
+        assert f.requests.pending() == (view,)
         assert f.errors() == ["error indicated by fence action for rid 0000000000000001"]
         f.requests.remove(1)
         assert f.requests.snapshot() == ()
-        assert f.requests.serviced() is None
+        assert f.requests.pending() == ()
 
 
-async def test_serviced_requests_are_reclaimed_in_order_of_creation(
+async def test_requests_are_listed_in_order_of_creation(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with fences() as f:
@@ -150,9 +150,7 @@ async def test_serviced_requests_are_reclaimed_in_order_of_creation(
             f.requests.start(rid, "10.0.0.1", LEADER)
         f.requests.mark_fenced(2)
         f.requests.mark_fenced(1)
-        serviced = f.requests.serviced()
-        assert serviced is not None
-        assert serviced.rid == 1
+        assert [(view.rid, view.fenced) for view in f.requests.pending()] == [(3, False), (1, True), (2, True)]
 
 
 async def test_a_proof_finishes_a_request_whatever_the_daemon_answers(autojump_clock: trio.testing.MockClock) -> None:
@@ -200,11 +198,9 @@ async def test_an_unanswered_request_fails_after_thirty_seconds(
     async with fences() as f:
         f.requests.start(0xAB, "10.0.0.1", LEADER)
         await trio.sleep(29.9)
-        assert f.requests.serviced() is None
+        assert not f.requests.pending()[0].error
         await trio.sleep(0.2)
-        serviced = f.requests.serviced()
-        assert serviced is not None
-        assert serviced.error
+        assert f.requests.pending()[0].error
         assert f.errors() == ["fence request for rid 00000000000000ab was not serviced in 30000 ms"]
 
 
@@ -242,7 +238,7 @@ async def test_requests_that_were_removed_have_no_timer(autojump_clock: trio.tes
 async def test_a_mount_of_this_host_is_fenced_without_a_daemon() -> None:
     async with fences(FakeFencer(dead={1})) as f:
         f.requests.start(1, "10.0.0.1", LEADER)
-        await until(f.requests.serviced)
+        await until(lambda: any(view.fenced for view in f.requests.pending()))
         assert f.lines == [(logging.INFO, "fenced rid 0000000000000001: verdict of 1")]
         (view,) = f.requests.snapshot()
         assert (view.fenced, view.error) == (True, False)
@@ -257,7 +253,7 @@ async def test_a_mount_unknown_to_this_host_is_left_to_the_daemon() -> None:
         ]
         assert not f.requests.snapshot()[0].fenced
         f.requests.answer(1, "fenced")
-        await until(f.requests.serviced)
+        await until(lambda: any(view.fenced for view in f.requests.pending()))
 
 
 async def test_the_log_says_what_to_do_without_a_daemon() -> None:
@@ -277,7 +273,7 @@ async def test_a_request_is_hidden_from_the_daemon_during_local_fencing() -> Non
         await until(lambda: fencer.asked)
         assert f.requests.snapshot() == ()
         gate.set()
-        await until(f.requests.serviced)
+        await until(lambda: any(view.fenced for view in f.requests.pending()))
         assert f.published == [f.requests.snapshot()]
 
 
