@@ -54,14 +54,20 @@ class Campaign(MemberState):
         if self._repeats > 1:
             self._isolated_at = now
         self._has_joined = self._has_joined or greatest_stop(blocks) > self._start_stop
-        counts_roster = self._has_joined and self.rules.count_remaining_members
-        self._votes_to_win = Roster.of(blocks).votes_needed if counts_roster else self.votes_needed
+        self._count_voters(blocks)
         self.watch = MemberWatch(self._isolated_at + RETURN_TIME).polled(blocks, now)
         if term == self.term:
             self._request_votes(now)
             self._lead_if_elected(now)
         else:
             self._campaign(term, now)
+
+    def _count_voters(self, blocks: Blocks) -> None:
+        """Take the members whose majority elects us from the blocks; a candidacy may last long if writes fail."""
+        roster = Roster.of(blocks)
+        counts_roster = self._has_joined and self.rules.count_remaining_members
+        self._votes_to_win = roster.votes_needed if counts_roster else self.votes_needed
+        self._voters = sum(1 << slot for slot, block in blocks.items() if roster.has_member_of(block))
 
     def _campaign(self, term: int, now: float) -> None:
         self.role = Role.CANDIDATE
@@ -103,7 +109,10 @@ class Campaign(MemberState):
         )
 
     def _lead_if_elected(self, now: float) -> None:
-        if self.role is not Role.CANDIDATE or self._ballot.total < self._votes_to_win:
+        of_roster = (self._ballot.received & self._voters).bit_count()
+        if self.role is not Role.CANDIDATE or (
+            self._ballot.total < self.votes_needed and of_roster < self._votes_to_win
+        ):
             return
         self.role = Role.LEADER
         self._count("quorum_elected")

@@ -180,6 +180,8 @@ class Election(Campaign):
         if None not in blocks.values():
             self._fenced = (self._fenced | marked) & running_rids(blocks)
         self._block = self._block.all_are_fenced_before(greatest_fence(blocks))
+        if self.role is Role.CANDIDATE:
+            self._count_voters(blocks)
         if reading is Reading.RETRY:
             still_fails = own is None and now <= self._leave_by
             self._block = self._block.failed(now + RETRY_INTERVAL) if still_fails else self._block.resumed()

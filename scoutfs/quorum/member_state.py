@@ -89,7 +89,8 @@ class MemberState:
         self._heard_since_request = False  # a candidate without any answer is probably isolated
         self._repeats = 0  # consecutive unanswered vote requests
         self._isolated_at = -_FOREVER  # last time at which several requests in a row had no answer
-        self._votes_to_win = self.votes_needed  # in the current candidacy
+        self._votes_to_win = self.votes_needed  # of the roster, in the current candidacy
+        self._voters = 0  # bit mask of the slots of that roster
         self._has_joined = False  # the cluster has had a leader since our start
         self._start_stop = greatest_stop(blocks)  # a greater STOP shows that as well
 
@@ -137,11 +138,6 @@ class MemberState:
         if self._block.retry_at is not None:
             return self._block.retry_at
         return _FOREVER if self._holding or self._leaving else min(self._timeout, self._life_due)
-
-    @property
-    def reading(self) -> Reading | None:
-        """Purpose of the read of the blocks that is in progress."""
-        return self._polls.reading
 
     @property
     def mark(self) -> Mark | None:

@@ -62,6 +62,10 @@ class Roster(NamedTuple):
         of_all = votes_to_win(self.slots)
         return min(of_all, len(self.rids) // 2 + 1) if self.hands_over else of_all
 
+    def has_member_of(self, block: QuorumBlock | None) -> bool:
+        """Return True if the mount that has the slot of a block is in the roster."""
+        return block is not None and block.event(Event.BEGIN).rid in self.rids
+
     def without(self, rids: Collection[int]) -> Roster:
         """Return the roster after the mounts `rids` have left."""
         return self._replace(rids=self.rids.difference(rids))

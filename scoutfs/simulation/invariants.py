@@ -3,7 +3,6 @@
 The rules of this project change some of them:
 
 * I9: the votes of a majority of the members that have neither left nor been fenced are enough, too.
-  A member that mounts during a candidacy counts from the next one.
 * I10 does not apply to such an election: as with two slots, only fencing separates two leaders of one term.
 * I14: a candidate may use a term above all terms that it knows or finds on the disk.
 * I15: stale heartbeats of a leader extend the timeout of a follower that defers to it.
@@ -20,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
-from scoutfs.quorum.actions import Action, Count, Publish, Reading, Report, StartServer, WriteEvent
+from scoutfs.quorum.actions import Action, Count, Publish, Report, StartServer, WriteEvent
 from scoutfs.quorum.election import ABSURD_TERM_STEP
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
@@ -61,7 +60,7 @@ class Invariants:
         self._led: dict[int, int] = {}
         # by rid: the terms in which the mount was elected
         self._won: set[tuple[int, int]] = set()
-        # by rid: the mounts that were running, by the disk, when it last began to read the blocks for a campaign
+        # by rid: the mounts that were running, by the disk, when it last began to read the blocks
         self._running: dict[int, set[int]] = {}
         self._fenced: set[int] = set()
 
@@ -172,7 +171,7 @@ class Invariants:
         """Check a read of the blocks that is about to start: I16."""
         if member.abandoned:
             self._fail("I16", member, "reads blocks after a forced unmount")
-        if member.election is not None and member.election.reading is Reading.CAMPAIGN:
+        if member.election is not None and member.role is not Role.LEADER:
             self._running[member.rid] = self._running_now()
 
     def writing(self, member: Member, action: WriteEvent, *, busy: bool) -> None:

@@ -43,6 +43,7 @@ _EXCLUDED = frozenset(
         "_is_unled",
         "_isolated_at",
         "_has_joined",
+        "_voters",
         "_start_stop",
         "watch",
         "_ballot",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from scoutfs.format.message import MessageType
-from scoutfs.format.quorum import Event, Mark
+from scoutfs.format.quorum import Event, Mark, MemberFeature, QuorumBlock
 from scoutfs.quorum.actions import STRICT_RULES
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
@@ -587,3 +587,29 @@ def test_a_leader_that_is_elected_again_starts_with_no_unreachable_members() -> 
     lead()
     assert member.election.role is Role.LEADER
     assert "stop server" not in watch()
+
+
+def mounted_in(slot: int) -> QuorumBlock:
+    rid = OTHER + slot
+    return block_with(slot).updated(Event.BEGIN, rid, 0, 0, Mark(rid, MemberFeature.HAND_OVER, frozenset(), False))
+
+
+@pytest.mark.parametrize(
+    ("write_fails", "voter", "wins"),
+    [(False, 1, True), (False, 3, False), (True, 1, False)],
+    ids=["two of three", "a vote from outside the roster", "two of the four that the next read shows"],
+)
+def test_a_member_that_mounts_during_a_candidacy_makes_no_majority(write_fails: bool, voter: int, wins: bool) -> None:
+    member = Machine(present=(0, 1, 2, 3), blocks={slot: mounted_in(slot) for slot in (1, 2)})
+    member.receive(HEARTBEAT, 1, 2)
+    member.receive(RESIGNATION, 1, 2)
+    member.slow_disk = True
+    member.advance(0.301)
+    member.blocks[3] = mounted_in(3)
+    if write_fails:
+        member.fail_write()
+        member.advance(0.11)
+    member.write()
+    assert "REQUEST_VOTE 2 to 3" in member.taken()
+    member.receive(VOTE, 2, voter)
+    assert (member.election.role is Role.LEADER) == wins

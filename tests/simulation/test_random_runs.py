@@ -75,3 +75,7 @@ def test_programs_at_the_ports_of_unmounted_slots_cause_no_elections() -> None:
 )
 def test_seed_that_failed_before(seed: int, scenario: str, members: int) -> None:
     run_seed(seed, scenario=scenario, members=members)
+
+
+def test_a_member_mounts_while_a_candidate_repeats_its_write() -> None:
+    run_seed(1109, scenario="reboots", members=4, seconds=150.0)
