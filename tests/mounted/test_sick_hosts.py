@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable
 from functools import partial
@@ -10,7 +11,7 @@ import pytest
 
 from scoutfs.tools.cluster.storage import StorageFault, can_hang
 from tests.budget import budget, soak
-from tests.mounted.cluster import at_once
+from tests.mounted.cluster import at_once, wait_until
 from tests.mounted.hosts import Hosts
 
 FAULTS: dict[str, Callable[[Hosts, int], None]] = {
@@ -46,3 +47,22 @@ def go_on(hosts: Hosts, fault: str, role: str) -> None:
     # after a commit just before the fault, a mount without storage may still release its locks
     may_stay = (directory / "unsynced").exists()
     assert set(hosts.fenced()) in ([{sick}, set()] if may_stay else [{sick}]), f"{fault} on a {role}"
+
+
+def test_a_read_error_that_has_passed_leaves_no_trace(make_hosts: Callable[..., Hosts]):
+    hosts = make_hosts("h", 1, 1)
+    writer, reader = (hosts.mounts[nr] for nr in hosts.start())
+    contents = os.urandom(1 << 20)
+    for name in ("open", "closed"):
+        (writer.directory / name).mkdir()
+        (writer.directory / name / "file").write_bytes(contents)
+    with (reader.directory / "open/file").open("rb", buffering=0) as file:
+        hosts[1].storage.set_fault(StorageFault.FAILS)
+        for request in (partial(os.pread, file.fileno(), 4096, 0), (reader.directory / "closed/file").read_bytes):
+            with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+                request()
+        hosts[1].storage.set_fault(None)
+        assert file.read() == contents
+    assert (reader.directory / "closed/file").read_bytes() == contents
+    wait_until(lambda: hosts.scoutfs(1, "status").returncode == 0, "a status without problems")
+    assert hosts.fenced() == []

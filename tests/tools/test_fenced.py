@@ -134,6 +134,14 @@ def test_a_request_that_disappears_during_the_command_is_harmless(host: Host) ->
     assert not directory.exists()
 
 
+def test_a_request_that_a_proof_has_finished_during_an_earlier_command_runs_none(host: Host) -> None:
+    host.request("f.000001.r.000001", "1" * 16)
+    proved = host.request("f.000001.r.000001", "2" * 16)
+    host.script(f"echo 1 >'{proved}/fenced'")
+    assert host.once()
+    assert [call.split()[0][0] for call in host.calls()] == ["1"]
+
+
 def test_requests_are_handled_in_order(host: Host) -> None:
     host.script("sleep 0.05; [[ $SCOUTFS_FENCED_REQ_RID != 2* ]]")
     directories = [
