@@ -7,12 +7,12 @@ import errno
 import ipaddress
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Host, live_mounts
 from scoutfs.host.paths import mounts_directory
-from scoutfs.storage import Device
+from scoutfs.storage import Device, DeviceError, Sharing
 from scoutfs.storage.confirmations import confirm
 from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.json_output import json_id, json_line, json_name
@@ -59,9 +59,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     for volume, mounts in found:
         chosen = {rid: address for rid, address in mounts.items() if {rid, address} & set(args.mounts)}
         if chosen:
-            with Device.open(volume.path, writable=True) as device:
-                super_block = read_meta_super(device)
-                confirm(device, super_block.fsid, super_block.quorum_config, chosen)
+            _confirm(volume.path, chosen)
         for rid, address in (chosen if args.mounts else mounts).items():
             if args.json:
                 fields = {"rid": json_id(rid), "address": address, "confirmed": rid in chosen}
@@ -70,6 +68,18 @@ def main(argv: Sequence[str] | None = None) -> int:
                 state = " is confirmed dead" if rid in chosen else " runs on this host" if rid in alive else ""
                 print(f"{volume.path}: mount {json_id(rid)} at {address}{state}")
     return 0
+
+
+def _confirm(path: str, rids: Collection[int], sharing: Sharing = Sharing.NONE) -> None:
+    try:
+        with Device.open(path, writable=True, sharing=sharing) as device:
+            super_block = read_meta_super(device)
+            confirm(device, super_block.fsid, super_block.quorum_config, rids)
+    except DeviceError as error:
+        if error.errno != errno.EBADE or sharing is Sharing.EXCLUSIVE:
+            raise
+        # This host needs a key.  The claim proves that the key admits no write of a fenced mount here.
+        _confirm(path, rids, Sharing.EXCLUSIVE)
 
 
 def _mounts(volume: VolumeState) -> dict[int, str]:

@@ -11,11 +11,13 @@ import pytest
 from scoutfs import cli
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Registration
+from scoutfs.fencing.reservation_rules import Reserved
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
-from scoutfs.storage import Device, read_quorum_block
+from scoutfs.storage import Device, Sharing, read_quorum_block
 from scoutfs.storage.confirmations import confirm, is_confirmed
 from scoutfs.storage.volume import read_super_block
 from tests import kernel_images
+from tests.reservation_model import Disk, Initiator, Target
 
 FSID, LEADER = 0x8A9E71AE9A3E07DB, 0x1E97E322913247EF
 BLOCK_OF_SLOT_14 = 31 * 4096
@@ -59,6 +61,18 @@ def test_live_and_unknown_mounts_are_refused(
     alive.release(clean=True)
     assert text in capsys.readouterr().err
     assert start_of(meta) == before
+
+
+def test_a_host_without_a_key_registers_unless_it_has_a_mount(meta: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    target, command = Target(), ["confirm-dead", "-m", str(meta), f"{LEADER:016x}"]
+    target.disks[meta.stat().st_ino] = Disk({"leader": LEADER}, Reserved.FOR_REGISTRANTS)
+    monkeypatch.setattr("scoutfs.storage.device.SystemIO", lambda: Initiator(target, "admin"))
+    before = start_of(meta)
+    with Device.open(meta, writable=True, sharing=Sharing.SHARED):
+        assert (cli.main(command), start_of(meta)) == (1, before)
+    assert cli.main(command) == 0
+    assert start_of(meta)[-2048:].startswith(struct.pack("<4sBQ", b"DEAD", 1, LEADER))
+    assert target.registered() == {LEADER}
 
 
 def test_the_block_of_a_used_slot_is_never_written(meta: Path) -> None:
