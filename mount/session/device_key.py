@@ -81,12 +81,14 @@ def register_key(volume: Volume, rid: int) -> None:
 
 async def keep_key(key: MountKey, log: Log, ended: trio.Event, end: Callable[[str], None]) -> None:
     """Check and mend the key until the mount has ended for good, then remove it.  Call `end` if it was fenced."""
-    failure = ""
+    failure, was_mended = "", False
     while not ended.is_set():
         try:
-            if await trio.to_thread.run_sync(key.keep, abandon_on_cancel=True):
+            is_mended = await trio.to_thread.run_sync(key.keep, abandon_on_cancel=True)
+            # a path that refuses the key is tried at each check
+            if is_mended and not was_mended:
                 log(logging.INFO, "registered the key again: a path is new, or a device has lost its reservation")
-            failure = ""
+            failure, was_mended = "", is_mended
         except KeyRemoved as error:
             end(str(error))
         except ScoutfsError as error:
