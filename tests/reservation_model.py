@@ -85,6 +85,11 @@ class _Unit:
         _require(replace or path not in disk.keys)
         disk.keys[path] = key
 
+    def change(self, path: str, key: int, new: int) -> None:
+        disk = self._command()
+        _require(disk.keys.get(path) == key)
+        disk.keys[path] = new
+
     def unregister(self, path: str, key: int) -> None:
         disk = self._command()
         _require(disk.keys.get(path) == key)

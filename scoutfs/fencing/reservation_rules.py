@@ -10,6 +10,9 @@ lets any host register, also a fenced one.  So a fence lasts only because of thi
     mount:   stop all writes,  register,  then read the records,  then write again
 
 Either the mount finds its key in the records, or the removal comes after its registration.
+
+The reservation ends with the last key, and a write of a fenced mount can wait in its host for any time.  So the last
+key is replaced by `PLACEHOLDER`, and not removed, until all fenced mounts are proved dead.
 """
 
 from __future__ import annotations
@@ -22,6 +25,9 @@ from enum import Enum, IntEnum
 from typing import Protocol
 
 from scoutfs.errors import ScoutfsError
+
+PLACEHOLDER = int.from_bytes(b"SCFENCED")
+"""Key that keeps a device reserved after the last mount or tool has left."""
 
 _STANDING, _EPOCH = range(2)
 """Indexes of the shared numbers of a mount: its `_Standing`, and the last epoch in which it has seen its key."""
@@ -65,10 +71,20 @@ class UnitState:
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """Contents of the fence records: the fenced keys, and a number that changes before each new reservation."""
+    """Contents of the fence records.
+
+    epoch: number that changes before each new reservation
+    dead: fenced keys whose hosts have proved that no write of the mount is left
+    """
 
     fenced: frozenset[int]
     epoch: int
+    dead: frozenset[int]
+
+    @property
+    def needs_reservation(self) -> bool:
+        """True if a write of a fenced mount may still be on its way."""
+        return not self.fenced <= self.dead
 
 
 class Unit(Protocol):
@@ -84,6 +100,9 @@ class Unit(Protocol):
 
     def register(self, path: str, key: int, *, replace: bool) -> None:
         """Register `key` for a path; if that has a key already, this fails without `replace`."""
+
+    def change(self, path: str, key: int, new: int) -> None:
+        """Give another key to a path, which must have `key`."""
 
     def unregister(self, path: str, key: int) -> None:
         """Remove the registration of a path, which must have `key`.  The reservation ends with the last key."""
@@ -103,6 +122,9 @@ class Records(Protocol):
 
     def begin_epoch(self) -> None:
         """Write another epoch durably."""
+
+    def add_dead(self, key: int) -> None:
+        """Record that the mount of a fenced key is dead."""
 
 
 class Registrant:
@@ -128,8 +150,12 @@ class Registrant:
         """
         self.mend()
         for unit in self._units:
-            for key in filter(is_dead, set(unit.read().keys) - {self._key}):
-                remove_key(unit, self._key, key)
+            for key in set(unit.read().keys) - {self._key}:
+                if key == PLACEHOLDER or is_dead(key):
+                    remove_key(unit, self._key, key)
+        recorded = self._records.read()
+        for key in filter(is_dead, recorded.fenced - recorded.dead):
+            self._records.add_dead(key)
 
     def is_in_order(self) -> bool:
         """Return False if `mend` is needed; changes nothing on the devices."""
@@ -175,7 +201,15 @@ class Registrant:
         """Remove the key from all paths for good, as far as the devices answer."""
         self._shared[_STANDING] = _Standing.FENCED
         for unit in self._units:
-            withdraw_key(unit, self._key)
+            withdraw_key(unit, self._key, self._needs_placeholder)
+
+    def _needs_placeholder(self, others: set[int]) -> bool:
+        """Return True if the reservation is still needed, and none of the other keys will keep it."""
+        try:
+            recorded = self._records.read()
+        except KeyRemoved:
+            return False
+        return recorded.needs_reservation and others <= recorded.fenced
 
     def _is_admitted(self) -> bool:
         try:
@@ -222,10 +256,14 @@ class Registrant:
 
 
 class Visitor:
-    """Key of a tool that writes to a device of an unmounted volume.  The methods raise ReservationError."""
+    """Key of a tool that writes to a device, on a host without a mount.  The methods raise ReservationError.
+
+    stays_reserved: `leave` keeps the reservation, with `PLACEHOLDER`
+    """
 
     def __init__(self, key: int, unit: Unit) -> None:
         self.key, self.unit = key, unit
+        self.stays_reserved = False
         self._is_registered = False
 
     def enter(self) -> None:
@@ -243,7 +281,8 @@ class Visitor:
             self.unit.register(path, self.key, replace=True)
         self.unit.reserve(self.key)
         for key in set(self.unit.read().keys) - {self.key}:
-            record(key)
+            if key != PLACEHOLDER:
+                record(key)
             remove_key(self.unit, self.key, key)
         if not self.unit.read().admits(self.key):
             raise ReservationError(f"{self.unit.name}: the device accepts a reservation, but does not keep it")
@@ -252,7 +291,7 @@ class Visitor:
         """Remove the key, as far as the device answers."""
         if self._is_registered:
             self._is_registered = False
-            withdraw_key(self.unit, self.key)
+            withdraw_key(self.unit, self.key, lambda others: self.stays_reserved)
 
 
 def remove_key(unit: Unit, key: int, victim: int) -> None:
@@ -276,17 +315,30 @@ def remove_key(unit: Unit, key: int, victim: int) -> None:
     raise ReservationError(f"{unit.name}: cannot remove the key {victim:#x}: {reason}")
 
 
-def withdraw_key(unit: Unit, key: int) -> None:
-    """Remove the own `key` from all paths, as far as the unit answers."""
-    with contextlib.suppress(ReservationError):
-        paths, registered = unit.paths(), unit.read().keys.count(key)
-        if registered > len(paths):
+def withdraw_key(unit: Unit, key: int, needs_placeholder: Callable[[set[int]], bool]) -> None:
+    """Remove the own `key` from all paths, as far as the devices answer.
+
+    needs_placeholder: gets the other keys.  They are read after the own one was replaced, so that two hosts which leave
+        at once do not both count on the other.
+    """
+    with contextlib.suppress(ScoutfsError):
+        if key not in unit.read().keys:
+            return
+        changed = []
+        for path in sorted(unit.paths()):
+            with contextlib.suppress(ReservationError):
+                unit.change(path, key, PLACEHOLDER)
+                changed.append(path)
+        keys = set(unit.read().keys)
+        if key in keys:
             # the only way to reach the paths that are down
             with contextlib.suppress(ReservationError):
-                unit.preempt(key, key)
-        for path in sorted(paths) if registered else ():
+                unit.preempt(PLACEHOLDER, key)
+        if needs_placeholder(keys - {key, PLACEHOLDER}):
+            return
+        for path in changed:
             with contextlib.suppress(ReservationError):
-                unit.unregister(path, key)
+                unit.unregister(path, PLACEHOLDER)
 
 
 def reserved_otherwise(name: str) -> str:

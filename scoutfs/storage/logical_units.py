@@ -102,6 +102,11 @@ class LogicalUnit:
         """Register `key` for a path, and ask the device to keep all keys through a loss of power."""
         self._on_path(path, "registering a key", lambda port: port.register(key, replace=replace))
 
+    def change(self, path: str, key: int, new: int) -> None:
+        """Give another key to a path."""
+        argument = struct.pack("=QQII", key, new, 0, 0)
+        self._on_path(path, "changing a key", lambda port: port.control(_IOC_PR_REGISTER, argument))
+
     def unregister(self, path: str, key: int) -> None:
         """Remove the registration of a path."""
         self._on_path(path, "removing a key", lambda port: port.unregister(key))

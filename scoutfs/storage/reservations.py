@@ -16,7 +16,7 @@ from typing import Any, TypeVar, cast
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.reservation_rules import KeyRemoved, Recorded, Registrant, Reserved, Unit
 from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError
-from scoutfs.format.fence_records import EPOCH_INDEX, RECORDS_BLKNO, TOOLS_INDEX, RecordBlock
+from scoutfs.format.fence_records import DEAD_INDEX, EPOCH_INDEX, RECORDS_BLKNO, TOOLS_INDEX, RecordBlock
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.host import linux
 from scoutfs.storage.device import Device
@@ -50,12 +50,18 @@ def require_reservations(devices: Sequence[Device], remedy: str) -> list[Unit]:
         raise ScoutfsError(text, errno.EOPNOTSUPP) from error
 
 
-def exclude_mounts(meta: Device, data: Device, fsid: int) -> None:
-    """Fence all mounts that have keys on the devices of a tool, if there are any.  Raises ScoutfsError."""
+def exclude_mounts(meta: Device, data: Device, fsid: int, *, release: bool = False) -> None:
+    """Fence all mounts that have keys on the devices of a tool, if there are any.  Raises ScoutfsError.
+
+    release: end the reservation when the devices are closed, even if a fenced mount may still write
+    """
+    records = FenceRecords(data, fsid)
     visitors = [device.visitor for device in distinct(meta, data) if device.visitor is not None]
     for visitor in visitors:
         if visitor.unit.read().reserved is Reserved.FOR_REGISTRANTS:
-            visitor.exclude_others(partial(FenceRecords(data, fsid).add, TOOLS_INDEX))
+            visitor.stays_reserved = True
+            visitor.exclude_others(partial(records.add, TOOLS_INDEX))
+            visitor.stays_reserved = not release and records.read().needs_reservation
 
 
 class FenceRecords:
@@ -67,19 +73,24 @@ class FenceRecords:
 
     def read(self) -> Recorded:
         """Return the contents; raises KeyRemoved if the device has another volume now."""
-        raw = self._data.read(SUPER_BLKNO * SMALL_BLOCK_SIZE, (EPOCH_INDEX + 2) * SMALL_BLOCK_SIZE)
+        raw = self._data.read(SUPER_BLKNO * SMALL_BLOCK_SIZE, (DEAD_INDEX + 2) * SMALL_BLOCK_SIZE)
         first, *others = (raw[at : at + SMALL_BLOCK_SIZE] for at in range(0, len(raw), SMALL_BLOCK_SIZE))
         with contextlib.suppress(BlockError):
             if SuperBlock.parse(first).fsid != self._fsid:
                 raise KeyRemoved(f"{self._data.path}: another volume was made on the device")
-        *rings, epoch = (RecordBlock.parse(block, self._fsid) for block in others)
-        return Recorded(frozenset(key for ring in rings for key in ring.keys), epoch.count)
+        *rings, epoch, dead = (RecordBlock.parse(block, self._fsid) for block in others)
+        fenced = frozenset(key for ring in rings for key in ring.keys if key)
+        return Recorded(fenced, epoch.count, frozenset(dead.keys))
 
     def add(self, index: int, key: int) -> None:
-        """Record `key` durably in the block of a quorum slot, or in `TOOLS_INDEX`."""
+        """Record `key` durably in the block of a quorum slot, or in that with another index."""
         with self._adding:
             old = self._data.read((RECORDS_BLKNO + index) * SMALL_BLOCK_SIZE, SMALL_BLOCK_SIZE)
             self._write(index, RecordBlock.parse(old, self._fsid).with_key(key))
+
+    def add_dead(self, key: int) -> None:
+        """Record that the mount of a fenced key is dead."""
+        self.add(DEAD_INDEX, key)
 
     def begin_epoch(self) -> None:
         """Write another epoch durably."""

@@ -49,7 +49,7 @@ def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
         data_super = read_super(data, "data", fsid=meta_super.fsid)
         if not args.force:
             check_unused(meta, meta_super, "change its fencing", is_dead_here)
-        exclude_mounts(meta, data, meta_super.fsid)
+        exclude_mounts(meta, data, meta_super.fsid, release=args.method == DAEMON)
         if args.method == RESERVATIONS and (obstacle := try_reservations(distinct(meta, data))):
             raise no_reservations(obstacle)
         flag = int(SuperFlag.RESERVATIONS)

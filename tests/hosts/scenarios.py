@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.hosts.cluster import Cluster, Writer, empty_directory, on_all
-from tests.hosts.guests import Guest, eventually, make_networks
+from tests.hosts.guests import PATIENCE, Guest, eventually, make_networks
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -21,6 +21,9 @@ ROLES = pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
 
 OUTAGE = 40.0
 """Seconds of a fault that passes: longer than the timeouts of heartbeats and connections."""
+
+PLACEHOLDER = "0x534346454e434544"
+"""Key that the guide names for devices without a mount."""
 
 
 @pytest.fixture(scope="module")
@@ -103,14 +106,20 @@ def test_tools_take_part(cluster: Cluster) -> None:
     assert "NO registered" in first.run(f"sg_persist -nk {spare}")
 
     # a repair and mkfs fence a mount that still runs
-    for tool in (f"fsck.scoutfs -y --offline {spare} || [ $? = 1 ]", f"mkfs.scoutfs -fA {slot} {spare}"):
+    for tool, left in (
+        (
+            f"fsck.scoutfs -y --offline {spare} || [ $? = 1 ]",
+            f"1 registered reservation key follows:\n    {PLACEHOLDER}",
+        ),
+        (f"mkfs.scoutfs -fA {slot} {spare}", "NO registered"),
+    ):
         second.run(f"{mount}; echo text >/srv/file; scoutfs sync /srv")
         second.freeze()
         first.run(tool)
         second.thaw()
         eventually("the mount ends", lambda: "Input/output error" in second.attempt("touch /srv/other")[1])
         second.run("umount /srv")
-        assert "NO registered" in first.run(f"sg_persist -nk {spare}; fsck.scoutfs -n {spare}")
+        assert left in first.run(f"sg_persist -nk {spare}; fsck.scoutfs -n {spare}")
         mend_fenced_mounts(cluster)
 
     first.run(f"wipefs -a {spare}; echo , | sfdisk -q {spare}; udevadm wait {spare}-part1")
@@ -197,6 +206,28 @@ def test_fence_survives_the_loss_of_all_keys(cluster: Cluster) -> None:
         cluster.has_keys_of(others)
         frozen.thaw()
         ends_and_mounts_again(cluster, writers[frozen])
+
+
+def test_fence_outlasts_the_last_mount(cluster: Cluster) -> None:
+    *others, lost = cluster.leader_first()
+    lost.cut("cluster", "path1")
+    with lost.start(f"dd if=/dev/zero of={cluster.data} bs=4K seek=63 count=1 oflag=direct") as waiting_write:
+        cluster.has_keys_of(others)
+        on_all(others, lambda host: host.run("umount /mnt"))
+        lost.connect("cluster", "path1")
+        waiting_write.settimeout(PATIENCE)
+        assert "Invalid exchange" in waiting_write.makefile().read()
+    assert cluster.keys(others[0]) == [int(PLACEHOLDER, 16)]
+    lost.run("umount /mnt")
+    cluster.run_on_all("systemctl start /mnt")
+
+
+def test_a_host_without_a_key_confirms_a_death(cluster: Cluster) -> None:
+    leader, admin, victim = cluster.leader_first()
+    admin.run(f"umount /mnt; scoutfs confirm-dead -m {cluster.meta} {cluster.rid(victim):016x}")
+    cluster.has_keys_of([leader])
+    victim.run("umount /mnt")
+    cluster.run_on_all("systemctl start /mnt")
 
 
 def test_keys_are_cleared_or_removed_by_hand(cluster: Cluster) -> None:

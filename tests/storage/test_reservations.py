@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import KeyRemoved, Reserved, UnitState
+from scoutfs.fencing.reservation_rules import PLACEHOLDER, KeyRemoved, Reserved, UnitState
 from scoutfs.format.fence_records import KEYS_PER_BLOCK, RecordBlock
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.session.device_key import check_key, needs_key
-from scoutfs.storage import DeviceError, Sharing, SystemIO, Volume, logical_units
+from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, Volume, logical_units
 from scoutfs.storage.logical_units import NoReservations, parse_nvme_state, parse_scsi_state, unit_in
 from scoutfs.storage.reservations import MountKey
 from scoutfs.tools import change_fencing, change_quorum_config, fsck, mkfs
@@ -295,6 +295,58 @@ def test_no_key_stays_on_a_path_that_is_down(storage: Storage) -> None:
     assert again.writes() == [False, False]
 
 
+def is_reserved(storage: Storage) -> list[bool]:
+    """Return for both devices if they refuse a write that was waiting in a host without a key."""
+    volume, refused = storage.open(Initiator(storage.target, "late")), []
+    for path in (volume.meta.path, volume.data.path):
+        with Device.open(path, writable=True, io=volume.meta.io) as device:
+            try:
+                device.write(FREE_BLOCK, bytes(4096))
+                refused.append(False)
+            except DeviceError:
+                refused.append(True)
+    return refused
+
+
+def test_a_fence_outlasts_the_last_mount_until_its_victim_is_dead(storage: Storage) -> None:
+    leader, other = Mount(storage, 1, "a"), Mount(storage, 2, "b1", "b2")
+    Mount(storage, 3, "c")
+    leader.key.fence(0, 3)
+    leader.key.leave()
+    assert storage.target.registered() == {2}
+    other.key.leave()
+    assert is_reserved(storage) == [True, True]
+    assert other.writes() == [False, False]
+
+    again = Mount(storage, 4, "b1")
+    assert storage.target.registered() == {4}
+    again.key.leave()
+    assert is_reserved(storage) == [True, True]
+    Mount(storage, 5, "c", dead=3).key.leave()
+    assert storage.target.registered() == set()
+
+
+@pytest.mark.parametrize("fences_first", [True, False])
+def test_a_fence_outlasts_mounts_that_leave_at_once(storage: Storage, fences_first: bool) -> None:
+    for number, leader, other in pairs(storage):
+        victim = Mount(storage, 1000 + number, "c")
+        if fences_first:
+            leader.key.fence(0, victim.rid)
+
+        def leaves(leader: Mount = leader, victim: Mount = victim) -> None:
+            leader.key.fence(0, victim.rid)
+            leader.key.leave()
+
+        happened = other.at_command(number, leaves)
+        other.key.leave()
+        if not happened:
+            break
+        assert is_reserved(storage) == [True, True]
+        assert storage.target.registered() == {PLACEHOLDER}
+        Mount(storage, 2000, "c", dead=victim.rid)
+    assert number > 10
+
+
 def test_a_host_has_one_mount_that_writes(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("scoutfs.mount.session.device_key._CLOSING_TIMEOUT", 0)
     first, second = (storage.open(Initiator(storage.target, "a")) for _ in range(2))
@@ -388,10 +440,12 @@ def test_the_method_survives_other_changes(storage: Storage) -> None:
     with open(storage.paths[0], "r+b") as file:
         os.pwrite(file.fileno(), bytes(4096), 0x10000)
     assert fsck.main(["-y", "--offline", *storage.paths], io=Initiator(storage.target, "tool")) == 1
-    assert storage.target.registered() == set()
+    assert storage.target.registered() == {PLACEHOLDER}
+    assert is_reserved(storage) == [True, True]
     assert storage.open().super.uses_reservations
     for method in ("daemon", "reservations"):
         assert change(storage, method) == 0
+        assert storage.target.registered() == set()
         assert storage.open().super.uses_reservations == (method == "reservations")
 
 
