@@ -52,7 +52,7 @@ def cluster(guests: Cluster, request: pytest.FixtureRequest) -> Iterator[Cluster
     finally:
         if not has_passed:
             guests.is_multipath = None  # the next scenario installs again
-            guests.save_logs(request.node.name)
+        guests.save_logs(request.node.name)
 
 
 def go_on(writers: dict[Guest, Writer], *, without: Guest | None = None) -> None:
