@@ -28,7 +28,7 @@ RECOVERY_TIME = 30.0
 SETTLING_TIME = 2.0
 """Seconds after a failover in which mounts without a quorum slot may still reconnect, though none is recorded."""
 
-LAST_MEMBER_PATIENCE = 7.0
+LAST_MEMBER_PATIENCE = 5.0
 """Seconds for which the last member serves other mounts that may be leaving too; they need a server for that."""
 
 ROSTER_INTERVAL = 0.25

@@ -136,7 +136,7 @@ def held_back_text(quorum: Quorum, rid: int, member: bool, waiting_for: str) -> 
     others = quorum.mounted_slots(but_rid=rid)
     if not others:
         text = "the last quorum member gives every mount without a quorum slot a few seconds to leave"
-        return f"{text}, and waits for those of the kernel module: unmount them first"
+        return f"{text}, also a lost one; only those of the kernel module have to be unmounted or fenced first"
     if Roster.of(quorum.blocks).hands_over:
         return "the leader hands over to the members that stay; it waits for absent ones to return or to be fenced"
     needed = quorum.config.votes_needed
