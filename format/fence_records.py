@@ -23,7 +23,7 @@ EPOCH_INDEX = TOOLS_INDEX + 1
 """Index of the block whose `count` is the epoch: a random number that changes with each new reservation."""
 
 DEAD_INDEX = EPOCH_INDEX + 1
-"""Index of the last block, with the fenced keys of dead mounts.  All hosts write it, so an update may be lost."""
+"""Index of the last block, with the keys of dead mounts.  All hosts write it, so an update may be lost."""
 
 KEYS_PER_BLOCK = (SMALL_BLOCK_SIZE - 24) // 8
 

@@ -75,8 +75,7 @@ def check_key(volume: Volume, ending_timeout: float) -> None:
 def register_key(volume: Volume, rid: int) -> None:
     """Register `rid` after `check_key`, and set `volume.key`.  Raises ScoutfsError."""
     volume.key = MountKey(volume.meta, volume.data, _units(volume), fsid=volume.fsid, rid=rid)
-    fencer = LocalFencer(fsid=volume.fsid, own_rid=rid)
-    volume.key.join(lambda key: fencer.look(key).dead)
+    volume.key.join(LocalFencer(fsid=volume.fsid, own_rid=rid).dead_mounts())
 
 
 async def keep_key(key: MountKey, log: Log, ended: trio.Event, end: Callable[[str], None]) -> None:

@@ -74,7 +74,7 @@ class Recorded:
     """Contents of the fence records.
 
     epoch: number that changes before each new reservation
-    dead: fenced keys whose hosts have proved that no write of the mount is left
+    dead: keys whose hosts have proved that no write of the mount is left
     """
 
     fenced: frozenset[int]
@@ -124,7 +124,7 @@ class Records(Protocol):
         """Write another epoch durably."""
 
     def add_dead(self, key: int) -> None:
-        """Record that the mount of a fenced key is dead."""
+        """Record that the mount of a key is dead."""
 
 
 class Registrant:
@@ -143,18 +143,17 @@ class Registrant:
         """False from the start of a registration until the records were read again, and for a fenced mount."""
         return self._shared[_STANDING] == _Standing.VERIFIED
 
-    def join(self, is_dead: Callable[[int], bool]) -> None:
+    def join(self, dead: frozenset[int]) -> None:
         """Register for the first time, in place of the key of this host; no earlier mount of the host may be alive.
 
-        is_dead: returns True for the keys of such mounts; they are removed, also from paths that are down or renamed
+        dead: keys of such mounts.  They are removed, also from paths that are down or renamed, and recorded as dead:
+            also those that a leader has not fenced yet.
         """
         self.mend()
         for unit in self._units:
-            for key in set(unit.read().keys) - {self._key}:
-                if key == PLACEHOLDER or is_dead(key):
-                    remove_key(unit, self._key, key)
-        recorded = self._records.read()
-        for key in filter(is_dead, recorded.fenced - recorded.dead):
+            for key in (dead | {PLACEHOLDER}).intersection(unit.read().keys):
+                remove_key(unit, self._key, key)
+        for key in dead - self._records.read().dead:
             self._records.add_dead(key)
 
     def is_in_order(self) -> bool:

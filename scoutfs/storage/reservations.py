@@ -89,7 +89,7 @@ class FenceRecords:
             self._write(index, RecordBlock.parse(old, self._fsid).with_key(key))
 
     def add_dead(self, key: int) -> None:
-        """Record that the mount of a fenced key is dead."""
+        """Record that the mount of a key is dead."""
         self.add(DEAD_INDEX, key)
 
     def begin_epoch(self) -> None:
@@ -137,10 +137,10 @@ class MountKey:
         """Open file descriptors, which a forked child has to keep when it closes all others."""
         return (*self._own_data.descriptors, self._writes.fd)
 
-    def join(self, is_dead: Callable[[int], bool]) -> None:
+    def join(self, dead: frozenset[int]) -> None:
         """Register after `claim_host`, see `Registrant.join`.  From now on, refused writes mend the registration."""
         try:
-            self._registrant.join(is_dead)
+            self._registrant.join(dead)
         except ScoutfsError:
             self._registrant.leave()
             raise

@@ -39,7 +39,7 @@ class Mount:
         meta, data = self.volume.meta, self.volume.data
         units = [meta.logical_unit(), data.logical_unit()]
         self.key = self.volume.key = MountKey(meta, data, units, fsid=self.volume.fsid, rid=rid)
-        self.key.join(lambda key: key == dead)
+        self.key.join(frozenset({dead}))
 
     def writes(self) -> list[bool]:
         """Return for both devices if they take a write."""
@@ -323,6 +323,16 @@ def test_a_fence_outlasts_the_last_mount_until_its_victim_is_dead(storage: Stora
     again.key.leave()
     assert is_reserved(storage) == [True, True]
     Mount(storage, 5, "c", dead=3).key.leave()
+    assert storage.target.registered() == set()
+
+
+def test_no_key_stays_after_the_fence_of_a_mount_whose_host_is_back(storage: Storage) -> None:
+    leader = Mount(storage, 1, "a")
+    Mount(storage, 2, "b")
+    again = Mount(storage, 3, "b", dead=2)
+    leader.key.fence(0, 2)
+    for mount in (leader, again):
+        mount.key.leave()
     assert storage.target.registered() == set()
 
 
