@@ -492,6 +492,8 @@ class RunningMount:
                     name = mount_name(self._view.volume.fsid, self._view.rid)
                     nursery.start_soon(serve_detached_fences, self._member, name, self._log)
                 clean = await self._leave_cleanly()
+                if (key := self._view.volume.key) is not None:
+                    await trio.to_thread.run_sync(key.leave, abandon_on_cancel=True)
                 nursery.cancel_scope.cancel()
         if self._forced.is_set() and not clean:
             await self._abandon()

@@ -146,12 +146,12 @@ class _MountProcess:
             # nothing was attached; but a member that has run may have been elected, and then it needs fencing
             clean = not self._member_ran
             outcome = error
+            if clean and self._volume.key is not None:
+                self._volume.key.leave()
         finally:
             self._unpublish()
             if self._socket_path is not None:
                 rundir.remove(self._socket_path)
-            if clean and self._volume.key is not None:
-                self._volume.key.leave()
             self._volume.close()
             if registration is not None:
                 registration.release(clean=clean)

@@ -68,6 +68,12 @@ def can_write(cluster: Cluster, host: Guest) -> bool:
     return host.attempt(f"dd if=/dev/zero of={cluster.data} bs=4K seek=63 count=1 oflag=direct")[0] == 0
 
 
+def has_no_keys(cluster: Cluster) -> None:
+    """Check at the target that no key is registered on the devices of the volume."""
+    keys = cluster.target.run("cat /sys/kernel/config/target/core/*/lun[01]/pr/res_pr_registered_i_pts")
+    assert keys.count("None") == 2, keys
+
+
 def ends_and_mounts_again(cluster: Cluster, writer: Writer) -> None:
     """Check that a fenced mount has ended without a key, and do what the guide says."""
     host = writer.host
@@ -256,12 +262,19 @@ def test_shutdown(cluster: Cluster, order: str) -> None:
                 host.run(f"dd if=/dev/zero of=/mnt/{host} count=1 conv=fsync")
             seconds.append(cluster.shut_down(remaining.pop(0)))
     print(f"\nshutdowns: {', '.join(f'{value:.1f} s' for value in seconds)}")
-    assert (
-        cluster.target.run("cat /sys/kernel/config/target/core/*/lun[01]/pr/res_pr_registered_i_pts").count("None") == 2
-    )
+    has_no_keys(cluster)
     cluster.boot(*hosts)
     for log in cluster.run_on_all("journalctl -q -b -1 -t scoutfs -o cat"):
         assert log.endswith("unmounted")
+
+
+def test_client_leaves_last(cluster: Cluster) -> None:
+    *members, client = cluster.hosts
+    client.run(f"umount /mnt; mount -t scoutfs -o metadev_path={cluster.meta},wait {cluster.data} /mnt")
+    on_all(members, lambda host: host.run("umount /mnt"))
+    client.run("umount /mnt")
+    has_no_keys(cluster)
+    cluster.run_on_all("systemctl start /mnt")
 
 
 def test_volume_is_clean(cluster: Cluster) -> None:
