@@ -474,8 +474,8 @@ class RunningMount:
             async for number in signals:
                 if number == signal.SIGHUP and in_background:
                     continue
-                # a second signal means: do not wait for other mounts
-                again = self._departure is Departure.ASKED
+                # A second interrupt means: do not wait.  But systemd repeats SIGTERM at once when it stops a service.
+                again = self._departure is Departure.ASKED and number == signal.SIGINT
                 self._end_as(Departure.FORCED if again else Departure.ASKED)
 
     async def _leave(self) -> bool:

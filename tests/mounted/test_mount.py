@@ -209,6 +209,22 @@ def test_signals_unmount(cluster: Cluster, number):
     assert cluster.records() == []
 
 
+@pytest.mark.parametrize(("number", "is_clean"), [(signal.SIGTERM, True), (signal.SIGINT, False)])
+def test_only_a_second_interrupt_forces_the_unmount(cluster: Cluster, number, is_clean):
+    """systemd sends SIGTERM twice to the processes of a service that it stops."""
+    mount = cluster.mount(cluster.volume(1), 0, "wait=20")
+    status = Path(f"/proc/{mount.pids['mount']}/status")
+    mount.kill(signal.SIGSTOP, "member")
+    mount.kill(number, "mount")
+    wait_until(lambda: not mount.is_mounted(), "the detached directory")
+    mount.kill(number, "mount")
+    if is_clean:
+        wait_until(lambda: "ShdPnd:\t0000000000000000" in status.read_text(), "the delivery of the signal")
+        mount.kill(signal.SIGCONT, "member")
+    wait_until(mount.processes_gone, "the end of the processes")
+    assert (cluster.records() == []) == is_clean
+
+
 def test_a_signal_detaches_a_busy_mount(cluster: Cluster):
     mount = cluster.mount(cluster.volume(1, loop=False), 0, "wait=20")
     with in_use(mount):
