@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 
-from tests.mounted.cluster import Cluster
+from tests.mounted.cluster import Cluster, wait_until
 from tests.mounted.hosts import Hosts
 
 FORCE_UNMOUNT = """
@@ -42,8 +42,9 @@ class FenceDaemon:
         return cls(hosts.clusters[nr], f"SCOUTFS_CLUSTER_HOST={nr} exec {hosts.separate.fence_command}\n")
 
     def start(self) -> None:
-        """Run it until the test ends."""
+        """Run it until the test ends; return once it runs, which takes many seconds on a busy machine."""
         self._cluster.start("scoutfs-fenced")
+        wait_until(lambda: "fenced.lock" in self._cluster.links(), "the start of the fence daemon", 60)
 
     def once(self) -> subprocess.CompletedProcess[str]:
         """Run one poll."""

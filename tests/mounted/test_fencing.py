@@ -19,12 +19,11 @@ LOCAL = "quorum_heartbeat_timeout_ms=2000"
 FENCED_WITHIN = 90.0
 """Seconds in which the original's test expects all lost mounts to be fenced."""
 TIMEOUTS = {
-    "scoutfs.server.takeover.LEADERS_TIMEOUT": 6.0,
     "scoutfs.server.client_recovery.RECONNECT_TIMEOUT": 8.0,
     "scoutfs.server.client_recovery.RECOVERY_TIME": 12.0,
     "scoutfs.server.clients.RECOVERY_TIME": 12.0,
 }
-"""Seconds instead of 15, 20 and 30: enough for mounts of a busy machine to reconnect."""
+"""Seconds instead of 20 and 30: enough for mounts of a busy machine to reconnect."""
 
 
 def started(cluster: Cluster, slots: int, clients: int, options: str) -> tuple[Volume, list[Mount], Mount]:
@@ -63,6 +62,8 @@ def test_lost_mounts_are_fenced(make_hosts: Callable[..., Hosts], clusters: Call
     for case, counts in shapes.items():
         hosts = make_hosts(case.__name__, *counts, options=[LOCAL], fence_daemons=False)
         hosts.set_constants(TIMEOUTS)
+        if case is nobody_can_fence:
+            hosts.set_constants({"scoutfs.server.takeover.LEADERS_TIMEOUT": 6.0})
         jobs.append(partial(case, hosts))
     at_once(*jobs)
 
@@ -179,9 +180,10 @@ def nobody_can_fence(hosts: Hosts) -> None:
     wait_until(lambda: failures("could not be fenced, error -5") == 1, "the end of that server")
     assert sum(mount.log().count(f"error indicated by fence action for rid {rid}") for mount in rest) == 1
     wait_until(lambda: failures("was not fenced within 6 s, error -110") == 1, "the end of the next server", 40)
-    third = host_that_asks()
+    host_that_asks()
     assert waiting.poll() is None
     # no progress while the state of the mount is unknown
-    assert FenceDaemon.on(hosts, third).once().returncode == 0
+    for nr in others:  # another server may ask by the time a daemon has started
+        FenceDaemon.on(hosts, nr).start()
     assert waiting.wait(timeout=30) == 0
     assert all(answers(mount) for mount in rest)
