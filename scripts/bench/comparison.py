@@ -79,6 +79,30 @@ def rate(count: int, work: Callable[[int], object]) -> float:
     return count / (time.perf_counter() - begun)
 
 
+def operation_rates(top: Path, files: int) -> dict[str, float]:
+    """Return operations per second in an empty directory with this number of files, by name."""
+    work = top / "work"
+    work.mkdir()
+
+    def create(number: int) -> None:
+        os.close(os.open(f"{work}/f{number}", os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o644))
+
+    speeds = {
+        "create": rate(files, create),
+        "mkdir": rate(files, lambda nr: os.mkdir(f"{work}/d{nr}")),
+        "rename": rate(files, lambda nr: os.rename(f"{work}/f{nr}", f"{work}/g{nr}")),
+    }
+    # dentries and inodes, but not the page cache
+    Path("/proc/sys/vm/drop_caches").write_text("2")
+    speeds["stat, uncached"] = rate(files, lambda nr: os.stat(f"{work}/g{nr}"))
+    # last, because the mount deletes the inodes afterwards, in the background
+    speeds["unlink"] = rate(files, lambda nr: os.unlink(f"{work}/g{nr}"))
+    for number in range(files):
+        os.rmdir(f"{work}/d{number}")
+    work.rmdir()
+    return speeds
+
+
 def allocated_volume(cluster: Cluster) -> Volume:
     """Return a volume whose data device has blocks for all its contents, like a disk.
 
