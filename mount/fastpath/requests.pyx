@@ -343,7 +343,7 @@ cdef class FastPath:
         self._apply()
         return self._replies.attributes(known, ino, &inode, self._cache.attribute_timeout(ino, named=True))
 
-    def write_with_flags(self, fh, uint64_t offset, bytes data, int flags):
+    def write_with_flags(self, fh, uint64_t offset, bytes data, int flags, ctx=None):
         """Write at the end of a file that has no holes, perhaps to preallocated blocks."""
         cdef Items items = self._items
         cdef InodeItem inode
@@ -358,7 +358,7 @@ cdef class FastPath:
         ino = file.ino
         known = self._cache.known(ino)
         pages = known.contents()
-        if file.direct_io and pages.page_end:
+        if pages.provisional or (file.direct_io and pages.page_end):
             return None
         try:
             context = items.begin_change()
@@ -384,7 +384,8 @@ cdef class FastPath:
             context.space.write(blkno, contents)
         self._apply()
         known.expect_size(offset)
-        known.size, pages.write_end = end, end
+        pages.resizes += 1
+        known.size, pages.write_start, pages.write_end, pages.writer = end, offset, end, ctx.pid if ctx else 0
         if not file.direct_io:
             pages.add_pages(offset // BLOCK * BLOCK, (old + new) * BLOCK)
         return size

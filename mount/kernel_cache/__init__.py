@@ -4,7 +4,8 @@ The invariants, and what keeps each:
 
 * The kernel has pages, attributes, dentries and listings only while this mount holds their lock: the steps below.
 * It never has a cached page together with a size that is not the file's.  No page is read while its size is in doubt,
-  and no reply has a greater size while the old last page is cached (`file_size`).
+  and no reply has a greater size while the old last page is cached (`file_size`), or while a reader may hold it
+  (`page_reads`).
 * It has the size of the file when OPEN, or GETATTR of an open file, is answered (`file_size`).
 * It has pages that a mapping can change only under the lock for writing (`pages`).
 * No page is older than a write that has returned (`stale_ranges`).
@@ -46,11 +47,10 @@ notification, and the notification waits for the request.
 
 FUSE does not acknowledge replies, and a notification has no effect on a dentry, a listing or a new inode that the
 kernel has yet to take from a reply.  Therefore these notifications are repeated (`inodes.FOLLOW_UPS`), and a lock that
-was revoked recently counts as contended: such replies under it carry no timeout.  Pages and sizes depend on neither;
-docs/decisions/kept-by-the-kernel.md names the one case of a size that rests on a timeout.
+was revoked recently counts as contended: such replies under it carry no timeout.  Pages and sizes depend on neither.
 
 Modules: `inodes` is the entry point, with the lookup counts and steps 1 to 4; `inode_state` has the state of one inode;
 `pages`, `file_size`, `dentries` and `listings` have one cache each; `directories` has the entries of directories that
-are listed repeatedly; `stale_ranges` tracks direct I/O past cached pages;
+are listed repeatedly; `page_reads` decides when a READ is answered; `stale_ranges` tracks direct I/O past cached pages;
 `eviction` makes the kernel drop unused inodes, which would otherwise keep other mounts from deleting files.
 """

@@ -19,6 +19,12 @@ When the kernel takes a new size it clears the last page behind it, as soon as t
 written meanwhile would read as zeros.  So an open file gets a new size only from probes, whose end is known: it gets no
 greater one while a probe `is_overtaken`, and no direct write while one `is_applying`.  A SETATTR that extends the file
 clears the page from the old end on, so it is not answered while a READ waits.
+
+At the end of a write the kernel extends its size to the end in the request, which exceeds the file if another mount has
+truncated it (`awaits_write`).  A probe under the inode lock comes after that.  But the writer first invalidates the
+pages of its range, and so may block on a waiting READ without sending a request.  The reply has made the writer
+runnable.  So if a probe finds it asleep, it has either ended or is blocked there, and the size that the probe reads
+next `is_settled`.  One READ may then be answered, provisionally: see `page_reads`.
 """
 
 from __future__ import annotations
@@ -26,16 +32,19 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import trio
 
 from scoutfs.files.inode import Inode
 from scoutfs.mount.fuse.notify import Notifications
+from scoutfs.mount.host.scheduling import is_asleep
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 
 PROBE_TIMEOUT = 0.25
 """Seconds for which a lock is held for probes: the request that makes the kernel ignore them may need another mode."""
+START_TIMEOUT = 2.0
+"""Seconds that a probe may take until its first request.  They do not count for `PROBE_TIMEOUT`."""
 ATTEMPTS = 8
 """Number of times that the probes of a request may time out, before it gives up."""
 PROBE_INTERVAL = 0.004
@@ -53,18 +62,22 @@ class _Probe:
     inode: the file, as it was when the probes began
     locks_inode: it brings the size with a SETATTR, after the end of all earlier writes
     size, doubts: those of the `CachedInode` at the last reply to the probe; no size before the first
+    is_early: at the last reply, the end of a write could still extend the kernel's size
     is_applied: the kernel has received a reply that it cannot ignore
-    is_confirmed: another probe has confirmed its size, and no write or truncate has followed
+    confirmed_at: `FileState.resizes` when another probe confirmed its size or a smaller one
     has_ended: its name is not resolved any more
+    arrived: set by its first request
     """
 
     inode: Inode
     locks_inode: bool
     size: int | None = None
     doubts: int = 0
+    is_early: bool = False
     is_applied: bool = False
-    is_confirmed: bool = False
+    confirmed_at: int | None = None
     has_ended: bool = False
+    arrived: trio.Event = field(default_factory=trio.Event)
 
     def end(self) -> None:
         self.has_ended = True
@@ -107,28 +120,24 @@ class FileSizeCoherency:
         found_at: position in the file, which differs for an append with a stale size
         """
         found = self._known(ino)
-        self._changed_by_kernel(ino)
+        found.contents().resizes += 1
         found.expect_size(old_size)
         if found_at != offset:
             found.size = found_at + length
             found.doubts += 1
         found.size = max(found.size, found_at + length)
-        found.contents().write_end = offset + length
+        file = found.contents()
+        file.write_start, file.write_end, file.writer, file.settled_size = offset, offset + length, 0, None
 
     def truncated(self, ino: int, old_size: int, size: int) -> None:
         """Record a truncate, immediately after its operation: the kernel keeps its size until it is finished."""
         found = self._known(ino)
         file = found.contents()
-        self._changed_by_kernel(ino)
+        found.contents().resizes += 1
         found.expect_size(old_size)
         had_old_size = found.doubts in (0, file.own_doubts)
         found.expect_size(size)
-        file.write_end, file.own_doubts = 0, found.doubts if had_old_size else 0
-
-    def _changed_by_kernel(self, ino: int) -> None:
-        """Record that the kernel's size is not that of a running probe any more: it may exceed the file's."""
-        for probe in list(self._probes.values()):
-            probe.is_confirmed &= probe.inode.ino != ino
+        file.write_end, file.settled_size, file.own_doubts = 0, None, found.doubts if had_old_size else 0
 
     def growing(self, ino: int) -> None:
         """Keep the present size in replies until the pages are invalidated: the last cached one ends in zeros.
@@ -156,12 +165,12 @@ class FileSizeCoherency:
         found = self._known(ino)
         found.expect_size(inode.size)
         file = found.contents()
-        file.probed_size = None
+        file.settled_size = None
         self._confirming[ino] = done, timeout = trio.Event(), trio.move_on_after(PROBE_TIMEOUT)
         try:
             with timeout:
                 async with trio.open_nursery() as nursery:
-                    while self.is_overtaken(inode):
+                    while self.is_overtaken(inode) or file.provisional:
                         await trio.sleep(PROBE_INTERVAL)
                     pause, ordered = PROBE_INTERVAL, None
                     while True:
@@ -169,15 +178,19 @@ class FileSizeCoherency:
                         probe = _Probe(inode, _needs_inode_lock(found) and (ordered is None or ordered.has_ended))
                         ordered = probe if probe.locks_inode else ordered
                         nursery.start_soon(self._probe, probe, nursery.cancel_scope)
+                        if not probe.locks_inode:
+                            # On a busy host the thread starts late.  That is no refusal, and more would only add load.
+                            deadline, timeout.deadline = timeout.deadline, math.inf
+                            begun = trio.current_time()
+                            with trio.move_on_after(START_TIMEOUT):
+                                await probe.arrived.wait()
+                            timeout.deadline = deadline + (trio.current_time() - begun) * probe.arrived.is_set()
                         await trio.sleep(pause)
                         pause *= 2
                         if file.writes and not self._generation(ino):
                             # the writer holds the inode lock and waits for the next grant
                             nursery.cancel_scope.cancel()
                             break
-            if timeout.cancelled_caught and not (file.writes or file.reading or file.staging):
-                # nothing delays the last write, so the inode lock belongs to a later call, such as lseek(2)
-                file.write_end = 0
             return timeout.cancelled_caught
         finally:
             del self._confirming[ino]
@@ -187,22 +200,28 @@ class FileSizeCoherency:
         """Return True if the kernel may yet extend its size beyond that of a file, at the end of a write."""
         return self._known(inode.ino).contents().write_end > inode.size
 
-    def is_taken(self, inode: Inode) -> bool:
-        """Return True if the last probe has found the size of a file, even if the file `awaits_write`."""
-        return self._known(inode.ino).contents().probed_size == inode.size
+    def is_settled(self, inode: Inode) -> bool:
+        """Return True if the kernel has the size of a file that `awaits_write`, until the next READ is answered."""
+        return self._known(inode.ino).contents().settled_size == inode.size
 
     def is_overtaken(self, inode: Inode) -> bool:
         """Return True if a file has grown since the kernel took its size from a probe that is still running.
 
         That probe may block on the page of a READ, and invalidates all pages afterwards.
         """
+        resizes = self._known(inode.ino).contents().resizes
         return any(
-            probe.is_confirmed and probe.inode.ino == inode.ino and (probe.size or 0) < inode.size
+            probe.confirmed_at == resizes and probe.inode.ino == inode.ino and (probe.size or 0) < inode.size
             for probe in list(self._probes.values())
         )
 
     def is_applying(self, ino: int) -> bool:
-        """Return True if the kernel may yet clear the last page of a file for a probe.  May be called in a thread."""
+        """Return True if the kernel may yet clear the last page of a file for a probe, or has a provisional page.
+
+        May be called in a thread.
+        """
+        if self._known(ino).contents().provisional:
+            return True
         return bool(self._probes) and any(
             probe.inode.ino == ino and probe.size is not None and not probe.locks_inode
             for probe in list(self._probes.values())
@@ -236,6 +255,7 @@ class FileSizeCoherency:
         probe = self._probes.get(pid)
         if probe is None or probe.has_ended:
             return None
+        probe.arrived.set()
         found = self._known(probe.inode.ino)
         if locks_inode:
             is_needed, found.contents().write_end = _needs_inode_lock(found), 0
@@ -244,27 +264,34 @@ class FileSizeCoherency:
         elif probe.locks_inode:
             self.looked_up(probe.inode.ino)
         probe.size, probe.doubts = found.size, found.doubts
+        probe.is_early = found.contents().write_end > found.size
         probe.is_applied |= locks_inode
         return probe.inode._replace(size=found.size)
 
     async def _probe(self, probe: _Probe, probing: trio.CancelScope) -> None:
         """Run one probe, and cancel `probing` if the kernel has the size."""
         found = self._known(probe.inode.ino)
+        file = found.contents()
+        resizes = file.resizes
+        is_waiting = file.write_end > found.size and not file.provisional and is_asleep(file.writer)
         try:
             size = await trio.to_thread.run_sync(self._ask, probe, abandon_on_cancel=True, limiter=self._threads)
         finally:
             probe.end()
-        found.contents().probed_size = size
         # Without any request the mount point is gone or covered.  What is left is the kernel's own handling of replies.
         if probe.size is None or (
             probe.doubts == found.doubts
-            and found.contents().write_end <= found.size
+            and not (probe.is_early or file.write_end > found.size)
             and size is not None
             and (probe.is_applied or probe.size <= size <= found.size)
         ):
-            found.doubts = found.contents().own_doubts = 0
+            found.doubts = file.own_doubts = 0
             for other in list(self._probes.values()):
-                other.is_confirmed |= other.inode.ino == probe.inode.ino and other.size is not None
+                if other.inode.ino == probe.inode.ino and other.size is not None and other.size >= found.size:
+                    other.confirmed_at = file.resizes
+            probing.cancel()
+        elif is_waiting and size == found.size and resizes == file.resizes:
+            file.settled_size = size
             probing.cancel()
 
     def _ask(self, probe: _Probe) -> int | None:

@@ -2,9 +2,10 @@
 
 
 cdef class FileState:
-    cdef public int opens, writers, changers, writes, failed_writer
-    cdef public object moves, page_start, page_end, write_end, own_doubts, probed_size, size_of_pages, lookers
-    cdef public object reading, writing, staging, unwritten
+    cdef public int opens, writers, changers, writes, writer, failed_writer, provisional, unread
+    cdef public unsigned long long resizes
+    cdef public object moves, page_start, page_end, write_start, write_end, own_doubts, settled_size, size_of_pages
+    cdef public object reading, writing, staging, unwritten, lookers
 
 
 cdef class CachedInode:

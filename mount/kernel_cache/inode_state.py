@@ -123,9 +123,13 @@ class FileState:
     staging: ranges whose requests wait until offline data is staged, or until the kernel has the size
     unwritten: ranges of writes that are not finished
     moves: number of times that blocks were moved, which the inode need not show
-    write_end: end of the last write, to which the kernel may yet extend its size; 0 if it has certainly done so
+    provisional, unread: number of READs whose pages are being invalidated after the reply: all, and those that failed
+    write_start, write_end: range of the last write in its request.  The kernel may yet extend its size to the end,
+        which is 0 if it has certainly done so.
+    writer: thread of that write; 0 until it is answered, or if the thread is in another pid namespace
+    resizes: number of times that the kernel may have changed its size without a probe
     own_doubts: `CachedInode.doubts` after the last truncate by this kernel
-    probed_size: result of the last probe of the kernel's size, or None
+    settled_size: size that the kernel keeps at least until the next READ is answered, or None; see `file_size`
     size_of_pages: end of the file in the cached pages while a direct write extends it, otherwise None
     writes: number of WRITE requests of programs that wait in this mount
     failed_writer: thread whose write with O_DIRECT has failed last, or 0
@@ -133,13 +137,14 @@ class FileState:
     """
 
     def __init__(self) -> None:
-        self.opens = self.writers = self.changers = self.writes = self.failed_writer = 0
-        self.moves = self.page_start = self.page_end = self.write_end = self.own_doubts = 0
+        self.opens = self.writers = self.changers = self.writes = 0
+        self.writer = self.failed_writer = self.provisional = self.unread = self.resizes = 0
+        self.moves = self.page_start = self.page_end = self.write_start = self.write_end = self.own_doubts = 0
         self.reading: tuple[tuple[int, int], ...] = ()
         self.writing: tuple[tuple[int, int], ...] = ()
         self.staging: tuple[tuple[int, int], ...] = ()
         self.unwritten: tuple[tuple[int, int], ...] = ()
-        self.probed_size: int | None = None
+        self.settled_size: int | None = None
         self.size_of_pages: int | None = None
         self.lookers: dict[int, bytes] | None = None
 
@@ -163,6 +168,10 @@ class FileState:
         at, end = self.page_start, self.page_end
         self.page_start = self.page_end = 0
         return outside(at, end, self.staging + (self.reading if written else self.reading + self.writing))
+
+    def is_busy_behind(self, end: int) -> bool:
+        """Return True if a reader may block on a page behind the byte offset `end`."""
+        return self.provisional > 0 or any(end < stop for _, stop in self.reading + self.staging)
 
     def waits_between(self, start: int, end: int, *, staging: bool) -> bool:
         """Return True if a request for any of these bytes is pending; with `staging` only one blocked on staging."""

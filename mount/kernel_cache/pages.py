@@ -24,6 +24,7 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import may_read, serves
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications
+from scoutfs.mount.host.scheduling import wait_for_progress
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState, outside
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 
@@ -321,6 +322,34 @@ class PageCacheInvalidator:
         if (found := self._inodes.get(ino)) is not None:
             found.add_pages(start, end)
             self._defer(partial(self.drop, ino, start, end))
+
+    @contextmanager
+    def provisional(self, ino: int, start: int, end: int, holder: int = 0) -> Iterator[None]:
+        """Invalidate the pages of a READ after its reply; the kernel's size does not grow meanwhile (`page_reads`).
+
+        holder: thread that holds the page; the size stays until it has made progress
+        """
+        found = self._known(ino)
+        file = found.contents()
+        # the reply may release a writer
+        file.resizes += file.write_end > found.size
+        file.settled_size = None
+        file.provisional += 1
+        has_failed = True
+
+        async def invalidate() -> None:
+            await self.drop(ino, start, end)
+            await wait_for_progress(holder)
+            file.provisional -= 1
+            file.unread -= has_failed
+
+        try:
+            yield
+            has_failed = False
+        finally:
+            file.unread += has_failed
+            file.add_pages(start, end)
+            self._defer(invalidate)
 
     def _defer(self, invalidate: Callable[[], Awaitable[None]]) -> None:
         self._deferred.append(invalidate)

@@ -164,8 +164,10 @@ class FileLookup:
             async with self._client.locked(read_lock(ino)) as held:
                 attempts -= await sizes.confirm(_existing(ino, await held.ask(read_inode, ino, fmt_vers)))
                 inode = _existing(ino, await held.ask(read_inode, ino, fmt_vers))
-            if sizes.is_taken(inode):
+            if sizes.is_settled(inode):
                 break
+        if inode.is_regular and not sizes.is_expected(inode):
+            self._cache.known(ino).contents().resizes += 1
         return inode
 
     async def _find(self, find: _Find, ino: int, offset: int, if_all_is_data: int | None) -> int | None:

@@ -30,18 +30,14 @@ from scoutfs.mount.fuse.binding import KNOWS_PAGES
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
 from scoutfs.mount.host.signals import PendingSignal, interruptible, pending_signal
-from scoutfs.mount.kernel_cache.file_size import ATTEMPTS
+from scoutfs.mount.kernel_cache.page_reads import PageRead, Refused
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 
 
-class _UnconfirmedSize(Exception):
-    """The kernel may have another size than the file, so it must not get pages."""
-
-
 class _SizeInTransit(Exception):
-    """The kernel may yet clear the last page for a size that it was given, so the file must not be written."""
+    """The kernel may yet clear the last page, or a reader may hold it, so the file must not be written."""
 
 
 class ReadWriteOpenFile:
@@ -111,9 +107,9 @@ class ReadWriteOpenFile:
         self._runner.cache.directories.outdate(self.ino)
         if pages and size > mmap.PAGESIZE:
             # Readahead may fail: the kernel then requests the pages that a caller needs, one by one.
-            return await self._read_pages(offset, size, is_readahead=True)
+            return await self._read_pages(offset, size, pid)
         locks = KernelLocks(pid, _whole_blocks(offset, size) if pages else None)
-        attempt = partial(self._read_pages if pages else self._read_direct, offset, size)
+        attempt = partial(self._read_pages, offset, size, pid) if pages else partial(self._read_direct, offset, size)
         return await self._runner.staging.once_staged(Waits.READ, locks, attempt)
 
     async def write(
@@ -129,6 +125,12 @@ class ReadWriteOpenFile:
         """
         if not data:
             return 0
+        done = await self._write_request(offset, data, pages=pages, flags=flags, pid=pid)
+        if not pages:
+            self._runner.cache.known(self.ino).contents().writer = pid
+        return done
+
+    async def _write_request(self, offset: int, data: Buffer, *, pages: bool, flags: int | None, pid: int) -> int:
         appends, syncs, direct = (False, False, False) if pages else self._modes(flags)
         try:
             if not syncs:
@@ -300,45 +302,9 @@ class ReadWriteOpenFile:
         async with self._runner.cache.pages.reading(self.ino) as held:
             return await self._read(held, offset, size, None)
 
-    async def _read_pages(self, offset: int, size: int, *, is_readahead: bool = False) -> Buffer:
-        """Read for the page cache, once the kernel has the size.  Raises OSError (EAGAIN) if it does not take it."""
-        cache, (start, end) = self._runner.cache, _whole_blocks(offset, size)
-        sizes, attempts = cache.sizes, 1 if is_readahead else ATTEMPTS
-        while attempts:
-            await cache.pages.wait_for_pending_writes(self.ino, start, end)
-            async with cache.pages.locked(self.ino, start, end) as held:
-                found = cache.known(self.ino)
-                has_writers = found.has_writers
-                found.add_pages(start, end)
-                with suppress(_UnconfirmedSize):
-                    return await self._read(held, offset, size, sizes.is_confirmed)
-                if is_readahead and sizes.awaits_write(self._inode):
-                    # the end of that write may block on these pages
-                    break
-                if sizes.is_overtaken(self._inode) and not sizes.awaits_write(self._inode):
-                    # the kernel has a smaller size, so it shows no byte that the file lacks
-                    data = await self._read(held, offset, size, lambda inode: True)
-                    cache.pages.invalidate_after_reply(self.ino, start, end)
-                    return data
-                # the probes may wait for a write that invalidates pages
-                with cache.pages.staging(self.ino, start, end):
-                    has_timed_out = await sizes.confirm(self._inode)
-                attempts -= has_timed_out
-                if found.has_writers and not has_writers:
-                    # a new writer needs another mode of the lock
-                    continue
-                found.add_pages(start, end)
-                # A write that cannot end while this page is locked invalidates it next.  The page with the end of the
-                # file would show zeros if the guess is wrong, so it waits for other readers first.
-                is_last = start < self._inode.size < end
-                blocks_write = has_timed_out and not is_readahead and (not is_last or attempts < ATTEMPTS - 1)
-                with suppress(_UnconfirmedSize):
-                    has_size = sizes.is_taken if blocks_write else sizes.is_confirmed
-                    data = await self._read(held, offset, size, has_size)
-                    if blocks_write:
-                        cache.pages.invalidate_after_reply(self.ino, start, end)
-                    return data
-        raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+    async def _read_pages(self, offset: int, size: int, pid: int) -> Buffer:
+        request = PageRead(self._runner.cache, self.ino, *_whole_blocks(offset, size), pid)
+        return await request.answer(lambda held, has_size: self._read(held, offset, size, has_size))
 
     async def _read(self, held: HeldLock, offset: int, size: int, has_size: Callable[[Inode], bool] | None) -> Buffer:
         """Return the data; the reply must follow without a checkpoint.
@@ -348,7 +314,7 @@ class ReadWriteOpenFile:
         while True:
             pieces, length, view = await held.ask(self._pieces, offset, size, has_size is not None)
             if has_size is not None and not has_size(self._inode):
-                raise _UnconfirmedSize
+                raise Refused(self._inode)
             if view is None:
                 return b""
             if len(pieces) == 1 and not pieces[0].blkno and length <= len(ZEROS):

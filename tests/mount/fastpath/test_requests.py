@@ -173,7 +173,7 @@ class Binding:
         async def request(*arguments: Any) -> Any:
             self.handled[name] += 1
             # the fast path needs no caller for a write
-            reply = immediate(name, *(arguments[:-1] if name == "write_with_flags" else arguments))
+            reply = immediate(name, *arguments)
             if reply is None:
                 self.handled[name] -= 1
                 return await handler(*arguments)

@@ -14,13 +14,14 @@ import pytest
 pyfuse3 = pytest.importorskip("pyfuse3")
 
 import trio  # noqa: E402
+import trio.testing  # noqa: E402
 
 from scoutfs.files.caller import ROOT  # noqa: E402
 from scoutfs.files.data.truncate import set_size  # noqa: E402
 from scoutfs.format.payloads import LockMode  # noqa: E402
 from scoutfs.mount.control.tree import FIRST_INO  # noqa: E402
 from scoutfs.mount.fuse.notify import Notifications  # noqa: E402
-from scoutfs.mount.kernel_cache import file_size  # noqa: E402
+from scoutfs.mount.kernel_cache import file_size, pages  # noqa: E402
 from tests.mount.mounted_in_memory import CALLER, Mounted, refused  # noqa: E402
 
 FIELDS = {f"update_{name}": False for name in ("size", "mode", "uid", "gid", "atime", "mtime")}
@@ -33,9 +34,11 @@ class Kernel(Notifications):
         super().__init__(None, probe_size=self._probe)
         self.size, self.ignored, self.probes = 10_000, 0, list[bool]()
         self.mounted = Mounted(self)
-        self.ino = self.handle = 0
-        self.on_invalidation: Callable[[], None] = lambda: None
+        self.ino = self.handle = self.appender = 0
+        self.on_invalidation: Callable[[], object] = lambda: None
         self.blocks_next_probe: threading.Event | None = None
+        self.after_probe: Callable[[], None] = lambda: None
+        self.inode_lock = threading.Lock()
 
     def _probe(self, name: bytes, locks_inode: bool, end: Callable[[], None]) -> int:
         self.probes.append(locks_inode)
@@ -47,14 +50,18 @@ class Kernel(Notifications):
             else:
                 self.size = entry.st_size
                 if locks_inode:
-                    trio.from_thread.run(operations.setattr, self.ino, None, SimpleNamespace(**FIELDS), None, caller)
-        except pyfuse3.FUSEError:
+                    with self.inode_lock:
+                        fields = SimpleNamespace(**FIELDS)
+                        trio.from_thread.run(operations.setattr, self.ino, None, fields, None, caller)
+        except (pyfuse3.FUSEError, trio.Cancelled, trio.RunFinishedError):
             pass
         blocked, self.blocks_next_probe = self.blocks_next_probe, None
         if blocked is not None:
             blocked.wait(60)
+        size = self.size
+        self.after_probe()
         end()
-        return self.size
+        return size
 
     def invalidate_pages(self, ino: int, start: int, length: int) -> None:
         self.on_invalidation()
@@ -64,8 +71,14 @@ class Kernel(Notifications):
         self.mounted.other_mount(set_size, self.ino, size, ROOT)
         self.mounted.client.grant(self.ino)
 
-    async def read(self, offset: int = 0, size: int = 4096) -> int:
-        return len(await self.mounted.operations.read_pages(self.handle, offset, size, CALLER))
+    async def read(self, offset: int = 0, size: int = 4096, pid: int = 0) -> int:
+        return len(await self.mounted.operations.read_pages(self.handle, offset, size, SimpleNamespace(pid=pid)))
+
+    async def append(self, offset: int, pid: int = 0) -> None:
+        """Append three bytes; `offset` is the size that the kernel had."""
+        flags, operations = os.O_WRONLY | os.O_APPEND, self.mounted.operations
+        self.appender = self.appender or (await operations.open(self.ino, flags, CALLER)).fh
+        await operations.write_with_flags(self.appender, offset, b"log", flags, SimpleNamespace(pid=pid))
 
 
 @pytest.fixture
@@ -169,6 +182,90 @@ async def test_a_blocked_probe_does_not_vouch_for_the_size_after_a_write(kernel:
         assert not kernel.mounted.cache.sizes.is_overtaken(grown)
     finally:
         released.set()
+
+
+async def test_an_old_blocked_probe_does_not_vouch_for_a_size_that_was_confirmed_later(kernel: Kernel):
+    operations, released = kernel.mounted.operations, threading.Event()
+    handle = (await operations.open(kernel.ino, os.O_RDWR, CALLER)).fh
+    await kernel.change_elsewhere(100)
+    kernel.blocks_next_probe = released
+    try:
+        await operations.getattr(kernel.ino, CALLER)
+        await operations.write(handle, 19_999, b"x")
+        await kernel.change_elsewhere(21_000)
+        await operations.getattr(kernel.ino, CALLER)
+        await kernel.change_elsewhere(3000)
+        assert (await kernel.read(), kernel.size) == (3000, 3000)
+    finally:
+        released.set()
+
+
+async def test_a_size_that_was_read_before_the_end_of_a_write_does_not_count_after_it(kernel: Kernel):
+    await kernel.append(10_000)
+    await kernel.change_elsewhere(0)
+    await kernel.append(10_003)
+
+    def end_the_write() -> None:
+        kernel.after_probe, kernel.size = lambda: None, 10_006
+        # as the next write does
+        trio.from_thread.run_sync(kernel.mounted.cache.sizes.earlier_writes_ended, kernel.ino)
+
+    kernel.after_probe = end_the_write
+    with kernel.inode_lock:
+        assert (await kernel.read(), kernel.size) == (3, 3)
+
+
+@pytest.mark.parametrize("is_asleep", [False, True])
+async def test_a_read_passes_an_unfinished_append_only_if_the_writer_is_blocked(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch, is_asleep: bool
+):
+    """A runnable writer may have passed the page, and extends the kernel's size next."""
+    monkeypatch.setattr(file_size, "PROBE_TIMEOUT", 60 if is_asleep else 0.01)
+    monkeypatch.setattr(file_size, "is_asleep", lambda pid: pid == 7 and is_asleep)
+    await kernel.append(10_000)
+    await kernel.change_elsewhere(9000)
+    await kernel.append(10_003, pid=7)
+    with kernel.inode_lock:
+        if is_asleep:
+            assert (await kernel.read(8192), kernel.size) == (811, 9003)
+        else:
+            await refused(errno.EAGAIN, kernel.read(8192))
+
+
+async def test_no_reader_holds_zeros_from_behind_the_end_while_the_size_grows(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
+):
+    invalidated, waited, progress, events = threading.Event(), trio.Event(), trio.Event(), []
+
+    async def wait_for_progress(pid: int) -> None:
+        if pid == 7:
+            waited.set()
+            await progress.wait()
+
+    async def append() -> None:
+        await kernel.append(5000)
+        events.append("append")
+
+    monkeypatch.setattr(pages, "wait_for_progress", wait_for_progress)
+    await kernel.append(10_000)
+    await kernel.change_elsewhere(5000)
+    kernel.on_invalidation = lambda: invalidated.wait(60)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(kernel.mounted.cache.pages.run)
+        # a reader could block on the third page with the second one in its hands
+        await refused(errno.EAGAIN, kernel.read(0, 3 * 4096))
+        nursery.start_soon(kernel.read, 4096, 4096, 7)
+        await trio.testing.wait_all_tasks_blocked()
+        invalidated.set()
+        await waited.wait()
+        nursery.start_soon(append)
+        await trio.testing.wait_all_tasks_blocked(0.002)
+        events.append("progress")
+        progress.set()
+        while len(events) < 2:
+            await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert events == ["progress", "append"]
 
 
 async def test_no_reply_has_the_size_of_an_append_while_the_old_last_page_is_cached(kernel: Kernel):
