@@ -8,13 +8,15 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 SHORTAGES = frozenset({errno.ENOMEM, errno.ENOBUFS, errno.EMFILE, errno.ENFILE})
 """Errors of a host that has no memory or no descriptors at the moment."""
 
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438
 _MFD_CLOEXEC = 1
+_CLONE_NEWNET = 0x40000000
 _PUNCH_HOLE_KEEP_SIZE = 3
 
 
@@ -41,6 +43,19 @@ def memfd_create(name: str) -> int:
 def prctl(option: int, value: int) -> None:
     """Set an option of the calling thread, see prctl(2)."""
     _call("prctl", option, value, 0, 0, 0)
+
+
+@contextmanager
+def network_namespace_of(pid: str) -> Iterator[None]:
+    """Move the calling thread into the network namespace of a process, and back; see setns(2)."""
+    with open("/proc/thread-self/ns/net", "rb") as own, open(f"/proc/{pid}/ns/net", "rb") as other:
+        # in a user namespace there may be a way in, but none back
+        _call("setns", own.fileno(), _CLONE_NEWNET)
+        _call("setns", other.fileno(), _CLONE_NEWNET)
+        try:
+            yield
+        finally:
+            _call("setns", own.fileno(), _CLONE_NEWNET)
 
 
 def punch_hole(fd: int, offset: int, length: int) -> None:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import trio
 
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.host.linux import SHORTAGES
+from scoutfs.host.linux import SHORTAGES, network_namespace_of
 
 _REQUEST = struct.Struct("=IHHII BBBBI 2s2s4s12x4s12xIII")
 """nlmsghdr and inet_diag_req_v2 of linux/inet_diag.h, with IPv4 addresses."""
@@ -141,7 +141,7 @@ def owner_of(address: SlotAddress, peer: SlotAddress) -> Owner | None:
             answer = diag.recv(4096)
     except OSError:
         # a kernel without sock_diag
-        return _owner_in_table("self", address, peer)
+        return _owner_in_table("thread-self", address, peer)
     if len(answer) < _ANSWER.size:
         return None
     _, kind, _, _, _, _, state, port, _, _, _, uid, inode = _ANSWER.unpack_from(answer)
@@ -152,8 +152,23 @@ def owner_of(address: SlotAddress, peer: SlotAddress) -> Owner | None:
 
 def _owner_in_container(address: SlotAddress, peer: SlotAddress) -> Owner | None:
     """Return the owner of a connected TCP socket in another network namespace of this host."""
-    found = (_owner_in_table(pid, address, peer) for pid in _network_namespaces())
+    found = (_owner_in_namespace(pid, address, peer) for pid in _network_namespaces())
     return next((owner for owner in found if owner is not None), None)
+
+
+def _owner_in_namespace(pid: str, address: SlotAddress, peer: SlotAddress) -> Owner | None:
+    """Return the owner of a connected TCP socket in the network namespace of a process.
+
+    To print a table, the kernel walks over the sockets of all namespaces.  With many containers that takes seconds, in
+    which the server hears nothing from the client.  So the table is only for a server without the right to enter.
+    """
+    try:
+        with network_namespace_of(pid):
+            return owner_of(address, peer)
+    except OSError as error:
+        if error.errno in SHORTAGES:
+            raise
+    return _owner_in_table(pid, address, peer)
 
 
 def _owner_in_table(pid: str, address: SlotAddress, peer: SlotAddress) -> Owner | None:

@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import TextIO
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import Event
 from scoutfs.host.waiting import within
 from scoutfs.tools.cluster.storage import StorageFault
@@ -132,7 +133,7 @@ class Nemesis:
                 self._check_reports()
                 self._check_files(each.number % HOSTS, everything=each.number % 20 == 0)
             self._finish()
-        except (AssertionError, TimeoutError, subprocess.TimeoutExpired) as error:
+        except (AssertionError, ScoutfsError, TimeoutError, subprocess.TimeoutExpired) as error:
             self._violation(str(error) or repr(error))
             self._save_states()
         finally:
@@ -438,7 +439,7 @@ class Nemesis:
         for nr, mount in self._hosts.mounts.items():
             texts = [json.dumps(self._hosts[nr].faults())]
             for name in ("waiting", "connection", "requests", "quorum/status"):
-                with contextlib.suppress(OSError):
+                with contextlib.suppress(OSError, ScoutfsError):
                     texts.append(f"{name}:\n{mount.read(name, timeout=2.0)}")
             with contextlib.suppress(OSError):
                 texts.append(Path(self._hosts[nr].directory, "fenced.log").read_text())
