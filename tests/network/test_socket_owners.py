@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import resource
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -80,3 +82,43 @@ async def test_a_peer_is_not_trusted_because_no_descriptor_is_free(connected):
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert refusals == ["its owner cannot be checked: Too many open files"] * 2
+
+
+IN_CONTAINER = """
+import os, socket, subprocess
+subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+os.seteuid(54321)
+server = socket.create_server(("127.0.0.9", 7001))
+client = socket.create_connection(("127.0.0.9", 7001), source_address=("127.0.0.8", 7002))
+print(flush=True)
+input()
+"""
+
+
+@pytest.mark.parametrize("may_enter", [True, False])
+def test_a_client_in_a_container_is_found_without_tables_if_possible(monkeypatch: pytest.MonkeyPatch, may_enter: bool):
+    if subprocess.run(["unshare", "--net", "ip", "link"], capture_output=True, check=False).returncode:
+        pytest.skip("needs network namespaces")
+
+    def refuse(pid: str) -> None:
+        raise PermissionError
+
+    def no_table(pid: str, *ends: SlotAddress) -> None:
+        # other namespaces may be ending
+        assert pid != str(process.pid)
+
+    if may_enter:
+        monkeypatch.setattr(socket_owners, "_owner_in_table", no_table)
+    else:
+        monkeypatch.setattr(socket_owners, "network_namespace_of", refuse)
+    own = os.readlink("/proc/thread-self/ns/net")
+    command = ["unshare", "--net", sys.executable, "-c", IN_CONTAINER]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout is not None
+            assert process.stdout.readline()
+            owner = socket_owners._owner_in_container(SlotAddress("127.0.0.8", 7002), SlotAddress("127.0.0.9", 7001))
+        finally:
+            process.kill()
+    assert owner is not None
+    assert (owner.uid, os.readlink("/proc/thread-self/ns/net")) == (54321, own)
