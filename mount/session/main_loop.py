@@ -50,6 +50,7 @@ from scoutfs.mount.session.metrics import MountMetrics
 from scoutfs.mount.session.state import Connection, MemberProcess, MountView
 from scoutfs.mount.session.umount_socket import Watchers
 from scoutfs.mount.session.writable import WritableVolume
+from scoutfs.storage.reservations import MountKey
 from scoutfs.storage.volume import Volume
 
 MAX_TASKS = 10_000
@@ -227,6 +228,7 @@ class RunningMount:
         self._ending, self._forced, self._session_over = trio.Event(), trio.Event(), trio.Event()
         self._serves_kernel = trio.Event()
         self._control = ControlDentry(attached.open_control, attached.is_mounted, client)
+        self._keeping_key = trio.CancelScope()
         self._aborted = False
         self._fuse_poll = select.poll()
         self._fuse_poll.register(attached.fuse, 0)
@@ -299,7 +301,7 @@ class RunningMount:
                 cache = None if self._writing is None else self._writing.cache
                 nursery.start_soon(invalidate_without_lease, renewals, self.operations, notifications, cache)
             if self._view.volume.key is not None:
-                nursery.start_soon(keep_key, self._view.volume.key, self._log, self._client.ended, self._client.end)
+                nursery.start_soon(self._keep_key, self._view.volume.key)
             nursery.start_soon(self._keep_control_cached)
             if self._listening is not None:
                 nursery.start_soon(self._watchers.serve, self._listening)
@@ -328,6 +330,10 @@ class RunningMount:
         """Kill the member when the mount has ended for good: it must not lead or write any more."""
         await self._client.ended.wait()
         member.kill()
+
+    async def _keep_key(self, key: MountKey) -> None:
+        with self._keeping_key:
+            await keep_key(key, self._log, self._client.ended, self._client.end)
 
     async def _hold_devices(self) -> None:
         """Keep tools of other filesystems from the devices after the mount that did so has left."""
@@ -493,6 +499,7 @@ class RunningMount:
                     nursery.start_soon(serve_detached_fences, self._member, name, self._log)
                 clean = await self._leave_cleanly()
                 if (key := self._view.volume.key) is not None:
+                    self._keeping_key.cancel()  # a check would take the missing key for a fence
                     await trio.to_thread.run_sync(key.leave, abandon_on_cancel=True)
                 nursery.cancel_scope.cancel()
         if self._forced.is_set() and not clean:
