@@ -7,6 +7,7 @@ import os
 import re
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -305,6 +306,30 @@ def test_what_mounts_know_beyond_the_device(busy: Path, mount: MountState, sever
     assert f"{3 - len(missing)} of 3 slots" in text(report)
     assert report.leader is not None
     assert report.leader.is_confirmed == (not mount.waiting)
+
+
+def test_the_leader_is_unknown_without_the_device_and_without_a_server() -> None:
+    assert "\nLeader     unknown\n" in text(judge(1, None, (HUNG,), Thresholds(), failure="meta: no response"))
+
+
+@pytest.mark.parametrize(
+    ("mount", "is_recorded"),
+    [(member(1, Role.FOLLOWER, {0: 0.1}), False), (MountState("/mnt/a", waiting=NO_LEASE), True), (HUNG, True)],
+)
+def test_without_a_server_the_members_are_those_on_the_device(busy: Path, mount: MountState, is_recorded: bool) -> None:
+    lines = text(judge(BUSY_FSID, read_volume(str(busy)), (mount,), Thresholds())).splitlines()
+    [line] = [line for line in lines if line.startswith("Members")]
+    assert ("as recorded on the device" in line) == is_recorded
+
+
+def test_a_member_that_has_ended_is_told_from_an_unmount(busy: Path) -> None:
+    view = seen({slot: [(Event.BEGIN, rid, 0), (Event.END, rid, 0)] for slot, rid in enumerate((0xA, 0xB, 0xC))})
+    trees = read_volume(str(busy)).trees
+    assert trees is not None
+    volume = VolumeState("meta", view, frozenset(), replace(trees, clients={0xA: "10.0.0.1"}))
+    ended, unmounted, _ = judge(view.fsid, volume, (), Thresholds()).slots
+    assert ended.missing.startswith("the member process of its mount has ended")
+    assert unmounted.missing == "it was unmounted"
 
 
 def test_a_leader_that_waits_for_its_fence_is_no_member() -> None:

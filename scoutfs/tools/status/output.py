@@ -132,11 +132,13 @@ def _volume_lines(report: Report) -> list[str]:
         confirmed = "" if report.leader.is_confirmed else ", as recorded on the device"
         rows.append(("Leader", f"{_leader(report.leader)}, term {report.leader.term}{confirmed}"))
     elif report.volume is not None or report.mounts:
-        rows.append(("Leader", "none"))
+        rows.append(("Leader", "unknown" if report.volume is None else "none"))
     if report.slots and report.volume is not None:
         present = [str(slot.slot) for slot in report.slots if not slot.missing]
         needed = votes_needed(report.volume, report.leader)
         there = f"{len(present)} of {len(report.slots)} slots" + (f": {', '.join(present)}" if present else "")
+        if present and not any(mount.is_served for mount in report.mounts):
+            there += ", as recorded on the device"
         rows.append(("Members", f"{there}; {needed} can elect a leader"))
     rows += [
         (part.title.capitalize(), f"{size_text(part.used)} of {size_text(part.total)} used, {part.percent:.0f} %")

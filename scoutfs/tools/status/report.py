@@ -218,7 +218,8 @@ def _missing(volume: VolumeState, view: SlotView) -> str:
     if view.state is SlotState.FENCED:
         return "its mount was fenced"
     if not view.agent_may_run:
-        return "it was unmounted"
+        is_mounted = volume.trees is not None and view.rid in volume.trees.clients
+        return "the member process of its mount has ended: mount it again" if is_mounted else "it was unmounted"
     if any(lost.rid == view.rid for lost in volume.quorum.to_fence):
         return "its mount has lost the leadership without stopping, and has to be fenced"
     server = volume.quorum.server
