@@ -20,7 +20,7 @@ import trio
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Registration
 from scoutfs.fencing.requests import Answer, FenceView
-from scoutfs.format.quorum import QuorumConfig
+from scoutfs.format.quorum import Event, QuorumConfig
 from scoutfs.host import linux
 from scoutfs.log import Log
 from scoutfs.member.link import (
@@ -36,14 +36,21 @@ from scoutfs.member.link import (
 )
 from scoutfs.member.process import MemberOptions, ServerFactory, run_member, server_thread
 from scoutfs.member.supervisor import END_SIGNAL, supervise
+from scoutfs.quorum.blocks import update_block
+from scoutfs.quorum.leaders import dead_leader
+from scoutfs.quorum.roster import may_resume
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.quorum.status import QuorumStatus, Role, format_status
+from scoutfs.server.takeover import read_all_blocks
 from scoutfs.storage.volume import Volume
 
 __all__ = ["MemberHandle", "MemberOptions", "spawn_member"]
 
 START_TIMEOUT = 30.0
 """Seconds for a new member to bind its socket and to read the quorum blocks."""
+
+RECORD_INTERVAL = 0.5
+"""Seconds between two attempts to record the end of a member."""
 
 
 def spawn_member(
@@ -86,7 +93,7 @@ def spawn_member(
             os._exit(0)
     gc.unfreeze()
     child_end.close()
-    handle = MemberHandle(pid, our_end, registration)
+    handle = MemberHandle(pid, our_end, partial(_record_end, volume, config, slot, rid), registration)
     try:
         handle.wait_for_start(timeout)
     except BaseException:
@@ -103,10 +110,13 @@ class MemberHandle:
 
     supervisor: process id of the supervisor; `pid` is that of the last member process
     sock: our end of the link
+    record_end: records the end of a dead member, see `_record_end`
     registration: gets each new process
     """
 
-    def __init__(self, supervisor: int, sock: socket.socket, registration: Registration | None = None) -> None:
+    def __init__(
+        self, supervisor: int, sock: socket.socket, record_end: Callable[[], bool], registration: Registration | None
+    ) -> None:
         self.supervisor, self.pid = supervisor, 0
         self.alive = False
         self.left: str | None = None
@@ -114,7 +124,7 @@ class MemberHandle:
         self.fences: tuple[FenceView, ...] = ()
         self.server: dict[str, Any] = {}
         self.on_change: Callable[[], None] = lambda: None
-        self._sock, self._registration = sock, registration
+        self._sock, self._record_end, self._registration = sock, record_end, registration
         self._pidfd = linux.pidfd_open(supervisor)
         self._options: dict[str, int] = {}
         self._decoder = Decoder()
@@ -123,6 +133,7 @@ class MemberHandle:
         self._status: QuorumStatus | None = None
         self._leaving = False
         self._has_left = False
+        self._is_killed = False
         self._process_ended = trio.Event()
         self._log: Log = lambda level, text: self._early_lines.append((level, text))
         self._failure = ""
@@ -174,7 +185,7 @@ class MemberHandle:
 
     def kill(self) -> None:
         """Kill the member for a forced unmount: it sends no further datagram, and writes nothing."""
-        self._leaving = True
+        self._leaving = self._is_killed = True
         self._end_processes()
 
     # -- the link ----------------------------------------------------------------------------------------------------
@@ -216,6 +227,9 @@ class MemberHandle:
                 nursery.cancel_scope.cancel()
             await trio.lowlevel.wait_readable(self._pidfd)
             self._ended()
+            if not self._has_left:
+                await self._end_for_member(stream)
+            self._process_ended.set()
         finally:
             stream.socket.close()
 
@@ -249,7 +263,7 @@ class MemberHandle:
             self._end_processes()
 
     def _end_processes(self) -> None:
-        if not self._process_ended.is_set():
+        if self.supervisor:
             with contextlib.suppress(OSError):
                 linux.pidfd_send_signal(self._pidfd, END_SIGNAL)
                 linux.pidfd_send_signal(self._pidfd, signal.SIGCONT)
@@ -312,7 +326,40 @@ class MemberHandle:
         if not self._has_left:
             self.left = self.left or "killed with its supervisor"
             if not self._leaving:
-                text = "this mount no longer takes part in quorum, and is fenced if it has led; mount it again"
+                text = "this mount no longer takes part in quorum, and goes on as a client; mount it again"
                 self._log(logging.ERROR, f"the supervisor of the member process has ended: {text}")
-        self._process_ended.set()
         self.on_change()
+
+    async def _end_for_member(self, stream: trio.SocketStream) -> None:
+        """Record the end of a member that no process will start again; other hosts count on it until then."""
+        # the link ends with the last thread of the member process, so after the last write of its server
+        with contextlib.suppress(trio.BrokenResourceError):
+            while await stream.receive_some():
+                pass
+        failure = ""
+        while not self._is_killed:
+            try:
+                if await trio.to_thread.run_sync(self._record_end, abandon_on_cancel=True):
+                    self._log(logging.INFO, "the end of the member is recorded in its quorum block")
+                return
+            except ScoutfsError as error:
+                if failure != str(error):
+                    failure = str(error)
+                    self._log(logging.ERROR, f"cannot record the end of the member: {failure}")
+            if self._leaving:
+                return
+            await trio.sleep(RECORD_INTERVAL)
+
+
+def _record_end(volume: Volume, config: QuorumConfig, slot: int, rid: int) -> bool:
+    """Record END for the dead member of the mount `rid`, after STOP if it has led.  Blocks; raises ScoutfsError.
+
+    Returns False, and writes nothing, if the mount was fenced, has lost its slot, or has recorded END.
+    """
+    blocks = read_all_blocks(volume, config.slots)
+    if (own := blocks[slot]) is None or not may_resume(blocks, slot, rid):
+        return False
+    if (leader := dead_leader(blocks, slot, {rid})) is not None:
+        update_block(volume, slot, Event.STOP, rid, leader.term)
+    update_block(volume, slot, Event.END, rid, own.greatest_term)
+    return True

@@ -40,11 +40,13 @@ class Roster(NamedTuple):
 
     slots: number of configured slots
     hands_over: True if all of these members count votes by the roster
+    ended: mounts that have recorded END; one that is still mounted is only a client
     """
 
     rids: frozenset[int] = frozenset()
     slots: int = 0
     hands_over: bool = False
+    ended: frozenset[int] = frozenset()
 
     @classmethod
     def of(cls, blocks: Blocks) -> Roster:
@@ -54,7 +56,8 @@ class Roster(NamedTuple):
             block is not None and (block.event(Event.BEGIN).rid not in rids or block.has(MemberFeature.HAND_OVER))
             for block in blocks.values()
         )
-        return cls(rids, len(blocks), hands_over)
+        ended = (block.event(Event.BEGIN).rid for block in blocks.values() if block and not block.agent_may_run)
+        return cls(rids, len(blocks), hands_over, frozenset(ended) - {0})
 
     @property
     def votes_needed(self) -> int:

@@ -253,7 +253,7 @@ class Clients:
     def silent_successors(self) -> list[int]:
         """Return the members whose sign of life the farewell of the leader waits for."""
         unheard = (self.clients[rid] for rid in self._unheard & self.clients.keys())
-        return [each.rid for each in unheard if each.member] if self.own_rid in self._farewells else []
+        return [each.rid for each in unheard if self._is_member(each)] if self.own_rid in self._farewells else []
 
     def heard(self, rid: int) -> bool:
         """Note a message of a mount; return True if `leaving` may have waited for it."""
@@ -273,7 +273,7 @@ class Clients:
         undecided: list[Farewell] = []
         for farewell in self._farewells.values():
             client = self.clients.get(farewell.rid)
-            if client is not None and client.recorded and client.member:
+            if client is not None and client.recorded and self._is_member(client):
                 undecided.append(farewell)
                 continue
             if client is not None and client.recorded:
@@ -302,7 +302,7 @@ class Clients:
         if not self._farewells:
             return {}
         _, others = self._counts()
-        remaining = sorted(rid for rid, client in self.clients.items() if client.member and rid not in self._farewells)
+        remaining = sorted({rid for rid, each in self.clients.items() if self._is_member(each)} - set(self._farewells))
         reasons = []
         if self._hands_over() and self._staying_members():
             return dict.fromkeys(self._farewells, "the members that stay cannot elect a leader while others are absent")
@@ -349,15 +349,20 @@ class Clients:
         times = (self.started + SETTLING_TIME, self.started + RECOVERY_TIME)
         return next((time for time in times if time > now), None)
 
+    def _is_member(self, client: Client) -> bool:
+        """Return True for a mount with a quorum slot, unless it has outlived its member."""
+        return client.member and client.rid not in self.roster().ended
+
     def _hands_over(self) -> bool:
         """Return True if no member needs the votes of those that have left."""
-        members = (client for client in self.clients.values() if client.member and client.recorded)
+        members = (client for client in self.clients.values() if self._is_member(client) and client.recorded)
         return self.roster().hands_over and all(GreetingFlag.HAND_OVER in client.extensions for client in members)
 
     def _staying_members(self) -> list[int]:
         """Return the members that are connected and have not asked to leave."""
         connected = (client for client in self.clients.values() if client.session and client.parked_since is None)
-        return [each.rid for each in connected if each.member and each.recorded and each.rid not in self._farewells]
+        members = (client for client in connected if self._is_member(client))
+        return [each.rid for each in members if each.recorded and each.rid not in self._farewells]
 
     def _has_successor(self) -> bool:
         return self.roster().without(self._farewells).can_elect(set(self._staying_members()) - self._unheard)
@@ -380,7 +385,7 @@ class Clients:
 
     def _counts(self) -> tuple[int, int]:
         """Return the number of members and of other mounts."""
-        mounts = [client.member for client in self.clients.values() if client.recorded]
+        mounts = [self._is_member(client) for client in self.clients.values() if client.recorded]
         members = sum(mounts)
         return members, len(mounts) - members
 

@@ -164,8 +164,32 @@ def test_a_killed_leader_starts_again_and_records_its_stop(start: Start, disk: D
     assert mount.leave() is None
 
 
+def supervisor_of(mount: Mount) -> int:
+    return int(Path(f"/proc/{mount.member}/stat").read_text().rpartition(")")[2].split()[1])
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_the_mount_records_the_end_of_a_member_without_a_supervisor(start: Start, disk: Disk, leads: bool) -> None:
+    mount = start(0, free_config([0, 1] if leads else [0, 1, 2]))
+    if leads:
+        mount.wait_for(event=3)
+    supervisor = supervisor_of(mount)
+    os.kill(mount.member, signal.SIGSTOP)
+    with disk.meta.open("r+b", buffering=0) as file:
+        block = os.pread(file.fileno(), 4096, 18 * 4096)
+        os.pwrite(file.fileno(), b"XXXX", 18 * 4096 + 4)
+        os.kill(supervisor, signal.SIGKILL)
+        mount.wait(lambda event: "cannot record the end of the member" in event.get("log", ""))
+        assert "END" not in disk.terms(0)
+        os.pwrite(file.fileno(), block, 18 * 4096)
+    wait_until(lambda: "END" in disk.terms(0))
+    assert disk.terms(0).get("STOP") == (1 if leads else None)
+    assert mount.leave() == "killed with its supervisor"
+
+
+@pytest.mark.parametrize("killed", ["member", "supervisor"])
 @pytest.mark.parametrize("loss", ["fenced", "slot taken"])
-def test_a_member_that_has_lost_its_place_does_not_start_again(start: Start, disk: Disk, loss: str) -> None:
+def test_a_member_that_has_lost_its_place_writes_nothing(start: Start, disk: Disk, loss: str, killed: str) -> None:
     mount = start(0, free_config([0, 1]))
     mount.wait_for(event=3)
     os.kill(mount.member, signal.SIGSTOP)
@@ -174,9 +198,10 @@ def test_a_member_that_has_lost_its_place_does_not_start_again(start: Start, dis
     else:
         disk.change(0, (Event.BEGIN, RIDS[1], 1))
     raw = disk.raw()
-    os.kill(mount.member, signal.SIGKILL)
-    assert not mount.wait_for(left="it has lost its slot")["leader"]
-    assert mount.leave() == "it has lost its slot"
+    os.kill(mount.member if killed == "member" else supervisor_of(mount), signal.SIGKILL)
+    reason = "it has lost its slot" if killed == "member" else "killed with its supervisor"
+    assert not mount.wait_for(left=reason)["leader"]
+    assert mount.leave() == reason
     assert disk.raw() == raw
 
 

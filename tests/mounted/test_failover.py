@@ -35,7 +35,7 @@ def patient(make_hosts: Callable[..., Hosts]) -> Hosts:
 
 @pytest.mark.slow
 def test_the_leader_is_killed(clusters: Callable[[str], Cluster]):
-    kinds = (("mount", "member"), ("supervisor",), ("mount",))
+    kinds = (("mount", "member"), ("mount",))
     at_once(*(partial(kill_the_leader, clusters("+".join(roles)), roles) for roles in kinds))
 
 
@@ -79,6 +79,23 @@ def kill_the_leader(cluster: Cluster, roles: tuple[str, ...]) -> None:
     assert answers(again)
     cluster.umount_all(members)
     cluster.assert_all_have_left(volume)
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_mount_whose_supervisor_is_killed_goes_on_as_a_client(patient: Hosts, role: str):
+    """No timeout runs out, and no host can be fenced."""
+    members = patient.start()
+    client = patient.mounts[members.pop(0 if role == "leader" else 1)]
+    (client.directory / "file").write_text("not synced")
+    client.kill(signal.SIGKILL, "supervisor")
+    wait_until(lambda: "the end of the member is recorded" in client.log(), "the record")
+    while members:
+        leader = patient.await_leader(*members)
+        mount = patient.mounts[leader]
+        assert (mount.directory / "file").read_text() == "not synced"
+        assert "fencing" not in mount.log()
+        mount.umount()
+        members.remove(leader)
 
 
 def test_a_member_process_that_dies_starts_again(patient: Hosts):

@@ -378,6 +378,23 @@ def test_the_leader_leaves_when_the_members_that_stay_can_elect_another_one() ->
     assert [farewell.rid for farewell in clients.leaving(2000.0)] == [1]
 
 
+def test_the_last_member_does_not_wait_for_a_successor_whose_member_has_ended() -> None:
+    clients = handing_over(1, 2, 3)
+    assert leave(clients, 3) == [3]
+    clients.roster = lambda: Roster(frozenset({1}), 3, True, frozenset({2, 3}))
+    assert leave(clients, 1) == []
+    assert clients.held_back(1000.0) == {1: "1 mount without a quorum slot must leave first"}
+    assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_PATIENCE)] == [1]
+
+
+def test_a_mount_whose_member_has_ended_is_no_part_of_the_majority_that_stays() -> None:
+    clients = handing_over(1, 2, 3)
+    clients.roster = lambda: Roster(frozenset({1, 3}), 3, False, frozenset({2}))
+    assert leave(clients, 1) == []
+    assert leave(clients, 2) == [2]
+    assert leave(clients, 3) == [1, 3]
+
+
 def test_the_leader_leaves_only_after_its_successors_have_shown_that_they_are_alive() -> None:
     clients = handing_over(1, 2, 3)
     for client in clients.clients.values():
