@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import ipaddress
+import sys
 from collections.abc import Mapping, Sequence
 
 from scoutfs.errors import ScoutfsError
@@ -28,6 +29,8 @@ def choose_method(
                 text = "hosts have reserved the device: if none of them needs its contents, -f removes their keys"
                 raise ScoutfsError(f"{visitor.unit.name}: {text}", errno.EBUSY)
             visitor.exclude_others()
+            text = "hosts had reserved the device: their keys are removed, and mounts that still use it fail"
+            print(f"warning: {visitor.unit.name}: {text}", file=sys.stderr)
     if wanted == DAEMON:
         return DAEMON, ""
     addresses = [slot.address for slot in slots.values()]

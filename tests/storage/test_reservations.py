@@ -429,6 +429,12 @@ def test_mkfs_changes_nothing_if_reservations_are_impossible(
     assert [os.stat(path).st_blocks for path in blank.paths] == [0, 0]
 
 
+def test_mkfs_warns_when_it_removes_keys(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
+    Mount(storage, 1, "a")
+    assert storage.mkfs("-f") == 0
+    assert "their keys are removed" in capsys.readouterr().err
+
+
 def change(storage: Storage, method: str) -> int:
     arguments = argparse.Namespace(method=method, device=storage.paths[1], other=storage.paths[0], force=False)
     return change_fencing.run(arguments, Initiator(storage.target, "tool"))
