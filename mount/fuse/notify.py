@@ -54,6 +54,7 @@ class Notifications:
         revalidate: Callable[[int], None] = lambda ino: None,
     ) -> None:
         self._revalidate = revalidate
+        self.has_kernel = fd is not None
         self._fd, self._drop_unused, self.probe_size = fd, drop_unused, probe_size
 
     @cached_property

@@ -12,21 +12,24 @@ POLL_INTERVAL = 0.002
 
 def is_asleep(pid: int) -> bool:
     """Return True if the thread `pid` is blocked or has ended; False if it is runnable, or in another pid namespace."""
-    return pid > 0 and os.path.exists("/proc/self") and _user_ticks(pid) is None
+    return pid > 0 and os.path.exists("/proc/self") and _ticks(pid) is None
 
 
 async def wait_for_progress(pid: int) -> None:
-    """Wait until the thread `pid` has blocked, or has run outside the kernel.  Does not wait if it cannot be seen."""
-    ticks = _user_ticks(pid)
-    while ticks is not None and _user_ticks(pid) == ticks:
+    """Wait until the thread `pid` has blocked, has left the kernel, or has run in it for a whole clock tick.
+
+    Does not wait for a thread that cannot be seen.
+    """
+    before = _ticks(pid)
+    while before and (now := _ticks(pid)) and now[0] == before[0] and now[1] < before[1] + 2:
         await trio.sleep(POLL_INTERVAL)
 
 
-def _user_ticks(pid: int) -> int | None:
-    """Return the clock ticks that a runnable thread has spent in user mode; None for any other (proc_pid_stat(5))."""
+def _ticks(pid: int) -> tuple[int, int] | None:
+    """Return the ticks of a runnable thread in user and in kernel mode; None for any other (proc_pid_stat(5))."""
     try:
         with open(f"/proc/{pid}/task/{pid}/stat", "rb") as stat:
             fields = stat.read().rpartition(b")")[2].split()
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return None
-    return int(fields[11]) if fields[:1] == [b"R"] else None
+    return (int(fields[11]), int(fields[12])) if fields[:1] == [b"R"] else None

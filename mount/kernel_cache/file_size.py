@@ -17,8 +17,8 @@ file whose size no other mount changes needs a probe only for the first READ aft
 
 When the kernel takes a new size it clears the last page behind it, as soon as that page is unlocked.  Bytes that were
 written meanwhile would read as zeros.  So an open file gets a new size only from probes, whose end is known: it gets no
-greater one while a probe `is_overtaken`, and no direct write while one `is_applying`.  A SETATTR that extends the file
-clears the page from the old end on, so it is not answered while a READ waits.
+greater one before a probe has cleared that page, and no direct write while one `is_applying`.  A SETATTR that extends
+the file clears the page from the old end on, so it is not answered while a READ waits.
 
 At the end of a write the kernel extends its size to the end in the request, which exceeds the file if another mount has
 truncated it (`awaits_write`).  A probe under the inode lock comes after that.  But the writer first invalidates the
@@ -39,7 +39,7 @@ import trio
 from scoutfs.files.inode import Inode
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.host.scheduling import is_asleep
-from scoutfs.mount.kernel_cache.inode_state import CachedInode
+from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState
 
 PROBE_TIMEOUT = 0.25
 """Seconds for which a lock is held for probes: the request that makes the kernel ignore them may need another mode."""
@@ -63,9 +63,12 @@ class _Probe:
     locks_inode: it brings the size with a SETATTR, after the end of all earlier writes
     size, doubts: those of the `CachedInode` at the last reply to the probe; no size before the first
     is_early: at the last reply, the end of a write could still extend the kernel's size
+    is_refused: it got no size, and the probes have to begin again
     is_applied: the kernel has received a reply that it cannot ignore
     confirmed_at: `FileState.resizes` when another probe confirmed its size or a smaller one
+    replied_at: the same at the last reply
     has_ended: its name is not resolved any more
+    has_returned: the kernel has processed all replies
     arrived: set by its first request
     """
 
@@ -74,13 +77,19 @@ class _Probe:
     size: int | None = None
     doubts: int = 0
     is_early: bool = False
+    is_refused: bool = False
     is_applied: bool = False
     confirmed_at: int | None = None
+    replied_at: int | None = None
     has_ended: bool = False
+    has_returned: bool = False
     arrived: trio.Event = field(default_factory=trio.Event)
 
     def end(self) -> None:
         self.has_ended = True
+
+    def returned(self) -> None:
+        self.has_ended = self.has_returned = True
 
 
 class FileSizeCoherency:
@@ -151,26 +160,27 @@ class FileSizeCoherency:
 
     # -- probes --------------------------------------------------------------------------------------------------------
 
-    async def confirm(self, inode: Inode) -> bool:
+    async def confirm(self, inode: Inode) -> int:
         """Try for `PROBE_TIMEOUT` to make the kernel use the size of an inode that was just read under its lock.
 
-        The caller holds the lock meanwhile.  Then it reads the inode again and calls `is_confirmed`.  Returns True
-        after a timeout; the probes also end if the lock has to be released first.
+        The caller holds the lock meanwhile.  Then it reads the inode again and calls `is_confirmed`.  Returns the
+        attempts that are used up: 1 after a timeout, all if no path leads to the mount.  The probes also end if the
+        lock has to be released first.
         """
         ino = inode.ino
+        found = self._known(ino)
+        file = found.contents()
         if ino in self._confirming:
             done, timeout = self._confirming[ino]
             await done.wait()
-            return timeout.cancelled_caught
-        found = self._known(ino)
+            return _used_attempts(file, timeout)
         found.expect_size(inode.size)
-        file = found.contents()
-        file.settled_size = None
+        file.settled_size, file.is_unreachable = None, False
         self._confirming[ino] = done, timeout = trio.Event(), trio.move_on_after(PROBE_TIMEOUT)
         try:
             with timeout:
                 async with trio.open_nursery() as nursery:
-                    while self.is_overtaken(inode) or file.provisional:
+                    while self._must_keep_size(inode):
                         await trio.sleep(PROBE_INTERVAL)
                     pause, ordered = PROBE_INTERVAL, None
                     while True:
@@ -191,7 +201,7 @@ class FileSizeCoherency:
                             # the writer holds the inode lock and waits for the next grant
                             nursery.cancel_scope.cancel()
                             break
-            return timeout.cancelled_caught
+            return _used_attempts(file, timeout)
         finally:
             del self._confirming[ino]
             done.set()
@@ -211,8 +221,36 @@ class FileSizeCoherency:
         """
         resizes = self._known(inode.ino).contents().resizes
         return any(
-            probe.confirmed_at == resizes and probe.inode.ino == inode.ino and (probe.size or 0) < inode.size
-            for probe in list(self._probes.values())
+            # a probe that has blocked after its reply has taken the size
+            probe.confirmed_at == resizes
+            or (probe.replied_at == resizes and not (probe.is_early or probe.locks_inode) and is_asleep(thread))
+            for thread, probe in self._smaller_probes(inode)
+        )
+
+    def _smaller_probes(self, inode: Inode) -> list[tuple[int, _Probe]]:
+        """Return the probes, with their threads, for which the kernel is processing a size below that of a file."""
+        return [
+            (thread, probe)
+            for thread, probe in list(self._probes.items())
+            if probe.inode.ino == inode.ino and not probe.has_returned
+            if probe.size is not None and probe.size < inode.size
+        ]
+
+    def _must_keep_size(self, inode: Inode, asker: int = 0) -> bool:
+        """Return True if the kernel must not get the size of a file yet, from the probe in the thread `asker`."""
+        file = self._known(inode.ino).contents()
+        return file.provisional > 0 or self.is_overtaken(inode) or self.may_clear_data(inode, asker)
+
+    def may_clear_data(self, inode: Inode, but: int = 0) -> bool:
+        """Return True if a probe with a smaller size than that of a file may yet clear the rest of its last page.
+
+        The probe does that before it blocks on anything but that page.
+        """
+        reads = self._known(inode.ino).contents().page_reads
+        return any(
+            any(start < (probe.size or 0) < end for start, end in reads) or not is_asleep(thread)
+            for thread, probe in self._smaller_probes(inode)
+            if thread != but and (probe.is_applied or not probe.locks_inode)
         )
 
     def is_applying(self, ino: int) -> bool:
@@ -223,7 +261,7 @@ class FileSizeCoherency:
         if self._known(ino).contents().provisional:
             return True
         return bool(self._probes) and any(
-            probe.inode.ino == ino and probe.size is not None and not probe.locks_inode
+            probe.inode.ino == ino and probe.size is not None and not (probe.locks_inode or probe.has_returned)
             for probe in list(self._probes.values())
         )
 
@@ -263,8 +301,13 @@ class FileSizeCoherency:
                 return None
         elif probe.locks_inode:
             self.looked_up(probe.inode.ino)
+        if found.size > probe.inode.size and self._must_keep_size(probe.inode._replace(size=found.size), pid):
+            # a write has extended the file since the probes began
+            probe.is_refused = True
+            return None
         probe.size, probe.doubts = found.size, found.doubts
         probe.is_early = found.contents().write_end > found.size
+        probe.replied_at = found.contents().resizes
         probe.is_applied |= locks_inode
         return probe.inode._replace(size=found.size)
 
@@ -278,8 +321,13 @@ class FileSizeCoherency:
             size = await trio.to_thread.run_sync(self._ask, probe, abandon_on_cancel=True, limiter=self._threads)
         finally:
             probe.end()
-        # Without any request the mount point is gone or covered.  What is left is the kernel's own handling of replies.
-        if probe.size is None or (
+        if probe.is_refused:
+            probing.cancel()
+        elif probe.size is None and self._notifications.has_kernel and not self.is_expected(probe.inode):
+            # Without any request no path leads to the mount.  Only the size of the kernel's own truncate is certain.
+            file.is_unreachable = True
+            probing.cancel()
+        elif probe.size is None or (
             probe.doubts == found.doubts
             and not (probe.is_early or file.write_end > found.size)
             and size is not None
@@ -298,9 +346,14 @@ class FileSizeCoherency:
         thread = threading.get_native_id()
         self._probes[thread] = probe
         try:
-            return self._notifications.probe_size(b"size-%d" % thread, probe.locks_inode, probe.end)
+            return self._notifications.probe_size(b"size-%d" % thread, probe.locks_inode, probe.returned)
         finally:
             del self._probes[thread]
+
+
+def _used_attempts(file: FileState, timeout: trio.CancelScope) -> int:
+    """Return the result of `confirm`.  Waiting for slow readers is no refusal by the kernel."""
+    return ATTEMPTS if file.is_unreachable else timeout.cancelled_caught and not file.provisional
 
 
 def _needs_inode_lock(found: CachedInode) -> bool:

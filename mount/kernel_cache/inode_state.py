@@ -12,6 +12,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from scoutfs.files.inode import Inode
 
+READERS_MAX = 64
+"""Number of threads that are remembered as readers of a file."""
+
 
 class CachedInode:
     """An inode that the kernel has cached, or that is open.
@@ -123,6 +126,8 @@ class FileState:
     staging: ranges whose requests wait until offline data is staged, or until the kernel has the size
     unwritten: ranges of writes that are not finished
     moves: number of times that blocks were moved, which the inode need not show
+    page_reads: ranges of all pending READs for the page cache
+    readers: the last threads that have opened the file or requested its pages, see `page_reads`
     provisional, unread: number of READs whose pages are being invalidated after the reply: all, and those that failed
     write_start, write_end: range of the last write in its request.  The kernel may yet extend its size to the end,
         which is 0 if it has certainly done so.
@@ -130,6 +135,7 @@ class FileState:
     resizes: number of times that the kernel may have changed its size without a probe
     own_doubts: `CachedInode.doubts` after the last truncate by this kernel
     settled_size: size that the kernel keeps at least until the next READ is answered, or None; see `file_size`
+    is_unreachable: the last probe has found no path to the mount
     size_of_pages: end of the file in the cached pages while a direct write extends it, otherwise None
     writes: number of WRITE requests of programs that wait in this mount
     failed_writer: thread whose write with O_DIRECT has failed last, or 0
@@ -144,7 +150,10 @@ class FileState:
         self.writing: tuple[tuple[int, int], ...] = ()
         self.staging: tuple[tuple[int, int], ...] = ()
         self.unwritten: tuple[tuple[int, int], ...] = ()
+        self.page_reads: tuple[tuple[int, int], ...] = ()
+        self.readers: tuple[int, ...] = ()
         self.settled_size: int | None = None
+        self.is_unreachable = False
         self.size_of_pages: int | None = None
         self.lookers: dict[int, bytes] | None = None
 
@@ -169,9 +178,14 @@ class FileState:
         self.page_start = self.page_end = 0
         return outside(at, end, self.staging + (self.reading if written else self.reading + self.writing))
 
+    def add_reader(self, pid: int) -> None:
+        """Record a thread that may read the pages."""
+        if pid and pid not in self.readers:
+            self.readers = (pid, *self.readers[: READERS_MAX - 1])
+
     def is_busy_behind(self, end: int) -> bool:
         """Return True if a reader may block on a page behind the byte offset `end`."""
-        return self.provisional > 0 or any(end < stop for _, stop in self.reading + self.staging)
+        return self.provisional > 0 or any(end < stop for _, stop in self.page_reads)
 
     def waits_between(self, start: int, end: int, *, staging: bool) -> bool:
         """Return True if a request for any of these bytes is pending; with `staging` only one blocked on staging."""

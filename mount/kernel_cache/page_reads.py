@@ -7,8 +7,9 @@ returns the zeros.  Beyond the confirmed size of `file_size`, these rules preven
 * Readahead with pages behind the end of the file fails, and a page with zeros waits for the READs behind it.  So no
   reader blocks while it holds such a page.
 * The kernel requests the pages of failed readahead again, one by one, and that reader *holds* each from its request on.
-  So the size does not grow until the thread has blocked again or has left the kernel.
-* If the reply to such a request would release a writer that extends the size, the request fails.
+  Readers that have blocked on a page behind the end request it again, too.  So after such a reply neither the size
+  grows nor is the last page given out, until all known readers have blocked again or have left the kernel.
+* If the reply for a held page would release a writer that extends the size, the request fails.
 """
 
 from __future__ import annotations
@@ -54,17 +55,27 @@ class PageRead:
     pid: thread of the caller
     """
 
-    __slots__ = ("_cache", "_end", "_file", "_found", "_ino", "_is_retry", "_pid", "_start", "_timeouts")
+    __slots__ = ("_cache", "_end", "_file", "_found", "_ino", "_is_retry", "_start", "_timeouts")
 
     def __init__(self, cache: KernelInodeCache, ino: int, start: int, end: int, pid: int) -> None:
-        self._cache, self._ino, self._start, self._end, self._pid = cache, ino, start, end, pid
+        self._cache, self._ino, self._start, self._end = cache, ino, start, end
         self._found = cache.known(ino)
         self._file = self._found.contents()
+        self._file.add_reader(pid)
         self._is_retry = self._file.unread > 0 and end - start <= PAGESIZE
         self._timeouts = 0
 
     async def answer(self, read: Read) -> Buffer:
         """Return the data; the reply must follow without a checkpoint.  Raises OSError (EAGAIN) if it is unsafe."""
+        file, pending = self._file, (self._start, self._end)
+        file.page_reads += (pending,)
+        try:
+            return await self._answer(read)
+        finally:
+            at = file.page_reads.index(pending)
+            file.page_reads = file.page_reads[:at] + file.page_reads[at + 1 :]
+
+    async def _answer(self, read: Read) -> Buffer:
         pages, span = self._cache.pages, (self._ino, self._start, self._end)
         step = _Step.PROBE
         while step is not _Step.FAIL:
@@ -74,9 +85,15 @@ class PageRead:
                 for is_probed in (False, True):
                     self._found.add_pages(self._start, self._end)
                     try:
-                        return await read(held, lambda inode: self._step(inode) is _Step.ANSWER)
+                        data = await read(held, lambda inode: self._step(inode) is _Step.ANSWER)
                     except Refused as refusal:
                         inode = refusal.inode
+                    else:
+                        if len(data) == self._end - self._start or not self._file.is_busy_behind(self._end):
+                            return data
+                        # a READ behind the end has arrived meanwhile
+                        step = _Step.WAIT
+                        break
                     step = self._step(inode, is_probed=is_probed)
                     if is_probed or step is not _Step.PROBE:
                         break
@@ -87,7 +104,7 @@ class PageRead:
                         # a new writer needs another mode of the lock
                         break
                 if step is _Step.ANSWER_PROVISIONALLY:
-                    with suppress(Refused), pages.provisional(*span, self._pid if self._is_held(inode) else 0):
+                    with suppress(Refused), pages.provisional(*span):
                         return await read(held, inode.__eq__)
             if step is _Step.WAIT:
                 with pages.staging(*span):
@@ -110,7 +127,9 @@ class PageRead:
         if is_readahead and inode.size <= self._end - PAGESIZE and (has_size or awaits_write):
             return _Step.FAIL
         if not has_size:
-            attempts = 1 if is_readahead and not awaits_write else ATTEMPTS
+            # readahead waits only for a writer that can be seen: anything else may be blocked on its pages
+            is_patient = not is_readahead or (awaits_write and file.writer and not sizes.may_clear_data(inode))
+            attempts = ATTEMPTS if is_patient else 1
             return _Step.PROBE if self._timeouts < attempts else _Step.FAIL
         if inode.size < self._end and file.is_busy_behind(self._end):
             return _Step.WAIT

@@ -324,10 +324,10 @@ class PageCacheInvalidator:
             self._defer(partial(self.drop, ino, start, end))
 
     @contextmanager
-    def provisional(self, ino: int, start: int, end: int, holder: int = 0) -> Iterator[None]:
+    def provisional(self, ino: int, start: int, end: int) -> Iterator[None]:
         """Invalidate the pages of a READ after its reply; the kernel's size does not grow meanwhile (`page_reads`).
 
-        holder: thread that holds the page; the size stays until it has made progress
+        That includes the time until the readers which have blocked on these pages have made progress.
         """
         found = self._known(ino)
         file = found.contents()
@@ -339,7 +339,8 @@ class PageCacheInvalidator:
 
         async def invalidate() -> None:
             await self.drop(ino, start, end)
-            await wait_for_progress(holder)
+            for reader in file.readers:
+                await wait_for_progress(reader)
             file.provisional -= 1
             file.unread -= has_failed
 

@@ -160,7 +160,7 @@ class FileLookup:
         """
         ino, sizes, fmt_vers = inode.ino, self._cache.sizes, self._client.fmt_vers
         attempts = ATTEMPTS
-        while attempts and inode.is_regular and not sizes.is_expected(inode):
+        while attempts > 0 and inode.is_regular and not sizes.is_expected(inode):
             async with self._client.locked(read_lock(ino)) as held:
                 attempts -= await sizes.confirm(_existing(ino, await held.ask(read_inode, ino, fmt_vers)))
                 inode = _existing(ino, await held.ask(read_inode, ino, fmt_vers))

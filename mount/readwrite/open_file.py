@@ -51,7 +51,8 @@ class ReadWriteOpenFile:
     is used for
 
     * O_APPEND: only the holder of the lock knows the end of the file;
-    * O_WRONLY: through the page cache, one write may become several requests, and a crash may lose some of them.
+    * O_WRONLY: through the page cache, one write may become several requests, and a crash may lose some of them;
+    * a file whose size the kernel cannot be given, because no path leads to the mount.
 
     A file that may already be mapped uses the page cache even with O_WRONLY, so that both see the same pages.  If it is
     mapped or read later, the kernel must invalidate pages that are older than the direct writes (`StaleRanges`).
@@ -78,12 +79,16 @@ class ReadWriteOpenFile:
         access = flags & os.O_ACCMODE
         self._appends = bool(flags & os.O_APPEND)
         self._syncs = bool(flags & os.O_DSYNC)
-        self.direct_io = self._appends or (access == os.O_WRONLY and not runner.cache.known(self.ino).has_writers)
+        found = runner.cache.known(self.ino)
+        file = found.contents()
+        self.direct_io = self._appends or file.is_unreachable or (access == os.O_WRONLY and not found.has_writers)
         # with an unpatched pyfuse3, the kernel itself drops set-id bits and capabilities for writes to cached pages
         self._writer = writer if self.direct_io or KNOWS_PAGES else None
         self.may_be_mapped = access == os.O_RDWR and not self.direct_io
         self._changes = access != os.O_RDONLY
         runner.cache.opened(self.ino, writes=self.may_be_mapped, changes=self._changes)
+        if not self.direct_io and access != os.O_WRONLY:
+            file.add_reader(pid)
         self._known: tuple[bytes, int] | None = None
         # both are set with the first read
         self._inode: Inode

@@ -24,7 +24,7 @@ import trio
 
 from scoutfs.client.connection.renewals import Renewals
 from scoutfs.errors import ScoutfsError
-from scoutfs.host.mount_table import mount_table, mounted_at
+from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.host.paths import mount_name
 from scoutfs.metadata.free_space import Statfs as StoredStatfs
 from scoutfs.metadata.free_space import read_statfs
@@ -177,7 +177,16 @@ class Attached:
 
     def probe_size(self, name: bytes, locks_inode: bool, end: Callable[[], None]) -> int | None:
         """Return the size that the kernel uses for the file `name` in `.scoutfs`, see `syscalls.probe_size`."""
-        return syscalls.probe_size(self.directory, control.NAME + b"/" + name, locks_inode, end)
+        return syscalls.probe_size(self._shown_at(), control.NAME + b"/" + name, locks_inode, end)
+
+    def _shown_at(self) -> str:
+        """Return a directory that shows the root of this mount: the mount point may have been moved or covered."""
+        with contextlib.suppress(OSError):
+            table = mount_table()
+            for entry in table:
+                if entry.device == self.device and entry.root == "/" and mount_of(entry.target, table) is entry:
+                    return entry.target
+        return self.directory
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,3 +74,19 @@ def test_readers_get_no_zeros_beside_an_appender_while_another_mount_rewrites(cl
             ended.set()
         for thread in running:
             thread.result()
+
+
+def test_a_new_size_reaches_the_kernel_after_the_mount_point_has_moved(cluster: Cluster):
+    volume = cluster.volume(1, loop=False)
+    (old := cluster.directory / "old").mkdir()
+    there = cluster.mount(volume, 0, "wait=30").directory / "file"
+    cluster.mount(volume, None, "wait=30", name="old/moved")
+    there.write_bytes(b"x" * 5000)
+    new = old.rename(cluster.directory / "new")
+    try:
+        with open(new / "moved" / "file", "rb", buffering=0) as file:
+            assert os.pread(file.fileno(), 8192, 0) == b"x" * 5000
+            there.write_bytes(b"y" * 100)
+            assert os.pread(file.fileno(), 8192, 0) == b"y" * 100
+    finally:
+        new.rename(old)

@@ -82,9 +82,10 @@ class Kernel(Notifications):
 
 
 @pytest.fixture
-async def kernel() -> Kernel:
+async def kernel(nursery: trio.Nursery) -> Kernel:
     """Return a kernel whose file was written and closed, and is open for reading."""
     kernel = Kernel()
+    nursery.start_soon(kernel.mounted.cache.pages.run)
     operations = kernel.mounted.operations
     kernel.ino, handle = await kernel.mounted.new(flags=os.O_WRONLY)
     await operations.write(handle, 0, b"x" * kernel.size)
@@ -194,8 +195,8 @@ async def test_an_old_blocked_probe_does_not_vouch_for_a_size_that_was_confirmed
         await operations.write(handle, 19_999, b"x")
         await kernel.change_elsewhere(21_000)
         await operations.getattr(kernel.ino, CALLER)
-        await kernel.change_elsewhere(3000)
-        assert (await kernel.read(), kernel.size) == (3000, 3000)
+        await kernel.change_elsewhere(7000)
+        assert (await kernel.read(4096), kernel.size) == (2904, 7000)
     finally:
         released.set()
 
@@ -251,7 +252,6 @@ async def test_no_reader_holds_zeros_from_behind_the_end_while_the_size_grows(
     await kernel.change_elsewhere(5000)
     kernel.on_invalidation = lambda: invalidated.wait(60)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(kernel.mounted.cache.pages.run)
         # a reader could block on the third page with the second one in its hands
         await refused(errno.EAGAIN, kernel.read(0, 3 * 4096))
         nursery.start_soon(kernel.read, 4096, 4096, 7)
@@ -262,10 +262,35 @@ async def test_no_reader_holds_zeros_from_behind_the_end_while_the_size_grows(
         await trio.testing.wait_all_tasks_blocked(0.002)
         events.append("progress")
         progress.set()
-        while len(events) < 2:
-            await trio.testing.wait_all_tasks_blocked()
-        nursery.cancel_scope.cancel()
     assert events == ["progress", "append"]
+
+
+async def test_no_greater_size_is_given_while_a_slow_probe_may_clear_the_last_page(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(file_size, "PROBE_TIMEOUT", 0.01)
+    monkeypatch.setattr(file_size, "is_asleep", lambda pid: False)
+    operations, released = kernel.mounted.operations, threading.Event()
+    handle = (await operations.open(kernel.ino, os.O_RDWR, CALLER)).fh
+    await kernel.change_elsewhere(5000)
+    kernel.blocks_next_probe = released
+    try:
+        while kernel.mounted.cache.known(kernel.ino).doubts or kernel.size != 5000:
+            await operations.getattr(kernel.ino, CALLER)
+        await operations.write(handle, 5000, b"x")
+        await kernel.change_elsewhere(8000)
+        await refused(errno.EAGAIN, kernel.read(4096))
+        assert kernel.size == 5000
+    finally:
+        released.set()
+
+
+async def test_without_a_path_to_the_mount_a_resized_file_is_not_cached(kernel: Kernel):
+    kernel.has_kernel, kernel.probe_size = True, lambda name, locks_inode, end: None
+    assert not (await kernel.mounted.operations.open(kernel.ino, os.O_RDONLY, CALLER)).direct_io
+    await kernel.change_elsewhere(10)
+    await refused(errno.EAGAIN, kernel.read())
+    assert (await kernel.mounted.operations.open(kernel.ino, os.O_RDONLY, CALLER)).direct_io
 
 
 async def test_no_reply_has_the_size_of_an_append_while_the_old_last_page_is_cached(kernel: Kernel):
