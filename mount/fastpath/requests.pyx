@@ -343,7 +343,7 @@ cdef class FastPath:
         self._apply()
         return self._replies.attributes(known, ino, &inode, self._cache.attribute_timeout(ino, named=True))
 
-    def write_with_flags(self, fh, uint64_t offset, bytes data, int flags, ctx=None):
+    def write_with_flags(self, fh, uint64_t offset, bytes data, int flags, ctx):
         """Write at the end of a file that has no holes, perhaps to preallocated blocks."""
         cdef Items items = self._items
         cdef InodeItem inode
@@ -385,7 +385,7 @@ cdef class FastPath:
         self._apply()
         known.expect_size(offset)
         pages.resizes += 1
-        known.size, pages.write_start, pages.write_end, pages.writer = end, offset, end, ctx.pid if ctx else 0
+        known.size, pages.write_start, pages.write_end, pages.writer = end, offset, end, ctx.pid
         if not file.direct_io:
             pages.add_pages(offset // BLOCK * BLOCK, (old + new) * BLOCK)
         return size
