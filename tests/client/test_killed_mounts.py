@@ -9,6 +9,7 @@ import trio
 
 from scoutfs.client.background import worker
 from scoutfs.server import client_recovery, get_log_trees
+from scoutfs.storage.device import DeviceError
 from tests.client.cut_checks import History, damage, nearest
 from tests.client.file_trees import State, Tree, found_tree
 from tests.client.memory_cluster import MemoryCluster, MemoryMount, cluster_on, new_images, snapshot
@@ -52,6 +53,15 @@ class Work:
         assert numbers, nearest(self.history, found)
 
 
+async def until_killed(work: Work, mount: MemoryMount, killing: trio.CancelScope) -> None:
+    """Run the work of a mount; an operation that is in a thread at the kill may fail with the mount's devices."""
+    try:
+        await work.run(mount, 10_000)
+    except* DeviceError:
+        if not killing.cancel_called:
+            raise
+
+
 async def fenced(cluster: MemoryCluster) -> None:
     """Fence the dead mount, as a fence agent does."""
     while DEAD not in [view.rid for view in cluster.server.fences.pending()]:
@@ -71,7 +81,7 @@ async def test_other_mounts_continue_after_a_mount_was_killed(seed: int) -> None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(works[1].run, living, 60)
             async with trio.open_nursery() as ending:
-                ending.start_soon(works[0].run, dying, 10_000)
+                ending.start_soon(until_killed, works[0], dying, ending.cancel_scope)
                 enough = rng.randrange(3, 40)
                 while len(works[0].history.states) < enough:
                     await trio.sleep(0)
