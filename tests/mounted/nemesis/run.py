@@ -186,9 +186,7 @@ class Nemesis:
             if fault.kind in STORAGE:
                 self._storage_faults.begin(nr, active.since)
         if fault.kind is Kind.UNMOUNT:
-            # a client that still writes has changes that need a member, so one member leaves after it
-            last = next((nr for nr in reversed(numbers) if nr < MEMBERS), None)
-            for nr in sorted(numbers, key=lambda nr: nr == last):
+            for nr in numbers:
                 self._unmount(nr)
         else:
             at_once(*(partial(self._strike, fault.kind, nr) for nr in numbers))
