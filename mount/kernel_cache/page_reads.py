@@ -2,7 +2,7 @@
 
 `filemap_read` of Linux takes references to pages, may block on the next page, and only then reads the size.  An
 invalidation does not take these pages from it.  So a reader that holds a page with zeros while the kernel's size grows
-returns the zeros.  Beyond the confirmed size of `file_size`, these rules prevent that:
+returns the zeros.  Beyond the confirmed size of `file_size`, these rules make that rare, but not impossible:
 
 * Readahead with pages behind the end of the file fails, and a page with zeros waits for the READs behind it.  So no
   reader blocks while it holds such a page.
