@@ -386,6 +386,7 @@ cdef class FastPath:
         known.expect_size(offset)
         pages.resizes += 1
         known.size, pages.write_start, pages.write_end, pages.writer = end, offset, end, ctx.pid
+        pages.extends = file.direct_io
         if not file.direct_io:
             pages.add_pages(offset // BLOCK * BLOCK, (old + new) * BLOCK)
         return size
@@ -622,6 +623,8 @@ cdef Time _time_of(object nanoseconds) except *:
     return time
 
 
-cdef bint _is_doubted(CachedInode known, InodeItem* inode) noexcept:
+cdef bint _is_doubted(CachedInode known, InodeItem* inode) except -1:
     """Return True for a regular file of which the kernel may have another size, see `kernel_cache.file_size`."""
+    if known._file.extends and known.is_extending:
+        return True
     return known.size >= 0 and (known.doubts != 0 or known.size != <long long>inode.size)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 
 import trio
 
@@ -15,14 +16,19 @@ def is_asleep(pid: int) -> bool:
     return pid > 0 and os.path.exists("/proc/self") and _ticks(pid) is None
 
 
-async def wait_for_progress(pid: int) -> None:
-    """Wait until the thread `pid` has blocked, has left the kernel, or has run in it for a whole clock tick.
+async def wait_for_progress(pids: Iterable[int]) -> None:
+    """Wait until each thread has blocked, has left the kernel, or has run in it for a whole clock tick.
 
     Does not wait for a thread that cannot be seen.
     """
-    before = _ticks(pid)
-    while before and (now := _ticks(pid)) and now[0] == before[0] and now[1] < before[1] + 2:
+    runnable = {pid: ticks for pid in pids if (ticks := _ticks(pid))}
+    while runnable:
         await trio.sleep(POLL_INTERVAL)
+        runnable = {
+            pid: (user, kernel)
+            for pid, (user, kernel) in runnable.items()
+            if (now := _ticks(pid)) and now[0] == user and now[1] < kernel + 2
+        }
 
 
 def _ticks(pid: int) -> tuple[int, int] | None:

@@ -5,7 +5,7 @@ The invariants, and what keeps each:
 * The kernel has pages, attributes, dentries and listings only while this mount holds their lock: the steps below.
 * It never has a cached page together with a size that is not the file's.  No page is read while its size is in doubt,
   and no reply has a greater size while the old last page is cached (`file_size`), or while a reader may hold it
-  (`page_reads`).
+  (`pages`, `page_reads`).
 * It has the size of the file when OPEN, or GETATTR of an open file, is answered (`file_size`).
 * It has pages that a mapping can change only under the lock for writing (`pages`).
 * No page is older than a write that has returned (`stale_ranges`).

@@ -17,22 +17,31 @@ file whose size no other mount changes needs a probe only for the first READ aft
 
 When the kernel takes a new size it clears the last page behind it, as soon as that page is unlocked.  Bytes that were
 written meanwhile would read as zeros.  So an open file gets a new size only from probes, whose end is known: it gets no
-greater one before a probe has cleared that page, and no direct write while one `is_applying`.  A SETATTR that extends
-the file clears the page from the old end on, so it is not answered while a READ waits.
+greater one before a probe has cleared that page, and no direct write while one `is_applying`.  The kernel also takes
+the size of a direct write from any reply that precedes the end of the write.  So it is made to ignore replies while the
+file `is_extending`, and a probe under the inode lock brings the attributes.  A SETATTR that extends the file clears the
+page from the old end on, so it is not answered while a READ waits.
 
 At the end of a write the kernel extends its size to the end in the request, which exceeds the file if another mount has
-truncated it (`awaits_write`).  A probe under the inode lock comes after that.  But the writer first invalidates the
-pages of its range, and so may block on a waiting READ without sending a request.  The reply has made the writer
-runnable.  So if a probe finds it asleep, it has either ended or is blocked there, and the size that the probe reads
-next `is_settled`.  One READ may then be answered, provisionally: see `page_reads`.
+truncated it (`awaits_write`).  No size is given before a probe has seen that end, or has got the inode lock.
+
+In two cases the size cannot be confirmed before a READ is answered, because something blocks on its page:
+
+* a probe whose size the file has exceeded since.  Further probes repeat that size.
+* the writer, in kernels that invalidate its range before they extend the size.  The reply has made it runnable, so if
+  it is asleep and its end cannot be seen, it is blocked there.
+
+The size that a probe reads then is *settled* until the next READ is answered, provisionally: see `page_reads`.
 """
 
 from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from enum import Enum, auto
 
 import trio
 
@@ -55,32 +64,34 @@ the new size and does not block.
 """
 
 
+class _Kind(Enum):
+    """Effect of a probe on the kernel's size."""
+
+    OBSERVES = auto()
+    """None."""
+    APPLIES = auto()
+    """The reply to a LOOKUP brings it, unless the kernel ignores that."""
+    LOCKS_INODE = auto()
+    """The reply to a SETATTR brings it, after the end of all earlier writes."""
+
+
 @dataclass(slots=True)
 class _Probe:
     """Probe of a file.
 
     inode: the file, as it was when the probes began
-    locks_inode: it brings the size with a SETATTR, after the end of all earlier writes
-    size, doubts: those of the `CachedInode` at the last reply to the probe; no size before the first
-    is_early: at the last reply, the end of a write could still extend the kernel's size
-    is_refused: it got no size, and the probes have to begin again
-    is_applied: the kernel has received a reply that it cannot ignore
-    confirmed_at: `FileState.resizes` when another probe confirmed its size or a smaller one
-    replied_at: the same at the last reply
+    size, doubts: the size in the last reply that the kernel may apply, or None, and `CachedInode.doubts` then
+    is_final: that was the size of the file, and no write could extend it any more
     has_ended: its name is not resolved any more
     has_returned: the kernel has processed all replies
     arrived: set by its first request
     """
 
     inode: Inode
-    locks_inode: bool
+    kind: _Kind
     size: int | None = None
     doubts: int = 0
-    is_early: bool = False
-    is_refused: bool = False
-    is_applied: bool = False
-    confirmed_at: int | None = None
-    replied_at: int | None = None
+    is_final: bool = False
     has_ended: bool = False
     has_returned: bool = False
     arrived: trio.Event = field(default_factory=trio.Event)
@@ -121,12 +132,13 @@ class FileSizeCoherency:
 
     # -- changes by this mount -----------------------------------------------------------------------------------------
 
-    def written(self, ino: int, old_size: int, offset: int, found_at: int, length: int) -> None:
+    def written(self, ino: int, old_size: int, offset: int, found_at: int, length: int, *, direct: bool) -> None:
         """Record a write, immediately after its operation.  All numbers are bytes.
 
         old_size: that of the file before the write
         offset: position in the request; at the end of the write the kernel extends its size from there
         found_at: position in the file, which differs for an append with a stale size
+        direct: the write has bypassed the page cache
         """
         found = self._known(ino)
         found.contents().resizes += 1
@@ -137,6 +149,7 @@ class FileSizeCoherency:
         found.size = max(found.size, found_at + length)
         file = found.contents()
         file.write_start, file.write_end, file.writer, file.settled_size = offset, offset + length, 0, None
+        file.extends = direct and found_at + length > old_size
 
     def truncated(self, ino: int, old_size: int, size: int) -> None:
         """Record a truncate, immediately after its operation: the kernel keeps its size until it is finished."""
@@ -146,7 +159,7 @@ class FileSizeCoherency:
         found.expect_size(old_size)
         had_old_size = found.doubts in (0, file.own_doubts)
         found.expect_size(size)
-        file.write_end, file.settled_size, file.own_doubts = 0, None, found.doubts if had_old_size else 0
+        file.settled_size, file.own_doubts = None, found.doubts if had_old_size else 0
 
     def growing(self, ino: int) -> None:
         """Keep the present size in replies until the pages are invalidated: the last cached one ends in zeros.
@@ -175,82 +188,85 @@ class FileSizeCoherency:
             await done.wait()
             return _used_attempts(file, timeout)
         found.expect_size(inode.size)
-        file.settled_size, file.is_unreachable = None, False
+        file.is_unreachable = False
+        if file.settled_size != self._size_to_give(ino):
+            file.settled_size = None
         self._confirming[ino] = done, timeout = trio.Event(), trio.move_on_after(PROBE_TIMEOUT)
         try:
             with timeout:
                 async with trio.open_nursery() as nursery:
-                    while self._must_keep_size(inode):
-                        await trio.sleep(PROBE_INTERVAL)
-                    pause, ordered = PROBE_INTERVAL, None
-                    while True:
-                        # A write changes the kernel's size when it ends, and makes it ignore replies.
-                        probe = _Probe(inode, _needs_inode_lock(found) and (ordered is None or ordered.has_ended))
-                        ordered = probe if probe.locks_inode else ordered
-                        nursery.start_soon(self._probe, probe, nursery.cancel_scope)
-                        if not probe.locks_inode:
-                            # On a busy host the thread starts late.  That is no refusal, and more would only add load.
-                            deadline, timeout.deadline = timeout.deadline, math.inf
-                            begun = trio.current_time()
-                            with trio.move_on_after(START_TIMEOUT):
-                                await probe.arrived.wait()
-                            timeout.deadline = deadline + (trio.current_time() - begun) * probe.arrived.is_set()
-                        await trio.sleep(pause)
-                        pause *= 2
-                        if file.writes and not self._generation(ino):
-                            # the writer holds the inode lock and waits for the next grant
-                            nursery.cancel_scope.cancel()
-                            break
+                    await self._start_probes(inode, nursery, timeout)
             return _used_attempts(file, timeout)
         finally:
             del self._confirming[ino]
             done.set()
 
+    async def _start_probes(self, inode: Inode, nursery: trio.Nursery, timeout: trio.CancelScope) -> None:
+        """Start probes until one cancels the nursery."""
+        ino, found = inode.ino, self._known(inode.ino)
+        file = found.contents()
+        pause, locking = PROBE_INTERVAL, None
+        while self._generation(ino) or not (file.writes or (file.reading and not found.doubts)):
+            size, is_blocked = self._size_to_give(ino), False
+            if size is not None and file.write_end > size:
+                with _untimed(timeout):
+                    is_blocked = await self._observe_write(inode)
+            is_locking = locking is not None and not locking.has_ended
+            if self._needs_inode_lock(ino) and not is_locking:
+                locking = _Probe(inode, _Kind.LOCKS_INODE)
+                nursery.start_soon(self._apply, locking, nursery.cancel_scope)
+            elif size is not None and (file.write_end <= size or is_blocked) and (found.doubts or not is_locking):
+                probe = _Probe(inode, _Kind.APPLIES)
+                nursery.start_soon(self._apply, probe, nursery.cancel_scope, is_blocked)
+                with _untimed(timeout):
+                    await probe.arrived.wait()
+            await trio.sleep(PROBE_INTERVAL if size is None else pause)
+            pause *= 1 if size is None else 2
+        # a writer holds the inode lock, and waits for the next grant or for a READ that does
+        nursery.cancel_scope.cancel()
+
+    async def _observe_write(self, inode: Inode) -> bool:
+        """Record the end of the last write if the kernel's size shows it; return True if the writer is blocked."""
+        file = self._known(inode.ino).contents()
+        resizes, is_waiting = file.resizes, not file.provisional and is_asleep(file.writer)
+        size = await self._run(_Probe(inode, _Kind.OBSERVES))
+        if resizes != file.resizes:
+            return False
+        if size == file.write_end:
+            file.write_end = 0
+        return is_waiting and file.write_end > 0
+
     def awaits_write(self, inode: Inode) -> bool:
         """Return True if the kernel may yet extend its size beyond that of a file, at the end of a write."""
         return self._known(inode.ino).contents().write_end > inode.size
 
-    def is_settled(self, inode: Inode) -> bool:
-        """Return True if the kernel has the size of a file that `awaits_write`, until the next READ is answered."""
-        return self._known(inode.ino).contents().settled_size == inode.size
+    def _size_to_give(self, ino: int, asker: int = 0) -> int | None:
+        """Return the size that the probe in the thread `asker` may give to the kernel; None if it has to wait.
 
-    def is_overtaken(self, inode: Inode) -> bool:
-        """Return True if a file has grown since the kernel took its size from a probe that is still running.
-
-        That probe may block on the page of a READ, and invalidates all pages afterwards.
+        A probe clears the rest of its last page before it blocks on anything but that page.
         """
-        resizes = self._known(inode.ino).contents().resizes
-        return any(
-            # a probe that has blocked after its reply has taken the size
-            probe.confirmed_at == resizes
-            or (probe.replied_at == resizes and not (probe.is_early or probe.locks_inode) and is_asleep(thread))
-            for thread, probe in self._smaller_probes(inode)
-        )
-
-    def _smaller_probes(self, inode: Inode) -> list[tuple[int, _Probe]]:
-        """Return the probes, with their threads, for which the kernel is processing a size below that of a file."""
-        return [
-            (thread, probe)
+        found = self._known(ino)
+        file = found.contents()
+        if file.provisional or file.size_of_pages is not None:
+            return None
+        smaller = {
+            thread: probe.size
             for thread, probe in list(self._probes.items())
-            if probe.inode.ino == inode.ino and not probe.has_returned
-            if probe.size is not None and probe.size < inode.size
-        ]
+            if probe.inode.ino == ino and thread != asker and not probe.has_returned
+            if probe.size is not None and probe.size < found.size
+        }
+        if blocked := [size for size in smaller.values() if any(at < size < end for at, end in file.page_reads)]:
+            return min(blocked)
+        return found.size if all(is_asleep(thread) for thread in smaller) else None
 
-    def _must_keep_size(self, inode: Inode, asker: int = 0) -> bool:
-        """Return True if the kernel must not get the size of a file yet, from the probe in the thread `asker`."""
-        file = self._known(inode.ino).contents()
-        return file.provisional > 0 or self.is_overtaken(inode) or self.may_clear_data(inode, asker)
-
-    def may_clear_data(self, inode: Inode, but: int = 0) -> bool:
-        """Return True if a probe with a smaller size than that of a file may yet clear the rest of its last page.
-
-        The probe does that before it blocks on anything but that page.
-        """
-        reads = self._known(inode.ino).contents().page_reads
-        return any(
-            any(start < (probe.size or 0) < end for start, end in reads) or not is_asleep(thread)
-            for thread, probe in self._smaller_probes(inode)
-            if thread != but and (probe.is_applied or not probe.locks_inode)
+    def _needs_inode_lock(self, ino: int) -> bool:
+        """Return True if a probe has to wait for the end of the last write, or may do so without harm to a READ."""
+        found = self._known(ino)
+        file = found.contents()
+        size = self._size_to_give(ino)
+        is_harmless = not (found.doubts and (file.reading or file.staging))
+        return file.write_end > (found.size if size is None else size) or (
+            is_harmless and (file.write_end > 0 or file.extends)
         )
 
     def is_applying(self, ino: int) -> bool:
@@ -261,7 +277,7 @@ class FileSizeCoherency:
         if self._known(ino).contents().provisional:
             return True
         return bool(self._probes) and any(
-            probe.inode.ino == ino and probe.size is not None and not (probe.locks_inode or probe.has_returned)
+            probe.inode.ino == ino and probe.kind is _Kind.APPLIES and probe.size is not None and not probe.has_returned
             for probe in list(self._probes.values())
         )
 
@@ -278,7 +294,7 @@ class FileSizeCoherency:
     def looked_up(self, ino: int) -> None:
         """Make the kernel ignore the pending reply to a lookup if it may have a new size for an open file."""
         found = self._known(ino)
-        if found.doubts and found.is_open:
+        if (found.doubts and found.is_open) or found.is_extending:
             self._notifications.invalidate_attributes(ino)
 
     def is_probe(self, pid: int) -> bool:
@@ -294,59 +310,63 @@ class FileSizeCoherency:
         if probe is None or probe.has_ended:
             return None
         probe.arrived.set()
-        found = self._known(probe.inode.ino)
+        ino = probe.inode.ino
+        found = self._known(ino)
+        file = found.contents()
         if locks_inode:
-            is_needed, found.contents().write_end = _needs_inode_lock(found), 0
+            is_needed = self._needs_inode_lock(ino)
+            file.write_ended()
             if not is_needed:
                 return None
-        elif probe.locks_inode:
-            self.looked_up(probe.inode.ino)
-        if found.size > probe.inode.size and self._must_keep_size(probe.inode._replace(size=found.size), pid):
-            # a write has extended the file since the probes began
-            probe.is_refused = True
+        elif probe.kind is not _Kind.APPLIES:
+            self._notifications.invalidate_attributes(ino)
+            return probe.inode
+        size = self._size_to_give(ino, pid)
+        if size is None:
             return None
-        probe.size, probe.doubts = found.size, found.doubts
-        probe.is_early = found.contents().write_end > found.size
-        probe.replied_at = found.contents().resizes
-        probe.is_applied |= locks_inode
-        return probe.inode._replace(size=found.size)
+        found.doubts += size != found.size
+        if size != file.settled_size:
+            file.settled_size = None
+        probe.size, probe.doubts, probe.is_final = size, found.doubts, file.write_end <= size == found.size
+        return probe.inode._replace(size=size)
 
-    async def _probe(self, probe: _Probe, probing: trio.CancelScope) -> None:
-        """Run one probe, and cancel `probing` if the kernel has the size."""
+    async def _apply(self, probe: _Probe, probing: trio.CancelScope, is_blocked: bool = False) -> None:
+        """Run a probe that gives the kernel a size, and cancel `probing` if no further one is of use.
+
+        is_blocked: the last writer is blocked on a page
+        """
         found = self._known(probe.inode.ino)
         file = found.contents()
         resizes = file.resizes
-        is_waiting = file.write_end > found.size and not file.provisional and is_asleep(file.writer)
-        try:
-            size = await trio.to_thread.run_sync(self._ask, probe, abandon_on_cancel=True, limiter=self._threads)
-        finally:
-            probe.end()
-        if probe.is_refused:
+        size = await self._run(probe)
+        if not probe.arrived.is_set():
+            # No path leads to the mount.  Only the size of the kernel's own truncate is certain.
+            file.is_unreachable = self._notifications.has_kernel and not self.is_expected(probe.inode)
+            if not file.is_unreachable:
+                found.doubts = file.own_doubts = 0
             probing.cancel()
-        elif probe.size is None and self._notifications.has_kernel and not self.is_expected(probe.inode):
-            # Without any request no path leads to the mount.  Only the size of the kernel's own truncate is certain.
-            file.is_unreachable = True
-            probing.cancel()
-        elif probe.size is None or (
-            probe.doubts == found.doubts
-            and not (probe.is_early or file.write_end > found.size)
-            and size is not None
-            and (probe.is_applied or probe.size <= size <= found.size)
-        ):
-            found.doubts = file.own_doubts = 0
-            for other in list(self._probes.values()):
-                if other.inode.ino == probe.inode.ino and other.size is not None and other.size >= found.size:
-                    other.confirmed_at = file.resizes
-            probing.cancel()
-        elif is_waiting and size == found.size and resizes == file.resizes:
+        elif probe.size is None or size is None:
+            return
+        elif probe.is_final and probe.doubts == found.doubts and file.write_end <= found.size:
+            if probe.kind is _Kind.LOCKS_INODE or probe.size <= size <= found.size:
+                found.doubts, file.own_doubts, file.settled_size = 0, 0, None
+                probing.cancel()
+        elif size == probe.size and resizes == file.resizes and (is_blocked or file.write_end <= size < found.size):
             file.settled_size = size
             probing.cancel()
+
+    async def _run(self, probe: _Probe) -> int | None:
+        """Return the size that the kernel has after a probe; None if that has failed."""
+        try:
+            return await trio.to_thread.run_sync(self._ask, probe, abandon_on_cancel=True, limiter=self._threads)
+        finally:
+            probe.end()
 
     def _ask(self, probe: _Probe) -> int | None:
         thread = threading.get_native_id()
         self._probes[thread] = probe
         try:
-            return self._notifications.probe_size(b"size-%d" % thread, probe.locks_inode, probe.returned)
+            return self._notifications.probe_size(b"size-%d" % thread, probe.kind is _Kind.LOCKS_INODE, probe.returned)
         finally:
             del self._probes[thread]
 
@@ -356,7 +376,10 @@ def _used_attempts(file: FileState, timeout: trio.CancelScope) -> int:
     return ATTEMPTS if file.is_unreachable else timeout.cancelled_caught and not file.provisional
 
 
-def _needs_inode_lock(found: CachedInode) -> bool:
-    """Return True if a probe has to wait for the end of the last write, or may do so without harm to a READ."""
-    file = found.contents()
-    return file.write_end > found.size or (file.write_end > 0 and not (file.reading or file.staging))
+@contextmanager
+def _untimed(timeout: trio.CancelScope) -> Iterator[None]:
+    """Stop a timeout for up to `START_TIMEOUT`.  On a busy host a thread starts late, and more would only add load."""
+    remaining, timeout.deadline = timeout.deadline - trio.current_time(), math.inf
+    with trio.move_on_after(START_TIMEOUT) as start:
+        yield
+    timeout.deadline = trio.current_time() + (0 if start.cancelled_caught else remaining)

@@ -4,9 +4,9 @@
 cdef class FileState:
     cdef public int opens, writers, changers, writes, writer, failed_writer, provisional, unread
     cdef public unsigned long long resizes
-    cdef public bint is_unreachable
+    cdef public bint is_unreachable, extends
     cdef public object moves, page_start, page_end, write_start, write_end, own_doubts, settled_size, size_of_pages
-    cdef public object reading, writing, staging, unwritten, page_reads, readers, lookers
+    cdef public object reading, writing, staging, unwritten, page_reads, readers, lookers, held_end
 
 
 cdef class CachedInode:

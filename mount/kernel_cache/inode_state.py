@@ -58,6 +58,11 @@ class CachedInode:
         return self._file is not None and bool(self._file.page_end or self._file.reading)
 
     @property
+    def is_extending(self) -> bool:
+        """True if a direct write may have yet to extend the kernel's size, and others may read pages meanwhile."""
+        return self._file is not None and self._file.extends and (self._file.opens > 1 or self._file.page_end > 0)
+
+    @property
     def is_watched(self) -> bool:
         """True if the kernel must not cache its dentries, see `FileState.lookers`."""
         return self._file is not None and self._file.lookers is not None
@@ -121,16 +126,19 @@ class FileState:
 
     opens, writers, changers: number of open handles: all, those that can be mapped for writing, any with write access
     page_start, page_end: range that contains all cached pages
+    held_end: end of the pages that were cached since the last grace period: readers may hold them, even if invalidated
     reading: ranges of pending reads, whose pages are locked and hold no data yet
     writing: ranges of pending writes, whose pages may be locked
     staging: ranges whose requests wait until offline data is staged, or until the kernel has the size
     unwritten: ranges of writes that are not finished
     moves: number of times that blocks were moved, which the inode need not show
     page_reads: ranges of all pending READs for the page cache
-    readers: the last threads that have opened the file or requested its pages, see `page_reads`
-    provisional, unread: number of READs whose pages are being invalidated after the reply: all, and those that failed
+    readers: the last threads that have opened the file, or have requested its pages or its size
+    provisional: number of grace periods in progress, during which the kernel's size must not grow
+    unread: number of those that follow a failed READ
     write_start, write_end: range of the last write in its request.  The kernel may yet extend its size to the end,
         which is 0 if it has certainly done so.
+    extends: that write was direct, has extended the file, and may not have ended
     writer: thread of that write; 0 until it is answered, or if the thread is in another pid namespace
     resizes: number of times that the kernel may have changed its size without a probe
     own_doubts: `CachedInode.doubts` after the last truncate by this kernel
@@ -153,12 +161,14 @@ class FileState:
         self.page_reads: tuple[tuple[int, int], ...] = ()
         self.readers: tuple[int, ...] = ()
         self.settled_size: int | None = None
-        self.is_unreachable = False
+        self.held_end = 0
+        self.is_unreachable = self.extends = False
         self.size_of_pages: int | None = None
         self.lookers: dict[int, bytes] | None = None
 
     def add_pages(self, start: int, end: int) -> None:
         """Record that the kernel may have cached these bytes."""
+        self.held_end = max(self.held_end, end)
         if self.page_start == self.page_end:
             self.page_start, self.page_end = start, end
         else:
@@ -177,6 +187,10 @@ class FileState:
         at, end = self.page_start, self.page_end
         self.page_start = self.page_end = 0
         return outside(at, end, self.staging + (self.reading if written else self.reading + self.writing))
+
+    def write_ended(self) -> None:
+        """Record that the kernel has processed the end of all writes."""
+        self.write_end, self.extends = 0, False
 
     def add_reader(self, pid: int) -> None:
         """Record a thread that may read the pages."""
@@ -203,3 +217,9 @@ def outside(start: int, end: int, ranges: tuple[tuple[int, int], ...]) -> list[t
     if start < end:
         pieces.append((start, end - start))
     return pieces
+
+
+def without(ranges: tuple[tuple[int, int], ...], one: tuple[int, int]) -> tuple[tuple[int, int], ...]:
+    """Return ranges without the first that equals `one`."""
+    at = ranges.index(one)
+    return ranges[:at] + ranges[at + 1 :]

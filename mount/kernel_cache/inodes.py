@@ -171,7 +171,7 @@ class KernelInodeCache:
         file.writers -= writes
         file.changers -= changes
         if not file.changers:
-            file.write_end = 0
+            file.write_ended()
         self._drop_if_unused(ino, found)
 
     def moved(self, ino: int) -> None:
@@ -187,7 +187,7 @@ class KernelInodeCache:
             self._invalidate_attributes(ino, found)
 
     def uncached(self, ino: int) -> None:
-        """Keep the kernel from caching the access control list in the pending reply: it was read without the lock."""
+        """Keep the kernel from caching the attributes or the access control list in the pending reply."""
         self._notifications.invalidate_attributes(ino)
 
     def written(self, ino: int) -> None:
@@ -406,6 +406,7 @@ class KernelInodeCache:
                 found.add_pages(0, LISTING_SIZE)
         await self.pages.give_up(lock, inodes)
         if lost:
+            self.pages.begin_grace_period([found for _, found in inodes if found.is_open])
             await self.forget_names(lock.start)
             self._forget(group, inodes)
             self._unused.forget([ino for ino, found in inodes if not found.is_open and ino != ROOT_INO])

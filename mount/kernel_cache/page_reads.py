@@ -1,14 +1,16 @@
 """READs for the page cache: when one is answered, so that no reader gets the zeros behind the end of a file.
 
-`filemap_read` of Linux takes references to pages, may block on the next page, and only then reads the size.  An
-invalidation does not take these pages from it.  So a reader that holds a page with zeros while the kernel's size grows
-returns the zeros.  Beyond the confirmed size of `file_size`, these rules make that rare, but not impossible:
+`filemap_read` of Linux takes references to pages, and only then reads the size.  In between it can be preempted, and in
+older kernels it blocks on the next page.  An invalidation does not take these pages from it.  So a reader that holds a
+page with zeros while the kernel's size grows returns the zeros.  Therefore a *grace period* follows the invalidation of
+such a page (`pages`): the size does not grow until all known readers have blocked or have left the kernel.  The rules
+here keep a reader from blocking while it holds the page:
 
 * Readahead with pages behind the end of the file fails, and a page with zeros waits for the READs behind it.  So no
   reader blocks while it holds such a page.
 * The kernel requests the pages of failed readahead again, one by one, and that reader *holds* each from its request on.
-  Readers that have blocked on a page behind the end request it again, too.  So after such a reply neither the size
-  grows nor is the last page given out, until all known readers have blocked again or have left the kernel.
+  Readers that have blocked on a page behind the end request it again, too.  So such a reply is provisional: an
+  invalidation and a grace period follow it, during which the last page is not given out.
 * If the reply for a held page would release a writer that extends the size, the request fails.
 """
 
@@ -27,6 +29,7 @@ from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.files.inode import Inode
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.kernel_cache.file_size import ATTEMPTS, PROBE_INTERVAL
+from scoutfs.mount.kernel_cache.inode_state import without
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 
 Read = Callable[[HeldLock, Callable[[Inode], bool]], Awaitable[Buffer]]
@@ -72,8 +75,7 @@ class PageRead:
         try:
             return await self._answer(read)
         finally:
-            at = file.page_reads.index(pending)
-            file.page_reads = file.page_reads[:at] + file.page_reads[at + 1 :]
+            file.page_reads = without(file.page_reads, pending)
 
     async def _answer(self, read: Read) -> Buffer:
         pages, span = self._cache.pages, (self._ino, self._start, self._end)
@@ -119,25 +121,23 @@ class PageRead:
         if is_confirmed and self._end <= inode.size:
             return _Step.ANSWER
         is_readahead = self._end - self._start > PAGESIZE
-        awaits_write = sizes.awaits_write(inode)
-        # a kernel whose probe is overtaken has a smaller size, so it shows no byte that the file lacks
-        has_size = is_confirmed or (
-            is_probed and sizes.is_settled(inode) if awaits_write else sizes.is_overtaken(inode)
-        )
-        if is_readahead and inode.size <= self._end - PAGESIZE and (has_size or awaits_write):
+        size = inode.size if is_confirmed else self._settled_size(inode) if is_probed else None
+        if is_readahead and inode.size <= self._end - PAGESIZE and (size is not None or sizes.awaits_write(inode)):
             return _Step.FAIL
-        if not has_size:
-            # readahead waits only for a writer that can be seen: anything else may be blocked on its pages
-            is_patient = not is_readahead or (awaits_write and file.writer and not sizes.may_clear_data(inode))
-            attempts = ATTEMPTS if is_patient else 1
-            return _Step.PROBE if self._timeouts < attempts else _Step.FAIL
+        if size is None:
+            # anything may be blocked on the pages of readahead, and its failure is harmless
+            return _Step.PROBE if self._timeouts < (1 if is_readahead else ATTEMPTS) else _Step.FAIL
         if inode.size < self._end and file.is_busy_behind(self._end):
             return _Step.WAIT
-        if not self._is_held(inode):
+        # readahead does not begin behind the end
+        if not (size < self._end and (self._is_retry or size <= self._start)):
             return _Step.ANSWER if is_confirmed else _Step.ANSWER_PROVISIONALLY
-        releases_writer = awaits_write and file.write_start < self._end and self._start < file.write_end
+        releases_writer = size < file.write_end and file.write_start < self._end and self._start < file.write_end
         return _Step.FAIL if releases_writer else _Step.ANSWER_PROVISIONALLY
 
-    def _is_held(self, inode: Inode) -> bool:
-        """Return True if the caller may hold a page with zeros.  Readahead does not begin behind the end."""
-        return inode.size < self._end and (self._is_retry or inode.size <= self._start)
+    def _settled_size(self, inode: Inode) -> int | None:
+        """Return the kernel's size if it is settled, unless it hides these pages of the file."""
+        size = self._file.settled_size
+        if size is None or size > inode.size:
+            return None
+        return size if self._start < size or inode.size <= self._start else None

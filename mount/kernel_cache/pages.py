@@ -7,7 +7,7 @@ that would have to wait for the revoked lock run under its old mode; the package
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from functools import partial
 from typing import TypeVar
@@ -25,7 +25,7 @@ from scoutfs.locks.messages import may_read, serves
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.host.scheduling import wait_for_progress
-from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState, outside
+from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState, outside, without
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 
 PATIENCE = 0.002
@@ -146,7 +146,7 @@ class PageCacheInvalidator:
                 done = await self._unless_revoked(ino, LockMode.WRITE, lambda: write(self._client), start, end)
             return await self._under_revoked_lock(ino, done, write)
         finally:
-            file.unwritten = _without(file.unwritten, (start, end))
+            file.unwritten = without(file.unwritten, (start, end))
             self._wake()
 
     async def wait_for_pending_writes(self, ino: int, start: int, end: int) -> None:
@@ -192,7 +192,7 @@ class PageCacheInvalidator:
         try:
             yield
         finally:
-            file.writing = _without(file.writing, (start, end))
+            file.writing = without(file.writing, (start, end))
             if group.revocations != revocations:
                 self.invalidate_after_reply(ino, start, end)
 
@@ -296,12 +296,32 @@ class PageCacheInvalidator:
             self._defer(partial(self._drop_older_pages, ino, writer))
 
     async def _drop_older_pages(self, ino: int, writer: object) -> None:
-        for start, end in self.past.of(ino, writer):
+        found = self._inodes.get(ino)
+        file = FileState() if found is None else found.contents()
+        written = self.past.of(ino, writer)
+        is_held = file.extends and any(start < file.held_end for start, _ in written)
+        if is_held:
+            file.held_end = 0
+        for start, end in written:
             await self.drop(ino, start // BLOCK_SIZE * BLOCK_SIZE, end)
         self.past.dropped(ino, writer)
-        found = self._inodes.get(ino)
-        if found is not None and found.file is not None:
-            found.file.size_of_pages = None
+        if is_held:
+            await wait_for_progress(file.readers)
+        file.size_of_pages = None
+
+    def begin_grace_period(self, inodes: Iterable[CachedInode]) -> None:
+        """Keep the kernel's sizes of open files from growing while readers may hold their invalidated last pages."""
+        files = [file for found in inodes if (file := found.contents()).held_end > found.size]
+        for file in files:
+            file.held_end, file.provisional = 0, file.provisional + 1
+
+        async def wait() -> None:
+            await wait_for_progress({reader for file in files for reader in file.readers})
+            for file in files:
+                file.provisional -= 1
+
+        if files:
+            self._defer(wait)
 
     @contextmanager
     def staging(self, ino: int, start: int, end: int) -> Iterator[None]:
@@ -315,7 +335,7 @@ class PageCacheInvalidator:
         try:
             yield
         finally:
-            file.staging = _without(file.staging, (start, end))
+            file.staging = without(file.staging, (start, end))
 
     def invalidate_after_reply(self, ino: int, start: int, end: int) -> None:
         """Invalidate pages that were excluded, as soon as the request is answered that keeps them locked."""
@@ -332,15 +352,14 @@ class PageCacheInvalidator:
         found = self._known(ino)
         file = found.contents()
         # the reply may release a writer
-        file.resizes += file.write_end > found.size
+        file.resizes += file.write_end > 0
         file.settled_size = None
         file.provisional += 1
         has_failed = True
 
         async def invalidate() -> None:
             await self.drop(ino, start, end)
-            for reader in file.readers:
-                await wait_for_progress(reader)
+            await wait_for_progress(file.readers)
             file.provisional -= 1
             file.unread -= has_failed
 
@@ -450,9 +469,4 @@ def _pending_read(file: FileState, start: int, end: int) -> Iterator[None]:
     try:
         yield
     finally:
-        file.reading = _without(file.reading, (start, end))
-
-
-def _without(ranges: tuple[tuple[int, int], ...], one: tuple[int, int]) -> tuple[tuple[int, int], ...]:
-    at = ranges.index(one)
-    return ranges[:at] + ranges[at + 1 :]
+        file.reading = without(file.reading, (start, end))

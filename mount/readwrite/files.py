@@ -87,6 +87,8 @@ class ReadWriteFiles(FileLookup):
             if inode.size != attr.st_size:
                 raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         elif fields.update_size:
+            # unlike OPEN with O_TRUNC, this request holds the inode lock
+            self._cache.known(ino).contents().write_ended()
             and_then = None if new == _NO_ATTRIBUTES else change
             inode = await self.runner.truncate(ino, attr.st_size, changer(ctx), ctx.pid, and_then)
         elif new == _NO_ATTRIBUTES:

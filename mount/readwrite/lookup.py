@@ -105,8 +105,17 @@ class FileLookup:
         if self._cache.sizes.is_probe(ctx.pid):
             return self._probed(ctx)
         inode = await self.inode(ino)
-        if self._cache.known(ino).is_open:
+        found = self._cache.known(ino)
+        if found.is_open:
+            file = found.contents()
+            if ctx.pid and ctx.pid == file.writer:
+                file.write_ended()
+            file.add_reader(ctx.pid)
+            if found.is_extending and self._cache.sizes.is_expected(inode):
+                inode, _ = await self._probe(ino)
             inode = await self.with_confirmed_size(inode)
+            if found.is_extending or not (self._cache.sizes.is_expected(inode) or file.is_unreachable):
+                self._cache.uncached(ino)
         return self._attributes(inode)
 
     async def readlink(self, ino: int, ctx: Any) -> bytes:
@@ -158,17 +167,21 @@ class FileLookup:
 
         If the kernel does not take the size, only reads through the page cache fail.
         """
-        ino, sizes, fmt_vers = inode.ino, self._cache.sizes, self._client.fmt_vers
+        ino, sizes = inode.ino, self._cache.sizes
         attempts = ATTEMPTS
         while attempts > 0 and inode.is_regular and not sizes.is_expected(inode):
-            async with self._client.locked(read_lock(ino)) as held:
-                attempts -= await sizes.confirm(_existing(ino, await held.ask(read_inode, ino, fmt_vers)))
-                inode = _existing(ino, await held.ask(read_inode, ino, fmt_vers))
-            if sizes.is_settled(inode):
+            inode, used = await self._probe(ino)
+            attempts -= used
+            if self._cache.known(ino).contents().settled_size == inode.size:
                 break
-        if inode.is_regular and not sizes.is_expected(inode):
-            self._cache.known(ino).contents().resizes += 1
         return inode
+
+    async def _probe(self, ino: int) -> tuple[Inode, int]:
+        """Try to give the kernel the attributes of a file; return the inode afterwards, and the attempts used up."""
+        fmt_vers = self._client.fmt_vers
+        async with self._client.locked(read_lock(ino)) as held:
+            used = await self._cache.sizes.confirm(_existing(ino, await held.ask(read_inode, ino, fmt_vers)))
+            return _existing(ino, await held.ask(read_inode, ino, fmt_vers)), used
 
     async def _find(self, find: _Find, ino: int, offset: int, if_all_is_data: int | None) -> int | None:
         async with self._client.locked(read_lock(ino)) as held:

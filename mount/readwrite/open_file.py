@@ -175,7 +175,7 @@ class ReadWriteOpenFile:
             _write_all, stale, self.ino, at, data, self._writer, self._preallocation(), pages=pages
         )
         if not pages:
-            cache.sizes.written(self.ino, old_size, offset, found, len(data))
+            cache.sizes.written(self.ino, old_size, offset, found, len(data), direct=direct)
         cache.written(self.ino)
         if not direct:
             file.add_pages(offset // BLOCK_SIZE * BLOCK_SIZE, -(-end // BLOCK_SIZE) * BLOCK_SIZE)
@@ -203,7 +203,7 @@ class ReadWriteOpenFile:
 
     async def _write_direct(self, offset: int, data: Buffer, *, appends: bool) -> int:
         cache, this = self._runner.cache, object()
-        if appends:
+        if appends and cache.known(self.ino).contents().page_reads:
             await self._shrink_before_append(offset)
         try:
             done = await self._write(self._runner.client, offset, data, past=this, appends=appends)
@@ -295,7 +295,8 @@ class ReadWriteOpenFile:
             if not pages:
                 if past is not None:
                     sizes.growing(self.ino)
-                sizes.written(self.ino, old_size, offset + len(data) - len(rest), at_last, length)
+                requested = offset + len(data) - len(rest)
+                sizes.written(self.ino, old_size, requested, at_last, length, direct=past is not None)
             rest = rest[length:]
             # another mount may have appended data meanwhile
             at = None if appends else at_last + length

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
@@ -44,11 +45,12 @@ def test_all_ways_to_read_agree_with_the_model(cluster: Cluster, kind: str, coun
 
 
 @soak
-def test_readers_get_no_zeros_beside_an_appender_while_another_mount_rewrites(cluster: Cluster):
+@pytest.mark.parametrize("rewriter", [0, 1], ids=["this mount", "another mount"])
+def test_readers_get_no_zeros_beside_an_appender_while_the_file_is_rewritten(cluster: Cluster, rewriter: int):
     """At the end of an append the kernel extends its size from its own offset, which is stale after the rewrite."""
     volume = cluster.volume(1, loop=False)
     mounts = cluster.mount(volume, 0, "wait=30"), cluster.mount(volume, None, "wait=30", name="other")
-    here, there = (mount.directory / "log" for mount in mounts)
+    here, there = (mounts[number].directory / "log" for number in (0, rewriter))
     here.write_bytes(b"x" * 5000)
     ended, lengths = threading.Event(), random.Random(SEED)
 
@@ -74,6 +76,34 @@ def test_readers_get_no_zeros_beside_an_appender_while_another_mount_rewrites(cl
             ended.set()
         for thread in running:
             thread.result()
+
+
+FOLLOWER = """
+import os, sys
+file, offset = os.open(sys.argv[1], os.O_RDONLY), 0
+print(flush=True)
+while b"." not in (data := os.pread(file, 1 << 16, offset)):
+    assert 0 not in data, f"zeros behind {offset}"
+    offset += max(len(data) - 1, 0)
+"""
+
+
+@soak
+def test_followers_of_a_log_get_no_zeros(cluster: Cluster):
+    """More followers than processors: they are preempted within their system calls."""
+    log = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30").directory / "log"
+    lengths = random.Random(SEED)
+    with open(log, "ab", buffering=0) as file, ExitStack() as stack:
+        command = [sys.executable, "-c", FOLLOWER, str(log)]
+        followers = [stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE)) for _ in range(8)]
+        for follower in followers:
+            stack.callback(follower.kill)
+            assert follower.stdout
+            follower.stdout.readline()
+        for _ in range(budget(200, 50_000)):
+            file.write(b"a" * lengths.randint(1, 300))
+        file.write(b".")
+        assert [follower.wait(60) for follower in followers] == [0] * len(followers)
 
 
 def test_a_new_size_reaches_the_kernel_after_the_mount_point_has_moved(cluster: Cluster):

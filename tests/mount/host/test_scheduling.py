@@ -24,7 +24,7 @@ async def test_a_thread_is_asleep_while_it_is_blocked_and_after_its_end():
                 process.stdin.flush()
                 process.stdout.readline()
                 # it never blocks again
-                await wait_for_progress(process.pid)
+                await wait_for_progress([0, process.pid])
                 assert not is_asleep(process.pid)
         finally:
             process.kill()
@@ -33,4 +33,4 @@ async def test_a_thread_is_asleep_while_it_is_blocked_and_after_its_end():
 
 async def test_a_thread_in_another_pid_namespace_is_not_known_to_sleep_and_not_waited_for():
     assert not is_asleep(0)
-    await wait_for_progress(0)
+    await wait_for_progress([0])

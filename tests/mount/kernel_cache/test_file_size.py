@@ -5,9 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -28,13 +27,16 @@ FIELDS = {f"update_{name}": False for name in ("size", "mode", "uid", "gid", "at
 
 
 class Kernel(Notifications):
-    """A kernel with one file of `size` bytes, which ignores the next `ignored` replies to LOOKUP."""
+    """A kernel with one file of `size` bytes, which ignores the next `ignored` replies to LOOKUP.
+
+    Like Linux, it also ignores a reply if the attributes were invalidated after the request.
+    """
 
     def __init__(self) -> None:
         super().__init__(None, probe_size=self._probe)
         self.size, self.ignored, self.probes = 10_000, 0, list[bool]()
         self.mounted = Mounted(self)
-        self.ino = self.handle = self.appender = 0
+        self.ino = self.handle = self.appender = self.version = 0
         self.on_invalidation: Callable[[], object] = lambda: None
         self.blocks_next_probe: threading.Event | None = None
         self.after_probe: Callable[[], None] = lambda: None
@@ -44,15 +46,16 @@ class Kernel(Notifications):
         self.probes.append(locks_inode)
         caller, operations = SimpleNamespace(pid=threading.get_native_id()), self.mounted.operations
         try:
+            version = self.version
             entry = trio.from_thread.run(operations.lookup, FIRST_INO, name, caller)
             if self.ignored:
                 self.ignored -= 1
-            else:
+            elif version == self.version:
                 self.size = entry.st_size
-                if locks_inode:
-                    with self.inode_lock:
-                        fields = SimpleNamespace(**FIELDS)
-                        trio.from_thread.run(operations.setattr, self.ino, None, fields, None, caller)
+            if locks_inode:
+                with self.inode_lock:
+                    fields = SimpleNamespace(**FIELDS)
+                    self.size = trio.from_thread.run(operations.setattr, self.ino, None, fields, None, caller).st_size
         except (pyfuse3.FUSEError, trio.Cancelled, trio.RunFinishedError):
             pass
         blocked, self.blocks_next_probe = self.blocks_next_probe, None
@@ -61,6 +64,17 @@ class Kernel(Notifications):
         size = self.size
         self.after_probe()
         end()
+        return size
+
+    def invalidate_attributes(self, ino: int) -> bool:
+        self.version += 1
+        return True
+
+    async def fstat(self, pid: int = 0) -> int:
+        version = self.version
+        size = int((await self.mounted.operations.getattr(self.ino, SimpleNamespace(pid=pid, uid=0, gid=0))).st_size)
+        if version == self.version:
+            self.size = size
         return size
 
     def invalidate_pages(self, ino: int, start: int, length: int) -> None:
@@ -144,7 +158,7 @@ async def test_fstat_during_an_own_change_has_no_older_size_than_the_one_before_
         await operations.write(handle, 29_999, b"x")
     await operations.getattr(kernel.ino, CALLER)
     assert kernel.size in (size_before, 30_000)
-    assert bool(kernel.probes) == (size_before != 10_000)
+    assert bool(kernel.probes) == (size_before != 10_000 or change == "write")
 
 
 async def test_a_read_fails_if_the_kernel_keeps_its_old_size(kernel: Kernel, monkeypatch: pytest.MonkeyPatch):
@@ -163,24 +177,93 @@ async def test_an_append_behind_the_end_is_finished_before_the_size_counts(kerne
     handle = (await operations.open(kernel.ino, os.O_WRONLY | os.O_APPEND, CALLER)).fh
     await kernel.change_elsewhere(0)
     await operations.write(handle, 10_000, b"log")
-    # pending reads behind the end were answered first: the end of the write would block on their pages
-    assert (kernel.size, any(kernel.probes)) == (0, False)
-    kernel.size, kernel.probes = 10_003, []
-    assert (await kernel.read(), kernel.size, kernel.probes[0]) == (3, 3, True)
+    assert (await kernel.read(), kernel.size, any(kernel.probes)) == (3, 3, True)
 
 
-async def test_a_blocked_probe_does_not_vouch_for_the_size_after_a_write(kernel: Kernel):
-    operations, released = kernel.mounted.operations, threading.Event()
-    handle = (await operations.open(kernel.ino, os.O_RDWR, CALLER)).fh
-    await kernel.change_elsewhere(5000)
+async def test_a_read_in_the_range_of_an_append_is_answered_once_the_kernel_shows_its_end(kernel: Kernel):
+    """The writer still holds the inode lock: it invalidates the pages of its range, and is blocked on this one."""
+    await kernel.change_elsewhere(0)
+    await kernel.append(10_000)
+    kernel.size = 10_003
+    with kernel.inode_lock:
+        assert (await kernel.read(8192), kernel.size) == (0, 3)
+
+
+async def test_an_open_with_o_trunc_does_not_count_as_the_end_of_an_append(kernel: Kernel):
+    await kernel.append(10_000)
+    await kernel.mounted.operations.open(kernel.ino, os.O_WRONLY | os.O_TRUNC, CALLER)
+    assert (await kernel.read(), kernel.size, any(kernel.probes)) == (0, 0, True)
+
+
+async def test_no_reply_changes_the_size_before_the_end_of_an_append(kernel: Kernel, monkeypatch: pytest.MonkeyPatch):
+    """The caller would clear the last page behind that size, at any later time."""
+    monkeypatch.setattr(file_size, "PROBE_TIMEOUT", 0.01)
+    await kernel.append(10_000, pid=7)
+    with kernel.inode_lock:
+        assert (await kernel.fstat(), kernel.size) == (10_003, 10_000)
+        version = kernel.version
+        await kernel.mounted.operations.lookup(1, b"file", CALLER)
+        assert kernel.version > version
+
+
+@pytest.mark.parametrize(("pid", "probes"), [(7, []), (8, [True])])
+async def test_attributes_are_cached_again_after_the_end_of_an_append(kernel: Kernel, pid: int, probes: list[bool]):
+    await kernel.append(10_000, pid=7)
+    await kernel.fstat(pid)
+    version = kernel.version
+    assert (await kernel.fstat(), kernel.size, kernel.version, kernel.probes) == (10_003, 10_003, version, probes)
+
+
+@pytest.mark.parametrize("change", ["append", "another mount"])
+async def test_the_size_does_not_grow_while_a_reader_may_hold_the_old_last_page(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch, change: str
+):
+    """A reader takes the page first and the size afterwards, and can be preempted in between."""
+    waited, progress, events = trio.Event(), trio.Event(), []
+
+    async def wait_for_progress(pids: Collection[int]) -> None:
+        if 7 in pids:
+            waited.set()
+            await progress.wait()
+
+    async def grow() -> None:
+        if change == "append":
+            await kernel.append(10_000)
+        else:
+            await kernel.change_elsewhere(20_000)
+            await kernel.fstat()
+        events.append("grown")
+        waited.set()
+
+    monkeypatch.setattr(pages, "wait_for_progress", wait_for_progress)
+    await kernel.read(8192, pid=7)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(grow)
+        await waited.wait()
+        await trio.testing.wait_all_tasks_blocked(0.002)
+        events.append(f"progress at {kernel.size}")
+        progress.set()
+    assert events == ["progress at 10000", "grown"]
+
+
+async def test_a_probe_that_is_blocked_on_a_page_keeps_its_size_until_the_read_is_answered(kernel: Kernel):
+    """It clears the page behind its size afterwards.  An fstat that waits does not starve the read."""
+    released = threading.Event()
+    await kernel.change_elsewhere(10_100)
     kernel.blocks_next_probe = released
     try:
-        await operations.getattr(kernel.ino, CALLER)
-        grown: Any = SimpleNamespace(ino=kernel.ino, size=8000)
-        assert kernel.mounted.cache.sizes.is_overtaken(grown)
-        # the kernel has 20,000 bytes afterwards, and would show zeros behind the end of a file of 8,000
-        await operations.write(handle, 19_999, b"x")
-        assert not kernel.mounted.cache.sizes.is_overtaken(grown)
+        await kernel.fstat()
+        await kernel.change_elsewhere(11_000)
+        async with trio.open_nursery() as nursery:
+
+            async def read() -> None:
+                assert (await kernel.read(8192), kernel.size) == (2808, 10_100)
+                released.set()
+
+            nursery.start_soon(read)
+            while not kernel.mounted.cache.known(kernel.ino).contents().page_reads:
+                await trio.lowlevel.checkpoint()
+            assert (await kernel.fstat(), kernel.size) == (11_000, 11_000)
     finally:
         released.set()
 
@@ -238,8 +321,8 @@ async def test_no_reader_holds_zeros_from_behind_the_end_while_the_size_grows(
 ):
     invalidated, waited, progress, events = threading.Event(), trio.Event(), trio.Event(), []
 
-    async def wait_for_progress(pid: int) -> None:
-        if pid == 7:
+    async def wait_for_progress(pids: Collection[int]) -> None:
+        if 7 in pids:
             waited.set()
             await progress.wait()
 
@@ -279,7 +362,7 @@ async def test_no_greater_size_is_given_while_a_slow_probe_may_clear_the_last_pa
             await operations.getattr(kernel.ino, CALLER)
         await operations.write(handle, 5000, b"x")
         await kernel.change_elsewhere(8000)
-        await refused(errno.EAGAIN, kernel.read(4096))
+        await kernel.fstat()
         assert kernel.size == 5000
     finally:
         released.set()
