@@ -405,8 +405,8 @@ class KernelInodeCache:
             if lost and ino in self._listings:
                 found.add_pages(0, LISTING_SIZE)
         await self.pages.give_up(lock, inodes)
+        self.pages.begin_grace_period([found for _, found in inodes if found.is_open])
         if lost:
-            self.pages.begin_grace_period([found for _, found in inodes if found.is_open])
             await self.forget_names(lock.start)
             self._forget(group, inodes)
             self._unused.forget([ino for ino, found in inodes if not found.is_open and ino != ROOT_INO])

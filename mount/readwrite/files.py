@@ -223,6 +223,7 @@ class ReadWriteFiles(FileLookup):
         try:
             if drops:
                 await self._cache.pages.drop(ino)
+                self._cache.pages.begin_grace_period([found])
         except BaseException:
             file.close()
             raise

@@ -29,6 +29,7 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.binding import KNOWS_PAGES
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
+from scoutfs.mount.host.scheduling import wait_for_progress
 from scoutfs.mount.host.signals import PendingSignal, interruptible, pending_signal
 from scoutfs.mount.kernel_cache.page_reads import PageRead, Refused
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
@@ -165,7 +166,7 @@ class ReadWriteOpenFile:
             not client.has_room()
             or (direct and file.may_have(offset, end))
             or (appends and (file.page_end or not direct))
-            or (direct and cache.sizes.is_applying(self.ino))
+            or (cache.sizes.is_applying(self.ino) if direct else file.provisional)
         ):
             # cached pages have to be invalidated
             raise trio.WouldBlock
@@ -253,6 +254,11 @@ class ReadWriteOpenFile:
             with trio.CancelScope(shield=True):  # the data is written
                 await cache.pages.drop(self.ino, first * BLOCK_SIZE, last * BLOCK_SIZE)
             cache.pages.invalidate_after_reply(self.ino, start, end)
+        file = cache.known(self.ino).contents()
+        if file.provisional and not pages:
+            # the end of the grace period may need these pages unlocked, so only its readers are awaited
+            with trio.CancelScope(shield=True):
+                await wait_for_progress(file.readers)
         return done
 
     async def _write(

@@ -21,6 +21,7 @@ from scoutfs.format.payloads import LockMode  # noqa: E402
 from scoutfs.mount.control.tree import FIRST_INO  # noqa: E402
 from scoutfs.mount.fuse.notify import Notifications  # noqa: E402
 from scoutfs.mount.kernel_cache import file_size, pages  # noqa: E402
+from scoutfs.mount.readwrite import open_file  # noqa: E402
 from tests.mount.mounted_in_memory import CALLER, Mounted, refused  # noqa: E402
 
 FIELDS = {f"update_{name}": False for name in ("size", "mode", "uid", "gid", "atime", "mtime")}
@@ -214,7 +215,7 @@ async def test_attributes_are_cached_again_after_the_end_of_an_append(kernel: Ke
     assert (await kernel.fstat(), kernel.size, kernel.version, kernel.probes) == (10_003, 10_003, version, probes)
 
 
-@pytest.mark.parametrize("change", ["append", "another mount"])
+@pytest.mark.parametrize("change", ["append", "another mount", "write after open", "write after downgrade"])
 async def test_the_size_does_not_grow_while_a_reader_may_hold_the_old_last_page(
     kernel: Kernel, monkeypatch: pytest.MonkeyPatch, change: str
 ):
@@ -229,13 +230,21 @@ async def test_the_size_does_not_grow_while_a_reader_may_hold_the_old_last_page(
     async def grow() -> None:
         if change == "append":
             await kernel.append(10_000)
-        else:
+        elif change == "another mount":
             await kernel.change_elsewhere(20_000)
             await kernel.fstat()
+        else:
+            if change == "write after downgrade":
+                await kernel.mounted.client.lose(kernel.ino, LockMode.READ)
+                kernel.mounted.client.grant(kernel.ino)
+            await operations.write(handle or (await operations.open(kernel.ino, os.O_RDWR, CALLER)).fh, 10_000, b"log")
         events.append("grown")
         waited.set()
 
     monkeypatch.setattr(pages, "wait_for_progress", wait_for_progress)
+    monkeypatch.setattr(open_file, "wait_for_progress", wait_for_progress)
+    operations = kernel.mounted.operations
+    handle = (await operations.open(kernel.ino, os.O_RDWR, CALLER)).fh if change == "write after downgrade" else 0
     await kernel.read(8192, pid=7)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(grow)
