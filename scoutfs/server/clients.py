@@ -6,6 +6,7 @@ server, they also wait for members whose quorum blocks show them running, and br
 
 That is the rule of the original, which keeps a majority of the slots mounted.  If all members can hand over
 (`scoutfs.quorum.roster`), only the leader waits: for members that can elect its successor, or briefly for the clients.
+The last member then closes the server: the clients commit and get no further transaction, so they can leave without it.
 """
 
 from __future__ import annotations
@@ -28,8 +29,11 @@ RECOVERY_TIME = 30.0
 SETTLING_TIME = 2.0
 """Seconds after a failover in which mounts without a quorum slot may still reconnect, though none is recorded."""
 
-LAST_MEMBER_PATIENCE = 5.0
+LAST_MEMBER_PATIENCE = 4.0
 """Seconds for which the last member serves other mounts that may be leaving too; they need a server for that."""
+
+CLOSING_TIME = 3.0
+"""Seconds after that in which the mounts that stay have to commit; one that is dead or stuck never does."""
 
 ROSTER_INTERVAL = 0.25
 """Seconds between two checks of the roster while a farewell waits."""
@@ -109,6 +113,7 @@ class Clients:
     refused: rids of fenced mounts
     recorded: mounts that the volume recorded at the start and that have not greeted yet
     clients: mounts that have greeted
+    is_closing: True if the last member only waits for the last commits; no transaction may begin then
     took_over: True if a client has reported an earlier server
     own_rid: mount of the leader
     roster: returns the members that the quorum blocks showed last
@@ -123,6 +128,7 @@ class Clients:
     refused: set[int] = field(default_factory=set)
     recorded: dict[int, RecordedMount] = field(default_factory=dict)
     clients: dict[int, Client] = field(default_factory=dict)
+    is_closing: bool = False
     took_over: bool = False
     own_rid: int | None = None
     roster: Callable[[], Roster] = Roster
@@ -261,12 +267,13 @@ class Clients:
         self._unheard.discard(rid)
         return was_awaited
 
-    def leaving(self, now: float, unrecovered: Collection[int] = ()) -> list[Farewell]:
+    def leaving(self, now: float, unrecovered: Collection[int] = (), committed: Collection[int] = ()) -> list[Farewell]:
         """Return the farewells to answer now, and remove those mounts (spec 02 §8.3).
 
         Call it after each farewell, greeting and fencing, and at `deadline`.
 
         unrecovered: mounts that have not reported their locks yet; their farewells wait unless the mount was fenced
+        committed: mounts that wait for their next transaction
         """
         members, others = self._counts()
         ready: list[Farewell] = []
@@ -281,14 +288,18 @@ class Clients:
             ready.append(farewell)
         awaited = bool(self.awaited(now)) or self._may_come_back(now) or self._is_settling(now)
         is_last = bool(undecided) and self._hands_over() and not self._staying_members()
-        self._last_since = (now if self._last_since is None else self._last_since) if is_last else None
+        leader_stays = self.own_rid in self.clients or self.own_rid in self.recorded
+        if is_last and self._last_since is None:
+            self._last_since = now
+        elif not is_last and leader_stays:  # after the leader has left, its server stays closed until it stops
+            self._last_since = None
+        self.is_closing = self._has_waited(now, LAST_MEMBER_PATIENCE)
         if len(undecided) == members and others == 0 and not awaited:
             ready += undecided
         elif not self._hands_over():
             ready += undecided[: max(0, members - self.votes_needed)]
         else:
-            leader_stays = self.own_rid in self.clients or self.own_rid in self.recorded
-            may_end = self._has_successor() or self._has_waited(now)
+            may_end = self._has_successor() or self._is_closed(now, committed)
             ready += [each for each in undecided if may_end or (leader_stays and each.rid != self.own_rid)]
         ready = [farewell for farewell in ready if farewell.rid not in unrecovered or farewell.rid in self.refused]
         for farewell in ready:
@@ -322,11 +333,6 @@ class Clients:
             reasons.append("mounts of the previous server may not have reconnected yet")
         text = "; ".join(reasons)
         return dict.fromkeys(self._farewells, text)
-
-    @property
-    def is_ending(self) -> bool:
-        """True while the last member waits to leave: the other mounts are about to lose their server."""
-        return self._last_since is not None
 
     def awaited(self, now: float) -> dict[int, int]:
         """Return the members of the previous server that may be mounted and have not reconnected, rid to slot."""
@@ -367,11 +373,16 @@ class Clients:
     def _has_successor(self) -> bool:
         return self.roster().without(self._farewells).can_elect(set(self._staying_members()) - self._unheard)
 
-    def _has_waited(self, now: float) -> bool:
-        """Return True if the last member may leave other mounts without a server; never mounts of the original."""
+    def _is_closed(self, now: float, committed: Collection[int]) -> bool:
+        """Return True if the last member may leave other mounts without a server."""
+        may_write = {*self.clients, *self.recorded}.difference(self._farewells, committed)
+        return self._has_waited(now, LAST_MEMBER_PATIENCE + (CLOSING_TIME if may_write else 0.0))
+
+    def _has_waited(self, now: float, seconds: float) -> bool:
+        """Return True if the last member has waited that long; never with mounts of the original, which need it."""
         return (
             self._last_since is not None
-            and now >= self._last_since + LAST_MEMBER_PATIENCE
+            and now >= self._last_since + seconds
             and all(GreetingFlag.HAND_OVER in client.extensions for client in self.clients.values())
             and all(mount.reports for mount in self.recorded.values())
         )

@@ -60,6 +60,9 @@ class VolumeRequests:
     ) -> None:
         self.recovered = trio.Event()
         """Set when all locks of the previous server are known: new transactions get greater seqs than any of them."""
+        self.without_transaction: list[int] = []
+        """Mounts whose GET_LOG_TREES waits for `recovered`, or for the end of `set_closing`: they have no changes."""
+        self._reopened: trio.Event | None = None
         self._volume = volume
         self._sync, self._data_size = sync, data_size
         self._merge_wait_ms = merge_wait_ms
@@ -83,6 +86,23 @@ class VolumeRequests:
             *((rid, ("commit", seq)) for rid, seq in self._delaying_merge),
             *((rid, ("merge", seq)) for rid, seq in self._merging.items()),
         ]
+
+    def set_closing(self, is_closing: bool) -> None:
+        """Let requests for a new transaction wait, or go on."""
+        if is_closing and self._reopened is None:
+            self._reopened = trio.Event()
+        elif not is_closing and self._reopened is not None:
+            self._reopened.set()
+            self._reopened = None
+
+    async def _wait_until_open(self, rid: int) -> None:
+        self.without_transaction.append(rid)
+        try:
+            await self.recovered.wait()
+            while self._reopened is not None:
+                await self._reopened.wait()
+        finally:
+            self.without_transaction.remove(rid)
 
     async def record(self, mount: RecordedMount) -> None:
         """Add a mount to the mounted clients of the volume."""
@@ -129,7 +149,7 @@ class VolumeRequests:
 
         Waits for other mounts if a merge can begin, or if they hold the free data blocks that this mount needs.
         """
-        await self.recovered.wait()
+        await self._wait_until_open(rid)
         deadline = trio.current_time() + self._merge_wait_ms() / 1000
         pause, is_finalizing = _FIRST_PAUSE, False
         awaited: tuple[tuple[int, int], ...] = ()

@@ -266,6 +266,8 @@ class Service:
         connection.greet(greeting_response(frame.header, answer.build()))
         if welcome.first_contact:
             self._locks.greeted(rid)
+            if clients.is_closing:
+                self._locks.ask_to_commit(rid)
         session.attach()
         connection.attach(session)
         self._clients_changed()
@@ -342,10 +344,11 @@ class Service:
 
     def _let_leave(self) -> None:
         """Start the departure of all mounts that may leave (spec 02 §8.3)."""
-        was_ending = self.clients.is_ending
-        leaving = self.clients.leaving(trio.current_time(), self._locks.locks.recovering)
-        if self.clients.is_ending and not was_ending:
-            for rid in self.clients.clients.keys() - {self.clients.own_rid}:
+        clients, was_closing = self.clients, self.clients.is_closing
+        leaving = clients.leaving(trio.current_time(), self._locks.locks.recovering, self._requests.without_transaction)
+        self._requests.set_closing(clients.is_closing)
+        if clients.is_closing and not was_closing:
+            for rid in clients.clients.keys() - {clients.own_rid}:
                 self._locks.ask_to_commit(rid)
         if leaving:
             self._leaving += leaving

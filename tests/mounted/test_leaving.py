@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import signal
+import sys
+import time
 from collections.abc import Callable
 from functools import partial
 
@@ -16,12 +18,25 @@ from tests.mounted.hosts import Hosts
 SLOW = "quorum_heartbeat_timeout_ms=60000"
 """Longer than any step of these tests: no mount waits for one that has left."""
 
+LIMIT = 10.0
+"""Seconds in which every unmount returns."""
+
+WRITER = """
+import itertools, os, sys
+file, acknowledged = (os.open(path, os.O_WRONLY | os.O_CREAT) for path in sys.argv[1:])
+for number in itertools.count():
+    os.write(file, b"%d\\n" % number)
+    os.write(acknowledged, b"%d\\n" % number)
+"""
+"""Writes lines to one file without a sync, and then to another one."""
+
 
 class Umount:
     """A running umount.scoutfs."""
 
     def __init__(self, mount: Mount) -> None:
         self.mount = mount
+        self.began = time.monotonic()
         self.process = mount.umount_started()
 
     def held_back(self) -> str:
@@ -47,6 +62,10 @@ class Umount:
     def leaves(self) -> None:
         self.returns()
         assert self.mount.processes_gone(), "it returned before the mount was gone"
+
+    def leaves_in_time(self) -> None:
+        self.leaves()
+        assert time.monotonic() - self.began < LIMIT
 
 
 MakeHosts = Callable[..., Hosts]
@@ -210,6 +229,41 @@ def it_is_asked_again_and_forced(make: MakeHosts) -> None:
     leader.umount("-f")
     assert leader.processes_gone()
     again.leaves()
+
+
+@pytest.mark.slow
+def test_a_client_that_writes_outlasts_the_last_member(make_hosts: MakeHosts):
+    hosts, leader, _, (client, stuck) = started(partial(make_hosts, "hosts"), 1, 2)
+    acknowledged = hosts.directory / "acknowledged"
+    writer = client.cluster.start(sys.executable, "-c", WRITER, str(client.directory / "file"), str(acknowledged))
+    wait_until(lambda: acknowledged.stat().st_size, "the first write")
+    hosts[2].pause()
+    Umount(leader).leaves_in_time()
+    assert writer.poll() is None
+    writer.kill()
+    writer.wait(LIMIT)
+    Umount(client).leaves_in_time()
+    hosts[2].resume()
+    Umount(stuck).leaves_in_time()
+    again = hosts.mount(0, "wait=20")
+    assert (again.directory / "file").read_bytes().startswith(acknowledged.read_bytes())
+    again.umount()
+    hosts.clusters[0].assert_all_have_left(hosts.volume)
+
+
+@pytest.mark.slow
+def test_a_writer_goes_on_with_the_next_member(make_hosts: MakeHosts):
+    hosts, leader, _, (client,) = started(partial(make_hosts, "hosts"), 1, 1, patience=1)
+    acknowledged = hosts.directory / "acknowledged"
+    writer = client.cluster.start(sys.executable, "-c", WRITER, str(client.directory / "file"), str(acknowledged))
+    wait_until(lambda: acknowledged.stat().st_size, "the first write")
+    Umount(leader).leaves_in_time()
+    size = acknowledged.stat().st_size
+    again = hosts.mount(0, "wait=20")
+    wait_until(lambda: acknowledged.stat().st_size > size + 100, "further writes")
+    writer.kill()
+    writer.wait(LIMIT)
+    assert (again.directory / "file").read_bytes().startswith(acknowledged.read_bytes())
 
 
 def test_a_mount_that_cannot_commit_reports_the_reason(cluster: Cluster):

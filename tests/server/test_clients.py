@@ -12,6 +12,7 @@ from scoutfs.network.session import Request, ServerSession
 from scoutfs.quorum.roster import Roster
 from scoutfs.server.clients import (
     CLIENTS_MAX,
+    CLOSING_TIME,
     LAST_MEMBER_PATIENCE,
     RECOVERY_TIME,
     RID_MAX,
@@ -384,7 +385,7 @@ def test_the_last_member_does_not_wait_for_a_successor_whose_member_has_ended() 
     clients.roster = lambda: Roster(frozenset({1}), 3, True, frozenset({2, 3}))
     assert leave(clients, 1) == []
     assert clients.held_back(1000.0) == {1: "1 mount without a quorum slot must leave first"}
-    assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_PATIENCE)] == [1]
+    assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_PATIENCE, (), [2])] == [1]
 
 
 def test_a_mount_whose_member_has_ended_is_no_part_of_the_majority_that_stays() -> None:
@@ -415,9 +416,33 @@ def test_the_last_member_waits_briefly_for_our_clients_and_always_for_others(
     clients = handing_over(1)
     mounted(clients, 11, flags=flags)
     assert leave(clients, 2, 3, 1) == [2, 3]
-    assert clients.is_ending
-    assert clients.leaving(1000.0 + LAST_MEMBER_PATIENCE - 0.1) == []
-    assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_PATIENCE)] == left
+    closing = 1000.0 + LAST_MEMBER_PATIENCE
+    assert clients.leaving(closing - 0.1, (), [11]) == []
+    assert not clients.is_closing
+    assert clients.leaving(closing + CLOSING_TIME - 0.1) == []
+    assert clients.is_closing == bool(left)
+    assert [farewell.rid for farewell in clients.leaving(closing + CLOSING_TIME)] == left
+
+
+def test_the_last_member_leaves_when_all_have_committed_and_its_server_stays_closed() -> None:
+    clients = handing_over(1)
+    mounted(clients, 11, 12, flags=HAND_OVER)
+    assert leave(clients, 2, 3, 1) == [2, 3]
+    closing = 1000.0 + LAST_MEMBER_PATIENCE
+    assert clients.leaving(closing, (), [11]) == []
+    assert [farewell.rid for farewell in clients.leaving(closing, (), [11, 12])] == [1]
+    assert clients.leaving(closing) == []
+    assert clients.is_closing
+
+
+def test_a_new_member_opens_a_closing_server_again() -> None:
+    clients = handing_over(1)
+    mounted(clients, 11, flags=HAND_OVER)
+    assert leave(clients, 2, 3, 1) == [2, 3]
+    assert clients.leaving(1000.0 + LAST_MEMBER_PATIENCE) == []
+    mounted(clients, 4, flags=QUORUM | HAND_OVER)
+    assert clients.leaving(2000.0) == []
+    assert not clients.is_closing
 
 
 def test_a_member_without_the_mark_or_the_flag_keeps_the_rule_of_the_original() -> None:

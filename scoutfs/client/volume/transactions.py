@@ -114,7 +114,7 @@ class Transactions:
         self._own_log = OwnLog()
         self._scope = trio.CancelScope()
         self._committing = self._is_writing = False
-        self._is_empty_commit_waiting = False
+        self._is_empty_commit = self._is_empty_commit_waiting = False
         self._ending = False
         """True after the last commit."""
         self._open_failed = False
@@ -124,6 +124,7 @@ class Transactions:
         self._opened = trio.Event()
         self._wanted = trio.Event()
         self._done = trio.Event()
+        self._stopped = trio.Event()
         self._failure: ScoutfsError | None = None
         self._step = ""
         self._step_since = 0.0
@@ -153,6 +154,11 @@ class Transactions:
     def only_waits(self) -> bool:
         """True while all changes are committed, and the next step needs a server."""
         return self._is_empty_commit_waiting or not (self.is_open or self._committing)
+
+    @property
+    def has_nothing_to_lose(self) -> bool:
+        """True while all changes are committed, and none can be made before a server responds."""
+        return not self.is_open and (self._is_empty_commit or not self._committing)
 
     def failing_for(self) -> float:
         """Return the seconds for which this mount has failed to write its commit; 0 if it only waits, or is slow."""
@@ -205,11 +211,12 @@ class Transactions:
             self._check()
             await self._opened.wait()
         self._check()
-        self.stop()
+        await self.stop()
 
-    def stop(self) -> None:
-        """End `run`; call this only after the last commit, or if `only_waits`."""
+    async def stop(self) -> None:
+        """End `run`, and wait for the end of its I/O; call this only if all changes are committed."""
         self._scope.cancel()
+        await self._stopped.wait()
 
     async def run(self) -> None:
         """Open and commit transactions until cancelled, ended or abandoned."""
@@ -222,6 +229,8 @@ class Transactions:
                     await self._commit()
         except ScoutfsError as error:
             self.fail(error)
+        finally:
+            self._stopped.set()
 
     def fail(self, error: ScoutfsError) -> None:
         """Reject all further changes and commits; wake the tasks that wait for a commit or a transaction."""
@@ -250,7 +259,7 @@ class Transactions:
             self._opened = trio.Event()
             self._wanted = trio.Event()  # this commit serves all requests up to now
         self._begin_step(f"commit of transaction {transaction.seq} waits for a server")
-        self._is_empty_commit_waiting = self._is_unchanged()
+        self._is_empty_commit = self._is_empty_commit_waiting = self._is_unchanged()
         await self._server.wait_usable()
         self._is_empty_commit_waiting = False
         await self._retry("commit", partial(self._commit_once, transaction))

@@ -28,6 +28,7 @@ from scoutfs.client.volume.held_locks import (
 )
 from scoutfs.client.volume.inodes import BATCH, INO_MAX, DroppedInodes, InoPools, OpenInodes
 from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
+from scoutfs.client.volume.last_commit import commit_for_the_last_time
 from scoutfs.client.volume.lock_client import Downgrade, FreeLocks, Holder
 from scoutfs.client.volume.locking import Locking
 from scoutfs.client.volume.mutex import BlockingGate, MetadataMutex
@@ -45,7 +46,7 @@ from scoutfs.files.namespace.rename import Kinship, Names, find_kinship, rename
 from scoutfs.files.store import QUOTA_LOCK, RENAME_LOCK, CommitNeeded, LockRequest, LocksNeeded, inode_request
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.keys import KEY_SIZE, Key, Zone
-from scoutfs.format.net import Command, GreetingFlag
+from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode, NetCount, NetInodeAlloc, OpenInoMapArgs, parse_payload
 from scoutfs.host.waiting import run_in_pool
 from scoutfs.locks.messages import LockMessage, build_recovered, may_read
@@ -61,12 +62,6 @@ from scoutfs.storage.volume import Volume
 
 P = ParamSpec("P")
 Result = TypeVar("Result")
-
-LEAVE_INTERVAL = 0.25
-"""Seconds between two checks whether a mount that leaves still has to wait for its transaction."""
-
-EXPLAIN_INTERVAL = 2.0
-"""Seconds between two checks of the reason that delays an unmount."""
 
 RESCAN_INTERVAL = 1.0
 """Seconds between two attempts of an operation that needs blocks beyond the end of a device."""
@@ -524,33 +519,9 @@ class VolumeClient:
         # the kernel is detached by now, and its caches are gone
         self._locking.kernel = NoKernel()
         if self.client.server is not None or self.transactions.current is not None:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._explain, hold_back)
-                nursery.start_soon(self._skip_needless_wait, nursery.cancel_scope)
-                await self.transactions.end()
-                nursery.cancel_scope.cancel()
+            await commit_for_the_last_time(self.transactions, self.client, hold_back)
         self._writeback.stop(MountEnded("the mount is leaving"))
         await self.client.farewell(hold_back)
-
-    async def _skip_needless_wait(self, waiting: trio.CancelScope) -> None:
-        """Stop waiting for a transaction that would stay empty: a server opens none while a lost mount has locks.
-
-        Only our servers refuse a request that the farewell has overtaken.
-        """
-        while not waiting.cancel_called:
-            await trio.sleep(LEAVE_INTERVAL)
-            if self.transactions.only_waits and (self.client.shares(GreetingFlag.HAND_OVER) or self.client.is_deserted):
-                self.transactions.stop()
-                waiting.cancel()
-
-    async def _explain(self, hold_back: Callable[[str], None]) -> None:
-        last = ""
-        while True:
-            await trio.sleep(EXPLAIN_INTERVAL)
-            text = self.client.waiting_for or "the last changes are being written"
-            if text != last:
-                last = text
-                hold_back(text)
 
     # -- helpers ---------------------------------------------------------------------------------------------------
 

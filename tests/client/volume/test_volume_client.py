@@ -116,6 +116,27 @@ async def test_a_sync_without_changes_does_not_commit(tmp_path: Path) -> None:
     assert cluster.problems() == []
 
 
+@pytest.mark.parametrize("has_changes", [False, True])
+async def test_only_a_commit_with_changes_needs_its_response(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_changes: bool
+) -> None:
+    async with mounted(tmp_path) as cluster:
+        mount, sent = cluster.mounts[1], trio.Event()
+        transactions = mount.files.transactions
+
+        async def never_answered(*_: object) -> None:
+            sent.set()
+            await trio.sleep_forever()
+
+        await transactions.wait_open()
+        if has_changes:
+            await mount.make(b"file")
+        monkeypatch.setattr(transactions._server, "ask", never_answered)
+        transactions.want_commit()
+        await sent.wait()
+        assert transactions.has_nothing_to_lose != has_changes
+
+
 async def test_fsync_commits_only_changed_inodes(tmp_path: Path) -> None:
     async with mounted(tmp_path) as cluster:
         mount = cluster.mounts[0]
