@@ -7,6 +7,7 @@ server, they also wait for members whose quorum blocks show them running, and br
 That is the rule of the original, which keeps a majority of the slots mounted.  If all members can hand over
 (`scoutfs.quorum.roster`), only the leader waits: for members that can elect its successor, or briefly for the clients.
 The last member then closes the server: the clients commit and get no further transaction, so they can leave without it.
+A leader whose successor needs its vote steps down, and leaves as a follower.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from scoutfs.format.block import FormatError
 from scoutfs.format.net import EXTENSIONS, Greeting, GreetingFlag, Header
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.network.session import Request, ServerSession
-from scoutfs.quorum.roster import Roster
+from scoutfs.quorum.roster import QUIET_TIME, Roster
 from scoutfs.server.mounted_clients import RecordedMount
 
 RECOVERY_TIME = 30.0
@@ -33,7 +34,7 @@ LAST_MEMBER_PATIENCE = 4.0
 """Seconds for which the last member serves other mounts that may be leaving too; they need a server for that."""
 
 CLOSING_TIME = 3.0
-"""Seconds after that in which the mounts that stay have to commit; one that is dead or stuck never does."""
+"""Seconds after that in which the mounts that stay have to commit; one that is stuck never does."""
 
 ROSTER_INTERVAL = 0.25
 """Seconds between two checks of the roster while a farewell waits."""
@@ -135,6 +136,8 @@ class Clients:
     _farewells: dict[int, Farewell] = field(default_factory=dict)
     _unheard: set[int] = field(default_factory=set)
     """Mounts that renew a lease, and have sent nothing since the leader has asked to leave: their host may be off."""
+    _own_since: float | None = None
+    """Start of the time in which the leader waits to leave."""
     _last_since: float | None = None
     """Start of the time in which the last member waits to leave."""
 
@@ -287,12 +290,14 @@ class Clients:
                 others -= 1
             ready.append(farewell)
         awaited = bool(self.awaited(now)) or self._may_come_back(now) or self._is_settling(now)
-        is_last = bool(undecided) and self._hands_over() and not self._staying_members()
+        is_last = bool(undecided) and self._hands_over() and not self._successors()
         leader_stays = self.own_rid in self.clients or self.own_rid in self.recorded
         if is_last and self._last_since is None:
             self._last_since = now
         elif not is_last and leader_stays:  # after the leader has left, its server stays closed until it stops
             self._last_since = None
+        if self._own_since is None and self.own_rid in self._farewells:
+            self._own_since = now
         self.is_closing = self._has_waited(now, LAST_MEMBER_PATIENCE)
         if len(undecided) == members and others == 0 and not awaited:
             ready += undecided
@@ -307,6 +312,18 @@ class Clients:
             self.clients.pop(farewell.rid, None)
             self.recorded.pop(farewell.rid, None)
         return ready
+
+    def must_step_down(self, now: float, may_fence: Callable[[Collection[int]], bool]) -> bool:
+        """Return True if the leader can leave only as a follower: its successor needs its vote, since others are dead.
+
+        may_fence: returns True if a leader that hears only these mounts may fence the other members
+        """
+        # a member that is only cut off needs this time to show in its quorum block that it is alive
+        if self.own_rid not in self._farewells or self._own_since is None or now < self._own_since + QUIET_TIME:
+            return False
+        successors, voters = self._successors(), self.roster().without(self._farewells.keys() - {self.own_rid})
+        needs_vote = not self._has_successor() and voters.can_elect({*successors, self.own_rid})
+        return bool(successors) and self._hands_over() and needs_vote and may_fence(successors)
 
     def held_back(self, now: float) -> dict[int, str]:
         """Return the reasons why mounts that asked to leave have to wait, by rid."""
@@ -370,12 +387,16 @@ class Clients:
         members = (client for client in connected if self._is_member(client))
         return [each.rid for each in members if each.recorded and each.rid not in self._farewells]
 
+    def _successors(self) -> set[int]:
+        """Return the members that stay, and have shown that they are alive."""
+        return set(self._staying_members()) - self._unheard
+
     def _has_successor(self) -> bool:
-        return self.roster().without(self._farewells).can_elect(set(self._staying_members()) - self._unheard)
+        return self.roster().without(self._farewells).can_elect(self._successors())
 
     def _is_closed(self, now: float, committed: Collection[int]) -> bool:
         """Return True if the last member may leave other mounts without a server."""
-        may_write = {*self.clients, *self.recorded}.difference(self._farewells, committed)
+        may_write = {*self.clients, *self.recorded}.difference(self._farewells, committed, self._unheard)
         return self._has_waited(now, LAST_MEMBER_PATIENCE + (CLOSING_TIME if may_write else 0.0))
 
     def _has_waited(self, now: float, seconds: float) -> bool:

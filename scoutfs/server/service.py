@@ -78,6 +78,7 @@ class Service:
         self._listener, self._fences, self._volume = listener, fences, volume
         self._authority = authority
         self._log, self._changed, self._on_fenced = log, changed, surroundings.on_fenced
+        self._may_fence = surroundings.may_fence
         self._locks = LockAndOmapService(volume.seqs, clients.recorded, self._session)
         self._requests = VolumeRequests(volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid)
         self._dispatcher = RequestDispatcher(
@@ -117,6 +118,7 @@ class Service:
         self._repeats = RepeatFilter(log)
         self._fencing = trio.CancelScope()
         self._nursery: trio.Nursery
+        self._stopped: trio.Event
 
     def connected(self, rid: int) -> bool:
         """Return True if the client has a connection."""
@@ -134,7 +136,7 @@ class Service:
             self._fence_until_stopped,
         )
         async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+            self._nursery, self._stopped = nursery, stopped
             for task in tasks:
                 nursery.start_soon(self._guarded, task)
             await stopped.wait()
@@ -350,6 +352,9 @@ class Service:
         if clients.is_closing and not was_closing:
             for rid in clients.clients.keys() - {clients.own_rid}:
                 self._locks.ask_to_commit(rid)
+        if not self._stopped.is_set() and clients.must_step_down(trio.current_time(), self._may_fence):
+            self._log(logging.INFO, "stepping down to leave as a follower: the next leader needs the vote of this one")
+            self._stopped.set()
         if leaving:
             self._leaving += leaving
             if self._no_farewells.is_set():

@@ -266,6 +266,41 @@ def test_a_writer_goes_on_with_the_next_member(make_hosts: MakeHosts):
     assert (again.directory / "file").read_bytes().startswith(acknowledged.read_bytes())
 
 
+@pytest.mark.slow
+def test_the_leader_leaves_the_fence_of_a_dead_member_to_its_successor(make_hosts: MakeHosts):
+    hosts = make_hosts("hosts", 3, options=[])
+    leader, dead, stays = hosts.start()
+    (hosts.mounts[leader].directory / "file").write_text("contents")
+    hosts[dead].power_off()
+    Umount(hosts.mounts[leader]).leaves_in_time()
+    assert within(40.0, (hosts.mounts[stays].directory / "file").read_text) == "contents"
+    assert hosts.fenced() == [dead]
+    Umount(hosts.mounts[stays]).leaves_in_time()
+
+
+@pytest.mark.slow
+def test_the_leader_fences_a_member_that_is_cut_off_before_it_leaves(make_hosts: MakeHosts):
+    """The member that stays would have no majority, and so must not fence a live one."""
+    hosts = make_hosts("hosts", 3)
+    leader, cut, stays = hosts.start()
+    hosts[cut].cut()
+    Umount(hosts.mounts[leader]).leaves()
+    assert hosts.fenced() == [cut]
+    assert within(20.0, partial((hosts.mounts[stays].directory / "file").write_text, "contents"))
+
+
+@pytest.mark.slow
+def test_the_last_live_member_and_a_client_do_not_wait_for_a_dead_member(make_hosts: MakeHosts):
+    hosts, leader, (dead,), (client,) = started(partial(make_hosts, "hosts"), 2, 1)
+    (client.directory / "file").write_text("contents")
+    slot = int(dead.status["quorum_slot_nr"])
+    hosts[slot].power_off()
+    Umount(leader).leaves_in_time()
+    Umount(client).leaves_in_time()
+    hosts[slot].boot()
+    assert within(40.0, (hosts.mount(slot, "wait=20").directory / "file").read_text) == "contents"
+
+
 def test_a_mount_that_cannot_commit_reports_the_reason(cluster: Cluster):
     volume = cluster.volume(1, devices=2)
     mount = cluster.mount(volume, 0, "wait=20")

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from scoutfs.format.net import Command, Greeting, GreetingFlag, Header
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.network.session import Request, ServerSession
-from scoutfs.quorum.roster import Roster
+from scoutfs.quorum.roster import QUIET_TIME, Roster
 from scoutfs.server.clients import (
     CLIENTS_MAX,
     CLOSING_TIME,
@@ -379,6 +379,24 @@ def test_the_leader_leaves_when_the_members_that_stay_can_elect_another_one() ->
     assert [farewell.rid for farewell in clients.leaving(2000.0)] == [1]
 
 
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_the_leader_steps_down_to_vote_if_the_absent_member_is_dead(is_dead: bool) -> None:
+    clients = handing_over(1, 2, 3)
+    clients.parked(3, clients.clients[3].session, 999.0)
+    assert not clients.must_step_down(2000.0, lambda heard: True)
+    assert leave(clients, 1) == []
+    assert not clients.must_step_down(1000.0 + QUIET_TIME - 0.1, lambda heard: True)
+    assert clients.must_step_down(1000.0 + QUIET_TIME, lambda heard: is_dead and heard == {2}) == is_dead
+
+
+def test_the_leader_does_not_step_down_if_its_vote_elects_no_successor() -> None:
+    clients = handing_over(1, 2, 3)
+    clients.roster = lambda: Roster(frozenset({1, 2, 3, 4}), 5, True)
+    clients.parked(3, clients.clients[3].session, 999.0)
+    assert leave(clients, 1) == []
+    assert not clients.must_step_down(2000.0, lambda heard: True)
+
+
 def test_the_last_member_does_not_wait_for_a_successor_whose_member_has_ended() -> None:
     clients = handing_over(1, 2, 3)
     assert leave(clients, 3) == [3]
@@ -433,6 +451,15 @@ def test_the_last_member_leaves_when_all_have_committed_and_its_server_stays_clo
     assert [farewell.rid for farewell in clients.leaving(closing, (), [11, 12])] == [1]
     assert clients.leaving(closing) == []
     assert clients.is_closing
+
+
+def test_the_last_member_does_not_wait_for_the_commits_of_silent_mounts() -> None:
+    clients = handing_over(1, 2)
+    mounted(clients, 11, flags=HAND_OVER)
+    for client in clients.clients.values():
+        client.extensions |= GreetingFlag.LEASES
+    assert leave(clients, 3, 1) == [3]
+    assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_PATIENCE)] == [1]
 
 
 def test_a_new_member_opens_a_closing_server_again() -> None:

@@ -24,6 +24,7 @@ from scoutfs.client.connection.discovery import (
     find,
     has_left,
     held_back_text,
+    is_deserted,
     no_leader_text,
     read_quorum,
     refused_text,
@@ -204,7 +205,7 @@ class Client:
         self._logged_waiting = False
         self._unreached_since: float | None = None
         self.is_deserted = False
-        """True while the quorum blocks show that no member is mounted."""
+        """True while no server is to be expected; never for a member."""
         self._stays_recorded = False
         self._leaving = False
         self._left = trio.Event()
@@ -264,7 +265,7 @@ class Client:
 
     @property
     def stays_recorded(self) -> bool:
-        """True if `farewell` has returned because no member is mounted; the next server has to reclaim the mount."""
+        """True if `farewell` has returned without a server; the next server has to reclaim the mount."""
         return self._stays_recorded
 
     def leased(self, volume: Volume) -> Volume:
@@ -292,7 +293,7 @@ class Client:
             await self._usable.wait()
 
     async def farewell(self, hold_back: Callable[[str], None]) -> None:
-        """Send a farewell and wait, without a time limit, until the server releases the mount or no member is left.
+        """Send a farewell and wait, without a time limit, until the server releases the mount or none is expected.
 
         hold_back: called with the reason for a delay and what to do about it, again whenever the reason changes
         """
@@ -484,10 +485,9 @@ class Client:
 
     async def _leave_unheard(self) -> None:
         """Leave without a server, and confirm the end of this mount so that the next one does not fence its host."""
-        text = "no member is mounted: leaving without a farewell, all changes are committed"
-        volume = self._volume
+        text = "no member leads: leaving without a farewell, all changes are committed"
         try:
-            await self._offload(confirm, volume.meta, volume.fsid, volume.super.quorum_config, [self._rid])
+            await self._offload(confirm, self._volume.meta, self.fsid, self._volume.super.quorum_config, [self._rid])
         except ScoutfsError as error:
             text += f"; the next leader fences this host unless it mounts again: {error}"
         self._log(logging.WARNING, text)
@@ -532,7 +532,7 @@ class Client:
     async def _connect_and_serve(self) -> bool:
         """Run one connection from discovery to its end; return True to reconnect without a delay."""
         quorum = await self._read_quorum()
-        self.is_deserted = isinstance(quorum, Quorum) and not (self._member or find(quorum) or quorum.mounted_slots(0))
+        self.is_deserted = not self._member and is_deserted(quorum, trio.current_time() - (self._waiting_since or 0.0))
         if isinstance(quorum, ScoutfsError) or (server := find(quorum)) is None:
             self._unreached_since = None
             self._wait_for(no_leader_text(quorum))

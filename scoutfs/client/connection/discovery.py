@@ -18,6 +18,9 @@ from scoutfs.quorum.leaders import Leader, fenced_rids, find_server, previous_le
 from scoutfs.quorum.roster import Roster, marked_as_fenced
 from scoutfs.storage.volume import Volume
 
+ELECTION_PATIENCE = 2.0
+"""Seconds without a leader after which a mount that leaves does not expect the members to elect one."""
+
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
@@ -67,6 +70,16 @@ def find(quorum: Quorum) -> Server | None:
     """
     leader = find_server(quorum.blocks)
     return None if leader is None else Server(leader, quorum.config.slots[leader.slot])
+
+
+def is_deserted(quorum: Quorum | ScoutfsError, waited: float) -> bool:
+    """Return True if no server is to be expected: no member is mounted, or ours elect none, for they may be dead.
+
+    waited: seconds for which the mount has had no server
+    """
+    if isinstance(quorum, ScoutfsError) or find(quorum) is not None:
+        return False
+    return not quorum.mounted_slots(but_rid=0) or (waited >= ELECTION_PATIENCE and Roster.of(quorum.blocks).hands_over)
 
 
 def no_leader_text(quorum: Quorum | ScoutfsError) -> str:
@@ -138,7 +151,7 @@ def held_back_text(quorum: Quorum, rid: int, member: bool, waiting_for: str) -> 
         text = "the last quorum member gives every mount without a quorum slot a few seconds to leave"
         return f"{text}, also a lost one; only those of the kernel module have to be unmounted or fenced first"
     if Roster.of(quorum.blocks).hands_over:
-        return "the leader hands over to the members that stay; it waits for absent ones to return or to be fenced"
+        return "the leader hands over to the members that stay; it may have to fence absent ones first"
     needed = quorum.config.votes_needed
     slots = ", ".join(f"slot {slot} at {quorum.config.slots[slot].address}" for slot in others)
     run = "it still runs" if len(others) == 1 else "they still run"
