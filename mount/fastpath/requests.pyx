@@ -318,6 +318,10 @@ cdef class FastPath:
             lock = items.inode_lock(ino, WRITE)
             if not items.read_inode(ino, &inode) or inode.flags & RETENTION or ctx.uid and ctx.uid != inode.uid:
                 return None
+            if (<CachedInode>known)._file is not None:
+                known.file.write_ended()
+                if _is_doubted(known, &inode):
+                    return None
             if changes_mode:
                 if inode.mode & S_IFMT == S_IFLNK or items.has_xattr(ino, &inode, ACCESS_HASH):
                     return None
@@ -341,7 +345,7 @@ cdef class FastPath:
         except GENERAL:
             return None
         self._apply()
-        return self._replies.attributes(known, ino, &inode, self._cache.attribute_timeout(ino, named=True))
+        return self._replies.attributes(known, ino, &inode, self._cache.setattr_timeout(ino, ctx.pid))
 
     def write_with_flags(self, fh, uint64_t offset, bytes data, int flags, ctx):
         """Write at the end of a file that has no holes, perhaps to preallocated blocks."""

@@ -19,8 +19,11 @@ When the kernel takes a new size it clears the last page behind it, as soon as t
 written meanwhile would read as zeros.  So an open file gets a new size only from probes, whose end is known: it gets no
 greater one before a probe has cleared that page, and no direct write while one `is_applying`.  The kernel also takes
 the size of a direct write from any reply that precedes the end of the write.  So it is made to ignore replies while the
-file `is_extending`, and a probe under the inode lock brings the attributes.  A SETATTR that extends the file clears the
-page from the old end on, so it is not answered while a READ waits.
+file `is_extending`, and a probe under the inode lock brings the attributes.
+
+The kernel cannot ignore a reply to SETATTR, LINK or CREATE, and clears all that a SETATTR adds to its size.  So such a
+reply waits until the size is confirmed, and no other size is given until its caller has run (`CachedInode.setter`).
+A truncate that extends the file is not answered while a READ waits.
 
 At the end of a write the kernel extends its size to the end in the request, which exceeds the file if another mount has
 truncated it (`awaits_write`).  No size is given before a probe has seen that end, or has got the inode lock.
@@ -47,7 +50,7 @@ import trio
 
 from scoutfs.files.inode import Inode
 from scoutfs.mount.fuse.notify import Notifications
-from scoutfs.mount.host.scheduling import is_asleep
+from scoutfs.mount.host.scheduling import is_asleep, wait_for_progress
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState
 
 PROBE_TIMEOUT = 0.25
@@ -72,7 +75,7 @@ class _Kind(Enum):
     APPLIES = auto()
     """The reply to a LOOKUP brings it, unless the kernel ignores that."""
     LOCKS_INODE = auto()
-    """The reply to a SETATTR brings it, after the end of all earlier writes."""
+    """None.  Its SETATTR follows all earlier writes, and holds off later ones while the size is in doubt."""
 
 
 @dataclass(slots=True)
@@ -82,9 +85,9 @@ class _Probe:
     inode: the file, as it was when the probes began
     size, doubts: the size in the last reply that the kernel may apply, or None, and `CachedInode.doubts` then
     is_final: that was the size of the file, and no write could extend it any more
-    has_ended: its name is not resolved any more
+    ended: set when its name is not resolved any more
     has_returned: the kernel has processed all replies
-    arrived: set by its first request
+    arrived, locked: set by its first request, and by its SETATTR
     """
 
     inode: Inode
@@ -92,15 +95,17 @@ class _Probe:
     size: int | None = None
     doubts: int = 0
     is_final: bool = False
-    has_ended: bool = False
     has_returned: bool = False
     arrived: trio.Event = field(default_factory=trio.Event)
+    locked: trio.Event = field(default_factory=trio.Event)
+    ended: trio.Event = field(default_factory=trio.Event)
 
-    def end(self) -> None:
-        self.has_ended = True
+    @property
+    def has_ended(self) -> bool:
+        return self.has_returned or self.ended.is_set()
 
     def returned(self) -> None:
-        self.has_ended = self.has_returned = True
+        self.has_returned = True
 
 
 class FileSizeCoherency:
@@ -207,6 +212,11 @@ class FileSizeCoherency:
         file = found.contents()
         pause, locking = PROBE_INTERVAL, None
         while self._generation(ino) or not (file.writes or (file.reading and not found.doubts)):
+            if found.doubts and (setter := found.setter):
+                with _untimed(timeout):
+                    await wait_for_progress([setter])
+                    if found.setter == setter:
+                        found.setter = 0
             size, is_blocked = self._size_to_give(ino), False
             if size is not None and file.write_end > size:
                 with _untimed(timeout):
@@ -220,7 +230,8 @@ class FileSizeCoherency:
                 nursery.start_soon(self._apply, probe, nursery.cancel_scope, is_blocked)
                 with _untimed(timeout):
                     await probe.arrived.wait()
-            await trio.sleep(PROBE_INTERVAL if size is None else pause)
+            with trio.move_on_after(PROBE_INTERVAL if size is None else pause):
+                await (trio.sleep_forever() if locking is None or locking.locked.is_set() else locking.locked.wait())
             pause *= 1 if size is None else 2
         # a writer holds the inode lock, and waits for the next grant or for a READ that does
         nursery.cancel_scope.cancel()
@@ -247,7 +258,7 @@ class FileSizeCoherency:
         """
         found = self._known(ino)
         file = found.contents()
-        if file.provisional or file.size_of_pages is not None:
+        if file.provisional or file.size_of_pages is not None or (found.doubts and found.setter):
             return None
         smaller = {
             thread: probe.size
@@ -277,7 +288,7 @@ class FileSizeCoherency:
         if self._known(ino).contents().provisional:
             return True
         return bool(self._probes) and any(
-            probe.inode.ino == ino and probe.kind is _Kind.APPLIES and probe.size is not None and not probe.has_returned
+            probe.inode.ino == ino and probe.size is not None and not probe.has_returned
             for probe in list(self._probes.values())
         )
 
@@ -301,11 +312,23 @@ class FileSizeCoherency:
         """Return True for the thread of a probe.  Its requests must not wait for a lock: one is held for them."""
         return pid in self._probes
 
-    def probed(self, pid: int, *, locks_inode: bool = False) -> Inode | None:
-        """Return the inode for a reply to the thread `pid`; None if that is no probe, or if its time is over.
+    async def locked(self, pid: int) -> Inode | None:
+        """Return the inode for the reply to a SETATTR of the probe in the thread `pid`; None if it gets no reply."""
+        probe = self._probes.get(pid)
+        if probe is None or probe.has_ended:
+            return None
+        found = self._known(probe.inode.ino)
+        found.contents().write_ended()
+        probe.locked.set()
+        if found.doubts:
+            # otherwise the next append would begin at a stale offset again
+            await probe.ended.wait()
+            return None
+        probe.is_final, found.setter = True, pid
+        return probe.inode._replace(size=found.size)
 
-        locks_inode: the request is a SETATTR, whose reply the kernel applies after the end of all earlier writes
-        """
+    def probed(self, pid: int) -> Inode | None:
+        """Return the inode for a reply to the thread `pid`; None if that is no probe, or if its time is over."""
         probe = self._probes.get(pid)
         if probe is None or probe.has_ended:
             return None
@@ -313,12 +336,7 @@ class FileSizeCoherency:
         ino = probe.inode.ino
         found = self._known(ino)
         file = found.contents()
-        if locks_inode:
-            is_needed = self._needs_inode_lock(ino)
-            file.write_ended()
-            if not is_needed:
-                return None
-        elif probe.kind is not _Kind.APPLIES:
+        if probe.kind is not _Kind.APPLIES:
             self._notifications.invalidate_attributes(ino)
             return probe.inode
         size = self._size_to_give(ino, pid)
@@ -331,7 +349,7 @@ class FileSizeCoherency:
         return probe.inode._replace(size=size)
 
     async def _apply(self, probe: _Probe, probing: trio.CancelScope, is_blocked: bool = False) -> None:
-        """Run a probe that gives the kernel a size, and cancel `probing` if no further one is of use.
+        """Run a probe that gives the kernel attributes, and cancel `probing` if no further one is of use.
 
         is_blocked: the last writer is blocked on a page
         """
@@ -345,10 +363,12 @@ class FileSizeCoherency:
             if not file.is_unreachable:
                 found.doubts = file.own_doubts = 0
             probing.cancel()
+        elif probe.kind is _Kind.LOCKS_INODE and probe.is_final and not found.doubts:
+            probing.cancel()
         elif probe.size is None or size is None:
             return
         elif probe.is_final and probe.doubts == found.doubts and file.write_end <= found.size:
-            if probe.kind is _Kind.LOCKS_INODE or probe.size <= size <= found.size:
+            if probe.size <= size <= found.size:
                 found.doubts, file.own_doubts, file.settled_size = 0, 0, None
                 probing.cancel()
         elif size == probe.size and resizes == file.resizes and (is_blocked or file.write_end <= size < found.size):
@@ -360,7 +380,7 @@ class FileSizeCoherency:
         try:
             return await trio.to_thread.run_sync(self._ask, probe, abandon_on_cancel=True, limiter=self._threads)
         finally:
-            probe.end()
+            probe.ended.set()
 
     def _ask(self, probe: _Probe) -> int | None:
         thread = threading.get_native_id()

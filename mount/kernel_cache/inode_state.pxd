@@ -12,7 +12,7 @@ cdef class FileState:
 cdef class CachedInode:
     cdef public long long lookups, size
     cdef public unsigned long long listed_in
-    cdef public unsigned int doubts
+    cdef public unsigned int doubts, setter
     cdef public bint unlinked, kept, proved, set_ids
     cdef public FileState _file
 

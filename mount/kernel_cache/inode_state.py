@@ -27,12 +27,13 @@ class CachedInode:
     set_ids: the last reply had a mode with S_ISUID or S_ISGID
     size, doubts: the kernel's size of a regular file, -1 before the first reply, and the number of reasons to doubt it
         since it was confirmed; see `file_size`
+    setter: thread that may have yet to process a reply whose size the kernel cannot ignore, or 0
     """
 
-    __slots__ = ("_file", "doubts", "kept", "listed_in", "lookups", "proved", "set_ids", "size", "unlinked")
+    __slots__ = ("_file", "doubts", "kept", "listed_in", "lookups", "proved", "set_ids", "setter", "size", "unlinked")
 
     def __init__(self) -> None:
-        self.lookups = self.listed_in = self.doubts = 0
+        self.lookups = self.listed_in = self.doubts = self.setter = 0
         self.size = -1
         self.unlinked = self.kept = self.proved = self.set_ids = False
         self._file: FileState | None = None

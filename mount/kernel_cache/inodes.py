@@ -242,6 +242,14 @@ class KernelInodeCache:
         found.kept = True
         return KEPT
 
+    def setattr_timeout(self, ino: int, pid: int) -> float:
+        """Return the timeout for the reply to a SETATTR of the thread `pid`, as `attribute_timeout` does.
+
+        Kernels before 6.16, which lack epochs, would keep the attributes although a notification has preceded them.
+        """
+        self.known(ino).setter = pid
+        return self.attribute_timeout(ino, named=True) if self._notifications.supports_epochs else 0.0
+
     def remember_entry(self, inode: Inode, generation: int | None = None) -> tuple[int, float]:
         """Count a reply that introduces an inode, as `remember` does; return its size and its timeout for attributes.
 

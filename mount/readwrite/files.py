@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 import pyfuse3
+import trio
 
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.acl import ACL_NAMES, remove_attribute, set_attribute
@@ -26,12 +27,14 @@ from scoutfs.files.namespace.rename import Names
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.log import Log
 from scoutfs.mount.control import tree
+from scoutfs.mount.fuse.attributes import attributes_of
 from scoutfs.mount.fuse.binding import KNOWS_NOFLUSH
 from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.host.credentials import changer, creator, known_caller, may_override, may_write, opener
+from scoutfs.mount.kernel_cache.file_size import ATTEMPTS
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.lookup import FileLookup, read_lock
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
@@ -70,11 +73,41 @@ class ReadWriteFiles(FileLookup):
 
     async def setattr(self, ino: int, attr: Any, fields: Any, ctx: Any) -> pyfuse3.EntryAttributes:
         if self._cache.sizes.is_probe(ctx.pid):
-            return self._probed(ctx, locks_inode=True)
+            return self._probed(await self._cache.sizes.locked(ctx.pid))
+        self._holds_inode_lock(ino)
+        inode = await self._set_attributes(ino, attr, fields, ctx)
+        if not fields.update_size:
+            inode = await self._with_kernels_size(inode)
+        entry = attributes_of(inode, 0)
+        entry.st_size = self._cache.known(ino).replied(inode)
+        entry.attr_timeout = self._cache.setattr_timeout(ino, ctx.pid)
+        return entry
+
+    def _holds_inode_lock(self, ino: int) -> None:
+        """Record that the caller of a request holds the kernel's lock of an inode: no write is in progress."""
+        if (file := self._cache.known(ino).file) is not None:
+            # `_with_kernels_size` may block after the change
+            self.gate.check()
+            file.write_ended()
+
+    async def _with_kernels_size(self, inode: Inode, attempts: int = ATTEMPTS) -> Inode:
+        """Return an inode that was just changed, for a reply that the kernel cannot ignore (`kernel_cache.file_size`).
+
+        If the call is cancelled it returns normally: the change is made.
+        """
+        found = self._cache.known(inode.ino)
+        try:
+            if found.file is not None:
+                inode = await self.with_confirmed_size(inode, attempts)
+        except* trio.Cancelled:
+            self._cache.uncached(inode.ino)
+        return inode
+
+    async def _set_attributes(self, ino: int, attr: Any, fields: Any, ctx: Any) -> Inode:
         new = _new_attributes(attr, fields)
         if not (fields.update_size or new == _NO_ATTRIBUTES or _changes_owner(new) or self._has_stored_pages(ino, new)):
             run = partial(self._client.run, set_attributes, ino, new, ROOT)
-            return self._attributes(await self._as_owner(ctx, run))
+            return await self._as_owner(ctx, run)
         self.gate.check()
 
         async def change(through: Executor) -> Inode:
@@ -87,8 +120,6 @@ class ReadWriteFiles(FileLookup):
             if inode.size != attr.st_size:
                 raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         elif fields.update_size:
-            # unlike OPEN with O_TRUNC, this request holds the inode lock
-            self._cache.known(ino).contents().write_ended()
             and_then = None if new == _NO_ATTRIBUTES else change
             inode = await self.runner.truncate(ino, attr.st_size, changer(ctx), ctx.pid, and_then)
         elif new == _NO_ATTRIBUTES:
@@ -97,7 +128,7 @@ class ReadWriteFiles(FileLookup):
             if self._has_stored_pages(ino, new):
                 await self._cache.pages.drop(ino)
             inode = await change(self._client)
-        return self._attributes(inode)
+        return inode
 
     def _undoes_failed_write(self, ino: int, size: int, pid: int) -> bool:
         """Return True for the truncate to its own size that the kernel requests when a write with O_DIRECT has failed.
@@ -136,7 +167,19 @@ class ReadWriteFiles(FileLookup):
         return self._created(dir_ino, name, await self._client.run(symlink, dir_ino, name, ino, target, creator(ctx)))
 
     async def link(self, ino: int, dir_ino: int, name: bytes, ctx: Any) -> pyfuse3.EntryAttributes:
-        return self._created(dir_ino, name, await self._client.run(link, ino, dir_ino, name))
+        self._holds_inode_lock(ino)
+        inode = await self._client.run(link, ino, dir_ino, name)
+        generation = self._client.generation(dir_ino)
+        # the caller also holds the lock of the directory, which may be on the path of the probes
+        inode = await self._with_kernels_size(inode, attempts=1)
+        entry = self._entry(inode, dir_ino, self._cache.name_timeout(dir_ino, name, generation))
+        return self._of_old_inode(entry, ctx)
+
+    def _of_old_inode(self, entry: pyfuse3.EntryAttributes, ctx: Any) -> pyfuse3.EntryAttributes:
+        """Return the reply to a LINK or CREATE whose inode is not new.  No earlier notification affects it."""
+        self._cache.known(entry.st_ino).setter, entry.attr_timeout = ctx.pid, 0
+        self._cache.directories.outdate(entry.st_ino)
+        return entry
 
     async def unlink(self, dir_ino: int, name: bytes, ctx: Any) -> None:
         self._unlinked(await self._as_owner(ctx, partial(self._client.run, unlink, dir_ino, name)))
@@ -199,7 +242,8 @@ class ReadWriteFiles(FileLookup):
         except BaseException:
             self._cache.forget(entry.st_ino, 1)
             raise
-        return file, info, entry
+        entry.st_size = self._cache.known(entry.st_ino).size
+        return file, info, self._of_old_inode(entry, ctx)
 
     async def open(self, ino: int, flags: int, ctx: Any) -> tuple[ReadWriteOpenFile, pyfuse3.FileInfo]:
         """Open a regular file; the caller sets the handle in the returned information."""

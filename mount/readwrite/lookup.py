@@ -103,7 +103,7 @@ class FileLookup:
         if ino == ROOT_INO:
             return await self._root_attributes(ctx)
         if self._cache.sizes.is_probe(ctx.pid):
-            return self._probed(ctx)
+            return self._probed(self._cache.sizes.probed(ctx.pid))
         inode = await self.inode(ino)
         found = self._cache.known(ino)
         if found.is_open:
@@ -162,13 +162,12 @@ class FileLookup:
         """Return an inode that the kernel knows.  Raises OSError (ESTALE) if it is gone."""
         return _existing(ino, await self._client.ask(read_lock(ino), read_inode, ino, self._client.fmt_vers))
 
-    async def with_confirmed_size(self, inode: Inode) -> Inode:
+    async def with_confirmed_size(self, inode: Inode, attempts: int = ATTEMPTS) -> Inode:
         """Return an inode that was just read, or its later state, once the kernel has its size.
 
         If the kernel does not take the size, only reads through the page cache fail.
         """
         ino, sizes = inode.ino, self._cache.sizes
-        attempts = ATTEMPTS
         while attempts > 0 and inode.is_regular and not sizes.is_expected(inode):
             inode, used = await self._probe(ino)
             attempts -= used
@@ -216,9 +215,9 @@ class FileLookup:
         entry.attr_timeout = self._cache.attribute_timeout(inode.ino, named=True)
         return entry
 
-    def _probed(self, ctx: Any, *, locks_inode: bool = False) -> pyfuse3.EntryAttributes:
-        """Return the reply to a probe of the size.  Raises OSError (EAGAIN) if its lock is not held any more."""
-        inode = self._cache.sizes.probed(ctx.pid, locks_inode=locks_inode)
+    @staticmethod
+    def _probed(inode: Inode | None) -> pyfuse3.EntryAttributes:
+        """Return the reply to a probe of the size.  Raises OSError (EAGAIN) if there is no inode for it."""
         if inode is None:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         return attributes_of(inode, 0)

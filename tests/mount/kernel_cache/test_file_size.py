@@ -7,6 +7,7 @@ import os
 import threading
 from collections.abc import Callable, Collection
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -135,6 +136,39 @@ async def test_the_kernel_has_a_new_size_before_the_reply(kernel: Kernel, reques
     probes = len(kernel.probes)
     await kernel.read()
     assert len(kernel.probes) == probes
+
+
+async def _chmod_or_link(kernel: Kernel, request: str, pid: int = 0) -> Any:
+    operations, caller = kernel.mounted.operations, SimpleNamespace(**{**vars(CALLER), "pid": pid})
+    if request == "link":
+        return await operations.link(kernel.ino, 1, b"link", caller)
+    fields = SimpleNamespace(**{**FIELDS, "update_mode": True})
+    return await operations.setattr(kernel.ino, SimpleNamespace(st_mode=0o600), fields, None, caller)
+
+
+@pytest.mark.parametrize("request_", ["chmod", "link"])
+async def test_a_reply_that_the_kernel_cannot_ignore_brings_no_new_size(kernel: Kernel, request_: str):
+    await kernel.change_elsewhere(20_000)
+    entry = await _chmod_or_link(kernel, request_)
+    assert (entry.st_size, kernel.size) == (20_000, 20_000)
+    # this kernel has no epochs, so it would keep the attributes after an invalidation
+    assert entry.attr_timeout == 0
+
+
+@pytest.mark.parametrize("request_", ["chmod", "link"])
+async def test_a_reply_that_the_kernel_processes_late_does_not_undo_a_confirmed_size(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch, request_: str
+):
+    late = [(await _chmod_or_link(kernel, request_, pid=7)).st_size]
+
+    async def wait_for_progress(pids: Collection[int]) -> None:
+        if 7 in pids:
+            kernel.size = late.pop()
+
+    monkeypatch.setattr(file_size, "wait_for_progress", wait_for_progress, raising=False)
+    await kernel.change_elsewhere(20_000)
+    await kernel.read()
+    assert (kernel.size, late) == (20_000, [])
 
 
 async def test_a_read_after_a_truncate_waits_until_the_kernel_has_processed_it(kernel: Kernel):

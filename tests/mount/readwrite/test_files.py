@@ -30,6 +30,7 @@ from scoutfs.format.acl import AclEntry, AclTag, build_acl  # noqa: E402
 from scoutfs.format.inode import InodeFlag  # noqa: E402
 from scoutfs.mount.control.tree import FIRST_INO  # noqa: E402
 from scoutfs.mount.fuse.binding import KNOWS_NOFLUSH, KNOWS_PAGES  # noqa: E402
+from scoutfs.mount.fuse.notify import Notifications  # noqa: E402
 from scoutfs.mount.kernel_cache.inodes import KEPT  # noqa: E402
 from tests.files.world import BLOCK, Space  # noqa: E402
 from tests.mount.mounted_in_memory import CALLER, REGULAR, Mounted, refused  # noqa: E402
@@ -385,7 +386,11 @@ async def test_a_write_completes_a_pending_truncation_first(mounted):
     assert mounted.world.contents(ino) == b"x" * 10 + bytes(8182) + b"end"
 
 
-async def test_attributes_are_set_together_with_the_size(mounted):
+@pytest.mark.parametrize("has_epochs", [True, False])
+async def test_attributes_are_set_together_with_the_size(has_epochs: bool):
+    kernel = Notifications(None)
+    kernel.supports_epochs = has_epochs
+    mounted = Mounted(kernel)
     ino, handle = await mounted.new()
     await mounted.operations.write(handle, 0, b"x" * 10_000)
     names = ("mode", "uid", "gid", "size", "atime", "mtime", "ctime")
@@ -393,7 +398,7 @@ async def test_attributes_are_set_together_with_the_size(mounted):
     attr = SimpleNamespace(st_mode=0o600, st_uid=5, st_gid=6, st_size=5000, st_atime_ns=7, st_mtime_ns=8)
     entry = await mounted.operations.setattr(ino, attr, fields, handle, CALLER)
     assert (entry.st_mode, entry.st_uid, entry.st_gid, entry.st_size) == (stat.S_IFREG | 0o600, 5, 6, 5000)
-    assert (entry.st_atime_ns, entry.st_blocks, entry.attr_timeout) == (7, 16, KEPT)
+    assert (entry.st_atime_ns, entry.st_blocks, entry.attr_timeout) == (7, 16, KEPT if has_epochs else 0)
 
 
 @pytest.mark.parametrize(("flags", "caller", "kept"), [(os.O_WRONLY, USER, 0), (os.O_WRONLY, CALLER, 0o6000)])
