@@ -20,7 +20,7 @@ TOOLS_INDEX = QUORUM_MAX_SLOTS
 """Index of the block with the keys that tools have fenced."""
 
 EPOCH_INDEX = TOOLS_INDEX + 1
-"""Index of the block whose `count` is the epoch: a random number that changes with each new reservation."""
+"""Index of the block whose `count` is the epoch: a random number that changes with each reservation or sweep."""
 
 DEAD_INDEX = EPOCH_INDEX + 1
 """Index of the last block, with the keys of dead mounts.  All hosts write it, so an update may be lost."""

@@ -86,7 +86,7 @@ async def keep_key(key: MountKey, log: Log, ended: trio.Event, end: Callable[[st
             is_mended = await trio.to_thread.run_sync(key.keep, abandon_on_cancel=True)
             # a path that refuses the key is tried at each check
             if is_mended and not was_mended:
-                log(logging.INFO, "registered the key again: a path is new, or a device has lost its reservation")
+                log(logging.INFO, "registered the key again: a path is new, or a device has lost the key")
             failure, was_mended = "", is_mended
         except KeyRemoved as error:
             end(str(error))

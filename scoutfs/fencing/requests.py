@@ -118,7 +118,8 @@ class FenceRequests:
 
     nursery: runs the tasks of the requests; they end with it, or with `clear`
     fencer: None leaves every request to the fence daemon
-    fence_by_device: returns when the devices refuse the writes of a rid for good; blocks, and raises ScoutfsError
+    fence_by_device: returns when the devices refuse the writes of a rid at an address for good; blocks, and raises
+        ScoutfsError
     is_confirmed: returns True if the death of a rid is confirmed on the device; blocks
     daemon_runs: returns False if no fence daemon runs on this host; must not block
     on_change: called in the event loop with each new `snapshot`
@@ -130,7 +131,7 @@ class FenceRequests:
         log: Log,
         *,
         fencer: LocalFencer | None = None,
-        fence_by_device: Callable[[int], None] | None = None,
+        fence_by_device: Callable[[int, str], None] | None = None,
         is_confirmed: Callable[[int], bool] | None = None,
         daemon_runs: Callable[[], bool] = lambda: True,
         on_change: Callable[[tuple[FenceView, ...]], None] | None = None,
@@ -278,11 +279,11 @@ class FenceRequests:
         request.shown = True
         self._publish()
 
-    async def _remove_key(self, request: _Request, fence: Callable[[int], None]) -> None:
+    async def _remove_key(self, request: _Request, fence: Callable[[int, str], None]) -> None:
         """Fence by the devices.  After a failure, the fence daemon may answer while this is repeated."""
         while not request.fenced:
             try:
-                await trio.to_thread.run_sync(fence, request.rid, abandon_on_cancel=True)
+                await trio.to_thread.run_sync(fence, request.rid, request.address, abandon_on_cancel=True)
                 self._log(logging.INFO, f"fenced rid {request.rid:016x}: the devices have no key of it any more")
                 request.fenced = True
             except ScoutfsError as error:

@@ -11,6 +11,9 @@ lets any host register, also a fenced one.  So a fence lasts only because of thi
 
 Either the mount finds its key in the records, or the removal comes after its registration.
 
+A key admits every write on its path, and a device does not tell which paths are those of one host.  So a fence also
+*sweeps*: it removes every key that is not known to be of another host.  A healthy mount that this hits registers again.
+
 The reservation ends with the last key, and a write of a fenced mount can wait in its host for any time.  So the last
 key is replaced by `PLACEHOLDER`, and not removed, until all fenced mounts are proved dead.
 """
@@ -19,7 +22,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Callable, MutableSequence, Sequence
+from collections.abc import Callable, Collection, MutableSequence, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum
 from typing import Protocol
@@ -29,10 +32,14 @@ from scoutfs.errors import ScoutfsError
 PLACEHOLDER = int.from_bytes(b"SCFENCED")
 """Key that keeps a device reserved after the last mount or tool has left."""
 
+SWEEPING = (1 << 64) - 1
+"""Epoch while a fence removes unknown keys.  A key that is missing in it says nothing about its mount."""
+
 _STANDING, _EPOCH = range(2)
 """Indexes of the shared numbers of a mount: its `_Standing`, and the last epoch in which it has seen its key."""
 
 _PREEMPT_ATTEMPTS = 3
+_JOIN_ATTEMPTS = 5
 
 
 class ReservationError(ScoutfsError):
@@ -73,7 +80,7 @@ class UnitState:
 class Recorded:
     """Contents of the fence records.
 
-    epoch: number that changes before each new reservation
+    epoch: number that changes before each new reservation and after each sweep, or `SWEEPING`
     dead: keys whose hosts have proved that no write of the mount is left
     """
 
@@ -120,8 +127,8 @@ class Records(Protocol):
     def read(self) -> Recorded:
         """Return the present contents."""
 
-    def begin_epoch(self) -> None:
-        """Write another epoch durably."""
+    def begin_epoch(self, epoch: int | None = None) -> None:
+        """Write this epoch durably, or a new one."""
 
     def add_dead(self, key: int) -> None:
         """Record that the mount of a key is dead."""
@@ -149,6 +156,16 @@ class Registrant:
         dead: keys of such mounts.  They are removed, also from paths that are down or renamed, and recorded as dead:
             also those that a leader has not fenced yet.
         """
+        for _ in range(_JOIN_ATTEMPTS - 1):
+            try:
+                return self._join(dead)
+            except KeyRemoved:
+                raise
+            except ScoutfsError:
+                continue  # no leader knows this mount yet, so each fence removes its key
+        return self._join(dead)
+
+    def _join(self, dead: frozenset[int]) -> None:
         self.mend()
         for unit in self._units:
             for key in (dead | {PLACEHOLDER}).intersection(unit.read().keys):
@@ -188,13 +205,36 @@ class Registrant:
             raise ReservationError(f"{self._units[0].name}: the key or the reservation of this mount did not last")
 
     def fence(self, victim: int, record: Callable[[int], None]) -> None:
-        """Return when `victim` cannot write to any device, and cannot register again.
+        """Return when `victim` has no key on any device, and cannot register again.  `sweep` has to follow.
 
         record: adds a key to the fence records durably
         """
         record(victim)
         for unit in self._units:
             remove_key(unit, self._key, victim)
+
+    def sweep(self, spared: Collection[int], begin_epoch: Callable[[int | None], None]) -> set[int]:
+        """Remove all keys that could admit a write of a fenced host, and return them.  One call may run at a time.
+
+        spared: rids of mounts that are known to be on other hosts
+        begin_epoch: that of `Records`
+        """
+        recorded = self._records.read()
+        known = set(spared) - recorded.fenced - recorded.dead | {self._key}
+        swept: set[int] = set()
+        for unit in self._units:
+            # Once is enough for a key: what registers it again is alive, and so not an earlier user of that host.
+            removed: set[int] = set()
+            while unknown := set(unit.read().keys) - known - removed:
+                if not swept:
+                    begin_epoch(SWEEPING)
+                for key in unknown:
+                    remove_key(unit, self._key, key)
+                removed |= unknown
+                swept |= unknown
+        if swept or recorded.epoch == SWEEPING:
+            begin_epoch(None)
+        return swept
 
     def leave(self) -> None:
         """Remove the key from all paths for good, as far as the devices answer."""
@@ -221,14 +261,14 @@ class Registrant:
         return True
 
     def _check_not_removed(self) -> None:
-        """Raise KeyRemoved if the key is recorded, or is missing although the device has not lost its reservation."""
+        """Raise KeyRemoved if the key is recorded, or is missing without a lost reservation or a sweep."""
         states = [unit.read() for unit in self._units]
         epoch = self._read_unfenced().epoch
         for unit, state in zip(self._units, states):
             if state.reserved is Reserved.OTHERWISE:
                 raise ReservationError(reserved_otherwise(unit.name))
             is_missing = state.reserved is Reserved.FOR_REGISTRANTS and self._key not in state.keys
-            if is_missing and self.may_write and epoch == self._shared[_EPOCH]:
+            if is_missing and self.may_write and epoch == self._shared[_EPOCH] != SWEEPING:
                 raise KeyRemoved(f"{unit.name}: another host has removed the key of this mount")
 
     def _read_unfenced(self) -> Recorded:

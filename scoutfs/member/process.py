@@ -40,6 +40,8 @@ from scoutfs.member.link import (
     receive,
 )
 from scoutfs.member.supervisor import traceback_lines
+from scoutfs.metadata.btree import tree_of
+from scoutfs.metadata.mounts import mount_addresses, of_other_hosts
 from scoutfs.quorum.agent import Agent, bind_socket
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import MemberWatch, may_resume
@@ -47,6 +49,7 @@ from scoutfs.quorum.status import Exchange, QuorumStatus
 from scoutfs.server.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
 from scoutfs.server.takeover import read_all_blocks
 from scoutfs.storage.confirmations import is_confirmed
+from scoutfs.storage.reservations import MountKey
 from scoutfs.storage.volume import Volume
 
 if TYPE_CHECKING:
@@ -354,12 +357,18 @@ class _Member:
             nursery,
             self._log,
             fencer=self._fencer,
-            fence_by_device=None if key is None else partial(key.fence, self._slot),
+            fence_by_device=None if key is None else partial(self._fence_by_device, key),
             is_confirmed=partial(is_confirmed, self._volume.meta, self._volume.fsid, self._config),
             daemon_runs=daemon.is_running,
             on_change=self._on_fences,
         )
         return self._fences
+
+    def _fence_by_device(self, key: MountKey, rid: int, address: str) -> None:
+        # from the disk: a new leader fences before its server has read the volume
+        mounts = mount_addresses(tree_of(self._volume, self._volume.read_super().raw.mounted_clients))
+        for other in sorted(key.fence(self._slot, rid, of_other_hosts(mounts, rid, address))):
+            self._log(logging.INFO, f"removed the key {other:#x} too: it could be of the host of rid {rid:016x}")
 
     def _on_fences(self, views: tuple[FenceView, ...]) -> None:
         # called in the event loop of the server, which has another clock

@@ -9,7 +9,7 @@ import mmap
 import os
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterator, MutableSequence, Sequence
+from collections.abc import Callable, Collection, Iterator, MutableSequence, Sequence
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -92,9 +92,9 @@ class FenceRecords:
         """Record that the mount of a key is dead."""
         self.add(DEAD_INDEX, key)
 
-    def begin_epoch(self) -> None:
-        """Write another epoch durably."""
-        self._write(EPOCH_INDEX, RecordBlock(self._fsid, int.from_bytes(os.urandom(8))))
+    def begin_epoch(self, epoch: int | None = None) -> None:
+        """Write this epoch durably, or a new one."""
+        self._write(EPOCH_INDEX, RecordBlock(self._fsid, int.from_bytes(os.urandom(8)) if epoch is None else epoch))
 
     def _write(self, index: int, block: RecordBlock) -> None:
         self._data.write((RECORDS_BLKNO + index) * SMALL_BLOCK_SIZE, block.build(), durable=True)
@@ -116,6 +116,7 @@ class MountKey:
         shared = cast("MutableSequence[int]", memoryview(mmap.mmap(-1, 16)).cast("Q"))
         self._registrant = Registrant(rid, units, self._records, shared)
         self._writes = _ProcessesLock()
+        self._sweeping = threading.Lock()
 
     @staticmethod
     def claim_host(meta: Device, data: Device) -> bool:
@@ -154,12 +155,17 @@ class MountKey:
         self._mend(from_scratch=False)
         return True
 
-    def fence(self, slot: int, victim: int) -> None:
-        """Return when the mount `victim` can never write again; only the leader in `slot` may call this."""
+    def fence(self, slot: int, victim: int, spared: Collection[int] = ()) -> set[int]:
+        """Return when the mount `victim` can never write again; only the leader in `slot` may call this.
+
+        spared: rids of mounts that are known to be on other hosts.  All other keys are removed too, and returned.
+        """
         if victim == self._rid:
             raise ScoutfsError("it is this mount itself")
         self.keep()
         self._registrant.fence(victim, lambda key: self._write(partial(self._records.add, slot, key)))
+        with self._sweeping:
+            return self._registrant.sweep(spared, lambda epoch: self._write(partial(self._records.begin_epoch, epoch)))
 
     def leave(self) -> None:
         """Remove the key after the last write, as far as the devices answer; raises nothing."""

@@ -81,7 +81,8 @@ async def test_fencing_by_the_devices_is_repeated_and_proves_no_death(monkeypatc
     monkeypatch.setattr("scoutfs.fencing.requests._KEY_RETRY_INTERVAL", 0)
     asked: list[int] = []
 
-    def fence(rid: int) -> None:
+    def fence(rid: int, address: str) -> None:
+        assert address == "10.0.0.7"
         asked.append(rid)
         if len(asked) < 3:
             raise ScoutfsError("no path works")

@@ -6,6 +6,7 @@ Every scenario begins and ends with three mounted hosts, on which all files that
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -318,6 +319,31 @@ def test_multipath_fences_with_a_path_down(cluster: Cluster) -> None:
         cluster.has_keys_of(others)
         frozen.thaw()
         ends_and_mounts_again(cluster, writers[frozen])
+
+
+def test_multipath_fences_a_path_with_another_key(cluster: Cluster) -> None:
+    leader, other, lost = cluster.leader_first()
+    lost.run("umount /mnt")
+    lost.run(
+        "for path in /dev/disk/by-path/ip-10.2.0.8*-lun-[01]; do"
+        " sg_turs -n 3 $path || true; sg_persist -no --register-ignore -S 0xa2 $path; done"
+    )
+    lost.cut("path2")
+    lost.run("until [ $(multipath -ll | grep -c failed) = 3 ]; do sleep 1; done; mount /mnt; touch /mnt/shared")
+    rid = cluster.rid(lost)
+    eventually("the other key is still there", lambda: 0xA2 in cluster.keys(leader))
+
+    lost.cut("cluster", "path1")
+    with lost.start(f"dd if=/dev/zero of={cluster.data} bs=4K seek=63 count=1 oflag=direct") as waiting_write:
+        leader.run("touch /mnt/shared")
+        cluster.has_keys_of([leader, other])
+        lost.connect("path2")
+        waiting_write.settimeout(PATIENCE)
+        assert "Invalid exchange" in waiting_write.makefile().read()
+    log = leader.run("journalctl -q -b -t scoutfs -o cat")
+    assert re.findall(rf"removed the key (\w+) .* {rid:016x}", log) == ["0xa2"]
+    lost.connect("cluster", "path1")
+    lost.run("while multipath -ll | grep -E 'failed|faulty'; do sleep 1; done; umount /mnt; mount /mnt")
 
 
 def test_multipath_reboot(cluster: Cluster) -> None:

@@ -16,13 +16,14 @@ from pathlib import Path
 import pytest
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import PLACEHOLDER, KeyRemoved, Reserved, UnitState
+from scoutfs.fencing.reservation_rules import PLACEHOLDER, SWEEPING, KeyRemoved, Reserved, UnitState
 from scoutfs.format.fence_records import KEYS_PER_BLOCK, RecordBlock
+from scoutfs.metadata.mounts import of_other_hosts
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.session.device_key import check_key, needs_key
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, Volume, logical_units
 from scoutfs.storage.logical_units import NoReservations, parse_nvme_state, parse_scsi_state, unit_in
-from scoutfs.storage.reservations import MountKey
+from scoutfs.storage.reservations import FenceRecords, MountKey
 from scoutfs.tools import change_fencing, change_quorum_config, fsck, mkfs
 from tests.reservation_model import Initiator, Target
 
@@ -33,13 +34,14 @@ FREE_BLOCK = 1 << 20
 class Mount:
     """The devices and the key of a mount."""
 
-    def __init__(self, storage: Storage, rid: int, *paths: str, dead: int = 0) -> None:
+    def __init__(self, storage: Storage, rid: int, *paths: str, dead: int = 0, joins: bool = True) -> None:
         self.rid, self.host = rid, Initiator(storage.target, *paths)
         self.volume = storage.open(self.host)
         meta, data = self.volume.meta, self.volume.data
         units = [meta.logical_unit(), data.logical_unit()]
         self.key = self.volume.key = MountKey(meta, data, units, fsid=self.volume.fsid, rid=rid)
-        self.key.join(frozenset({dead}))
+        if joins:
+            self.key.join(frozenset({dead}))
 
     def writes(self) -> list[bool]:
         """Return for both devices if they take a write."""
@@ -295,9 +297,103 @@ def test_no_key_stays_on_a_path_that_is_down(storage: Storage) -> None:
     assert again.writes() == [False, False]
 
 
-def is_reserved(storage: Storage) -> list[bool]:
+def leave_key(storage: Storage, path: str, key: int) -> None:
+    for name in storage.paths:
+        storage.target.disks[os.stat(name).st_ino].keys[path] = key
+
+
+@pytest.mark.parametrize("key", [0xA2, PLACEHOLDER], ids=["unknown", "placeholder"])
+@pytest.mark.parametrize("is_older", [True, False], ids=["before_the_mount", "later"])
+def test_a_fence_leaves_no_other_key_on_a_path_of_its_victim(storage: Storage, key: int, is_older: bool) -> None:
+    leader = Mount(storage, 1, "a")
+    if is_older:
+        leave_key(storage, "b2", key)
+    victim = Mount(storage, 2, "b1")
+    if not is_older:
+        leave_key(storage, "b2", key)
+    leader.key.fence(0, victim.rid)
+    assert is_reserved(storage, "b2") == [True, True]
+    assert storage.target.registered() == {1}
+
+
+def test_a_fence_removes_a_key_that_changes_meanwhile(storage: Storage) -> None:
+    for number, leader, victim in pairs(storage):
+        disk = storage.target.disks[os.stat(storage.paths[1]).st_ino]
+        disk.keys["b3"] = 0xA2
+
+        def change(keys: dict[str, int] = disk.keys) -> None:
+            if "b3" in keys:
+                keys["b3"] = 0xA3
+
+        happened = leader.at_command(number, change)
+        leader.key.fence(0, victim.rid)
+        assert storage.target.registered() == {leader.rid}
+        if not happened:
+            break
+
+
+def test_a_fence_spares_only_unfenced_mounts_of_other_hosts(storage: Storage) -> None:
+    leader = Mount(storage, 1, "a")
+    for rid, path in enumerate(("b", "c", "d", "e"), 2):
+        Mount(storage, rid, path)
+    Mount(storage, 6, "f", dead=7)
+    leave_key(storage, "b2", 7)
+    FenceRecords(leader.volume.data, leader.volume.fsid).add(1, 4)
+    assert leader.key.fence(0, 2, {2, 3, 4, 6, 7}) == {4, 5, 7}
+    assert storage.target.registered() == {1, 3, 6}
+
+    mounts = {1: "192.0.2.1", 2: "192.0.2.2", 3: "192.0.2.2", 4: "192.0.2.4", 5: "0.0.0.0"}
+    assert of_other_hosts(mounts, 2, "192.0.2.4") == {1}
+    assert of_other_hosts(mounts, 9, "192.0.2.2") == {1, 4}
+
+
+@pytest.mark.parametrize("notices", [lambda mount: mount.key.keep(), Mount.writes], ids=["check", "write"])
+def test_an_unknown_mount_survives_a_fence(storage: Storage, notices: Callable[[Mount], object]) -> None:
+    for is_fence_interrupted in (True, False):
+        for number, leader, unknown in pairs(storage):
+            fence, notice = partial(leader.key.fence, 0, 1000), partial(notices, unknown)
+            interrupted, first, second = (leader, fence, notice) if is_fence_interrupted else (unknown, notice, fence)
+            happened = interrupted.at_command(number, second)
+            first()
+            if not happened:
+                break
+            assert unknown.writes() == [True, True]
+
+    # afterwards, a removal by hand counts again
+    unknown.host.before = lambda: None
+    fence()
+    unknown.key.keep()
+    unknown.volume.data.logical_unit().preempt(unknown.rid, unknown.rid)
+    with pytest.raises(KeyRemoved):
+        unknown.key.keep()
+
+
+def test_an_unknown_mount_survives_a_fence_that_fails(storage: Storage) -> None:
+    for number, leader, unknown in pairs(storage):
+        happened = leader.at_command(number, fail)
+        with contextlib.suppress(ScoutfsError):
+            leader.key.fence(0, 1000)
+        if not happened:
+            break
+        assert unknown.writes() == [True, True]
+        leader.key.fence(0, 1000, {unknown.rid})
+        assert FenceRecords(leader.volume.data, leader.volume.fsid).read().epoch != SWEEPING
+
+
+def test_a_mount_starts_at_any_moment_of_a_fence(storage: Storage) -> None:
+    for number, leader, victim in pairs(storage):
+        mount = Mount(storage, 1000 + number, "c", joins=False)
+        happened = mount.at_command(number, partial(leader.key.fence, 0, victim.rid))
+        mount.key.join(frozenset({2000 + number}))
+        if not happened:
+            break
+        assert mount.writes() == [True, True]
+    assert number > 10
+
+
+def is_reserved(storage: Storage, through: str = "late") -> list[bool]:
     """Return for both devices if they refuse a write that was waiting in a host without a key."""
-    volume, refused = storage.open(Initiator(storage.target, "late")), []
+    volume, refused = storage.open(Initiator(storage.target, through)), []
     for path in (volume.meta.path, volume.data.path):
         with Device.open(path, writable=True, io=volume.meta.io) as device:
             try:
@@ -311,7 +407,7 @@ def is_reserved(storage: Storage) -> list[bool]:
 def test_a_fence_outlasts_the_last_mount_until_its_victim_is_dead(storage: Storage) -> None:
     leader, other = Mount(storage, 1, "a"), Mount(storage, 2, "b1", "b2")
     Mount(storage, 3, "c")
-    leader.key.fence(0, 3)
+    leader.key.fence(0, 3, {2})
     leader.key.leave()
     assert storage.target.registered() == {2}
     other.key.leave()
@@ -341,7 +437,7 @@ def test_a_fence_outlasts_mounts_that_leave_at_once(storage: Storage, fences_fir
     for number, leader, other in pairs(storage):
         victim = Mount(storage, 1000 + number, "c")
         if fences_first:
-            leader.key.fence(0, victim.rid)
+            leader.key.fence(0, victim.rid, {other.rid})
 
         def leaves(leader: Mount = leader, victim: Mount = victim) -> None:
             leader.key.fence(0, victim.rid)

@@ -6,13 +6,12 @@ from dataclasses import dataclass
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
-from scoutfs.format.keys import Key
-from scoutfs.format.quorum import MountedClient, address_from_struct
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader, StaleBlockError
 from scoutfs.metadata.btree import Btree, Root
 from scoutfs.metadata.free_space import Statfs, count_free
 from scoutfs.metadata.log_trees import read_log_trees, read_merge_seq
+from scoutfs.metadata.mounts import mount_addresses
 from scoutfs.quorum.overview import Overview
 from scoutfs.storage.device import Device
 from scoutfs.storage.volume import read_super_block
@@ -93,18 +92,11 @@ def _read_trees(device: Device) -> Trees:
 def _trees_of(device: Device, super_block: SuperBlock) -> Trees:
     raw = super_block.raw
     blocks = BlockReader(device, super_block.fsid)
-    clients = Btree(blocks, Root.of(raw.mounted_clients)).items()
     logs = read_log_trees(blocks, Root.of(raw.logs_root))
     return Trees(
         count_free(blocks, super_block),
-        {Key.from_sort_bytes(item.key).first: _address(bytes(item.value)) for item in clients},
+        mount_addresses(Btree(blocks, Root.of(raw.mounted_clients))),
         len(logs),
         sum(tree.finalized for tree in logs),
         read_merge_seq(blocks, Root.of(raw.log_merge)) != 0,
     )
-
-
-def _address(value: bytes) -> str:
-    """Return the IPv4 address in the record of a mount, 0.0.0.0 if it has none."""
-    address = address_from_struct(MountedClient.parse(value).addr) if len(value) == MountedClient.sizeof() else None
-    return "0.0.0.0" if address is None else address.address

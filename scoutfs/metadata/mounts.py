@@ -1,0 +1,24 @@
+"""Mounts that the server has recorded, from the state on disk."""
+
+from __future__ import annotations
+
+from scoutfs.format.keys import Key
+from scoutfs.format.quorum import MountedClient, address_from_struct
+from scoutfs.metadata.btree import Btree
+
+_NO_ADDRESS = "0.0.0.0"
+
+
+def mount_addresses(clients: Btree) -> dict[int, str]:
+    """Return the IPv4 addresses in a tree of mounted clients by rid, 0.0.0.0 for none.  Raises the errors of trees."""
+    return {Key.from_sort_bytes(item.key).first: _address(bytes(item.value)) for item in clients.items()}
+
+
+def of_other_hosts(mounts: dict[int, str], rid: int, address: str) -> set[int]:
+    """Return those of `mount_addresses` that are on another host than the mount `rid`, which was seen at `address`."""
+    return {other for other, found in mounts.items() if found not in (address, mounts.get(rid), _NO_ADDRESS)}
+
+
+def _address(value: bytes) -> str:
+    address = address_from_struct(MountedClient.parse(value).addr) if len(value) == MountedClient.sizeof() else None
+    return _NO_ADDRESS if address is None else address.address
