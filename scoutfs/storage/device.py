@@ -585,4 +585,7 @@ def _is_aligned(part: Buffer) -> bool:
 
 
 def _strerror(error: OSError) -> str:
+    if error.errno == errno.EBADE:
+        remedy = "'sg_persist -r DEVICE' shows it; see \"Several hosts\" in the user guide"
+        return f"a persistent reservation denies this host access: {remedy}"
     return os.strerror(error.errno) if error.errno else str(error)

@@ -525,6 +525,20 @@ def test_mkfs_changes_nothing_if_reservations_are_impossible(
     assert [os.stat(path).st_blocks for path in blank.paths] == [0, 0]
 
 
+def test_a_foreign_reservation_is_named(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
+    class Denied(Initiator):
+        def pread(self, fd: int, buffer: memoryview, offset: int) -> int:
+            raise OSError(errno.EBADE, os.strerror(errno.EBADE))
+
+    for disk in storage.target.disks.values():
+        disk.keys["other"], disk.reserved = 9, Reserved.OTHERWISE
+    text = "a persistent reservation denies this host access: 'sg_persist"
+    assert storage.mkfs("-f") == 1
+    assert text in capsys.readouterr().err
+    with pytest.raises(ScoutfsError, match=f"reading .*{text}"):
+        storage.open(Denied(storage.target, "a"))
+
+
 def test_mkfs_warns_when_it_removes_keys(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
     Mount(storage, 1, "a")
     assert storage.mkfs("-f") == 0
