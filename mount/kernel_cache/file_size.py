@@ -83,6 +83,7 @@ class _Probe:
     """Probe of a file.
 
     inode: the file, as it was when the probes began
+    blocked_at: `FileState.resizes` when the last writer was found blocked, otherwise None
     size, doubts: the size in the last reply that the kernel may apply, or None, and `CachedInode.doubts` then
     is_final: that was the size of the file, and no write could extend it any more
     ended: set when its name is not resolved any more
@@ -92,6 +93,7 @@ class _Probe:
 
     inode: Inode
     kind: _Kind
+    blocked_at: int | None = None
     size: int | None = None
     doubts: int = 0
     is_final: bool = False
@@ -226,8 +228,8 @@ class FileSizeCoherency:
                 locking = _Probe(inode, _Kind.LOCKS_INODE)
                 nursery.start_soon(self._apply, locking, nursery.cancel_scope)
             elif size is not None and (file.write_end <= size or is_blocked) and (found.doubts or not is_locking):
-                probe = _Probe(inode, _Kind.APPLIES)
-                nursery.start_soon(self._apply, probe, nursery.cancel_scope, is_blocked)
+                probe = _Probe(inode, _Kind.APPLIES, file.resizes if is_blocked else None)
+                nursery.start_soon(self._apply, probe, nursery.cancel_scope)
                 with _untimed(timeout):
                     await probe.arrived.wait()
             with trio.move_on_after(PROBE_INTERVAL if size is None else pause):
@@ -243,7 +245,7 @@ class FileSizeCoherency:
         size = await self._run(_Probe(inode, _Kind.OBSERVES))
         if resizes != file.resizes:
             return False
-        if size == file.write_end:
+        if size is not None and (size >= file.write_end if is_waiting else size == file.write_end):
             file.write_end = 0
         return is_waiting and file.write_end > 0
 
@@ -340,7 +342,7 @@ class FileSizeCoherency:
             self._notifications.invalidate_attributes(ino)
             return probe.inode
         size = self._size_to_give(ino, pid)
-        if size is None:
+        if size is None or (file.write_end > size and probe.blocked_at != file.resizes):
             return None
         found.doubts += size != found.size
         if size != file.settled_size:
@@ -348,11 +350,8 @@ class FileSizeCoherency:
         probe.size, probe.doubts, probe.is_final = size, found.doubts, file.write_end <= size == found.size
         return probe.inode._replace(size=size)
 
-    async def _apply(self, probe: _Probe, probing: trio.CancelScope, is_blocked: bool = False) -> None:
-        """Run a probe that gives the kernel attributes, and cancel `probing` if no further one is of use.
-
-        is_blocked: the last writer is blocked on a page
-        """
+    async def _apply(self, probe: _Probe, probing: trio.CancelScope) -> None:
+        """Run a probe that gives the kernel attributes, and cancel `probing` if no further one is of use."""
         found = self._known(probe.inode.ino)
         file = found.contents()
         resizes = file.resizes
@@ -371,7 +370,7 @@ class FileSizeCoherency:
             if probe.size <= size <= found.size:
                 found.doubts, file.own_doubts, file.settled_size = 0, 0, None
                 probing.cancel()
-        elif size == probe.size and resizes == file.resizes and (is_blocked or file.write_end <= size < found.size):
+        elif size == probe.size and resizes == file.resizes and (file.write_end > size or size < found.size):
             file.settled_size = size
             probing.cancel()
 

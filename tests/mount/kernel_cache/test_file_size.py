@@ -215,13 +215,33 @@ async def test_an_append_behind_the_end_is_finished_before_the_size_counts(kerne
     assert (await kernel.read(), kernel.size, any(kernel.probes)) == (3, 3, True)
 
 
-async def test_a_read_in_the_range_of_an_append_is_answered_once_the_kernel_shows_its_end(kernel: Kernel):
+@pytest.mark.parametrize("shown", [10_003, 12_000])
+async def test_a_read_in_the_range_of_an_append_is_answered_once_the_kernel_shows_its_end(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch, shown: int
+):
     """The writer still holds the inode lock: it invalidates the pages of its range, and is blocked on this one."""
+    monkeypatch.setattr(file_size, "is_asleep", lambda pid: True)
     await kernel.change_elsewhere(0)
     await kernel.append(10_000)
-    kernel.size = 10_003
+    kernel.size = shown
     with kernel.inode_lock:
         assert (await kernel.read(8192), kernel.size) == (0, 3)
+
+
+async def test_a_probe_that_an_append_has_overtaken_does_not_hide_its_end(kernel: Kernel):
+    kernel.appender = (await kernel.mounted.operations.open(kernel.ino, os.O_WRONLY | os.O_APPEND, CALLER)).fh
+    await kernel.change_elsewhere(0)
+    sizes: list[int] = []
+
+    def append_first(name: bytes, locks_inode: bool, end: Callable[[], None]) -> int:
+        kernel.probe_size = kernel._probe
+        trio.from_thread.run(kernel.append, 10_000)
+        kernel.size = 10_003
+        sizes.append(kernel._probe(name, locks_inode, end))
+        return sizes[0]
+
+    kernel.probe_size = append_first
+    assert (await kernel.fstat(), kernel.size, sizes) == (3, 3, [10_003])
 
 
 async def test_an_open_with_o_trunc_does_not_count_as_the_end_of_an_append(kernel: Kernel):
