@@ -54,6 +54,7 @@ cdef class Items:
     cdef Time now
 
     cdef int begin(self) except -1
+    cdef int _begin(self) except -1
     cdef object begin_change(self)
     cdef Held inode_lock(self, uint64_t ino, object mode)
     cdef Held lock(self, Key start, object mode)

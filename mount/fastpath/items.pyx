@@ -87,7 +87,12 @@ cdef class Items:
 
     cdef int begin(self) except -1:
         """Begin a request that only reads."""
-        if self._guard.held or not self._client.is_leased():
+        if not self._client.is_leased():
+            raise Unusual
+        return self._begin()
+
+    cdef int _begin(self) except -1:
+        if self._guard.held:
             raise Unusual
         self._known_gen = self._cache.known_gen
         self._request += 1
@@ -95,8 +100,8 @@ cdef class Items:
 
     cdef object begin_change(self):
         """Begin a request that changes items; return the context of operations."""
-        self.begin()
-        context = self._client.admit()
+        self._begin()
+        context = self._client.admit()  # checks the lease
         self.seq = context.transaction.seq
         cdef int64_t now = self._clock()
         self.now.seconds, self.now.nanoseconds, self.now.padding = now // NANOSECONDS, now % NANOSECONDS, 0
