@@ -54,7 +54,7 @@ class Reading(Protocol):
     """Requests that change nothing."""
 
     async def lookup(self, dir_ino: int, name: bytes, ctx: Any) -> pyfuse3.EntryAttributes: ...
-    def lookup_probed(self, ctx: Any) -> pyfuse3.EntryAttributes | None:
+    async def lookup_probed(self, ctx: Any) -> pyfuse3.EntryAttributes | None:
         """Return the file whose size the caller probes, if that is a thread of this process; otherwise None."""
 
     def forget(self, ino: int, count: int) -> None: ...

@@ -19,7 +19,7 @@ When the kernel takes a new size it clears the last page behind it, as soon as t
 written meanwhile would read as zeros.  So an open file gets a new size only from probes, whose end is known: it gets no
 greater one before a probe has cleared that page, and no direct write while one `is_applying`.  The kernel also takes
 the size of a direct write from any reply that precedes the end of the write.  So it is made to ignore replies while the
-file `is_extending`, and a probe under the inode lock brings the attributes.
+file `is_extending`, and a probe brings the attributes when the write has ended.
 
 The kernel cannot ignore a reply to SETATTR, LINK or CREATE, and clears all that a SETATTR adds to its size.  So such a
 reply waits until the size is confirmed, and no other size is given until its caller has run (`CachedInode.setter`).
@@ -41,14 +41,17 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
 
 import trio
 
-from scoutfs.files.inode import Inode
+from scoutfs.client.volume.held_locks import HeldLock
+from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.files.inode import Inode, read_inode
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.host.scheduling import is_asleep, wait_for_progress
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState
@@ -83,6 +86,7 @@ class _Probe:
     """Probe of a file.
 
     inode: the file, as it was when the probes began
+    read: returns it as it is now, unless the probe has ended; this mount may have changed it
     blocked_at: `FileState.resizes` when the last writer was found blocked, otherwise None
     size, doubts: the size in the last reply that the kernel may apply, or None, and `CachedInode.doubts` then
     is_final: that was the size of the file, and no write could extend it any more
@@ -92,6 +96,7 @@ class _Probe:
     """
 
     inode: Inode
+    read: Callable[[], Awaitable[Inode | None]]
     kind: _Kind
     blocked_at: int | None = None
     size: int | None = None
@@ -114,13 +119,10 @@ class FileSizeCoherency:
     """Tracking of the sizes that the kernel uses.  To be used in one event loop.
 
     known: returns the state of an inode and creates it if there is none
-    generation: returns that of the lock of an inode, 0 while the lock is being revoked
     """
 
-    def __init__(
-        self, known: Callable[[int], CachedInode], generation: Callable[[int], int], notifications: Notifications
-    ) -> None:
-        self._known, self._generation, self._notifications = known, generation, notifications
+    def __init__(self, client: VolumeClient, known: Callable[[int], CachedInode], notifications: Notifications) -> None:
+        self._client, self._known, self._notifications = client, known, notifications
         self._confirming: dict[int, tuple[trio.Event, trio.CancelScope]] = {}
         self._probes: dict[int, _Probe] = {}
         """Running probes by thread ID."""
@@ -180,7 +182,7 @@ class FileSizeCoherency:
 
     # -- probes --------------------------------------------------------------------------------------------------------
 
-    async def confirm(self, inode: Inode) -> int:
+    async def confirm(self, held: HeldLock, inode: Inode) -> int:
         """Try for `PROBE_TIMEOUT` to make the kernel use the size of an inode that was just read under its lock.
 
         The caller holds the lock meanwhile.  Then it reads the inode again and calls `is_confirmed`.  Returns the
@@ -202,33 +204,42 @@ class FileSizeCoherency:
         try:
             with timeout:
                 async with trio.open_nursery() as nursery:
-                    await self._start_probes(inode, nursery, timeout)
+                    read = partial(nursery.start, self._read, held, ino)
+                    await self._start_probes(partial(_Probe, inode, read), ino, nursery, timeout)
             return _used_attempts(file, timeout)
         finally:
             del self._confirming[ino]
             done.set()
 
-    async def _start_probes(self, inode: Inode, nursery: trio.Nursery, timeout: trio.CancelScope) -> None:
+    async def _read(self, held: HeldLock, ino: int, task_status: trio.TaskStatus[Inode | None]) -> None:
+        """Read an inode for a request of a probe.  The nursery keeps the lock held until that is done."""
+        task_status.started(await held.ask(read_inode, ino, self._client.fmt_vers))
+
+    async def _start_probes(
+        self, new_probe: Callable[..., _Probe], ino: int, nursery: trio.Nursery, timeout: trio.CancelScope
+    ) -> None:
         """Start probes until one cancels the nursery."""
-        ino, found = inode.ino, self._known(inode.ino)
+        found = self._known(ino)
         file = found.contents()
         pause, locking = PROBE_INTERVAL, None
-        while self._generation(ino) or not (file.writes or (file.reading and not found.doubts)):
+        while self._client.generation(ino) or not (file.writes or (file.reading and not found.doubts)):
             if found.doubts and (setter := found.setter):
                 with _untimed(timeout):
                     await wait_for_progress([setter])
                     if found.setter == setter:
                         found.setter = 0
             size, is_blocked = self._size_to_give(ino), False
-            if size is not None and file.write_end > size:
-                with _untimed(timeout):
-                    is_blocked = await self._observe_write(inode)
             is_locking = locking is not None and not locking.has_ended
+            # the caller of the request may hold the inode lock itself, as in setxattr(2)
+            if size is not None and (file.write_end > size or (is_locking and file.extends)):
+                with _untimed(timeout):
+                    is_blocked = await self._observe_write(new_probe(_Kind.OBSERVES))
+            is_due = found.doubts or locking is None or locking.has_ended or not (file.extends or locking.is_final)
             if self._needs_inode_lock(ino) and not is_locking:
-                locking = _Probe(inode, _Kind.LOCKS_INODE)
+                locking = new_probe(_Kind.LOCKS_INODE)
                 nursery.start_soon(self._apply, locking, nursery.cancel_scope)
-            elif size is not None and (file.write_end <= size or is_blocked) and (found.doubts or not is_locking):
-                probe = _Probe(inode, _Kind.APPLIES, file.resizes if is_blocked else None)
+            elif size is not None and (file.write_end <= size or is_blocked) and is_due:
+                probe = new_probe(_Kind.APPLIES, file.resizes if is_blocked else None)
                 nursery.start_soon(self._apply, probe, nursery.cancel_scope)
                 with _untimed(timeout):
                     await probe.arrived.wait()
@@ -238,15 +249,15 @@ class FileSizeCoherency:
         # a writer holds the inode lock, and waits for the next grant or for a READ that does
         nursery.cancel_scope.cancel()
 
-    async def _observe_write(self, inode: Inode) -> bool:
+    async def _observe_write(self, probe: _Probe) -> bool:
         """Record the end of the last write if the kernel's size shows it; return True if the writer is blocked."""
-        file = self._known(inode.ino).contents()
+        file = self._known(probe.inode.ino).contents()
         resizes, is_waiting = file.resizes, not file.provisional and is_asleep(file.writer)
-        size = await self._run(_Probe(inode, _Kind.OBSERVES))
+        size = await self._run(probe)
         if resizes != file.resizes:
             return False
-        if size is not None and (size >= file.write_end if is_waiting else size == file.write_end):
-            file.write_end = 0
+        if size is not None and 0 < file.write_end <= size and (is_waiting or size == file.write_end):
+            file.write_ended()
         return is_waiting and file.write_end > 0
 
     def awaits_write(self, inode: Inode) -> bool:
@@ -321,15 +332,16 @@ class FileSizeCoherency:
             return None
         found = self._known(probe.inode.ino)
         found.contents().write_ended()
+        inode = await probe.read()
         probe.locked.set()
-        if found.doubts:
+        if found.doubts or probe.has_ended or inode is None:
             # otherwise the next append would begin at a stale offset again
             await probe.ended.wait()
             return None
         probe.is_final, found.setter = True, pid
-        return probe.inode._replace(size=found.size)
+        return inode._replace(size=found.size)
 
-    def probed(self, pid: int) -> Inode | None:
+    async def probed(self, pid: int) -> Inode | None:
         """Return the inode for a reply to the thread `pid`; None if that is no probe, or if its time is over."""
         probe = self._probes.get(pid)
         if probe is None or probe.has_ended:
@@ -341,14 +353,18 @@ class FileSizeCoherency:
         if probe.kind is not _Kind.APPLIES:
             self._notifications.invalidate_attributes(ino)
             return probe.inode
+        inode = await probe.read()
         size = self._size_to_give(ino, pid)
-        if size is None or (file.write_end > size and probe.blocked_at != file.resizes):
+        if inode is None or probe.has_ended or size is None:
+            return None
+        if file.write_end > size and probe.blocked_at != file.resizes:
+            # a write has overtaken the probe, and its end has to be seen first
             return None
         found.doubts += size != found.size
         if size != file.settled_size:
             file.settled_size = None
         probe.size, probe.doubts, probe.is_final = size, found.doubts, file.write_end <= size == found.size
-        return probe.inode._replace(size=size)
+        return inode._replace(size=size)
 
     async def _apply(self, probe: _Probe, probing: trio.CancelScope) -> None:
         """Run a probe that gives the kernel attributes, and cancel `probing` if no further one is of use."""

@@ -99,7 +99,7 @@ class KernelInodeCache:
         self._blocking_notifications = BlockingNotifications(notifications)
         self._unused = InodeEviction(client, self._inodes, notifications)
         self.pages = PageCacheInvalidator(client, self.known, self._inodes, self._blocking_notifications)
-        self.sizes = FileSizeCoherency(self.known, client.generation, notifications)
+        self.sizes = FileSizeCoherency(client, self.known, notifications)
         client.serve_kernel(self)
         self.remember(ROOT_INO)
 

@@ -101,7 +101,7 @@ class PageRead:
                         break
                     # the probes may wait for a write that invalidates pages
                     with pages.staging(*span):
-                        self._timeouts += await self._cache.sizes.confirm(inode)
+                        self._timeouts += await self._cache.sizes.confirm(held, inode)
                     if self._found.has_writers and not has_writers:
                         # a new writer needs another mode of the lock
                         break

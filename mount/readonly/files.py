@@ -74,7 +74,7 @@ class ReadOnlyFiles(RefusingChanges):
         """False: the kernel must not cache listings, because no notification would end that."""
         return False
 
-    def lookup_probed(self, ctx: Any) -> pyfuse3.EntryAttributes | None:
+    async def lookup_probed(self, ctx: Any) -> pyfuse3.EntryAttributes | None:
         """Return None: there are no probes."""
         return None
 

@@ -90,9 +90,9 @@ class FileLookup:
     def forget(self, ino: int, count: int) -> None:
         self._cache.forget(ino, count)
 
-    def lookup_probed(self, ctx: Any) -> pyfuse3.EntryAttributes | None:
+    async def lookup_probed(self, ctx: Any) -> pyfuse3.EntryAttributes | None:
         """Return the file whose size the caller probes (`kernel_cache.file_size`); None for all other callers."""
-        inode = self._cache.sizes.probed(ctx.pid)
+        inode = await self._cache.sizes.probed(ctx.pid)
         if inode is None:
             return None
         self._cache.remember(inode.ino)
@@ -103,7 +103,7 @@ class FileLookup:
         if ino == ROOT_INO:
             return await self._root_attributes(ctx)
         if self._cache.sizes.is_probe(ctx.pid):
-            return self._probed(self._cache.sizes.probed(ctx.pid))
+            return self._probed(await self._cache.sizes.probed(ctx.pid))
         inode = await self.inode(ino)
         found = self._cache.known(ino)
         if found.is_open:
@@ -179,7 +179,7 @@ class FileLookup:
         """Try to give the kernel the attributes of a file; return the inode afterwards, and the attempts used up."""
         fmt_vers = self._client.fmt_vers
         async with self._client.locked(read_lock(ino)) as held:
-            used = await self._cache.sizes.confirm(_existing(ino, await held.ask(read_inode, ino, fmt_vers)))
+            used = await self._cache.sizes.confirm(held, _existing(ino, await held.ask(read_inode, ino, fmt_vers)))
             return _existing(ino, await held.ask(read_inode, ino, fmt_vers)), used
 
     async def _find(self, find: _Find, ino: int, offset: int, if_all_is_data: int | None) -> int | None:

@@ -231,7 +231,7 @@ class ReadWriteOpenFile:
             if inode is not None and inode.size < offset:
                 sizes.earlier_writes_ended(self.ino)
                 if not sizes.is_confirmed(inode):
-                    await sizes.confirm(inode)
+                    await sizes.confirm(held, inode)
 
     async def _write_pages(self, offset: int, data: Buffer, *, pages: bool, appends: bool) -> int:
         cache = self._runner.cache

@@ -244,7 +244,7 @@ class Operations(pyfuse3.Operations):  # type: ignore[misc]
 
     async def lookup(self, parent_inode: int, name: bytes, ctx: Any = None) -> pyfuse3.EntryAttributes:
         if parent_inode >= control.FIRST_INO:
-            return self.files.lookup_probed(ctx) or self._control.lookup(parent_inode, name)
+            return await self.files.lookup_probed(ctx) or self._control.lookup(parent_inode, name)
         if name == control.NAME and parent_inode == ROOT_INO:
             return self._control.root()
         return await self.files.lookup(parent_inode, name, ctx)

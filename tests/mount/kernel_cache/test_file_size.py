@@ -16,6 +16,7 @@ pyfuse3 = pytest.importorskip("pyfuse3")
 import trio  # noqa: E402
 import trio.testing  # noqa: E402
 
+from scoutfs.files.attributes import NewAttributes, set_attributes  # noqa: E402
 from scoutfs.files.caller import ROOT  # noqa: E402
 from scoutfs.files.data.truncate import set_size  # noqa: E402
 from scoutfs.format.payloads import LockMode  # noqa: E402
@@ -38,7 +39,7 @@ class Kernel(Notifications):
         super().__init__(None, probe_size=self._probe)
         self.size, self.ignored, self.probes = 10_000, 0, list[bool]()
         self.mounted = Mounted(self)
-        self.ino = self.handle = self.appender = self.version = 0
+        self.ino = self.handle = self.appender = self.version = self.mode = 0
         self.on_invalidation: Callable[[], object] = lambda: None
         self.blocks_next_probe: threading.Event | None = None
         self.after_probe: Callable[[], None] = lambda: None
@@ -53,11 +54,12 @@ class Kernel(Notifications):
             if self.ignored:
                 self.ignored -= 1
             elif version == self.version:
-                self.size = entry.st_size
+                self.size, self.mode = entry.st_size, entry.st_mode
             if locks_inode:
                 with self.inode_lock:
                     fields = SimpleNamespace(**FIELDS)
-                    self.size = trio.from_thread.run(operations.setattr, self.ino, None, fields, None, caller).st_size
+                    entry = trio.from_thread.run(operations.setattr, self.ino, None, fields, None, caller)
+                    self.size, self.mode = entry.st_size, entry.st_mode
         except (pyfuse3.FUSEError, trio.Cancelled, trio.RunFinishedError):
             pass
         blocked, self.blocks_next_probe = self.blocks_next_probe, None
@@ -169,6 +171,31 @@ async def test_a_reply_that_the_kernel_processes_late_does_not_undo_a_confirmed_
     await kernel.change_elsewhere(20_000)
     await kernel.read()
     assert (kernel.size, late) == (20_000, [])
+
+
+@pytest.mark.parametrize("change", ["append", "another mount"])
+async def test_a_probe_does_not_undo_a_chmod_that_precedes_its_request(kernel: Kernel, change: str):
+    await (kernel.append(10_000) if change == "append" else kernel.change_elsewhere(20_000))
+
+    def chmod_first(name: bytes, locks_inode: bool, end: Callable[[], None]) -> int:
+        trio.from_thread.run(kernel.mounted.client.run, set_attributes, kernel.ino, NewAttributes(mode=0o600), ROOT)
+        return kernel._probe(name, locks_inode, end)
+
+    kernel.probe_size = chmod_first
+    await kernel.fstat()
+    assert kernel.mode & 0o777 == 0o600
+
+
+async def test_a_caller_that_holds_the_inode_lock_gets_attributes_after_an_append(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
+):
+    """setxattr(2) checks the permissions under that lock."""
+    monkeypatch.setattr(file_size, "PROBE_TIMEOUT", 600)
+    await kernel.append(10_000)
+    kernel.size = 10_003
+    with kernel.inode_lock, trio.fail_after(10):
+        assert await kernel.fstat() == 10_003
+    assert kernel.mode
 
 
 async def test_a_read_after_a_truncate_waits_until_the_kernel_has_processed_it(kernel: Kernel):
