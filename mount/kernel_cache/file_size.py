@@ -23,14 +23,14 @@ file `is_extending`, and a probe brings the attributes when the write has ended.
 
 The kernel cannot ignore a reply to SETATTR, LINK or CREATE, and clears all that a SETATTR adds to its size.  So such a
 reply waits until the size is confirmed, and no other size is given until its caller has run (`CachedInode.setter`).
-A truncate that extends the file is not answered while a READ waits.
 
 At the end of a write the kernel extends its size to the end in the request, which exceeds the file if another mount has
 truncated it (`awaits_write`).  No size is given before a probe has seen that end, or has got the inode lock.
 
-In two cases the size cannot be confirmed before a READ is answered, because something blocks on its page:
+In three cases the size cannot be confirmed before a READ is answered, because something blocks on its page:
 
 * a probe whose size the file has exceeded since.  Further probes repeat that size.
+* the caller of a truncate or fallocate, which clears the page from the old end on before it extends the size.
 * the writer, in kernels that invalidate its range before they extend the size.  The reply has made it runnable, so if
   it is asleep and its end cannot be seen, it is blocked there.
 
@@ -161,7 +161,7 @@ class FileSizeCoherency:
         file.extends = direct and found_at + length > old_size
 
     def truncated(self, ino: int, old_size: int, size: int) -> None:
-        """Record a truncate, immediately after its operation: the kernel keeps its size until it is finished."""
+        """Record a truncate or fallocate, immediately after its operation: the kernel keeps its size until the end."""
         found = self._known(ino)
         file = found.contents()
         found.contents().resizes += 1
@@ -385,6 +385,9 @@ class FileSizeCoherency:
         elif probe.is_final and probe.doubts == found.doubts and file.write_end <= found.size:
             if probe.size <= size <= found.size:
                 found.doubts, file.own_doubts, file.settled_size = 0, 0, None
+                probing.cancel()
+            elif size < probe.size and found.doubts == file.own_doubts and resizes == file.resizes:
+                file.settled_size = size
                 probing.cancel()
         elif size == probe.size and resizes == file.resizes and (file.write_end > size or size < found.size):
             file.settled_size = size

@@ -282,7 +282,9 @@ class ReadWriteFiles(FileLookup):
     async def fallocate(self, ino: int, mode: int, offset: int, length: int, ctx: Any) -> None:
         if mode & ~FALLOC_FL_KEEP_SIZE:
             raise Unsupported(f"flags {mode:#x} of fallocate")
+        self._holds_inode_lock(ino)
         await self.runner.preallocate(ino, offset, length, changer(ctx), keep_size=bool(mode))
+        self._cache.known(ino).setter = ctx.pid
 
     async def finish_deletions(self) -> None:
         """Delete the files that have lost their last link, unless a mount uses them."""

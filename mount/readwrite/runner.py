@@ -115,10 +115,13 @@ class OperationRunner:
             while offset < end:
                 if offset > begin:
                     await trio.lowlevel.checkpoint()
-                offset = await self.run(preallocate, ino, offset, end - offset, caller, keep_size=keep_size)
+                old_size, size, offset = await self.run(_preallocate, ino, offset, end - offset, caller, keep_size)
+                if size != old_size:
+                    self.cache.sizes.truncated(ino, old_size, size)
                 self.cache.written(ino)
         except BaseException:
             # after a failure the kernel keeps the old size, but the file may have grown
+            self.cache.known(ino).contents().own_doubts = 0
             self.cache.changed(ino)
             raise
 
@@ -133,6 +136,15 @@ def _resize(batch: WriteBatch, ino: int, size: int, caller: Caller) -> int:
     old_size = batch.inode(ino).size
     set_size(batch, ino, size, caller)
     return old_size
+
+
+def _preallocate(
+    batch: WriteBatch, ino: int, offset: int, length: int, caller: Caller, keep_size: bool
+) -> tuple[int, int, int]:
+    """Run `preallocate`; return the size before and after it, and its result."""
+    old_size = batch.inode(ino).size
+    offset = preallocate(batch, ino, offset, length, caller, keep_size=keep_size)
+    return old_size, batch.inode(ino).size, offset
 
 
 def _opened(batch: WriteBatch, ino: int) -> Inode:
