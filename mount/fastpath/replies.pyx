@@ -118,7 +118,7 @@ cdef class Replies:
         known._file.writers -= <bint>file.may_be_mapped
         known._file.changers -= <bint>file._changes
         if not known._file.changers:
-            known._file.write_end, known._file.extends = 0, False
+            known._file.write_end, known._file.resizer, known._file.extends = 0, 0, False
         return 0
 
     cdef int forget(self, object ino, long long count) except -1:

@@ -390,7 +390,7 @@ cdef class FastPath:
         known.expect_size(offset)
         pages.resizes += 1
         known.size, pages.write_start, pages.write_end, pages.writer = end, offset, end, ctx.pid
-        pages.extends = file.direct_io
+        pages.extends, pages.resizer = file.direct_io, 0
         if not file.direct_io:
             pages.add_pages(offset // BLOCK * BLOCK, (old + new) * BLOCK)
         return size

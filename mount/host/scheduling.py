@@ -16,6 +16,11 @@ def is_asleep(pid: int) -> bool:
     return pid > 0 and os.path.exists("/proc/self") and _ticks(pid) is None
 
 
+def is_blocked(pid: int) -> bool:
+    """Return True if the thread `pid` sleeps uninterruptibly, as on the lock of a page."""
+    return _status(pid)[:1] == [b"D"]
+
+
 async def wait_for_progress(pids: Iterable[int]) -> None:
     """Wait until each thread has blocked, has left the kernel, or has run in it for a whole clock tick.
 
@@ -32,10 +37,15 @@ async def wait_for_progress(pids: Iterable[int]) -> None:
 
 
 def _ticks(pid: int) -> tuple[int, int] | None:
-    """Return the ticks of a runnable thread in user and in kernel mode; None for any other (proc_pid_stat(5))."""
+    """Return the ticks of a runnable thread in user and in kernel mode; None for any other."""
+    fields = _status(pid)
+    return (int(fields[11]), int(fields[12])) if fields[:1] == [b"R"] else None
+
+
+def _status(pid: int) -> list[bytes]:
+    """Return the fields of proc_pid_stat(5) from the state on; none for a thread that cannot be seen."""
     try:
         with open(f"/proc/{pid}/task/{pid}/stat", "rb") as stat:
-            fields = stat.read().rpartition(b")")[2].split()
+            return stat.read().rpartition(b")")[2].split()
     except (FileNotFoundError, ProcessLookupError, PermissionError):
-        return None
-    return (int(fields[11]), int(fields[12])) if fields[:1] == [b"R"] else None
+        return []

@@ -30,7 +30,8 @@ truncated it (`awaits_write`).  No size is given before a probe has seen that en
 In three cases the size cannot be confirmed before a READ is answered, because something blocks on its page:
 
 * a probe whose size the file has exceeded since.  Further probes repeat that size.
-* the caller of a truncate or fallocate, which clears the page from the old end on before it extends the size.
+* the caller of a truncate or fallocate, which clears the page from the old end on before it extends the size.  If
+  another mount has resized the file too, that would clear data, and the READ has to fail.
 * the writer, in kernels that invalidate its range before they extend the size.  The reply has made it runnable, so if
   it is asleep and its end cannot be seen, it is blocked there.
 
@@ -53,7 +54,7 @@ from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.inode import Inode, read_inode
 from scoutfs.mount.fuse.notify import Notifications
-from scoutfs.mount.host.scheduling import is_asleep, wait_for_progress
+from scoutfs.mount.host.scheduling import is_asleep, is_blocked, wait_for_progress
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState
 
 PROBE_TIMEOUT = 0.25
@@ -158,6 +159,7 @@ class FileSizeCoherency:
         found.size = max(found.size, found_at + length)
         file = found.contents()
         file.write_start, file.write_end, file.writer, file.settled_size = offset, offset + length, 0, None
+        file.resizer = 0
         file.extends = direct and found_at + length > old_size
 
     def truncated(self, ino: int, old_size: int, size: int) -> None:
@@ -228,18 +230,18 @@ class FileSizeCoherency:
                     await wait_for_progress([setter])
                     if found.setter == setter:
                         found.setter = 0
-            size, is_blocked = self._size_to_give(ino), False
+            size, is_stuck = self._size_to_give(ino), False
             is_locking = locking is not None and not locking.has_ended
             # the caller of the request may hold the inode lock itself, as in setxattr(2)
             if size is not None and (file.write_end > size or (is_locking and file.extends)):
                 with _untimed(timeout):
-                    is_blocked = await self._observe_write(new_probe(_Kind.OBSERVES))
+                    is_stuck = await self._observe_write(new_probe(_Kind.OBSERVES))
             is_due = found.doubts or locking is None or locking.has_ended or not (file.extends or locking.is_final)
             if self._needs_inode_lock(ino) and not is_locking:
                 locking = new_probe(_Kind.LOCKS_INODE)
                 nursery.start_soon(self._apply, locking, nursery.cancel_scope)
-            elif size is not None and (file.write_end <= size or is_blocked) and is_due:
-                probe = new_probe(_Kind.APPLIES, file.resizes if is_blocked else None)
+            elif size is not None and (file.write_end <= size or is_stuck) and is_due:
+                probe = new_probe(_Kind.APPLIES, file.resizes if is_stuck else None)
                 nursery.start_soon(self._apply, probe, nursery.cancel_scope)
                 with _untimed(timeout):
                     await probe.arrived.wait()
@@ -388,6 +390,8 @@ class FileSizeCoherency:
                 probing.cancel()
             elif size < probe.size and found.doubts == file.own_doubts and resizes == file.resizes:
                 file.settled_size = size
+                probing.cancel()
+            elif file.page_reads and is_blocked(file.resizer):
                 probing.cancel()
         elif size == probe.size and resizes == file.resizes and (file.write_end > size or size < found.size):
             file.settled_size = size

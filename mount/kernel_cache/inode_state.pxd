@@ -2,7 +2,7 @@
 
 
 cdef class FileState:
-    cdef public int opens, writers, changers, writes, writer, failed_writer, provisional, unread
+    cdef public int opens, writers, changers, writes, writer, failed_writer, provisional, unread, resizer
     cdef public unsigned long long resizes
     cdef public bint is_unreachable, extends
     cdef public object moves, page_start, page_end, write_start, write_end, own_doubts, settled_size, size_of_pages

@@ -141,6 +141,7 @@ class FileState:
         which is 0 if it has certainly done so.
     extends: that write was direct, has extended the file, and may not have ended
     writer: thread of that write; 0 until it is answered, or if the thread is in another pid namespace
+    resizer: thread of the last truncate or fallocate, from its reply until a later request shows its end; otherwise 0
     resizes: number of times that the kernel may have changed its size without a probe
     own_doubts: `CachedInode.doubts` after the last truncate by this kernel
     settled_size: size that the kernel keeps at least until the next READ is answered, or None; see `file_size`
@@ -162,7 +163,7 @@ class FileState:
         self.page_reads: tuple[tuple[int, int], ...] = ()
         self.readers: tuple[int, ...] = ()
         self.settled_size: int | None = None
-        self.held_end = 0
+        self.held_end = self.resizer = 0
         self.is_unreachable = self.extends = False
         self.size_of_pages: int | None = None
         self.lookers: dict[int, bytes] | None = None
@@ -190,8 +191,8 @@ class FileState:
         return outside(at, end, self.staging + (self.reading if written else self.reading + self.writing))
 
     def write_ended(self) -> None:
-        """Record that the kernel has processed the end of all writes."""
-        self.write_end, self.extends = 0, False
+        """Record that the kernel has processed the end of all writes and truncates."""
+        self.write_end, self.resizer, self.extends = 0, 0, False
 
     def add_reader(self, pid: int) -> None:
         """Record a thread that may read the pages."""

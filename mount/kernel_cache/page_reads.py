@@ -11,7 +11,8 @@ here keep a reader from blocking while it holds the page:
 * The kernel requests the pages of failed readahead again, one by one, and that reader *holds* each from its request on.
   Readers that have blocked on a page behind the end request it again, too.  So such a reply is provisional: an
   invalidation and a grace period follow it, during which the last page is not given out.
-* If the reply for a held page would release a writer that extends the size, the request fails.
+* If the reply would release a writer that extends the size beside a held page, or a truncate that clears data, the
+  request fails with EINTR.  That releases them too, and the reader repeats its call.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ import trio
 from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.files.inode import Inode
 from scoutfs.format.checksum import Buffer
+from scoutfs.mount.host.scheduling import is_blocked
 from scoutfs.mount.kernel_cache.file_size import ATTEMPTS, PROBE_INTERVAL
 from scoutfs.mount.kernel_cache.inode_state import without
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
@@ -48,6 +50,7 @@ class _Step(Enum):
     ANSWER_PROVISIONALLY = auto()
     PROBE = auto()
     WAIT = auto()
+    INTERRUPT = auto()
     FAIL = auto()
 
 
@@ -69,7 +72,7 @@ class PageRead:
         self._timeouts = 0
 
     async def answer(self, read: Read) -> Buffer:
-        """Return the data; the reply must follow without a checkpoint.  Raises OSError (EAGAIN) if it is unsafe."""
+        """Return the data; the reply must follow without a checkpoint.  Raises OSError if that is unsafe."""
         file, pending = self._file, (self._start, self._end)
         file.page_reads += (pending,)
         try:
@@ -80,7 +83,7 @@ class PageRead:
     async def _answer(self, read: Read) -> Buffer:
         pages, span = self._cache.pages, (self._ino, self._start, self._end)
         step = _Step.PROBE
-        while step is not _Step.FAIL:
+        while step not in (_Step.INTERRUPT, _Step.FAIL):
             await pages.wait_for_pending_writes(*span)
             async with pages.locked(*span) as held:
                 has_writers = self._found.has_writers
@@ -112,7 +115,8 @@ class PageRead:
                 with pages.staging(*span):
                     await trio.sleep(PROBE_INTERVAL)
         with pages.provisional(*span):
-            raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+            number = errno.EINTR if step is _Step.INTERRUPT else errno.EAGAIN
+            raise OSError(number, os.strerror(number))
 
     def _step(self, inode: Inode, *, is_probed: bool = False) -> _Step:
         """Return what to do next, for an inode that was just read under its lock."""
@@ -124,6 +128,8 @@ class PageRead:
         size = inode.size if is_confirmed else self._settled_size(inode) if is_probed else None
         if is_readahead and inode.size <= self._end - PAGESIZE and (size is not None or sizes.awaits_write(inode)):
             return _Step.FAIL
+        if size is None and is_probed and is_blocked(file.resizer):
+            return _Step.INTERRUPT
         if size is None:
             # anything may be blocked on the pages of readahead, and its failure is harmless
             return _Step.PROBE if self._timeouts < (1 if is_readahead else ATTEMPTS) else _Step.FAIL
@@ -133,7 +139,7 @@ class PageRead:
         if not (size < self._end and (self._is_retry or size <= self._start)):
             return _Step.ANSWER if is_confirmed else _Step.ANSWER_PROVISIONALLY
         releases_writer = size < file.write_end and file.write_start < self._end and self._start < file.write_end
-        return _Step.FAIL if releases_writer else _Step.ANSWER_PROVISIONALLY
+        return _Step.INTERRUPT if releases_writer else _Step.ANSWER_PROVISIONALLY
 
     def _settled_size(self, inode: Inode) -> int | None:
         """Return the kernel's size if it is settled, unless it hides these pages of the file."""

@@ -76,7 +76,9 @@ class ReadWriteFiles(FileLookup):
             return self._probed(await self._cache.sizes.locked(ctx.pid))
         self._holds_inode_lock(ino)
         inode = await self._set_attributes(ino, attr, fields, ctx)
-        if not fields.update_size:
+        if fields.update_size:
+            self._cache.known(ino).contents().resizer = ctx.pid
+        else:
             inode = await self._with_kernels_size(inode)
         entry = attributes_of(inode, 0)
         entry.st_size = self._cache.known(ino).replied(inode)
@@ -284,7 +286,8 @@ class ReadWriteFiles(FileLookup):
             raise Unsupported(f"flags {mode:#x} of fallocate")
         self._holds_inode_lock(ino)
         await self.runner.preallocate(ino, offset, length, changer(ctx), keep_size=bool(mode))
-        self._cache.known(ino).setter = ctx.pid
+        found = self._cache.known(ino)
+        found.setter = found.contents().resizer = ctx.pid
 
     async def finish_deletions(self) -> None:
         """Delete the files that have lost their last link, unless a mount uses them."""

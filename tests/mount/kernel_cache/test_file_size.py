@@ -22,7 +22,7 @@ from scoutfs.files.data.truncate import set_size  # noqa: E402
 from scoutfs.format.payloads import LockMode  # noqa: E402
 from scoutfs.mount.control.tree import FIRST_INO  # noqa: E402
 from scoutfs.mount.fuse.notify import Notifications  # noqa: E402
-from scoutfs.mount.kernel_cache import file_size, pages  # noqa: E402
+from scoutfs.mount.kernel_cache import file_size, page_reads, pages  # noqa: E402
 from scoutfs.mount.readwrite import open_file  # noqa: E402
 from tests.mount.mounted_in_memory import CALLER, Mounted, refused  # noqa: E402
 
@@ -208,6 +208,19 @@ async def test_a_read_is_answered_if_an_own_extension_is_blocked_on_its_page(ker
         await kernel.mounted.operations.files.fallocate(kernel.ino, 0, 10_000, 1000, CALLER)
     kernel.ignored = 1000
     assert (await kernel.read(8192), kernel.size) == (2808, 10_000)
+
+
+async def test_a_read_is_interrupted_if_a_blocked_truncate_would_clear_data_of_another_mount(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
+):
+    for module in (file_size, page_reads):
+        monkeypatch.setattr(module, "is_blocked", lambda pid: pid == 7, raising=False)
+    monkeypatch.setattr(file_size, "wait_for_progress", lambda pids: trio.lowlevel.checkpoint())
+    await kernel.change_elsewhere(10_500)
+    fields, caller = SimpleNamespace(**{**FIELDS, "update_size": True}), SimpleNamespace(pid=7, uid=0, gid=0)
+    await kernel.mounted.operations.setattr(kernel.ino, SimpleNamespace(st_size=11_000), fields, None, caller)
+    kernel.ignored = 1000
+    await refused(errno.EINTR, kernel.read(8192))
 
 
 async def test_a_read_after_a_truncate_waits_until_the_kernel_has_processed_it(kernel: Kernel):
