@@ -58,6 +58,16 @@ def answers(mount: Mount, timeout: float = 30.0) -> bool:
     return int(within(timeout, ask)) > 0
 
 
+def in_mount_namespace(directory: Path, script: str) -> list[str]:
+    """Return a command that runs a shell script in a private mount namespace, without mounts outside `directory`.
+
+    Copies of the mounts of concurrent tests would keep those from ending.
+    """
+    others = f"""$3 ~ /^fuse(blk)?[.]scoutfs$/ && index($2, "{directory}/") != 1 {{print $2}}"""
+    detach = f"awk '{others}' /proc/self/mounts | xargs -r umount -i -n -c -l 2>/dev/null"
+    return ["unshare", "--mount", "--propagation", "private", "sh", "-c", f"{detach}\n{script}"]
+
+
 def at_once(*jobs: Callable[[], object]) -> None:
     """Run jobs in threads; after all have ended, the first failure fails the test."""
     with ThreadPoolExecutor(len(jobs)) as pool:

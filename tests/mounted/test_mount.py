@@ -19,7 +19,7 @@ from scoutfs.host.waiting import within
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.options import MountFlag
-from tests.mounted.cluster import Cluster, Mount, wait_until, waits_for_answer
+from tests.mounted.cluster import Cluster, Mount, in_mount_namespace, wait_until, waits_for_answer
 
 FAST = "quorum_heartbeat_timeout_ms=2000"
 
@@ -322,7 +322,7 @@ def test_umount_waits_for_the_mount_with_mount_propagation(cluster: Cluster):
         for pid in $pids; do ! kill -0 $pid 2> /dev/null; done
         ! grep {copy}/m /proc/self/mountinfo
     """
-    cluster.run("unshare", "--mount", "--propagation", "private", "sh", "-c", script)
+    cluster.run(*in_mount_namespace(cluster.directory, script))
 
 
 def test_a_clean_unmount_records_stop_and_end(cluster: Cluster):

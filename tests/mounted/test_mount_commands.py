@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs.host.mount_table import FUSE_TYPES, mount_table
-from tests.mounted.cluster import BIN, Cluster, cluster_in, wait_until
+from tests.mounted.cluster import BIN, Cluster, cluster_in, in_mount_namespace, wait_until
 
 HELPERS = [f"{command}.{kind}" for command in ("mount", "umount") for kind in ("scoutfs", *FUSE_TYPES)]
 
@@ -34,7 +34,7 @@ def installed(cluster: Cluster) -> list[str]:
         # mounts of the test must be visible outside, where they are removed
         'exec "$@"'
     )
-    return ["unshare", "--mount", "--propagation", "private", "sh", "-c", prepare, "sh"]
+    return [*in_mount_namespace(cluster.directory, prepare), "sh"]
 
 
 def test_through_mount_and_fstab(cluster: Cluster, installed: list[str]):
@@ -115,9 +115,7 @@ def users_cluster() -> Iterator[Cluster]:
     os.mknod(fuse, 0o666 | stat.S_IFCHR, os.stat("/dev/fuse").st_rdev)
     fuse.chmod(0o666)
     script = f"mount --bind {fuse} /dev/fuse && echo ready && exec sleep 600"
-    holder = subprocess.Popen(
-        ["unshare", "--mount", "--propagation", "private", "sh", "-c", script], stdout=subprocess.PIPE, text=True
-    )
+    holder = subprocess.Popen(in_mount_namespace(directory, script), stdout=subprocess.PIPE, text=True)
     try:
         assert holder.stdout.readline() == "ready\n"
         for cluster in cluster_in(directory):

@@ -12,7 +12,7 @@ import pytest
 
 from scoutfs.mount.host import fuseblk, loop_devices
 from scoutfs.mount.session.writable import COMMIT_INTERVAL
-from tests.mounted.cluster import Cluster, Mount, at_once, wait_until
+from tests.mounted.cluster import Cluster, Mount, at_once, in_mount_namespace, wait_until
 
 needs_fuseblk = pytest.mark.skipif(
     not fuseblk.is_supported(), reason="the kernel passes on sync(2) only from Linux 6.18 on, with the patched pyfuse3"
@@ -141,5 +141,5 @@ def test_without_loop_devices_commits_are_frequent(cluster: Cluster):
         timeout {2 * COMMIT_INTERVAL + 2:.0f} sh -c 'until scoutfs cat {volume.device} /file 2>/dev/null; do :; done'
         umount.scoutfs {directory}
     """
-    done = cluster.run("unshare", "--mount", "--propagation", "private", "sh", "-c", script)
+    done = cluster.run(*in_mount_namespace(cluster.directory, script))
     assert done.stdout.split() == ["fuse.scoutfs", "1", "contents"]
