@@ -19,7 +19,7 @@ RIDS_MAX = 255
 
 def spare_slot(config: QuorumConfig) -> int | None:
     """Return the slot whose block has the confirmations: the highest unused one, None if all are used."""
-    return max(set(range(QUORUM_MAX_SLOTS)) - {*config.slots, *config.ipv6_slots}, default=None)
+    return max(set(range(QUORUM_MAX_SLOTS)) - set(config.slots), default=None)
 
 
 def parse_confirmations(block: Buffer) -> tuple[int, ...]:

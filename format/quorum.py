@@ -27,7 +27,7 @@ from scoutfs.format.timespec import Timespec
 
 
 class AddressFamily(IntEnum):
-    """Address family; only slots with an IPV4 address are in use (spec 01 §3.2)."""
+    """Address family; slots with any other number than IPV4 and IPV6 are unused (spec 01 §3.2)."""
 
     NONE = 0
     IPV4 = 1
@@ -35,7 +35,7 @@ class AddressFamily(IntEnum):
 
 
 InetAddr4 = Struct("family" / Int16ul, "port" / Int16ul, "addr" / Int32ul, "garbage" / Bytes(24))
-"""IPv4 form of the 32-byte address union; the last 24 bytes are ignored (spec 01 §3.2)."""
+"""IPv4 form of the 32-byte address union (spec 01 §3.2).  It keeps all bytes, so structures use it for both forms."""
 
 InetAddr6 = Struct(
     "family" / Int16ul,
@@ -45,7 +45,7 @@ InetAddr6 = Struct(
     "scope_id" / Int32ul,
     "pad" / Padding(4),
 )
-"""IPv6 form of the union: reserved; volumes that use it are rejected."""
+"""IPv6 form of the union, with the address in network order; flow and scope are ignored (spec 07 §6)."""
 
 QuorumConfigStruct = FixedStruct("version" / Int64ul, "slots" / Array(QUORUM_MAX_SLOTS, InetAddr4))
 """488 bytes at offset 112 of the super block (spec 01 §3.3)."""
@@ -118,13 +118,16 @@ class Event(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class SlotAddress:
-    """IPv4 address and port of a slot, for its agent (UDP) and its server (TCP)."""
+    """IP address and port of a slot, for its agent (UDP) and its server (TCP).
+
+    address: dotted quad, or IPv6 address in the form of RFC 5952 without brackets; so equal addresses are equal strings
+    """
 
     address: str
     port: int
 
     def __str__(self) -> str:
-        return f"{self.address}:{self.port}"
+        return f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,12 +135,10 @@ class QuorumConfig:
     """Quorum configuration of a volume.
 
     slots: addresses of the used slots by slot number, ascending
-    ipv6_slots: slots with the reserved IPv6 form; members reject such a volume (spec 02 §2.1)
     """
 
     version: int
     slots: Mapping[int, SlotAddress]
-    ipv6_slots: tuple[int, ...] = ()
 
     @property
     def votes_needed(self) -> int:
@@ -146,7 +147,9 @@ class QuorumConfig:
 
 
 def address_from_struct(parsed: Container[Any]) -> SlotAddress | None:
-    """Return the address in a parsed `InetAddr4`, None unless its family is IPv4."""
+    """Return the address in a parsed `InetAddr4`, None unless its family is IPv4 or IPv6."""
+    if parsed.family == AddressFamily.IPV6:
+        return SlotAddress(str(ipaddress.IPv6Address(InetAddr6.parse(InetAddr4.build(parsed)).addr)), parsed.port)
     if parsed.family != AddressFamily.IPV4:
         return None
     return SlotAddress(str(ipaddress.IPv4Address(parsed.addr)), parsed.port)
@@ -157,19 +160,21 @@ def address_to_struct(address: SlotAddress | None) -> dict[str, Any]:
     if address is None:
         return {"family": AddressFamily.NONE, "port": 0, "addr": 0, "garbage": bytes(24)}
     try:
-        number = int(ipaddress.IPv4Address(address.address))
+        ip = ipaddress.ip_address(address.address)
     except ValueError as error:
-        raise FormatError(f"'{address.address}' is not an IPv4 address") from error
+        raise FormatError(f"'{address.address}' is not an IP address") from error
     if not 0 <= address.port <= 65535:
         raise FormatError(f"port {address.port} is not between 0 and 65535")
-    return {"family": AddressFamily.IPV4, "port": address.port, "addr": number, "garbage": bytes(24)}
+    if ip.version == 6:
+        fields = {"family": AddressFamily.IPV6, "port": address.port, "addr": ip.packed, "flow_info": 0, "scope_id": 0}
+        return dict(InetAddr4.parse(InetAddr6.build(fields)))
+    return {"family": AddressFamily.IPV4, "port": address.port, "addr": int(ip), "garbage": bytes(24)}
 
 
 def config_from_struct(parsed: Container[Any]) -> QuorumConfig:
     """Return the configuration in a parsed `QuorumConfigStruct`."""
     slots = {nr: address for nr, slot in enumerate(parsed.slots) if (address := address_from_struct(slot))}
-    ipv6 = tuple(nr for nr, slot in enumerate(parsed.slots) if slot.family == AddressFamily.IPV6)
-    return QuorumConfig(parsed.version, slots, ipv6)
+    return QuorumConfig(parsed.version, slots)
 
 
 def config_to_struct(config: QuorumConfig) -> dict[str, Any]:

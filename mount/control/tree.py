@@ -328,6 +328,7 @@ def _fence(mount: Mount, member: Member, fence: Fence) -> Directory:
             "elapsed_secs": _text_file(lambda: str(fence.age(mount.now()))),
             "fenced": _text_file(lambda: str(int(fence.fenced)), answer("fenced")),
             "error": _text_file(lambda: str(int(fence.error)), answer("error")),
+            "inet_addr": _text_file(lambda: fence.address),
             "ipv4_addr": _text_file(lambda: fence.address),
             "reason": _text_file(lambda: fence.reason),
             "rid": _text_file(lambda: f"{fence.rid:016x}"),

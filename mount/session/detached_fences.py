@@ -61,8 +61,9 @@ def _exchange(member: Member, directory: Path) -> None:
         path = directory / name
         if not path.exists():
             path.mkdir()
+            addresses = {"inet_addr": fence.address, "ipv4_addr": fence.address}
             # the daemon ignores a request until it has the last of these
-            files = {"rid": name, "ipv4_addr": fence.address, "reason": fence.reason, "error": "0", "fenced": "0"}
+            files = {"rid": name, **addresses, "reason": fence.reason, "error": "0", "fenced": "0"}
             for file, text in files.items():
                 (path / file).write_text(text)
         elif (path / "error").read_text().strip() == "1":

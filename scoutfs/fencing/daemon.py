@@ -45,6 +45,12 @@ def is_running(directory: Path | None = None) -> bool:
 def is_needed(own: str, members: Iterable[str]) -> bool:
     """Return True if one of the members is on another host than the member with the address `own`.
 
-    The addresses are IPv4.  False if `own` belongs to another host itself, because that member cannot run here.
+    False if `own` belongs to another host itself, because that member cannot run here.
     """
     return is_local(own) and not all(map(is_local, members))
+
+
+def address_file(request: Path) -> Path:
+    """Return the file with the address in the directory of a fence request; it has one of two names (spec 07 §6.2)."""
+    file = request / "inet_addr"
+    return file if os.path.exists(file) else request / "ipv4_addr"

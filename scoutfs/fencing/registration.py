@@ -125,7 +125,7 @@ class MountRecord:
     """Content of the file of a mount; `slot` is -1 for a mount that is not a quorum member.
 
     places: `Device.place` of the metadata and of the data
-    address: IPv4 address that servers know the mount by, empty if it is unknown
+    address: IP address that servers know the mount by, empty if it is unknown
     file: device and inode number of the file, which a copy of it does not have; empty if they are unknown
     """
 

@@ -148,7 +148,7 @@ class FenceRequests:
     def start(self, rid: int, address: str, reason: FenceReason) -> None:
         """Request the fencing of `rid`; does nothing if such a request exists.
 
-        address: dotted quad from which the mount was last connected
+        address: IP address from which the mount was last connected
         """
         if rid in self._requests:
             return

@@ -10,7 +10,7 @@ _NO_ADDRESS = "0.0.0.0"
 
 
 def mount_addresses(clients: Btree) -> dict[int, str]:
-    """Return the IPv4 addresses in a tree of mounted clients by rid, 0.0.0.0 for none.  Raises the errors of trees."""
+    """Return the IP addresses in a tree of mounted clients by rid, 0.0.0.0 for none.  Raises the errors of trees."""
     return {Key.from_sort_bytes(item.key).first: _address(bytes(item.value)) for item in clients.items()}
 
 

@@ -21,6 +21,7 @@ import trio
 from scoutfs.counters import Counters
 from scoutfs.format.block import FormatError
 from scoutfs.format.quorum import SlotAddress
+from scoutfs.host.addresses import socket_for
 from scoutfs.network.framing import Decoder, Frame, Side
 from scoutfs.network.session import Batch, Request, Response, Session, SessionError
 
@@ -79,7 +80,7 @@ async def connect(
 
     source: address of this host that the server shall see, if the host still has it
     """
-    sock = trio.socket.socket(_socket.AF_INET, _socket.SOCK_STREAM)
+    sock = trio.socket.from_stdlib_socket(socket_for(address.address, _socket.SOCK_STREAM))
     try:
         if source:
             sock.setsockopt(_socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
@@ -89,6 +90,9 @@ async def connect(
             await sock.connect((address.address, address.port))
         if scope.cancelled_caught:
             raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
+        if sock.getsockname()[0].startswith("fe80:"):
+            # while the other addresses are tentative; a fence command would not know the host by this one
+            raise OSError(errno.EADDRNOTAVAIL, "this host has only a link-local address")
         configure(sock, keepalive_ms)
         return Connected(trio.SocketStream(sock), *endpoints(sock))
     except BaseException:

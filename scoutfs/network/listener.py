@@ -16,6 +16,7 @@ import trio
 
 from scoutfs.counters import Counters
 from scoutfs.format.quorum import SlotAddress
+from scoutfs.host.addresses import socket_for
 from scoutfs.host.linux import SHORTAGES
 from scoutfs.log import Log
 from scoutfs.network.connection import Connection, configure, endpoints
@@ -40,7 +41,7 @@ Handle = Callable[[Connection], Awaitable[None]]
 
 def listen(address: SlotAddress) -> trio.socket.SocketType:
     """Bind and listen; clients can connect from now on, and wait to be accepted.  Raises OSError."""
-    sock = _socket.socket(_socket.AF_INET, _socket.SOCK_STREAM)
+    sock = socket_for(address.address, _socket.SOCK_STREAM)
     try:
         sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_REUSEADDR, 1)
         sock.bind((address.address, address.port))

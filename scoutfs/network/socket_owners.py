@@ -20,18 +20,17 @@ from typing import NamedTuple
 import trio
 
 from scoutfs.format.quorum import SlotAddress
+from scoutfs.host.addresses import family_of, socket_for
 from scoutfs.host.linux import SHORTAGES, network_namespace_of
 
-_REQUEST = struct.Struct("=IHHII BBBBI 2s2s4s12x4s12xIII")
-"""nlmsghdr and inet_diag_req_v2 of linux/inet_diag.h, with IPv4 addresses."""
+_REQUEST = struct.Struct("=IHHII BBBBI 2s2s16s16sIII")
+"""nlmsghdr and inet_diag_req_v2 of linux/inet_diag.h; zeros follow an IPv4 address."""
 _ANSWER = struct.Struct("=IHHII BBxx 2s2s16s16s12x 12x II")
 """nlmsghdr and inet_diag_msg."""
 _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _NETLINK_SOCK_DIAG = 20, 1, 4
 _NO_COOKIE, _ALL_STATES, _LISTEN = 0xFFFFFFFF, 0xFFFFFFFF, 10
 _NOBODY = SlotAddress("0.0.0.0", 0)
 _OVERFLOW_UID = 65534
-_MAPPED = "0000000000000000FFFF0000"
-"""Prefix of IPv4 addresses in the tables of IPv6 sockets."""
 
 
 class Owner(NamedTuple):
@@ -122,15 +121,15 @@ def owner_of(address: SlotAddress, peer: SlotAddress) -> Owner | None:
         _NLM_F_REQUEST,
         1,
         0,
-        socket.AF_INET,
+        family_of(address.address),
         socket.IPPROTO_TCP,
         0,
         0,
         _ALL_STATES,
         address.port.to_bytes(2, "big"),
         peer.port.to_bytes(2, "big"),
-        socket.inet_aton(address.address),
-        socket.inet_aton(peer.address),
+        _packed(address.address),
+        _packed(peer.address),
         0,
         _NO_COOKIE,
         _NO_COOKIE,
@@ -173,10 +172,10 @@ def _owner_in_namespace(pid: str, address: SlotAddress, peer: SlotAddress) -> Ow
 
 def _owner_in_table(pid: str, address: SlotAddress, peer: SlotAddress) -> Owner | None:
     """Return the owner of a connected TCP socket in the network namespace of a process."""
-    ends = [f"{_hexadecimal(end.address)}:{end.port:04X}" for end in (address, peer)]
-    for name, row in (("tcp", " {} {} "), ("tcp6", f" {_MAPPED}{{}} {_MAPPED}{{}} ")):
+    for name in ("tcp", "tcp6"):
+        row = f" {_in_table(name, address)} {_in_table(name, peer)} "
         try:
-            _, found, rest = Path(f"/proc/{pid}/net/{name}").read_text().partition(row.format(*ends))
+            _, found, rest = Path(f"/proc/{pid}/net/{name}").read_text().partition(row)
         except OSError as error:
             # a peer that is not found counts as one of another host, and is trusted
             if error.errno in SHORTAGES:
@@ -190,9 +189,9 @@ def _owner_in_table(pid: str, address: SlotAddress, peer: SlotAddress) -> Owner 
 
 def _owners_of_port(address: SlotAddress) -> Iterator[Owner]:
     """Yield the owners of the UDP sockets that can send from a local address."""
-    exact, port = _hexadecimal(address.address), f":{address.port:04X}"
-    addresses = {end + port for end in (exact, "0" * 8, f"{_MAPPED}{exact}", "0" * 32)}
+    wildcards = ("::", "0.0.0.0") if family_of(address.address) == socket.AF_INET else ("::",)
     for name in ("udp", "udp6"):
+        addresses = {_in_table(name, SlotAddress(each, address.port)) for each in (address.address, *wildcards)}
         with contextlib.suppress(FileNotFoundError):
             for line in Path(f"/proc/self/net/{name}").read_text().splitlines()[1:]:
                 fields = line.split()
@@ -204,13 +203,20 @@ def _is_local(address: SlotAddress) -> bool:
     """Return True if an address belongs to this host: packets to it have it as their source, too."""
     if address.address.startswith("127."):
         return True
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+    with socket_for(address.address, socket.SOCK_DGRAM) as probe:
         probe.connect((address.address, address.port))
         return bool(probe.getsockname()[0] == address.address)
 
 
-def _hexadecimal(address: str) -> str:
-    return f"{int.from_bytes(socket.inet_aton(address), 'little'):08X}"
+def _packed(address: str) -> bytes:
+    return socket.inet_pton(family_of(address), address)
+
+
+def _in_table(name: str, end: SlotAddress) -> str:
+    """Return an address as a table in /proc/net shows it: in words of 32 bits, and IPv4 mapped in a table of IPv6."""
+    is_mapped = name.endswith("6") and family_of(end.address) == socket.AF_INET
+    words = struct.iter_unpack("=I", _packed(f"::ffff:{end.address}" if is_mapped else end.address))
+    return "".join(f"{word:08X}" for (word,) in words) + f":{end.port:04X}"
 
 
 def _network_namespaces() -> Iterator[str]:

@@ -20,6 +20,7 @@ from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.message import MESSAGE_SIZE, Message, MessageError, MessageType
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
+from scoutfs.host.addresses import socket_for
 from scoutfs.log import Log
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.actions import (
@@ -95,11 +96,13 @@ def bind_socket(slot: int, address: SlotAddress) -> socket.socket:
 
     The socket is bound to the address of the slot without SO_REUSEADDR, so that a duplicate member is detected.
     """
-    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+    sock = None
     try:
+        sock = socket_for(address.address, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         sock.bind((address.address, address.port))
     except OSError as error:
-        sock.close()
+        if sock is not None:
+            sock.close()
         hint = {
             errno.EADDRINUSE: ": another mount on this host uses the slot, or another program the port",
             errno.EADDRNOTAVAIL: ": no interface of this host has that address, is this the slot of another host?",
@@ -306,7 +309,7 @@ class Agent:
                 if error.errno not in _TRANSIENT:
                     self._perform(self._election.socket_failed(f"error receiving: {error.strerror}", self._now()))
                 continue
-            message = self._checked(datagram, source)
+            message = self._checked(datagram, source[:2])
             if message is None:
                 self._counters.add("quorum_recv_invalid")
             elif not self._rules.check_senders or self._senders.admits(message, self._now()):
@@ -324,8 +327,8 @@ class Agent:
         if source != expected:
             if message.sender not in self._wrong_sources:
                 self._wrong_sources.add(message.sender)
-                text = f"message of slot {message.sender} came from {source[0]}:{source[1]}, not from its address "
-                self._log(logging.WARNING, f"{text}{expected[0]}:{expected[1]}: dropped (further ones are not logged)")
+                text = f"message of slot {message.sender} came from {SlotAddress(*source)}, not from its address "
+                self._log(logging.WARNING, f"{text}{SlotAddress(*expected)}: dropped (further ones are not logged)")
             return None
         return message
 

@@ -1,54 +1,83 @@
-"""Validation of the quorum slots of a volume before a member mounts with one (spec 02 §2.2)."""
+"""Validation of the quorum slots of a volume (spec 02 §2.2, spec 07 §6).  Pure."""
 
 from __future__ import annotations
 
-import errno
 import ipaddress
+from collections.abc import Mapping
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
 
-_ZERO_NET = ipaddress.IPv4Network("0.0.0.0/8")
-_BROADCAST = ipaddress.IPv4Address("255.255.255.255")
+PORT_MAX = 65534
+
+_NOT_UNICAST = "is not a unicast address"
+_UNUSABLE = tuple(
+    (ipaddress.ip_network(network), fault)
+    for network, fault in (
+        ("0.0.0.0/8", _NOT_UNICAST),
+        ("224.0.0.0/4", _NOT_UNICAST),
+        ("255.255.255.255/32", _NOT_UNICAST),
+        ("::/128", _NOT_UNICAST),
+        ("ff00::/8", _NOT_UNICAST),
+        ("fe80::/10", "is link-local: use a global or a unique local address"),
+        ("::1/128", ""),
+        ("::/96", "is an IPv4 address in IPv6 form: use the IPv4 address"),
+        ("::ffff:0:0/96", "is an IPv4 address in IPv6 form: use the IPv4 address"),
+    )
+)
+"""Networks and their faults; the first that has an address counts."""
+
+
+class InvalidSlots(ScoutfsError):
+    """Quorum slots in which members cannot run; the error number is EINVAL."""
+
+
+def check_slots(slots: Mapping[int, SlotAddress], *, port_max: int = PORT_MAX) -> None:
+    """Raise InvalidSlots unless a member can run in each slot, and there is at least one.
+
+    Slots are checked in order: number, usable address, port from 1 to `port_max`, no later slot with the same address
+    and port.  Then all must have one address family.
+    """
+    ordered = sorted(slots.items())
+    for nr, address in ordered:
+        if not 0 <= nr < QUORUM_MAX_SLOTS:
+            raise InvalidSlots(f"quorum slot {nr} is not between 0 and {QUORUM_MAX_SLOTS - 1}")
+        if fault := address_fault(address.address):
+            raise InvalidSlots(f"quorum slot {nr} has the address {address.address}, which {fault}")
+        if not 1 <= address.port <= port_max:
+            raise InvalidSlots(f"quorum slot {nr} at {address} has port {address.port}, allowed are 1 to {port_max}")
+        for other, other_address in ordered:
+            if other > nr and other_address == address:
+                raise InvalidSlots(f"quorum slot nr {nr} and {other} have the same address {address}")
+    first = {ipaddress.ip_address(address.address).version: nr for nr, address in reversed(ordered)}
+    if len(first) > 1:
+        text = " and ".join(f"slot {nr} at {slots[nr]} has IPv{version}" for version, nr in sorted(first.items()))
+        raise InvalidSlots(f"quorum {text}: give all slots addresses of one family")
+    if not slots:
+        raise InvalidSlots("the volume has no usable quorum slots: define some with 'scoutfs change-quorum-config'")
+
+
+def address_fault(address: str) -> str:
+    """Return why no slot can have an address, as the rest of a sentence about it; empty if a slot can."""
+    try:
+        ip = ipaddress.ip_address(address)
+    except ValueError:
+        return "is not an IP address"
+    if fault := next((fault for network, fault in _UNUSABLE if ip in network), ""):
+        return fault
+    plain = str(ipaddress.ip_address(ip.packed))
+    return "" if address == plain else f"must be written {plain}"
 
 
 def verify_slots(config: QuorumConfig, slot: int) -> SlotAddress:
-    """Return the address of `slot` if a member may run in it; raises ScoutfsError (EINVAL) otherwise.
-
-    Slots are checked in order: unicast addresses, ports 1 to 65534, no two slots with the same address and port.  Then
-    `slot` must be one of them.  Volumes with IPv6 slots are refused: this client cannot reach such members, so it would
-    count a different majority than they do.
-    """
-    for nr, address in sorted(config.slots.items()):
-        _verify_address(nr, address)
-        for other, other_address in sorted(config.slots.items()):
-            if other > nr and other_address == address:
-                raise _refused(f"quorum slots {nr} and {other} have the same address {address}")
-    if config.ipv6_slots:
-        numbers = ",".join(str(nr) for nr in config.ipv6_slots)
-        raise _refused(f"quorum slots {numbers} have IPv6 addresses, which are not supported")
-    if not config.slots:
-        raise _refused("the volume has no usable quorum slots: define some with 'scoutfs change-quorum-config'")
+    """Return the address of `slot` if the slots pass `check_slots` and it is one of them; raises InvalidSlots."""
+    check_slots(config.slots)
     if slot not in config.slots:
-        raise _refused(f"quorum_slot_nr={slot} is not a slot of this volume, usable slots: {usable_slots(config)}")
+        raise InvalidSlots(f"quorum_slot_nr={slot} is not a slot of this volume, usable slots: {usable_slots(config)}")
     return config.slots[slot]
 
 
 def usable_slots(config: QuorumConfig) -> str:
     """Return the numbers of the present slots, separated by commas without spaces."""
     return ",".join(str(nr) for nr in sorted(config.slots))
-
-
-def _verify_address(nr: int, address: SlotAddress) -> None:
-    if not 0 <= nr < QUORUM_MAX_SLOTS:
-        raise _refused(f"quorum slot {nr} is not between 0 and {QUORUM_MAX_SLOTS - 1}")
-    ip = ipaddress.IPv4Address(address.address)
-    if ip.is_multicast or ip == _BROADCAST or ip in _ZERO_NET:
-        raise _refused(f"quorum slot {nr} has the address {address.address}, which is not a unicast address")
-    if address.port in (0, 65535):
-        raise _refused(f"quorum slot {nr} at {address} has port {address.port}, allowed are 1 to 65534")
-
-
-def _refused(text: str) -> ScoutfsError:
-    return ScoutfsError(text, errno.EINVAL)

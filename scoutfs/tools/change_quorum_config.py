@@ -23,7 +23,7 @@ from scoutfs.tools.offline import (
     read_meta_super,
     run_offline_command,
 )
-from scoutfs.tools.quorum_slots import add_slot, check_slots, slot_lines, slot_warnings
+from scoutfs.tools.quorum_slots import add_slot, resolve_slots, slot_lines, slot_warnings
 
 _COMMAND = "change-quorum-config"
 
@@ -43,7 +43,8 @@ Replace all quorum slots of a volume with the given ones.  No host may have the 
 volume on one device, META-DEVICE is that device.
 
   -F, --offline                      confirm that no host has the volume mounted; required
-  -Q, --quorum-slot NR,ADDRESS,PORT  a slot, 0 to 14, and the IPv4 address and port of its member
+  -Q, --quorum-slot NR,ADDRESS,PORT  a slot, 0 to 14, and the address and port of its member; ADDRESS
+                                     is IPv4, IPv6, or a host name that is resolved now
   -n, --dry-run                      check everything and print the result, but change nothing
   -h, --help                         print this help
 
@@ -91,7 +92,7 @@ def _parse(arguments: Sequence[str]) -> _Request:
                 request.paths.append(value)
     if not request.offline:
         raise UsageError("must specify --offline")
-    check_slots(request.slots)
+    request.slots = resolve_slots(request.slots)
     if not request.paths:
         raise UsageError("no metadata device argument given")
     return request

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import errno
-import ipaddress
 import re
 import sys
 from collections.abc import Collection, Sequence
@@ -14,7 +13,8 @@ from scoutfs.fencing.registration import Host, live_mounts
 from scoutfs.host.paths import mounts_directory
 from scoutfs.storage import Device, DeviceError, Sharing
 from scoutfs.storage.confirmations import confirm
-from scoutfs.tools.arguments import CommandParser
+from scoutfs.tools.arguments import BadValue, CommandParser
+from scoutfs.tools.host_names import is_name, literal_address, resolve
 from scoutfs.tools.json_output import json_id, json_line, json_name
 from scoutfs.tools.offline import read_meta_super
 from scoutfs.tools.status.volume import VolumeState, read_volume
@@ -25,8 +25,8 @@ Confirm that lost mounts are dead, when fencing does not work.  The volume then 
 Make sure first that their host is off, or cannot write to the devices: a mount that still writes destroys the volume.
 A healthy mount that is confirmed ends within 2 s, and loses its unsynced changes.
 
-MOUNT is the rid of a mount, or the address of a host for all of its mounts.  Without it, the command lists the mounts
-that the volumes record, and changes nothing.  The command works on any host that can write to the metadata device,
+MOUNT is the rid of a mount, or the address or name of a host for all of its mounts.  Without it, the command lists the
+mounts that the volumes record, and changes nothing.  It works on any host that can write to the metadata device,
 also while no server runs.  By default it covers the volumes that are mounted on this host.
 """
 _EPILOG = """\
@@ -48,6 +48,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         raise ScoutfsError("no volume is mounted on this host: name its metadata device with -m", errno.ENOENT)
     found = [(volume, _mounts(volume)) for volume in map(read_volume, paths)]
     alive = {record.rid for record in here}
+    slots = [slot.address for volume, _ in found for slot in volume.quorum.config.slots.values()]
+    try:
+        args.mounts = [resolve(name, slots) if isinstance(name, str) else name for name in args.mounts]
+    except BadValue as error:
+        raise ScoutfsError(str(error), errno.EINVAL) from error
     for name in args.mounts:
         named = {rid for _, mounts in found for rid, address in mounts.items() if name in (rid, address)}
         shown = name if isinstance(name, str) else json_id(name)
@@ -99,14 +104,13 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("-m", "--meta", metavar="DEV", help="metadata device of the volume, or its only device")
     parser.add_argument("--json", action="store_true", help="print one JSON object for each mount")
-    parser.add_argument("mounts", metavar="MOUNT", nargs="*", type=_mount, help="rid of a mount, or IPv4 address")
+    parser.add_argument("mounts", metavar="MOUNT", nargs="*", type=_mount, help="rid of a mount, or a host")
     return parser
 
 
 def _mount(text: str) -> int | str:
     if re.fullmatch("[0-9a-fA-F]{16}", text):
         return int(text, 16)
-    try:
-        return str(ipaddress.IPv4Address(text))
-    except ValueError:
-        raise argparse.ArgumentTypeError(f"'{text}' is neither 16 hexadecimal digits nor an IPv4 address") from None
+    if not is_name(text) and not literal_address(text):
+        raise argparse.ArgumentTypeError(f"'{text}' is neither 16 hexadecimal digits, an IP address nor a host name")
+    return text

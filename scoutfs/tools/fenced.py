@@ -27,14 +27,15 @@ from pathlib import Path
 from typing import NoReturn, TypeVar
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.daemon import announce
+from scoutfs.fencing.daemon import address_file, announce
 from scoutfs.host.background_log import never_blocking
 from scoutfs.host.paths import run_directory, walked_once
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.storage import Device
 from scoutfs.storage.confirmations import confirm
-from scoutfs.tools.arguments import CommandParser
+from scoutfs.tools.arguments import BadValue, CommandParser
+from scoutfs.tools.host_names import resolve
 from scoutfs.tools.offline import read_meta_super
 
 CONFIG_FILE = "/etc/scoutfs/scoutfs-fenced.conf"
@@ -235,12 +236,13 @@ def read_request(directory: Path, server: str) -> Request | None:
     """Return the request in `directory`, None if it is gone, already handled, or invalid."""
     try:
         with walked_once(directory) as opened:
-            texts = {name: _read(opened / name) for name in ("fenced", "error", "rid", "ipv4_addr", "reason")}
+            texts = {name: _read(opened / name) for name in ("fenced", "error", "rid", "reason")}
+            address = _read(address_file(opened))
     except OSError:
         return None
     if texts["fenced"] != "0" or texts["error"] != "0":
         return None
-    request = Request(directory, server, texts["rid"], texts["ipv4_addr"], texts["reason"])
+    request = Request(directory, server, texts["rid"], address, texts["reason"])
     return request if _is_valid(request) else None
 
 
@@ -287,9 +289,14 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _test(config: Config, rid: str, address: str) -> int:
-    if not _is_valid(Request(Path(), "", rid, address, "test")):
-        _log_error(f"'{rid}' must be 16 hexadecimal digits, '{address}' an IPv4 address")
+def _test(config: Config, rid: str, host: str) -> int:
+    if not _RID.fullmatch(rid):
+        _log_error(f"'{rid}' must be 16 hexadecimal digits")
+        return 1
+    try:
+        address = resolve(host)
+    except BadValue as error:
+        _log_error(str(error))
         return 1
     status = run_command(config, rid, address)
     _log(f"{'PASS' if status == 0 else 'FAIL'}: {config.command} {_ending(status)}")
@@ -357,8 +364,9 @@ def _confirm(request: Path) -> None:
 
 def _is_valid(request: Request) -> bool:
     with contextlib.suppress(ValueError):
-        ipaddress.IPv4Address(request.address)
-        return _RID.fullmatch(request.rid) is not None
+        ipaddress.ip_address(request.address)
+        # the scope of an IPv6 address can be any text
+        return "%" not in request.address and _RID.fullmatch(request.rid) is not None
     return False
 
 

@@ -34,7 +34,7 @@ def choose_method(
     if wanted == DAEMON:
         return DAEMON, ""
     addresses = [slot.address for slot in slots.values()]
-    is_local = any(ipaddress.IPv4Address(address).is_loopback for address in addresses)
+    is_local = any(ipaddress.ip_address(address).is_loopback for address in addresses)
     if wanted == AUTO and (is_local or not all(device.is_block_device or device.visitor for device in devices)):
         return DAEMON, ""
     if len(set(addresses)) < len(addresses):

@@ -27,7 +27,7 @@ from scoutfs.tools.contents import refuse_contents, running_mounts, wipe_signatu
 from scoutfs.tools.fencing_method import AUTO, DAEMON, RESERVATIONS, choose_method
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
 from scoutfs.tools.offline import parse_format_version
-from scoutfs.tools.quorum_slots import add_slot, check_slots, slot_lines, slot_warnings
+from scoutfs.tools.quorum_slots import add_slot, resolve_slots, slot_lines, slot_warnings
 from scoutfs.tools.sizes import size_text
 
 SIZE_MIN = 64 << 30
@@ -75,8 +75,8 @@ _HELP = """\
 
 Create a ScoutFS volume on one or two devices.  A device can be a block device or a regular file.
 
-  -Q, --quorum-slot NR,ADDRESS,PORT  a quorum slot, 0 to 14, and the IPv4 address and port of its
-                                     member; at least one, three or five survive the loss of members
+  -Q, --quorum-slot NR,ADDRESS,PORT  a quorum slot, 0 to 14, and the address and port of its member;
+                                     at least one, three or five survive the loss of members
   -f, --force                        overwrite existing contents; a device that is in use on this host
                                      is still refused
   -A, --allow-small-size             allow devices smaller than 64 GiB, with a warning
@@ -94,6 +94,7 @@ Create a ScoutFS volume on one or two devices.  A device can be a block device o
   -h, --help                         print this help
       --version                      print the version, like -V without other arguments
 
+ADDRESS is an IPv4 or IPv6 address, or a host name that is resolved now.  All slots have one family.
 SIZE is in bytes, or has a suffix K, M, G, T or P (powers of 1024).
 
 On one device, the metadata is at the start and the data follows.  The size of the metadata is 64 GiB or
@@ -101,6 +102,7 @@ an eighth of the device, whichever is greater, but at most half of the device, r
 
 examples:
   {program} -Q 0,10.0.0.1,6000 -Q 1,10.0.0.2,6000 -Q 2,10.0.0.3,6000 /dev/meta /dev/data
+  {program} -Q 0,fd00::1,6000 -Q 1,host-b,6000 -Q 2,host-c,6000 /dev/meta /dev/data
   truncate -s 160G image; {program} -Q 0,127.0.0.1,6000 --root-owner $(id -u):$(id -g) image"""
 
 
@@ -160,7 +162,7 @@ def _parse(arguments: Sequence[str], program: str) -> _Request:
         _take(request, option.name if option else "", value, program)
         if request.information:
             return request
-    check_slots(request.slots)
+    request.slots = resolve_slots(request.slots)
     if not request.paths:
         raise UsageError("no metadata device argument given")
     if request.metadata_size and len(request.paths) == 2:

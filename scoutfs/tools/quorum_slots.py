@@ -2,38 +2,63 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
 import socket
 from collections.abc import Mapping
 
 from scoutfs.format.block import QUORUM_MAX_SLOTS
 from scoutfs.format.quorum import SlotAddress
+from scoutfs.host.addresses import family_of
+from scoutfs.quorum.slots import PORT_MAX, InvalidSlots, address_fault, check_slots
 from scoutfs.tools.arguments import BadValue, UsageError
+from scoutfs.tools.host_names import addresses_of, choose, is_name, literal_address, resolve, split_port
 
-PORT_MAX = 65535
+_PORT_LIMIT = 65535
 
 _NUMBER = re.compile(r"[+-]?[0-9]{1,20}")
-_ZERO_NET = ipaddress.IPv4Network("0.0.0.0/8")
+
+
+def parse_address(text: str, slots: Mapping[int, SlotAddress]) -> SlotAddress:
+    """Return the address of HOST[:PORT] or [IPV6]:PORT for a further slot; raises BadValue.
+
+    A host name is resolved, and the result printed to standard error.  The caller checks the new set of slots with
+    `scoutfs.quorum.slots.check_slots`.
+
+    slots: the other slots; a name prefers their family, and their common port is the default
+    """
+    host, port = split_port(text)
+    ports = {slot.port for slot in slots.values()}
+    if port is None and len(ports) != 1:
+        example = SlotAddress(literal_address(host) or host, min(ports, default=6000))
+        raise BadValue(f"'{text}' has no port, and the slots have no common one: give it as in {example}")
+    number = ports.pop() if port is None else _number(port, "port", f"in '{text}'", 1, PORT_MAX)
+    address = resolve(host, [slot.address for slot in slots.values()])
+    if fault := address_fault(address):
+        raise BadValue(f"members refuse the address '{host}': it {fault}")
+    return SlotAddress(address, number)
 
 
 def parse_slot(text: str) -> tuple[int, SlotAddress]:
-    """Return the slot number and address of NR,ADDR,PORT; raises BadValue.
+    """Return the slot number and address of NR,ADDR,PORT; raises BadValue.  A host name is left to `resolve_slots`.
 
     Port 65535 is accepted because existing volumes may use it, although mounts refuse it; see `slot_warnings`.
     """
     words = text.split(",")
     if len(words) != 3 or not all(words):
         raise BadValue(f"quorum slot '{text}' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,6000")
-    where = f"in quorum slot '{text}'"
+    where, host = f"in quorum slot '{text}'", words[1]
+    kind = "" if is_name(host) else "ipv6 " if host.count(":") > 1 else "ipv4 "
     nr = _number(words[0], "nr", where, 0, QUORUM_MAX_SLOTS - 1)
-    port = _number(words[2], "ipv4 port", where, 1, PORT_MAX)
-    address = _ipv4(words[1])
-    if address is None:
-        raise BadValue(f"invalid ipv4 address '{words[1]}' {where}{_hint(words[1])}")
-    if address.is_multicast or address in _ZERO_NET:
-        raise BadValue(f"invalid ipv4 address '{words[1]}' {where}, members refuse it: it is not a unicast address")
-    return nr, SlotAddress(str(address), port)
+    port = _number(words[2], f"{kind}port", where, 1, _PORT_LIMIT)
+    if is_name(host):
+        return nr, SlotAddress(host, port)
+    address = literal_address(host) or _ipv4(host)
+    invalid = f"invalid {kind}address '{host}' {where}"
+    if address is None or address in ("0.0.0.0", "255.255.255.255"):
+        raise BadValue(invalid if split_port(host)[1] is None else f"{invalid}: the port follows after a comma")
+    if fault := address_fault(address):
+        raise BadValue(f"{invalid}, members refuse it: it {fault}")
+    return nr, SlotAddress(address, port)
 
 
 def add_slot(slots: dict[int, SlotAddress], text: str) -> None:
@@ -44,24 +69,31 @@ def add_slot(slots: dict[int, SlotAddress], text: str) -> None:
     slots[nr] = address
 
 
-def check_slots(slots: Mapping[int, SlotAddress]) -> None:
-    """Raise UsageError if there are no slots, or two of the same address and port."""
-    if not slots:
+def resolve_slots(typed: Mapping[int, SlotAddress]) -> dict[int, SlotAddress]:
+    """Return the slots of `add_slot` with addresses in place of host names; raises UsageError unless they are valid.
+
+    The address of each name is printed to standard error.  Hosts that have one family decide that of the others.
+    """
+    if not typed:
         text = "hint: -Q 0,127.0.0.1,6000 is enough for a volume that only this host uses"
         raise UsageError(f"must specify at least one quorum slot with --quorum-slot|-Q\n{text}")
-    seen: dict[SlotAddress, int] = {}
-    for nr, address in sorted(slots.items()):
-        if address in seen:
-            raise UsageError(f"quorum slot nr {seen[address]} and {nr} have the same address {address}")
-        seen[address] = nr
+    found = {host: addresses_of(host) for host in dict.fromkeys(slot.address for slot in typed.values())}
+    decided = [addresses[0] for addresses in found.values() if len(set(map(family_of, addresses))) == 1]
+    chosen = {host: choose(host, addresses, decided) for host, addresses in found.items()}
+    slots = {nr: SlotAddress(chosen[slot.address], slot.port) for nr, slot in typed.items()}
+    try:
+        check_slots(slots, port_max=_PORT_LIMIT)
+    except InvalidSlots as error:
+        raise UsageError(str(error)) from error
+    return slots
 
 
 def slot_warnings(slots: Mapping[int, SlotAddress]) -> list[str]:
     """Return a warning for each slot that mounts refuse."""
     return [
-        f"warning: quorum slot {nr} at {address}: members refuse port {PORT_MAX} when they mount"
+        f"warning: quorum slot {nr} at {address}: members refuse port {address.port} when they mount"
         for nr, address in sorted(slots.items())
-        if address.port == PORT_MAX
+        if address.port > PORT_MAX
     ]
 
 
@@ -80,21 +112,9 @@ def _number(word: str, what: str, where: str, least: int, greatest: int) -> int:
     return int(word)
 
 
-def _hint(word: str) -> str:
-    """Return the end of the message about an invalid address, which says what is wrong with it."""
-    if ":" in word:
-        return ": members use IPv4 only, and the port follows after a comma"
-    if word.strip("0123456789."):
-        return ": names are not looked up"
-    return ""
-
-
-def _ipv4(text: str) -> ipaddress.IPv4Address | None:
-    """Parse an address in any form of inet_aton(3), such as 127.1; return None if it is invalid, 0 or all ones."""
-    if any(character.isspace() for character in text):
-        return None
+def _ipv4(text: str) -> str | None:
+    """Return the dotted quad of an address in any form of inet_aton(3), such as 127.1; None if it is invalid."""
     try:
-        address = ipaddress.IPv4Address(socket.inet_aton(text))
-    except OSError:
+        return None if any(map(str.isspace, text)) else socket.inet_ntoa(socket.inet_aton(text))
+    except (OSError, ValueError):
         return None
-    return None if int(address) in (0, 2**32 - 1) else address

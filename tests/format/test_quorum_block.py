@@ -154,19 +154,28 @@ def test_garbage_behind_an_address_means_nothing_and_is_kept() -> None:
     assert InetAddr4.build(parsed) == stored
 
 
+def test_an_ipv6_address_is_in_network_order_and_flow_and_scope_are_ignored() -> None:
+    address, stored = SlotAddress("2001:db8::1", 5000), bytes.fromhex("0200 8813 20010db8 00000000 00000000 00000001")
+    assert InetAddr4.build(address_to_struct(address)) == stored + bytes(12)
+    assert address_from_struct(InetAddr4.parse(stored + bytes(range(1, 13)))) == address
+    assert str(address) == "[2001:db8::1]:5000"
+
+
 def test_bad_addresses_are_not_built() -> None:
-    for address in (SlotAddress("::1", 1), SlotAddress("localhost", 1), SlotAddress("127.0.0.1", 65536)):
+    for address in (SlotAddress("[::1]", 1), SlotAddress("localhost", 1), SlotAddress("127.0.0.1", 65536)):
         with pytest.raises(FormatError):
             address_to_struct(address)
 
 
-def test_only_slots_with_the_ipv4_family_are_present() -> None:
+def test_only_slots_with_a_known_family_are_present() -> None:
     v6 = InetAddr6.build({"family": 2, "port": 7, "addr": bytes(range(16)), "flow_info": 0, "scope_id": 0})
     v4 = InetAddr4.build(address_to_struct(SlotAddress("10.0.0.1", 4000)))
     unknown = (3).to_bytes(2, "little") + v4[2:]
     stored = (9).to_bytes(8, "little") + v6 + v4 + unknown + bytes(32 * 12)
     config = config_from_struct(QuorumConfigStruct.parse(stored))
-    assert config == QuorumConfig(9, {1: SlotAddress("10.0.0.1", 4000)}, (0,))
+    assert config == QuorumConfig(
+        9, {0: SlotAddress("1:203:405:607:809:a0b:c0d:e0f", 7), 1: SlotAddress("10.0.0.1", 4000)}
+    )
     assert AddressFamily.IPV6 == 2
 
 

@@ -29,16 +29,18 @@ class Hosts:
     options: mount options of all mounts
     """
 
-    def __init__(self, directory: Path, members: int, clients: int, options: Sequence[str]) -> None:
+    def __init__(
+        self, directory: Path, members: int, clients: int, options: Sequence[str], *, ipv6: bool = False
+    ) -> None:
         self.directory = directory
         self.options = options
         self.images = [directory / "meta.img", directory / "data.img"]
-        network = IsolatedNetwork(f"scoutfs-{secrets.token_hex(4)}", members + clients)
+        network = IsolatedNetwork(f"scoutfs-{secrets.token_hex(4)}", members + clients, ipv6=ipv6)
         self.separate = SeparateHosts(directory / "hosts", network)
         self.clusters = [_commands_of(host) for host in self.separate.hosts]
         self.volumes: list[Volume] = []
         self.mounts: dict[int, Mount] = {}
-        self._slots = separate_slots(members)
+        self._slots = separate_slots(network, members)
 
     def create(self, *, fence_daemons: bool) -> None:
         """Make the volume, and boot the hosts."""
@@ -116,10 +118,16 @@ class Hosts:
 
 @contextlib.contextmanager
 def hosts_in(
-    directory: Path, members: int = 3, clients: int = 0, *, options: Sequence[str] = FAST, fence_daemons: bool = True
+    directory: Path,
+    members: int = 3,
+    clients: int = 0,
+    *,
+    options: Sequence[str] = FAST,
+    fence_daemons: bool = True,
+    ipv6: bool = False,
 ) -> Iterator[Hosts]:
     """Yield booted hosts without mounts."""
-    with contextlib.closing(Hosts(directory, members, clients, options)) as hosts:
+    with contextlib.closing(Hosts(directory, members, clients, options, ipv6=ipv6)) as hosts:
         hosts.create(fence_daemons=fence_daemons)
         yield hosts
 

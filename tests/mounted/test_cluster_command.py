@@ -94,7 +94,8 @@ def its_leader_is_cut_off(cluster: Cluster, directory: Path) -> None:
 
 
 def its_hosts_have_faults(cluster: Cluster, directory: Path) -> None:
-    made = json.loads(command(cluster, "up", "--json", "--clients", "1", "1", directory))
+    made = json.loads(command(cluster, "up", "--json", "--ipv6", "--clients", "1", "1", directory))
+    assert made["members"][0]["address"] == "fd77:7::1"
     assert (made["separate_hosts"], [member["slot"] for member in made["members"]]) == (True, [0, None])
     command(cluster, "freeze", directory, "1")
     command(cluster, "drop-large", directory, "1")

@@ -71,6 +71,7 @@ def a_fenced_leader_ends_when_it_goes_on(cluster: Cluster) -> None:
     request = successor.control("fence") / rid
     assert {path.name: path.read_text() for path in request.iterdir() if path.name != "elapsed_secs"} == {
         "rid": rid,
+        "inet_addr": volume.slots[slot].split(",")[0],
         "ipv4_addr": volume.slots[slot].split(",")[0],
         "reason": "quorum_block_leader",
         "fenced": "0",

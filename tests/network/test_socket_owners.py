@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs.format.quorum import SlotAddress
+from scoutfs.host.addresses import family_of
 from scoutfs.network import socket_owners
 from scoutfs.network.socket_owners import Owner, PeerCheck, owner_of
 
@@ -24,10 +25,11 @@ def address_of(name: tuple[str, int]) -> SlotAddress:
     return SlotAddress(*name[:2])
 
 
-@pytest.fixture
-def connected() -> Iterator[tuple[socket.socket, socket.socket]]:
+@pytest.fixture(params=["127.0.0.9", "::1"])
+def connected(request: pytest.FixtureRequest) -> Iterator[tuple[socket.socket, socket.socket]]:
     """A listening socket, and one that is connected to it."""
-    with socket.create_server(("127.0.0.9", 0)) as server, socket.create_connection(server.getsockname()) as client:
+    server = socket.create_server((request.param, 0), family=family_of(request.param))
+    with server, socket.create_connection(server.getsockname()[:2]) as client:
         yield server, client
 
 
@@ -39,8 +41,9 @@ def test_the_owner_of_each_end(connected):
     assert owner_of(peer, own).inode == 0
     assert owner_of(peer, NO_PEER) == Owner(os.getuid(), os.fstat(server.fileno()).st_ino)
     # a listening socket at the same port is not the socket of a peer on another host
-    assert owner_of(SlotAddress("192.0.2.1", peer.port), own) is None
-    assert owner_of(peer, SlotAddress("192.0.2.1", 5)) is None
+    remote = "2001:db8::1" if client.family == socket.AF_INET6 else "192.0.2.1"
+    assert owner_of(SlotAddress(remote, peer.port), own) is None
+    assert owner_of(peer, SlotAddress(remote, 5)) is None
 
 
 async def test_only_users_who_can_write_the_device_may_connect(
@@ -63,11 +66,14 @@ async def test_only_users_who_can_write_the_device_may_connect(
     assert "closed" in await peers.refusal_of_client(own, peer)
 
 
-def test_the_port_of_a_member_that_was_killed():
+@pytest.mark.parametrize(
+    ("bound", "own"), [("127.0.0.9", "127.0.0.9"), ("::ffff:127.0.0.9", "127.0.0.9"), ("::1", "::1"), ("::", "::1")]
+)
+def test_the_port_of_a_member_that_was_killed(bound: str, own: str):
     peers = PeerCheck("/dev/null")
-    with closing(socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as sock:
-        sock.bind(("127.0.0.9", 0))
-        address = address_of(sock.getsockname())
+    with closing(socket.socket(family_of(bound), socket.SOCK_DGRAM)) as sock:
+        sock.bind((bound, 0))
+        address = SlotAddress(own, sock.getsockname()[1])
         assert peers.refusal_of_member(address) == ""
     assert "no process" in peers.refusal_of_member(address)
     assert peers.refusal_of_member(SlotAddress("192.0.2.1", address.port)) == ""

@@ -8,20 +8,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
-from scoutfs.quorum.slots import verify_slots
+from scoutfs.quorum.slots import InvalidSlots, verify_slots
 
 GOOD = {0: SlotAddress("127.0.0.1", 45000), 1: SlotAddress("127.0.0.1", 45001), 2: SlotAddress("10.1.2.3", 45000)}
 
 
-def config(slots: dict[int, SlotAddress], ipv6: tuple[int, ...] = ()) -> QuorumConfig:
-    return QuorumConfig(1, slots, ipv6)
+def config(slots: dict[int, SlotAddress]) -> QuorumConfig:
+    return QuorumConfig(1, slots)
 
 
-def refusal(slots: dict[int, SlotAddress], slot: int = 0, ipv6: tuple[int, ...] = ()) -> str:
-    with pytest.raises(ScoutfsError) as caught:
-        verify_slots(config(slots, ipv6), slot)
+def refusal(slots: dict[int, SlotAddress], slot: int = 0) -> str:
+    with pytest.raises(InvalidSlots) as caught:
+        verify_slots(config(slots), slot)
     assert caught.value.errno == errno.EINVAL
     assert "\n" not in str(caught.value)
     return str(caught.value)
@@ -75,10 +74,28 @@ def test_a_slot_that_is_absent_is_refused_with_the_list_of_those_that_are_not() 
     assert text.endswith(" 0,1,2,12")
 
 
-def test_ipv6_slots_are_refused_with_their_numbers() -> None:
-    text = refusal(GOOD, 0, (4, 9))
-    assert "IPv6" in text
-    assert "4,9" in text
+@pytest.mark.parametrize("address", ["::1", "fd00::1", "2001:db8::a", "fec0::1"])
+def test_ipv6_slots_are_accepted_but_not_beside_ipv4(address: str) -> None:
+    slots = {4: SlotAddress(address, 1), 9: SlotAddress(address, 2)}
+    assert verify_slots(config(slots), 9) == slots[9]
+    assert f"slot 0 at 127.0.0.1:45000 has IPv4 and slot 4 at [{address}]:1 has IPv6" in refusal(GOOD | slots)
+
+
+@pytest.mark.parametrize(
+    ("address", "fault"),
+    [
+        ("::", "not a unicast"),
+        ("ff02::1", "not a unicast"),
+        ("fe80::1", "link-local"),
+        ("::ffff:10.0.0.1", "use the IPv4 address"),
+        ("::a00:1", "use the IPv4 address"),
+        ("FD00:0::1", "must be written fd00::1"),
+        ("fd00::1%eth0", "must be written fd00::1"),
+        ("host", "not an IP address"),
+    ],
+)
+def test_unusable_ipv6_addresses(address: str, fault: str) -> None:
+    assert fault in refusal({0: SlotAddress(address, 1)})
 
 
 def test_an_error_of_another_slot_is_reported_before_a_missing_own_slot() -> None:
@@ -92,7 +109,7 @@ def test_the_first_wrong_slot_is_named_address_before_port_before_duplicate() ->
         4: SlotAddress("127.0.0.1", 45000),
         5: SlotAddress("224.0.0.1", 0),
     }
-    assert "slots 2 and 4" in refusal(bad)
+    assert "nr 2 and 4" in refusal(bad)
     del bad[4]
     assert "port 0" in refusal(bad)
     del bad[3]

@@ -392,11 +392,20 @@ def test_a_device_that_is_too_small(capsys):
 # Command line
 
 
-def test_wrong_values_end_the_command(capsys):
+def test_wrong_values_end_the_command(capsys, names):
     assert main({}, "-F", "-Q", "0,1.2.3.4,5", "-Q", "1,x,5", "m") == 64
     out, err = capsys.readouterr()
-    text = "invalid ipv4 address 'x' in quorum slot '1,x,5': names are not looked up"
+    text = "cannot resolve the host name 'x': Name or service not known: correct it, or give the address"
     assert (out, err.splitlines()[0]) == ("", f"change-quorum-config: {text}")
+
+
+def test_a_change_of_the_family(capsys, names):
+    names["b"] = ["10.0.0.2", "fd00::2"]
+    assert main({"m": load("v2-1slot", "meta")}, "-F", "-Q", "0,fd00::1,5", "-Q", "1,b,5", "m") == 0
+    out, err = capsys.readouterr()
+    assert (out.split()[-4:], err) == (["0:", "[fd00::1]:5", "1:", "[fd00::2]:5"], "b resolves to fd00::2\n")
+    assert main({}, "-F", "-Q", "0,fd00::1,5", "-Q", "1,10.0.0.2,5", "m") == 64
+    assert "one family" in capsys.readouterr().err
 
 
 def test_two_slots_of_one_address(capsys):

@@ -63,6 +63,18 @@ def test_live_and_unknown_mounts_are_refused(
     assert start_of(meta) == before
 
 
+def test_a_name_stands_for_its_address_of_the_family_of_the_slots(
+    meta: Path, capsys: pytest.CaptureFixture[str], names: dict[str, list[str]]
+) -> None:
+    names |= {"localhost": ["::1", "127.0.0.1"]}
+    before = start_of(meta)
+    assert (cli.main(["confirm-dead", "-m", str(meta), "localhost", "unknown"]), start_of(meta)) == (1, before)
+    assert "cannot resolve the host name 'unknown'" in capsys.readouterr().err
+    assert cli.main(["confirm-dead", "-m", str(meta), "localhost"]) == 0
+    out, err = capsys.readouterr()
+    assert ("at 127.0.0.1 is confirmed dead" in out, err) == (True, "localhost resolves to 127.0.0.1\n")
+
+
 def test_a_host_without_a_key_registers_unless_it_has_a_mount(meta: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     target, command = Target(), ["confirm-dead", "-m", str(meta), f"{LEADER:016x}"]
     target.disks[meta.stat().st_ino] = Disk({"leader": LEADER}, Reserved.FOR_REGISTRANTS)

@@ -305,6 +305,7 @@ def test_check_prints_the_configuration_like_the_original(
 
 @pytest.mark.parametrize(("body", "word", "status"), [("exit 0", "PASS", 0), ("exit 3", "FAIL", 1)])
 def test_the_fence_command_can_be_tested(
+    names: dict[str, list[str]],
     host: Host,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -319,7 +320,16 @@ def test_the_fence_command_can_be_tested(
     assert host.calls() == [f"{RID} 10.0.0.7 "]
     assert main(["--test", "5", "10.0.0.7"]) == 1
     assert main(["--test", RID, "ten"]) == 1
-    assert len(host.calls()) == 1
+    names["six"] = ["fd00::6"]
+    assert main(["--test", RID, "six"]) == main(["--test", RID, "FD00:0::6"]) == status
+    assert host.calls()[1:] == [f"{RID} fd00::6 "] * 2
+
+
+def test_the_address_is_in_either_file(host: Host) -> None:
+    (host.request(inet_addr="fd00::6") / "ipv4_addr").unlink()
+    host.request("f.e55dd1.r.000001", inet_addr="fd00::6%$(reboot)")
+    host.once()
+    assert host.calls() == [f"{RID} fd00::6 "]
 
 
 def test_help_names_the_configuration(capsys: pytest.CaptureFixture[str]) -> None:

@@ -123,7 +123,7 @@ DIFFERENT = {
 """Differences to the original with their reasons, by number of the transcript."""
 
 WRONG_VALUES = {
-    22: "invalid ipv4 address 'foo' in quorum slot '0,foo,5': names are not looked up",
+    22: "cannot resolve the host name 'foo': Name or service not known: correct it, or give the address",
     23: "invalid ipv4 port '5x' in quorum slot '0,1.2.3.4,5x', must be between 1 and 65535",
     24: "quorum slot '0,1.2.3.4,5,6' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,6000",
     25: "quorum slot '' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,6000",
@@ -139,7 +139,7 @@ LINE_ENDS_MISSING = (11, 12, 32)
 
 
 @pytest.mark.parametrize(("number", "entry"), transcripts("mkfs"))
-def test_transcripts(number, entry, capsys):
+def test_transcripts(number, entry, capsys, names):
     _setup_files(entry["setup"])
     expected = {**entry, **DIFFERENT.get(number, ("", {}))[1]}
     if number in LINE_ENDS_MISSING:
@@ -512,3 +512,15 @@ def test_errno_of_a_missing_device(capsys):
         "hint: 'truncate -s 160G nonexist' makes an image file, which needs no space at first\n"
         "scoutfs: mkfs failed: No such file or directory (2)\n"
     )
+
+
+def test_ipv6_slots_and_host_names(capsys, names):
+    names["b"] = ["10.0.0.2", "fd00::2"]
+    sparse("m", 8 << 30)
+    sparse("d", 8 << 30)
+    out, err = mkfs_runs(capsys, "-A", "--json", "-Q", "0,b,5", "-Q", "1,fd00::1,6", "m", "d")
+    assert [slot["address"] for slot in json.loads(out)["slots"]] == ["fd00::2", "fd00::1"]
+    assert err.startswith("b resolves to fd00::2\n")
+    with open("m", "rb") as file:
+        file.seek(65536 + 120)
+        assert file.read(32) == bytes.fromhex("0200 0500 fd00") + bytes(13) + b"\2" + bytes(12)

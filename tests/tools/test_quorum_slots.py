@@ -13,10 +13,10 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.tools.arguments import BadValue, UsageError
-from scoutfs.tools.quorum_slots import add_slot, check_slots, parse_slot, slot_lines, slot_warnings
+from scoutfs.tools.host_names import is_name
+from scoutfs.tools.quorum_slots import add_slot, parse_address, parse_slot, resolve_slots, slot_lines, slot_warnings
 
 FORM = "quorum slot '{}' is not in the form NR,ADDRESS,PORT, such as 0,192.168.1.1,6000"
-IPV4_ONLY = ": members use IPv4 only, and the port follows after a comma"
 
 
 @pytest.mark.parametrize(
@@ -28,6 +28,8 @@ IPV4_ONLY = ": members use IPv4 only, and the port follows after a comma"
         ("1,1.2,5", 1, "1.0.0.2", 5),
         ("1,0x7f000001,5", 1, "127.0.0.1", 5),
         ("1,0300.0250.1.1,5", 1, "192.168.1.1", 5),
+        ("0,::1,5000", 0, "::1", 5000),
+        ("0,[FD00:0::0A],5", 0, "fd00::a", 5),
         ("+1,1.2.3.4,+5", 1, "1.2.3.4", 5),
     ],
 )
@@ -44,15 +46,10 @@ def test_slots(text, nr, address, port):
         ("0,1.2.3.4,65536", "invalid ipv4 port '65536' in quorum slot '0,1.2.3.4,65536', must be between 1 and 65535"),
         ("0,0.0.0.0,5", "invalid ipv4 address '0.0.0.0' in quorum slot '0,0.0.0.0,5'"),
         ("0,255.255.255.255,5", "invalid ipv4 address '255.255.255.255' in quorum slot '0,255.255.255.255,5'"),
-        ("0,foo,5", "invalid ipv4 address 'foo' in quorum slot '0,foo,5': names are not looked up"),
-        (
-            "0,::1,5",
-            f"invalid ipv4 address '::1' in quorum slot '0,::1,5'{IPV4_ONLY}",
-        ),
-        (
-            "0,1.2.3.4:5,5",
-            f"invalid ipv4 address '1.2.3.4:5' in quorum slot '0,1.2.3.4:5,5'{IPV4_ONLY}",
-        ),
+        ("0,::1::,5", "invalid ipv6 address '::1::' in quorum slot '{}'"),
+        ("0,::,5", "invalid ipv6 address '::' in quorum slot '{}', members refuse it: it is not a unicast address"),
+        ("0,[::1]:5,5", "invalid ipv6 address '[::1]:5' in quorum slot '{}': the port follows after a comma"),
+        ("0,1.2.3.4:5,5", "invalid ipv4 address '1.2.3.4:5' in quorum slot '{}': the port follows after a comma"),
         ("0,1.2.3,4,5", FORM),
         ("0,1.2.3.400,5", "invalid ipv4 address '1.2.3.400' in quorum slot '0,1.2.3.400,5'"),
         ("0,1.2.3.4,5x", "invalid ipv4 port '5x' in quorum slot '0,1.2.3.4,5x', must be between 1 and 65535"),
@@ -80,7 +77,7 @@ def test_addresses_that_members_refuse(address):
         parse_slot(f"0,{address},5")
 
 
-@given(st.integers(0, 14), st.integers(1, 2**32 - 2).map(ipaddress.IPv4Address), st.integers(1, 65535))
+@given(st.integers(0, 14), st.ip_addresses(), st.integers(1, 65535))
 def test_members_accept_every_slot_without_a_warning(nr, address, port):
     try:
         slots = dict([parse_slot(f"{nr},{address},{port}")])
@@ -103,7 +100,7 @@ def test_arbitrary_text_is_parsed_or_refused(text):
     except BadValue:
         return
     assert 0 <= nr <= 14
-    assert ipaddress.IPv4Address(address.address)
+    assert is_name(address.address) or ipaddress.ip_address(address.address)
 
 
 def test_duplicate_slot_numbers_are_refused():
@@ -119,14 +116,14 @@ def test_duplicate_addresses_are_refused():
     for text in ("9,1.2.3.4,6", "3,1.2.3.4,5", "0,1.2.3.4,5"):
         add_slot(slots, text)
     with pytest.raises(UsageError, match=r"^quorum slot nr 0 and 3 have the same address 1\.2\.3\.4:5$"):
-        check_slots(slots)
+        resolve_slots(slots)
     del slots[0]
-    check_slots(slots)
+    resolve_slots(slots)
 
 
 def test_an_empty_configuration_is_refused():
     with pytest.raises(UsageError, match=r"^must specify at least one quorum slot with --quorum-slot\|-Q\nhint: "):
-        check_slots({})
+        resolve_slots({})
 
 
 def test_lines():
@@ -139,3 +136,69 @@ def test_warnings():
     assert slot_warnings(slots) == [
         "warning: quorum slot 2 at 10.0.0.2:65535: members refuse port 65535 when they mount"
     ]
+
+
+NAMES = {
+    "four": ["10.0.0.4"],
+    "six": ["fd00::6", "fe80::6%eth0"],
+    "both": ["10.0.0.2", "fd00::2"],
+    "many": ["10.0.0.7", "10.0.0.8", "fd00::7"],
+    "debian": ["127.0.1.1"],
+    "own": ["127.0.1.1", "10.0.0.9"],
+    "localhost": ["127.0.0.1", "::1"],
+}
+V4, V6 = {0: SlotAddress("10.0.0.1", 690)}, {0: SlotAddress("fd00::1", 690), 1: SlotAddress("fd00::3", 691)}
+
+
+@pytest.mark.parametrize(
+    ("text", "slots", "expected", "printed"),
+    [
+        ("10.0.0.2", V4, "10.0.0.2:690", ""),
+        ("10.0.0.2:5", V6, "10.0.0.2:5", ""),
+        ("[FD00::02]:5", V6, "[fd00::2]:5", ""),
+        ("fd00::2:5", V4, "[fd00::2:5]:690", ""),
+        ("[fd00::2]", V4, "[fd00::2]:690", ""),
+        ("both", V4, "10.0.0.2:690", "both resolves to 10.0.0.2\n"),
+        ("many:5", V6, "[fd00::7]:5", "many resolves to fd00::7\n"),
+        ("six:5", {}, "[fd00::6]:5", "six resolves to fd00::6\n"),
+        ("own", V4, "10.0.0.9:690", "own resolves to 10.0.0.9\n"),
+        ("localhost", V4, "127.0.0.1:690", "localhost resolves to 127.0.0.1\n"),
+    ],
+)
+def test_the_address_of_a_further_slot(names, capsys, text, slots, expected, printed):
+    names |= NAMES
+    assert str(parse_address(text, slots)) == expected
+    assert capsys.readouterr() == ("", printed)
+
+
+@pytest.mark.parametrize(
+    ("text", "slots", "message"),
+    [
+        ("fd00::2", V6, "give it as in [fd00::2]:690"),
+        ("four:65535", V4, "between 1 and 65534"),
+        ("four:", V4, "invalid port ''"),
+        (":5", V4, "neither an IP address nor a host name"),
+        ("10.0.0.400", V4, "neither an IP address nor a host name"),
+        ("10.0.2", V4, "neither an IP address nor a host name"),
+        ("[fe80::1%eth0]:5", V6, "link-local"),
+        ("unknown", V4, "cannot resolve the host name 'unknown': Name or service not known"),
+        ("many", V4, "has the addresses 10.0.0.7 and 10.0.0.8: give one of them"),
+        ("both:5", {}, "has the addresses 10.0.0.2 and fd00::2: give one of them"),
+        ("debian", V4, "resolves to 127.0.1.1, which other hosts cannot reach"),
+    ],
+)
+def test_wrong_addresses_of_a_further_slot(names, text, slots, message):
+    names |= NAMES
+    with pytest.raises(BadValue, match=re.escape(message)):
+        parse_address(text, slots)
+
+
+def test_a_later_slot_decides_the_family_of_a_name(names, capsys):
+    names |= NAMES
+    typed = dict(map(parse_slot, ["0,both,5", "1,both,6", "2,six,5"]))
+    assert list(map(str, resolve_slots(typed).values())) == ["[fd00::2]:5", "[fd00::2]:6", "[fd00::6]:5"]
+    assert capsys.readouterr().err == "both resolves to fd00::2\nsix resolves to fd00::6\n"
+    with pytest.raises(UsageError, match="one family"):
+        resolve_slots(dict(map(parse_slot, ["0,four,5", "1,six,5"])))
+    with pytest.raises(UsageError, match="the same address"):
+        resolve_slots(dict(map(parse_slot, ["0,four,5", "1,10.0.0.4,5"])))

@@ -105,7 +105,12 @@ def _up(args: argparse.Namespace) -> int:
 
         def create(*, separate: bool) -> LocalCluster:
             new = LocalCluster.new(
-                args.directory, args.count, clients=args.clients, options=args.options, separate=separate
+                args.directory,
+                args.count,
+                clients=args.clients,
+                options=args.options,
+                separate=separate,
+                ipv6=args.ipv6,
             )
             undo.callback(_clean_up, new)
             try:
@@ -222,7 +227,7 @@ def _terminated_by_exception() -> Iterator[None]:
 def _parser() -> argparse.ArgumentParser:
     parser = CommandParser(
         prog="scoutfs cluster",
-        usage="scoutfs cluster up [--isolated | --one-host] [--clients N] [-o OPTIONS] [--json] N DIR\n"
+        usage="scoutfs cluster up [--isolated | --one-host] [--ipv6] [--clients N] [-o OPTIONS] [--json] N DIR\n"
         "       scoutfs cluster status [--json] DIR\n"
         "       scoutfs cluster run DIR N PROGRAM [ARGUMENT...]\n"
         f"       scoutfs cluster {'|'.join(_ACTIONS)} DIR N...\n"
@@ -241,6 +246,7 @@ def _parser() -> argparse.ArgumentParser:
             hosts = action.add_mutually_exclusive_group()
             hosts.add_argument("--isolated", action="store_true", help="fail if separate hosts are not possible")
             hosts.add_argument("--one-host", action="store_true", help="put all members on this host")
+            action.add_argument("--ipv6", action="store_true", help="give the members IPv6 addresses")
             action.add_argument(
                 "--clients", metavar="N", type=_clients, default=0, help="add N mounts that have no quorum slot"
             )

@@ -27,6 +27,7 @@ from scoutfs.fencing.registration import Process
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import FORMAT_VERSION_MAX
+from scoutfs.host.addresses import family_of, socket_for
 from scoutfs.host.mount_table import mount_table
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.creation import NewVolume, write_volume
@@ -62,9 +63,9 @@ class LocalCluster:
         self.directory = directory
         self.slots = slots
         self.numbers = range(len(slots) + clients)
-        self.separate = (
-            SeparateHosts(directory / "hosts", IsolatedNetwork(network, len(self.numbers))) if network else None
-        )
+        ipv6 = any(family_of(slot.address) == socket.AF_INET6 for slot in slots.values())
+        isolated = IsolatedNetwork(network, len(self.numbers), ipv6=ipv6) if network else None
+        self.separate = SeparateHosts(directory / "hosts", isolated) if isolated else None
         self.meta_image = directory / "meta.img"
         self.data_image = directory / "data.img"
         self._run_directory = directory / "run"
@@ -73,12 +74,22 @@ class LocalCluster:
 
     @classmethod
     def new(
-        cls, directory: Path, members: int, *, clients: int = 0, options: str = "", separate: bool = True
+        cls,
+        directory: Path,
+        members: int,
+        *,
+        clients: int = 0,
+        options: str = "",
+        separate: bool = True,
+        ipv6: bool = False,
     ) -> LocalCluster:
         """Reserve a missing or empty directory for a cluster; `create` makes the rest.  Raises ScoutfsError."""
         directory = Path(os.path.realpath(directory))
         network = f"scoutfs-{secrets.token_hex(4)}" if separate else None
-        slots = separate_slots(members) if separate else _free_slots(members)
+        if network:
+            slots = separate_slots(IsolatedNetwork(network, members, ipv6=ipv6), members)
+        else:
+            slots = _free_slots(members, ipv6=ipv6)
         fields = {
             "slots": {nr: [address.address, address.port] for nr, address in slots.items()},
             "clients": clients,
@@ -317,9 +328,9 @@ def make_volume(meta_image: Path, data_image: Path, slots: Mapping[int, SlotAddr
         write_volume(meta, data, new)
 
 
-def separate_slots(count: int) -> dict[int, SlotAddress]:
+def separate_slots(network: IsolatedNetwork, count: int) -> dict[int, SlotAddress]:
     """Return the quorum slots of members on separate hosts."""
-    return {nr: SlotAddress(IsolatedNetwork.address(nr), _PORT) for nr in range(count)}
+    return {nr: SlotAddress(network.address(nr), _PORT) for nr in range(count)}
 
 
 @contextlib.contextmanager
@@ -339,20 +350,24 @@ def _check(process: subprocess.Popen[str]) -> None:
         raise ScoutfsError(lines[-1].removeprefix("mount.scoutfs: ").removeprefix("umount.scoutfs: "), errno.EIO)
 
 
-def _free_slots(count: int) -> dict[int, SlotAddress]:
-    """Return loopback addresses with ports that no program uses."""
+def _free_slots(count: int, *, ipv6: bool) -> dict[int, SlotAddress]:
+    """Return loopback addresses with different ports that no program uses.  Raises ScoutfsError."""
     network = f"127.{random.randrange(1, 255)}.{random.randrange(256)}"
-    addresses = [f"{network}.{nr + 1}" for nr in range(count)]
-    return {nr: SlotAddress(address, _free_port(address)) for nr, address in enumerate(addresses)}
+    ports = iter(random.sample(_PORTS, len(_PORTS)))
+    return {nr: _free_slot("::1" if ipv6 else f"{network}.{nr + 1}", ports) for nr in range(count)}
 
 
-def _free_port(address: str) -> int:
-    while True:
-        port = random.choice(_PORTS)
-        with socket.socket(type=socket.SOCK_DGRAM) as udp, socket.socket() as tcp, contextlib.suppress(OSError):
+def _free_slot(address: str, ports: Iterator[int]) -> SlotAddress:
+    for port in ports:
+        with (
+            contextlib.suppress(OSError),
+            socket_for(address, socket.SOCK_DGRAM) as udp,
+            socket_for(address, socket.SOCK_STREAM) as tcp,
+        ):
             udp.bind((address, port))
             tcp.bind((address, port))
-            return port
+            return SlotAddress(address, port)
+    raise ScoutfsError(f"no port of {address} can be used: give the loopback device this address", errno.EADDRNOTAVAIL)
 
 
 def _failed(path: Path, error: OSError) -> ScoutfsError:

@@ -28,9 +28,10 @@ class IsolatedNetwork:
     Every method raises ScoutfsError if ip(8) fails.
     """
 
-    def __init__(self, name: str, count: int) -> None:
+    def __init__(self, name: str, count: int, *, ipv6: bool = False) -> None:
         self.name = name
         self.count = count
+        self.ipv6 = ipv6
 
     def create(self) -> None:
         """Create the network with all hosts switched off; `delete` also removes one that is incomplete."""
@@ -40,10 +41,9 @@ class IsolatedNetwork:
             # segments that the kernel has joined would pass a port whatever its MTU is
             self._ip("switch", f"link add port{nr} up master switch type veth peer name card{nr} gso_max_segs 1")
 
-    @staticmethod
-    def address(nr: int) -> str:
+    def address(self, nr: int) -> str:
         """Return the address of a host."""
-        return f"10.77.7.{nr + 1}"
+        return f"fd77:7::{nr + 1}" if self.ipv6 else f"10.77.7.{nr + 1}"
 
     def namespace(self, nr: int) -> Path:
         """Return the file of the namespace of a host, which exists while the host is switched on."""
@@ -53,7 +53,6 @@ class IsolatedNetwork:
         """Give a host a new namespace, which knows no connection of an earlier one."""
         run("ip", "netns", "add", self._name(nr))
         self._ip("switch", f"link set card{nr} netns {self._name(nr)} name eth0")
-        self._ip(nr, f"address add {self.address(nr)}/24 dev eth0")
         self._ip(nr, "link set lo up")
         self.set_card(nr, up=True)
 
@@ -65,6 +64,9 @@ class IsolatedNetwork:
     def set_card(self, nr: int, *, up: bool) -> None:
         """Start or stop the network card of a host."""
         self._ip(nr, f"link set eth0 {'up' if up else 'down'}")
+        if up:
+            # a card that stops loses its IPv6 addresses; nodad makes the address usable at once
+            self._ip(nr, f"address replace {self.address(nr)}/{'64 nodad' if self.ipv6 else '24'} dev eth0")
 
     def disconnect(self, nr: int) -> None:
         """Cut a host off, as by an unplugged cable: it keeps its address."""

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.tools.arguments import CommandParser
+from scoutfs.tools.arguments import BadValue, CommandParser
+from scoutfs.tools.host_names import resolve, split_port
 from scoutfs.tools.status.gather import read_reports
 from scoutfs.tools.status.report import Thresholds
 
@@ -144,7 +145,10 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _address(text: str) -> tuple[str, int]:
-    address, colon, port = text.rpartition(":")
-    if not colon or not address or not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise argparse.ArgumentTypeError(f"'{text}' is not ADDRESS:PORT, such as 127.0.0.1:9791")
-    return address.removeprefix("[").removesuffix("]"), int(port)
+    host, port = split_port(text)
+    if not host or not port or not port.isascii() or not port.isdigit() or int(port) > 65535:
+        raise argparse.ArgumentTypeError(f"'{text}' is not ADDRESS:PORT, such as 127.0.0.1:9791 or [::1]:9791")
+    try:
+        return resolve(host, ["127.0.0.1"]), int(port)
+    except BadValue as error:
+        raise argparse.ArgumentTypeError(str(error)) from error

@@ -16,7 +16,7 @@ from scoutfs.format.logs import (
     LogMergeStatus,
     LogTrees,
 )
-from scoutfs.format.quorum import MountedClient
+from scoutfs.format.quorum import AddressFamily, MountedClient, address_from_struct
 from scoutfs.format.srch import COMPACT_FILES, SrchCompact, SrchFile
 from scoutfs.tools.print import text
 from scoutfs.tools.print.btree import Entry
@@ -32,6 +32,8 @@ def mounted_client(entry: Entry, is_leaf: bool) -> str:
     parsed = _parse(MountedClient, entry.value)
     if parsed is None:
         return f"{line} (short mounted client value: val_len {entry.val_len})\n"
+    if parsed.addr.family == AddressFamily.IPV6 and (address := address_from_struct(parsed.addr)):
+        return f"{line} ipv6_addr {address.address} flags 0x{parsed.flags:x}\n"
     return f"{line} ipv4_addr {_dotted(parsed.addr.addr)} flags 0x{parsed.flags:x}\n"
 
 

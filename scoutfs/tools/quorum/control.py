@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.daemon import address_file
 from scoutfs.host.paths import mount_name, walked_once
 from scoutfs.quorum.status_parser import parse_status
 from scoutfs.tools.quorum.live import FenceRequest, MountView
@@ -131,7 +132,7 @@ def _fences(directory: Path) -> Iterator[FenceRequest]:
         try:
             yield FenceRequest(
                 rid=_hexadecimal(request / "rid"),
-                address=_read(request / "ipv4_addr").strip(),
+                address=_read(address_file(request)).strip(),
                 reason=_read(request / "reason").strip(),
                 elapsed=int(_read(request / "elapsed_secs")),
                 fenced=_read(request / "fenced").strip() != "0",

@@ -191,7 +191,7 @@ def _leader_fields(leader: Leading) -> dict[str, Any]:
         "slot": leader.slot,
         "term": leader.term,
         "rid": None if leader.rid is None else json_id(leader.rid),
-        "address": address or None,
+        "address": address.strip("[]") or None,
         "port": int(port) if port else None,
         "confirmed": leader.is_confirmed,
     }

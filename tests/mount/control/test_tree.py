@@ -153,6 +153,7 @@ def test_fence_request_without_newlines():
         f"{path}/elapsed_secs": ("-r--r--r--", b"9"),
         f"{path}/fenced": ("-rw-r--r--", b"0"),
         f"{path}/error": ("-rw-r--r--", b"1"),
+        f"{path}/inet_addr": ("-r--r--r--", b"10.1.2.3"),
         f"{path}/ipv4_addr": ("-r--r--r--", b"10.1.2.3"),
         f"{path}/reason": ("-r--r--r--", b"client_recovery"),
         f"{path}/rid": ("-r--r--r--", b"bbbb000000000001"),
