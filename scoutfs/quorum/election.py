@@ -270,15 +270,17 @@ class Election(Campaign):
     def _receive(self, message: Message, now: float) -> None:
         """Run steps 4 to 16 of §4.3 for a message."""
         self._heard_since_request = True
-        kind = message.type
+        kind, followed = message.type, self._leader.deferring_to
         if kind is MessageType.HEARTBEAT:
             self._leader = self._leader.heartbeat_from(message.sender, now)
             self._has_leader(now)
         elif kind is MessageType.RESIGNATION:
+            if self.rules.defer_to_heard_leader and followed == NO_SLOT:
+                followed = self._leader.slot  # deferring begins only after a heartbeat timeout
             self._leader = self._leader.resignation_of(message.sender)
         beat = False
         if message.term < self.term:
-            self._receive_stale(message, now)
+            self._receive_stale(message, followed, now)
         elif message.term > self.term:
             if self._declines(message, now):
                 self._note_heartbeat(False, now)
@@ -294,9 +296,9 @@ class Election(Campaign):
             self._receive_request(message.sender)
         self._note_heartbeat(beat, now)
 
-    def _receive_stale(self, message: Message, now: float) -> None:
-        """Ignore a message of an older term, unless its sender is the leader that we defer to."""
-        if message.sender != self._leader.deferring_to or self.role is not Role.FOLLOWER:
+    def _receive_stale(self, message: Message, followed: int, now: float) -> None:
+        """Ignore a message of an older term, unless its sender is `followed`, the slot of the leader that we follow."""
+        if message.sender != followed or self.role is not Role.FOLLOWER:
             return
         if message.type is MessageType.HEARTBEAT:
             self._timeout = self._timeouts.heartbeat(now)

@@ -396,7 +396,7 @@ class Clients:
 
     def _is_closed(self, now: float, committed: Collection[int]) -> bool:
         """Return True if the last member may leave other mounts without a server."""
-        may_write = {*self.clients, *self.recorded}.difference(self._farewells, committed, self._unheard)
+        may_write = set(self.clients).difference(self._farewells, committed, self._unheard)
         return self._has_waited(now, LAST_MEMBER_PATIENCE + (CLOSING_TIME if may_write else 0.0))
 
     def _has_waited(self, now: float, seconds: float) -> bool:
