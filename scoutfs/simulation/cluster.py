@@ -12,6 +12,7 @@ from scoutfs.format.quorum import Event
 from scoutfs.quorum.actions import ORIGINAL_RULES, STRICT_RULES, Rules
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
+from scoutfs.simulation.departures import Departures
 from scoutfs.simulation.disk import Disk, DiskPath
 from scoutfs.simulation.invariants import Invariants, Violation
 from scoutfs.simulation.member import Member
@@ -44,6 +45,7 @@ class ClusterConfig:
     clock_drift: maximum relative error of a host's clock
     forger: True if a program uses the port of each slot that is not mounted, and sends messages in its name
     evicts: True if servers fence silent members, as if other mounts always waited for their locks
+    writers: number of mounts without a slot, which write all the time; None if members leave without a farewell
     """
 
     members: int = 3
@@ -57,6 +59,7 @@ class ClusterConfig:
     originals: frozenset[int] = frozenset()
     forger: bool = False
     evicts: bool = False
+    writers: int | None = None
 
     @property
     def present(self) -> tuple[int, ...]:
@@ -95,6 +98,7 @@ class Cluster:
         }
         self.elections = 0
         self.invariants = Invariants(self)
+        self.departures = Departures(self)
         if config.forger:
             self._forge(Random(f"forger {seed}"), None)
 
@@ -258,7 +262,7 @@ class Cluster:
         leader: Member | None = None
         since = begun
         while self.now - begun < limit + calm:
-            serving = self.serving_leader if self.is_whole else None
+            serving = self.serving_leader if self.is_whole and not self.departures.waiting else None
             if serving is not leader:
                 leader, since = serving, self.now
             elif leader is not None and self.now - since >= calm:

@@ -43,7 +43,8 @@ class Evictor:
         assert member.election is not None
         watch, now, path = member.election.watch, member.now, cluster.paths[member.slot]
         heard = {other.rid for other in cluster.members.values() if cluster.network.connects(member.slot, other.slot)}
-        self._heard_at = {rid: now if rid in heard else self._heard_at.get(rid, now) for rid in watch.roster.rids}
+        watched = sorted(watch.roster.rids | cluster.departures.recorded_members)
+        self._heard_at = {rid: now if rid in heard else self._heard_at.get(rid, now) for rid in watched}
         if self._predecessor in heard:
             self._predecessor = 0
         mounts = {

@@ -127,7 +127,7 @@ class Scenario:
     weights: relative frequency of each kind
     gap: mean seconds between two faults
     originals: number of members that follow the rules of the original
-    evicts: see `ClusterConfig`
+    evicts, writers: see `ClusterConfig`
     """
 
     text: str
@@ -137,6 +137,7 @@ class Scenario:
     heartbeat_timeouts: tuple[float, ...] = (2.0, 10.0)
     clock_drift: float = 0.0005
     evicts: bool = False
+    writers: int | None = None
 
 
 _NETWORK = {
@@ -195,6 +196,12 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
             {**_ALL, Kind.OUTAGE: 8.0, Kind.STORAGE_FAILS: 8.0, Kind.STORAGE_HANGS: 4.0, Kind.UNMOUNT: 8.0},
             evicts=True,
         ),
+        "leaving": Scenario(
+            "members ask their server before they leave, hosts reboot, and the storage fails",
+            {Kind.UNMOUNT: 16.0, Kind.REBOOT: 3.0, Kind.CRASH: 1.0, Kind.STORAGE_FAILS: 1.0, Kind.STORAGE_HANGS: 1.0},
+            evicts=True,
+            writers=2,
+        ),
         "mixed": Scenario("one member follows the rules of the original", _ALL, originals=1),
         "original": Scenario("all members follow the rules of the original", _ALL, originals=15),
     }
@@ -233,6 +240,8 @@ def inject(cluster: Cluster, faults: Sequence[Fault]) -> None:
 
 def _apply(cluster: Cluster, fault: Fault) -> None:
     cluster.tell(None, "fault", str(fault))
+    if fault.kind is not Kind.UNMOUNT:
+        cluster.departures.disturb(0.0 if fault.kind in (Kind.CRASH, Kind.REBOOT) else fault.seconds)
     if fault.kind in _MOUNT_FAULTS:
         _mount_fault(cluster, fault)
     elif fault.kind in _LINKS:
@@ -287,7 +296,7 @@ def _mount_fault(cluster: Cluster, fault: Fault) -> None:
             cluster.schedule.at(cluster.now + 5.0, _crash_now, member)
             cluster.schedule.at(cluster.now + 5.0 + fault.seconds, _mount_again, cluster, fault)
         case Kind.UNMOUNT:
-            member.unmount()
+            cluster.departures.unmount(member)
         case Kind.FORCE_UNMOUNT:
             member.force_unmount()
         case Kind.PAUSE:
@@ -328,7 +337,7 @@ def _mend_disk(cluster: Cluster, fault: Fault) -> None:
 def _mount_again(cluster: Cluster, fault: Fault, _: object = None) -> None:
     """Mount the slot if its mount is gone or has failed; a mount that is leaving is checked again later."""
     member = cluster.members.get(fault.slot)
-    if member is not None and member.leaving:
+    if member is not None and (member.leaving or member.rid in cluster.departures.waiting):
         cluster.schedule.at(cluster.now + 1.0, _mount_again, cluster, fault)
         return
     gave_up = member is not None and member.election is not None and member.election.finished

@@ -281,6 +281,10 @@ class Invariants:
         """Note a mount that a fence agent has reported as fenced."""
         self._fenced.add(rid)
 
+    def is_fenced(self, rid: int) -> bool:
+        """Return True if a fence agent has reported a mount as fenced."""
+        return rid in self._fenced
+
     def server_ended(self, member: Member) -> None:
         """Note a server that is down, or whose process is gone."""
         self._serving.pop(member.rid, None)

@@ -60,6 +60,7 @@ def configure(
         heartbeat_timeout=heartbeat_timeout or timeout,
         clock_drift=scenario.clock_drift,
         evicts=scenario.evicts,
+        writers=scenario.writers,
         rules=rules,
         originals=frozenset(random.sample(range(members), min(scenario.originals, members))),
     )

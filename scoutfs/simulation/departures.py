@@ -1,0 +1,134 @@
+"""Unmounts that wait for the response to a farewell (spec 02 §8.3), and their invariants.
+
+They apply to an unmount that begins while a leader serves, and until the next fault.  Members may have died before.
+
+* L1: the member is gone within 10 s, with END recorded, unless the leader must fence first: it is neither the only live
+  member nor one of a live majority.
+* L2: the last member leaves no writer with changes, except one that is stuck.
+* L3: if members stay when a leader leaves, one of them serves within 5 s.  A member that mounts in that time ends
+  the check: it needs a majority of all slots, and each of its candidacies restarts the timeouts of the others.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from scoutfs.quorum.roster import Roster
+from scoutfs.server.mounted_clients import RecordedMount
+from scoutfs.simulation.invariants import Violation
+from scoutfs.simulation.service import Mount, Service
+
+if TYPE_CHECKING:
+    from scoutfs.simulation.cluster import Cluster
+    from scoutfs.simulation.member import Member
+
+UNMOUNT_LIMIT = 10.0
+"""Seconds of L1."""
+
+HAND_OVER_LIMIT = 5.0
+"""Seconds of L3."""
+
+_STEP_INTERVAL = 0.1
+
+
+class Departures:
+    """Mounts of a cluster as clients of its latest server; idle unless `ClusterConfig.writers` is set.
+
+    writers: mounts without a slot
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self.writers = [Mount(rid) for rid in range(1, 1 + (cluster.config.writers or 0))]
+        self._mounts: dict[Member, Mount] = {}
+        self._recorded: dict[int, RecordedMount] = {}
+        self._service: Service | None = None
+        self._calm_from = -math.inf
+        self._checked: set[Member] = set()
+        """Members to whose unmount the invariants apply."""
+        self._deadlines: dict[Member, float] = {}
+        self._successor_due = math.inf
+        if cluster.config.writers is not None:
+            self._step(None, None)
+
+    @property
+    def waiting(self) -> set[int]:
+        """Members that wait for the response to their farewell."""
+        return {mount.rid for mount in self._mounts.values() if mount.leaves_since is not None}
+
+    @property
+    def recorded_members(self) -> set[int]:
+        """Members that the volume records as mounted."""
+        return {rid for rid, mount in self._recorded.items() if mount.member}
+
+    def unmount(self, member: Member) -> None:
+        """Send the farewell of a member, which leaves after the response; at once if no server has accepted it."""
+        cluster, mount = self._cluster, self._mounts.get(member)
+        if mount is None or mount.server_term == 0:
+            member.unmount()
+        elif mount.leaves_since is None:
+            cluster.tell(member, "mount", "asks to leave")
+            mount.leaves_since = cluster.now
+            if cluster.now >= self._calm_from and cluster.serving_leader is not None:
+                self._checked.add(member)
+                roster, live = Roster.of(cluster.disk.blocks), [each.rid for each in self._mounts if each.participates]
+                if member is not cluster.serving_leader or len(live) == 1 or roster.can_elect(live):
+                    self._deadlines[member] = cluster.now + UNMOUNT_LIMIT
+
+    def disturb(self, seconds: float) -> None:
+        """Note a fault that begins now and lasts `seconds`."""
+        self._calm_from = max(self._calm_from, self._cluster.now + seconds)
+        self._checked.clear()
+        self._deadlines.clear()
+        self._successor_due = math.inf
+
+    def _step(self, _: None, __: None) -> None:
+        cluster = self._cluster
+        cluster.schedule.at(cluster.now + _STEP_INTERVAL, self._step, None)
+        self._mounts = {member: mount for member, mount in self._mounts.items() if member.alive}
+        for member in cluster.members.values():
+            if member.participates and not member.leaving and member not in self._mounts:
+                self._mounts[member] = Mount(member.rid, member)
+                self._successor_due = math.inf
+        # the server makes one more step before these mounts have noticed the response
+        released = [member for member in self._mounts if member.rid in self.waiting - self._recorded.keys()]
+        self._serve()
+        for member in released:
+            del self._mounts[member]
+        for member in released:
+            if member in self._checked and self._service is not None and member is self._service.leader:
+                self._check_what_stays(member)
+            member.unmount()
+        self._check_deadlines()
+
+    def _serve(self) -> None:
+        """Let the latest server make a step, if it runs and can write."""
+        cluster, service = self._cluster, self._service
+        leader = max(cluster.servers, key=lambda member: member.server.term, default=None)
+        # two servers of one term are not simulated: the second one refuses the mounts that the first has accepted
+        if leader is None or any(other is not leader and other.term == leader.term for other in cluster.leaders):
+            return
+        if service is None or (service.leader, service.clients.term) != (leader, leader.server.term):
+            service = self._service = Service(leader, self._recorded)
+            self._successor_due = math.inf
+        path = cluster.paths[leader.slot]
+        if cluster.now >= max(leader.paused_until, path.stalled_until) and not path.unwritable:
+            service.step([*self._mounts.values(), *self.writers])
+
+    def _check_what_stays(self, leader: Member) -> None:
+        """Check L2 for a leader that leaves now, or start the time of L3."""
+        if any(mount.server_term for mount in self._mounts.values()):
+            self._successor_due = self._cluster.now + HAND_OVER_LIMIT
+        elif any(writer.has_transaction and not writer.is_stuck for writer in self.writers):
+            raise Violation("L2", self._cluster.now, leader.slot, "the last member leaves a writer with changes")
+
+    def _check_deadlines(self) -> None:
+        cluster = self._cluster
+        for member, deadline in list(self._deadlines.items()):
+            if not member.alive and member.leaving and member.election is not None and member.election.finished:
+                del self._deadlines[member]
+            elif cluster.now > deadline:
+                raise Violation("L1", cluster.now, member.slot, f"has not left cleanly after {UNMOUNT_LIMIT:g} s")
+        if cluster.now > self._successor_due:
+            raise Violation("L3", cluster.now, -1, f"no member serves {HAND_OVER_LIMIT:g} s after the leader has left")

@@ -1,0 +1,131 @@
+"""Simulated mounts as clients, and the part of a server that lets them leave, with the decisions of real servers."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag, Header
+from scoutfs.format.quorum import SlotAddress
+from scoutfs.network.session import Request, ServerSession
+from scoutfs.server.clients import Clients
+from scoutfs.server.mounted_clients import RecordedMount
+
+if TYPE_CHECKING:
+    from scoutfs.simulation.member import Member
+
+RENEWAL_INTERVAL = 1.0
+"""Seconds between two messages of a mount that only renews its lease."""
+
+COMMIT_TIME = (0.01, 1.0)
+"""Range of seconds from the request for a commit to its end."""
+
+_ADDRESS = SlotAddress("127.0.0.1", 1)
+_FORMAT_VERSION = 2
+
+
+@dataclass(slots=True, eq=False)
+class Mount:
+    """Mount as a client.  Times are virtual seconds.
+
+    member: None for a writer, which has no slot, is always reachable, and has changes while it has a transaction
+    server_term: term of the last server that has accepted the mount, 0 for none
+    leaves_since: start of the unmount
+    is_stuck: True if its commits never end
+    """
+
+    rid: int
+    member: Member | None = None
+    server_term: int = 0
+    leaves_since: float | None = None
+    has_transaction: bool = False
+    commit_ends: float = math.inf
+    next_renewal: float = 0.0
+    is_stuck: bool = False
+
+
+class Service:
+    """Clients of the server of `leader`.  A connection outlasts the host of its mount, as after a power failure.
+
+    recorded: mounts that the volume records, by rid; the service changes them
+    """
+
+    def __init__(self, leader: Member, recorded: dict[int, RecordedMount]) -> None:
+        election, cluster = leader.election, leader.cluster
+        assert election is not None
+        self.leader, self._recorded = leader, recorded
+        self._may_fence = lambda heard: election.watch.may_fence(heard, leader.now)
+        self.clients = Clients(
+            cluster.disk.blocks[leader.slot].fsid,
+            _FORMAT_VERSION,
+            leader.server.term,
+            cluster.votes_needed,
+            leader.now,
+            recorded=dict(recorded),
+            own_rid=leader.rid,
+            roster=lambda: election.watch.roster,
+        )
+        self._sessions: dict[int, ServerSession | None] = {}
+        self._farewells: set[int] = set()
+
+    def step(self, mounts: list[Mount]) -> None:
+        """Receive the messages of `mounts`, and remove the records of those that may leave or are fenced."""
+        leader, clients, cluster = self.leader, self.clients, self.leader.cluster
+        proved = {rid for slot in cluster.members for rid in cluster.proofs[slot]}
+        for rid in [rid for rid in self._recorded if rid in proved or cluster.invariants.is_fenced(rid)]:
+            clients.fenced(rid)
+            del self._recorded[rid]
+        writers = [mount for mount in mounts if mount.member is None]
+        for mount in filter(self._reaches, mounts):
+            self._receive(mount)
+        committed = [writer.rid for writer in writers if not writer.has_transaction]
+        for farewell in clients.leaving(leader.now, clients.recorded, committed):
+            cluster.tell(leader, "server", f"lets mount {farewell.rid:x} leave")
+            self._recorded.pop(farewell.rid, None)
+        for writer in writers:
+            self._transact(writer)
+        if clients.must_step_down(leader.now, self._may_fence):
+            leader.server.fail("steps down to leave as a follower")
+
+    def _reaches(self, mount: Mount) -> bool:
+        member, cluster = mount.member, self.leader.cluster
+        if member is None:
+            return True
+        return cluster.now >= member.paused_until and cluster.network.connects(member.slot, self.leader.slot)
+
+    def _receive(self, mount: Mount) -> None:
+        rid, now = mount.rid, self.leader.cluster.now
+        if rid not in self._sessions:
+            self._sessions[rid] = self._greet(mount)
+        session = self._sessions[rid]
+        if session is None:
+            return
+        if mount.leaves_since is not None and rid not in self._farewells:
+            self._farewells.add(rid)
+            self.clients.farewell(rid, session, Request(Command.FAREWELL, 2, b""))
+        elif now >= mount.next_renewal:
+            mount.next_renewal = now + RENEWAL_INTERVAL
+            self.clients.heard(rid)
+
+    def _greet(self, mount: Mount) -> ServerSession | None:
+        clients, is_member = self.clients, mount.member is not None
+        flags = EXTENSIONS | (GreetingFlag.QUORUM if is_member else GreetingFlag.NONE)
+        if mount.leaves_since is not None:
+            flags |= GreetingFlag.FAREWELL
+        payload = Greeting(clients.fsid, clients.fmt_vers, mount.server_term, mount.rid, flags).build()
+        if mount.server_term == 0:
+            self._recorded[mount.rid] = RecordedMount(mount.rid, is_member, _ADDRESS, reports=True)
+        header = Header(1, 0, 1, len(payload), Command.GREETING)
+        mount.server_term = clients.term
+        return clients.greet(header, payload, _ADDRESS, recorded=mount.rid in self._recorded).session
+
+    def _transact(self, writer: Mount) -> None:
+        """Commit if the server closes; begin a transaction unless it closes or recovers locks."""
+        cluster, is_closing = self.leader.cluster, self.clients.is_closing
+        if not writer.has_transaction:
+            writer.has_transaction = not is_closing and not self.clients.recorded
+        elif cluster.now >= writer.commit_ends:
+            writer.has_transaction, writer.commit_ends = False, math.inf
+        elif is_closing and writer.commit_ends == math.inf and not writer.is_stuck:
+            writer.commit_ends = cluster.now + cluster.random.uniform(*COMMIT_TIME)
