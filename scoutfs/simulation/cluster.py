@@ -229,6 +229,7 @@ class Cluster:
     def heal(self) -> None:
         """End every fault, and remount every slot whose mount is gone or has failed."""
         self.tell(None, "fault", "all faults end")
+        self.departures.disturb(0.0)
         self.network.heal()
         self.network.set_delay(self.config.network_delay)
         for slot in self.slots:

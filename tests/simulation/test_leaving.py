@@ -31,7 +31,15 @@ def leave(scene: Scene, *members: Member, seconds: float = 10.5) -> float:
 
 
 def fenced_alive(scene: Scene) -> list[int]:
-    return [line.slot for line in scene.lines if line.text.startswith("is fenced")]
+    """Return the slots of live mounts that were fenced, unless a fault had ended their agent without a STOP."""
+    last: dict[int, str] = {}
+    fenced = []
+    for line in scene.lines:
+        if line.kind == "mount":
+            if line.text.startswith("is fenced") and not last[line.slot].startswith("has failed"):
+                fenced.append(line.slot)
+            last[line.slot] = line.text
+    return fenced
 
 
 def all_write(scene: Scene) -> bool:
