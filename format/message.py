@@ -45,16 +45,20 @@ class MessageError(FormatError):
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """Message between the quorum agents of two mounts; `sender` is a slot number."""
+    """Message between the quorum agents of two mounts; `sender` is a slot number.
+
+    changes: field `version`, the number of changes of the slots that the sender knows of (spec 07 §4)
+    """
 
     term: int
     type: MessageType
     sender: int
+    changes: int = 0
 
     def build(self, fsid: int) -> bytes:
         """Encode the message to 32 bytes.  Raises FormatError for a number out of range."""
-        fields = {"fsid": fsid, "version": 0, "term": self.term, "type": self.type, "from": self.sender, "crc": 0}
-        body = build(QuorumMessage, fields, "message")[:_CRC_OFFSET]
+        fields = {"fsid": fsid, "version": self.changes, "term": self.term, "type": self.type, "from": self.sender}
+        body = build(QuorumMessage, fields | {"crc": 0}, "message")[:_CRC_OFFSET]
         return body + checksum(body).to_bytes(4, "little")
 
     @classmethod
@@ -76,4 +80,4 @@ class Message:
             raise MessageError("type", f"unknown message type {parsed.type}")
         if parsed["from"] >= QUORUM_MAX_SLOTS:
             raise MessageError("from", f"sender slot {parsed['from']} is not below {QUORUM_MAX_SLOTS}")
-        return cls(parsed.term, MessageType(parsed.type), parsed["from"])
+        return cls(parsed.term, MessageType(parsed.type), parsed["from"], parsed.version)

@@ -45,6 +45,7 @@ class Command(IntEnum):
     PROVE_DEAD = 132
     GET_HEALTH = 133
     PROGRESS = 136
+    MEMBERS = 137
 
 
 _COMMANDS = frozenset(Command)
@@ -80,13 +81,16 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    MEMBERS = 1 << 59
     PROGRESS = 1 << 60
     HAND_OVER = 1 << 61
     PROOFS = 1 << 62
     LEASES = 1 << 63
 
 
-EXTENSIONS = GreetingFlag.PROOFS | GreetingFlag.LEASES | GreetingFlag.PROGRESS | GreetingFlag.HAND_OVER
+EXTENSIONS = (
+    GreetingFlag.PROOFS | GreetingFlag.LEASES | GreetingFlag.PROGRESS | GreetingFlag.HAND_OVER | GreetingFlag.MEMBERS
+)
 """Extensions that a client offers in its greeting; a server answers with those that it shares (spec 03 §3.1)."""
 
 

@@ -74,6 +74,11 @@ class MemberFeature(IntFlag):
     NONE = 0
     HAND_OVER = 1
     """The member needs no votes of slots whose mounts have left or were fenced."""
+    CHANGES = 2
+    """The member follows live changes of the slots, and lets a named successor campaign first."""
+
+
+_UNLED, _LEADS, _SUCCESSOR_SHIFT = 1, 2, 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,12 +87,16 @@ class Mark:
 
     fenced: rids of at most 15 members that were fenced; their own blocks still show them running
     is_unled: True if the member received no heartbeats when it wrote the block
+    leads: True if it was the leader then; it writes the block again whenever an unled member has written its own
+    successor: slot to which it hands the leadership over
     """
 
     rid: int
     features: MemberFeature = MemberFeature.NONE
     fenced: frozenset[int] = frozenset()
     is_unled: bool = False
+    leads: bool = False
+    successor: int | None = None
 
     @classmethod
     def parse(cls, data: bytes) -> Mark | None:
@@ -95,12 +104,16 @@ class Mark:
         parsed = MarkStruct.parse(data)
         if parsed.magic != MARK_MAGIC:
             return None
-        return cls(parsed.rid, MemberFeature(parsed.features), frozenset(parsed.fenced) - {0}, bool(parsed.state & 1))
+        fenced, state = frozenset(parsed.fenced) - {0}, parsed.state
+        successor = named - 1 if (named := state >> _SUCCESSOR_SHIFT & 0xFF) else None
+        features = MemberFeature(parsed.features)
+        return cls(parsed.rid, features, fenced, bool(state & _UNLED), bool(state & _LEADS), successor)
 
     def build(self) -> bytes:
         """Encode the mark.  Raises FormatError for a number out of range, or too many rids."""
         fenced = sorted(self.fenced) + [0] * (QUORUM_MAX_SLOTS - len(self.fenced))
-        state = int(self.is_unled)
+        named = 0 if self.successor is None else self.successor + 1
+        state = _UNLED * self.is_unled | _LEADS * self.leads | named << _SUCCESSOR_SHIFT
         fields = {"magic": MARK_MAGIC, "rid": self.rid, "features": self.features, "state": state, "fenced": fenced}
         return build(MarkStruct, fields, "mark of a quorum block")
 
@@ -232,9 +245,15 @@ class QuorumBlock:
         """True if BEGIN.write_nr > END.write_nr; offline tools check this."""
         return self.event(Event.BEGIN).write_nr > self.event(Event.END).write_nr
 
+    @property
+    def own_mark(self) -> Mark:
+        """Mark of the mount that recorded BEGIN; an empty one if it writes none."""
+        rid = self.event(Event.BEGIN).rid
+        return self.mark if self.mark is not None and self.mark.rid == rid else Mark(rid)
+
     def has(self, feature: MemberFeature) -> bool:
         """Return True if the mount that recorded BEGIN has announced `feature`."""
-        return self.mark is not None and self.mark.rid == self.event(Event.BEGIN).rid and feature in self.mark.features
+        return feature in self.own_mark.features
 
     def updated(self, event: Event, rid: int, term: int, ts: int, mark: Mark | None = None) -> QuorumBlock:
         """Return the block with a new record of `event`, and with `mark` if one is given (spec 02 §5.2)."""

@@ -193,7 +193,7 @@ class MountOptions:
     """The parsed options of one mount.
 
     numbers: a value for every name in `NUMBERS`
-    finds_slot: the slot is to be that with an address of this host, see `with_slot`
+    finds_slot: the slot is that with an address of this host, also if it is added later; see `with_slot`
     metadev_path: None for a volume on one device
     wait: seconds that the mount command waits until the filesystem is usable; None does not wait, infinity has no
         timeout
@@ -239,7 +239,7 @@ class MountOptions:
 
     def with_slot(self, slot: int) -> MountOptions:
         """Return the options with the slot that `finds_slot` asks for."""
-        return replace(self, numbers=MappingProxyType({**self.numbers, "quorum_slot_nr": slot}), finds_slot=False)
+        return replace(self, numbers=MappingProxyType({**self.numbers, "quorum_slot_nr": slot}))
 
 
 def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
@@ -258,12 +258,13 @@ def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
         name, equals, value = item.partition("=")
         if name in NUMBERS and equals:
             option = NUMBERS[name]
-            if option.once and name in given:
+            # for a remount, mount(8) puts the new options behind the present ones
+            if option.once and name in given and "remount" not in items:
                 raise OptionError(f"option {name} is given twice, the second time as {_quoted(value)}: give it once")
-            if item == "quorum_slot_nr=auto":
-                changes["finds_slot"] = True
-            else:
-                numbers[name] = option.parse(value)
+            if name == "quorum_slot_nr":
+                changes["finds_slot"] = value == "auto"
+            is_word = name == "quorum_slot_nr" and (value in ("auto", "none") or (value == "-1" and "remount" in items))
+            numbers[name] = NOT_A_MEMBER if is_word else option.parse(value)
         elif not equals and item in _FLAGS:
             sets, clears = _FLAGS[item]
             flags = flags & ~clears | sets
@@ -318,7 +319,7 @@ def option_string(options: MountOptions, numbers: Mapping[str, int] | None = Non
     """
     numbers = {**options.numbers, **(numbers or {})}
     items = {name: f"{name}={numbers[name]}" for name, option in NUMBERS.items() if option.shown}
-    if not options.is_member:
+    if numbers["quorum_slot_nr"] == NOT_A_MEMBER:
         del items["quorum_slot_nr"]
     items["acl" if options.acl else "noacl"] = "acl" if options.acl else "noacl"
     if options.metadev_path is not None:

@@ -31,6 +31,7 @@ Mounts a ScoutFS volume.  DEVICE is its data device, or its only one; image file
                      metadev_path=PATH      the metadata device, if the volume has two devices
                      quorum_slot_nr=N       be the member of quorum slot N; without it the mount is a client only
                      quorum_slot_nr=auto    be the member of the slot with an address of this host, if there is one
+                     quorum_slot_nr=none    be a client only; with remount, all three change the role of a mount
                      wait[=SECONDS]         return when the filesystem is usable, fail if that takes longer
                      foreground             stay in the foreground and log to standard error
                      log=FILE               write the log to a file instead of syslog

@@ -1,4 +1,4 @@
-"""`mount -o remount`: changes generic mount flags, and refuses changes that need a new mount.
+"""`mount -o remount`: changes generic mount flags and the quorum slot, and refuses changes that need a new mount.
 
 mount(8) passes all options of a line in fstab again, so options that match the running mount are accepted.
 """
@@ -6,12 +6,24 @@ mount(8) passes all options of a line in fstab again, so options that match the 
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import mounted_at
+from scoutfs.member.orders import Order, Verb, send_order
 from scoutfs.mount.host import syscalls
-from scoutfs.mount.options import NUMBERS, MountFlag, MountOptions, OptionError, parse_options, split_options
+from scoutfs.mount.options import (
+    NUMBERS,
+    MountFlag,
+    MountOptions,
+    OptionError,
+    check_combination,
+    parse_options,
+    split_options,
+)
 
 
 def remount(target: str, text: str, options: MountOptions, *, fake: bool = False) -> None:
@@ -27,14 +39,23 @@ def remount(target: str, text: str, options: MountOptions, *, fake: bool = False
     _check_mode(directory, running, options)
     given = {item.partition("=")[0] for item in split_options(text)}
     for name in NUMBERS:
-        if name in given and not (name == "quorum_slot_nr" and options.finds_slot):
+        if name in given and name != "quorum_slot_nr":
             _check_number(directory, name, running, options.numbers[name])
     others_may = "allow_other" in mounted.options.split(",")
     for wanted, present in _others(given, options, running, others_may=others_may):
         if wanted != present:
             raise OptionError(f"{wanted} cannot be changed by a remount, it is {present}: unmount first")
+    if running.norecovery and options.is_member:
+        check_combination(replace(options, norecovery=True))
     if not fake:
+        if "quorum_slot_nr" in given and not running.norecovery:
+            slot = options.slot if options.is_member else None
+            send_order(Path(directory, ".scoutfs"), Order(Verb.AUTO if options.finds_slot else Verb.BE, slot), _say)
         syscalls.remount(directory, options.flags & ~MountFlag.REMOUNT)
+
+
+def _say(text: str) -> None:
+    print(f"mount.scoutfs: {text}", file=sys.stderr)
 
 
 def _check_mode(directory: str, running: MountOptions, options: MountOptions) -> None:
@@ -59,8 +80,7 @@ def _check_number(directory: str, name: str, running: MountOptions, value: int) 
     # the control files of a read-only mount are read-only too
     may_write = option.writable and not running.read_only
     remedy = f"write to {directory}/.scoutfs/mount_options/{name}, or " if may_write else ""
-    has = "the mount is not a member" if name == "quorum_slot_nr" and not running.is_member else f"it is {present}"
-    raise OptionError(f"{name}={value} cannot be changed by a remount, {has}: {remedy}unmount first")
+    raise OptionError(f"{name}={value} cannot be changed by a remount, it is {present}: {remedy}unmount first")
 
 
 def _others(

@@ -169,9 +169,13 @@ class RunningOptions:
         except OptionError as error:
             self._log(logging.ERROR, f"{error}, it stays {self._values[option.name]}")
             raise OSError(errno.EINVAL, str(error)) from error
-        if value != self._values[option.name]:
-            self._values[option.name] = value
-            self._on_change(option.name, value)
+        self.set(option.name, value)
+
+    def set(self, name: str, value: int) -> None:
+        """Set an option to a valid value."""
+        if value != self._values[name]:
+            self._values[name] = value
+            self._on_change(name, value)
 
 
 def control_directory(mount: Mount) -> Directory:
@@ -182,13 +186,16 @@ def control_directory(mount: Mount) -> Directory:
         "srch": _fixed({COMPACT_DELAY.name: _option_file(mount.options, COMPACT_DELAY)}),
         "volume_options": _fixed({"data_alloc_zone_blocks": _zone_blocks_file(mount)}),
     }
-    if mount.member is not None:
-        directories["quorum"] = _quorum(mount, mount.member)
-        directories["fence"] = _fences(mount, mount.member)
-    always = {**files, **directories}
-    while_mounted = {**always, "mount_options": _mount_options(mount)}
-    # the original removes the options first when it unmounts: they must not change in the meantime
-    return Directory(lambda: always if mount.leaving else while_mounted)
+    options = _mount_options(mount)
+
+    def entries() -> Mapping[str, Node]:
+        found = files | directories
+        if (member := mount.member) is not None:
+            found |= {"quorum": _quorum(mount, member), "fence": _fences(mount, member)}
+        # the original removes the options first when it unmounts: they must not change in the meantime
+        return found if mount.leaving else found | {"mount_options": options}
+
+    return Directory(entries)
 
 
 class ControlTree:

@@ -21,12 +21,12 @@ FRESH = 0.5
 class ClusterHealth:
     """Last answer of the server about the other mounts, and the state of the own member.
 
-    member_runs: returns False if the member process has ended; None for a mount without a slot
+    member_runs: returns False if the member process has ended, None for a mount without a slot
     lacks_fencing: returns True if the member could not fence other hosts as a leader
     """
 
     def __init__(
-        self, client: Client, member_runs: Callable[[], bool] | None, lacks_fencing: Callable[[], bool]
+        self, client: Client, member_runs: Callable[[], bool | None], lacks_fencing: Callable[[], bool]
     ) -> None:
         self._client, self._member_runs, self._lacks_fencing = client, member_runs, lacks_fencing
         self._answer: bytes | None = None
@@ -49,5 +49,5 @@ class ClusterHealth:
             "absent": None if told is None else [f"{rid:016x}" for rid in told.absent if rid],
             "leader_lacks_fencing": None if told is None else bool(told.lacks_fencing),
             "member_lacks_fencing": self._lacks_fencing(),
-            "member_runs": None if self._member_runs is None else self._member_runs(),
+            "member_runs": self._member_runs(),
         }

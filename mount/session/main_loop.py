@@ -210,6 +210,7 @@ class RunningMount:
     writing: None for a read-only mount
     listening: socket for umount
     ioctl_socket: socket for the ioctls of the original
+    keep_membership: changes the role of the mount until it is cancelled
     on_detached: called as soon as the directory is free for other mounts
     """
 
@@ -224,11 +225,12 @@ class RunningMount:
         writing: WritableVolume | None = None,
         listening: socket.socket | None,
         ioctl_socket: socket.socket | None = None,
+        keep_membership: Callable[[], Awaitable[None]] = trio.sleep_forever,
         on_detached: Callable[[], None],
     ) -> None:
         self._attached, self._view, self._client, self._member = attached, view, client, member
         self._writing, self._listening, self._on_detached = writing, listening, on_detached
-        self._ioctl_socket = ioctl_socket
+        self._ioctl_socket, self._keep_membership = ioctl_socket, keep_membership
         self._log = view.log
         self._watchers = Watchers(
             lambda: view.pids().values(), lambda: self._end_as(Departure.FORCED), self._report_use
@@ -312,6 +314,7 @@ class RunningMount:
             if self._view.volume.key is not None:
                 nursery.start_soon(self._keep_key, self._view.volume.key)
             nursery.start_soon(self._keep_control_cached)
+            nursery.start_soon(self._change_membership)
             if self._listening is not None:
                 nursery.start_soon(self._watchers.serve, self._listening)
             if self._writing is not None and self._ioctl_socket is not None:
@@ -334,6 +337,11 @@ class RunningMount:
             since = self._client.unreached_since
             if since is not None and trio.current_time() - since >= UNREACHED_PATIENCE:
                 member.report_unreachable_server()
+
+    async def _change_membership(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_membership)
+            await _cancel_on(self._ending, nursery.cancel_scope)
 
     async def _end_with_client(self, member: Member) -> None:
         """Kill the member when the mount has ended for good: it must not lead or write any more."""
@@ -377,7 +385,7 @@ class RunningMount:
     async def _refusal_within(self, seconds: float) -> str:
         """Return the reason if the server has no room for this mount; servers admit all members."""
         refusal = ""
-        if self._writing is not None and self._member is None:
+        if self._writing is not None and self._view.member is None:
             with trio.move_on_after(seconds):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(_cancel_on, self._ending, nursery.cancel_scope)
@@ -525,17 +533,13 @@ class RunningMount:
         except* ScoutfsError:
             if not self._client.ended.is_set():
                 raise
-        if self._client.ended.is_set() or self._client.stays_recorded:
-            self._log(logging.INFO, "unmounted")
-            return False
-        left = True
-        if self._member is not None:
+        left = not self._client.ended.is_set()
+        if left and self._member is not None:
             await self._member.leave()
-            left = self._member.left is None
-            if not left:
+            if not (left := self._view.member is None or self._member.left is None):
                 self._log(logging.WARNING, f"the member did not leave cleanly: {self._member.left}")
         self._log(logging.INFO, "unmounted")
-        return left
+        return left and not self._client.stays_recorded
 
     async def _detach(self) -> None:
         directory = self._attached.directory

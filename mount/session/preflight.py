@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
 from scoutfs.fencing.registration import Host, MountRecord, live_mounts
-from scoutfs.format.quorum import QuorumBlock
+from scoutfs.format.quorum import QuorumBlock, QuorumConfig
 from scoutfs.host.addresses import is_local
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.host.paths import mounts_directory
@@ -92,7 +92,7 @@ def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO |
         volume = Volume.open(source, metadata, sharing=Sharing.SHARED, io=io)
     try:
         if request.options.finds_slot and not request.options.norecovery:
-            request = replace(request, options=request.options.with_slot(find_slot(volume, say)))
+            request = replace(request, options=request.options.with_slot(find_slot(volume.super.quorum_config, say)))
         check_writable(volume, request.options)
         if not request.options.norecovery:
             check_not_a_copy(volume)
@@ -160,15 +160,14 @@ def check_not_a_copy(volume: Volume) -> None:
                 raise ScoutfsError(f"{device.path}: {text}: {remedy}", errno.EBUSY)
 
 
-def find_slot(volume: Volume, say: Callable[[str], None]) -> int:
+def find_slot(config: QuorumConfig, say: Callable[[str], None]) -> int:
     """Return the slot with an address of this host, or `NOT_A_MEMBER`.  Raises ScoutfsError if there are several."""
-    slots = volume.super.quorum_config.slots
-    own = [slot for slot, address in sorted(slots.items()) if is_local(address.address)]
+    own = [slot for slot, address in sorted(config.slots.items()) if is_local(address.address)]
     if len(own) > 1:
         text = f"the slots {', '.join(map(str, own))} have addresses of this host: give the number of one"
         raise ScoutfsError(f"quorum_slot_nr=auto: {text}", errno.EINVAL)
     if not own:
-        say("quorum_slot_nr=auto: no slot has an address of this host, so the mount is only a client")
+        say("quorum_slot_nr=auto: no slot has an address of this host, so the mount is only a client until one has")
     return own[0] if own else NOT_A_MEMBER
 
 
@@ -246,9 +245,9 @@ def _check_log(path: str | None, directory: str) -> None:
 
 def lacks_fence_daemon(volume: Volume, options: MountOptions) -> bool:
     """Return True for a member that may have to fence mounts of other hosts, if no fence daemon runs on this host."""
-    slots = volume.super.quorum_config.slots
+    slots = volume.quorum_config.slots
     members = (slot.address for slot in slots.values())
-    return options.is_member and daemon.is_needed(slots[options.slot].address, members) and not daemon.is_running()
+    return options.slot in slots and daemon.is_needed(slots[options.slot].address, members) and not daemon.is_running()
 
 
 def check_fence_daemon(volume: Volume, options: MountOptions, say: Callable[[str], None]) -> None:

@@ -13,6 +13,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Host, live_mounts
 from scoutfs.host.mount_table import mount_table
 from scoutfs.host.paths import mount_name, mounts_directory, run_directory
+from scoutfs.member.orders import SOCKET_SUFFIX
 from scoutfs.mount.control.tree import NAME
 
 _ALL_ONES = 2**64 - 1
@@ -55,7 +56,7 @@ def remove_stale_links(directory: Path) -> None:
     mounted = {entry.target for entry in mount_table() if entry.is_scoutfs}
     unregistered = mounted - {record.mount_point for record in records}
     for path in sorted(directory.glob("f.*.r.*"), reverse=True):
-        name = path.name.removesuffix(_SOCKET_SUFFIX).removesuffix(_IOCTL_SUFFIX)
+        name = path.name.removesuffix(_SOCKET_SUFFIX).removesuffix(_IOCTL_SUFFIX).removesuffix(SOCKET_SUFFIX)
         with contextlib.suppress(OSError):
             link = directory / name
             if name not in alive and not (link.is_symlink() and str(link.readlink().parent) in unregistered):

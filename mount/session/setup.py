@@ -39,6 +39,7 @@ from scoutfs.host.mount_table import mounted_at
 from scoutfs.host.paths import mount_name
 from scoutfs.host.workers import WorkerPool
 from scoutfs.member.handle import MemberHandle, MemberOptions, spawn_member
+from scoutfs.member.orders import SOCKET_SUFFIX
 from scoutfs.member.process import MonotonicClock
 from scoutfs.mount.control.tree import RunningOptions
 from scoutfs.mount.fuse.notify import Notifications
@@ -53,6 +54,7 @@ from scoutfs.mount.session.device_key import register_key
 from scoutfs.mount.session.guardian import Guardian
 from scoutfs.mount.session.health import ClusterHealth
 from scoutfs.mount.session.main_loop import ENDING_SIGNALS, Attached, Client, Outcome, RunningMount
+from scoutfs.mount.session.membership import Membership
 from scoutfs.mount.session.preflight import MountRequest, Prepared, lacks_fence_daemon, prepare
 from scoutfs.mount.session.state import MountView
 from scoutfs.mount.session.volume_options import LiveVolumeOptions
@@ -128,6 +130,7 @@ class _MountProcess:
         self._link: Path | None = None
         self._socket_path: Path | None = None
         self._ioctl_path: Path | None = None
+        self._orders_path: Path | None = None
         self._recorded = False
         self._table_error = ""
         self._member_ran = False
@@ -166,7 +169,7 @@ class _MountProcess:
     @property
     def _slot_address(self) -> str:
         """Address of the quorum slot, which fence commands know this host by; empty for a mount without one."""
-        slot = self._volume.super.quorum_config.slots.get(self._options.slot)
+        slot = self._volume.quorum_config.slots.get(self._options.slot)
         return "" if slot is None else slot.address
 
     def _register(self) -> Registration | None:
@@ -208,8 +211,8 @@ class _MountProcess:
             loop_devices.remove_unused()
 
     def _serve_guarded(self, registration: Registration | None, guardian: Guardian) -> Outcome:
-        member = self._spawn_member(registration) if self._options.is_member else None
-        self._member_ran = member is not None
+        member = None if self._options.norecovery else self._spawn_member(registration)
+        self._member_ran = self._options.is_member
         with contextlib.ExitStack() as stack:
             try:
                 stack.enter_context(self._log.running())
@@ -221,9 +224,9 @@ class _MountProcess:
                 raise
             guardian.guard(attached.device)
             self._say("attached")
-            if member is not None and self._options.wait is None:
+            if self._options.is_member and self._options.wait is None:
                 self._note_missing_majority()
-            return self._run_loop(attached, member)
+            return self._run_loop(attached, member, registration)
 
     def _note_missing_majority(self) -> None:
         """Tell the user of a member that files cannot be used yet, if too few members run for an election."""
@@ -232,10 +235,10 @@ class _MountProcess:
             if find(quorum) is None and (lacking := lacking_members_text(quorum)):
                 self._readiness.say(f"{lacking}; until then, operations on files wait")
 
-    def _run_loop(self, attached: Attached, member: MemberHandle | None) -> Outcome:
+    def _run_loop(self, attached: Attached, member: MemberHandle | None, registration: Registration | None) -> Outcome:
         try:
             with contextlib.redirect_stderr(cast("TextIO", LogStream(self._log))):
-                return trio.run(self._serve_until_left, attached, member, clock=MonotonicClock())
+                return trio.run(self._serve_until_left, attached, member, registration, clock=MonotonicClock())
         except Exception as error:  # noqa: BLE001 (outermost frame: any error has to be reported)
             # the directory stays attached: programs must get errors, not the files below the mount point
             self._log(logging.CRITICAL, f"internal error, nothing more is written: {_described(error)}")
@@ -252,9 +255,12 @@ class _MountProcess:
             evict_timeout_ms=numbers["evict_timeout_ms"],
             local_fencing=self._options.local_fencing,
         )
-        config = self._volume.super.quorum_config
-        self._say(f"starting the member of quorum slot {self._options.slot}")
-        return spawn_member(self._volume, config, self._options.slot, self._rid, member_options, registration)
+        slot = self._options.slot if self._options.is_member else None
+        if slot is not None:
+            self._say(f"starting the member of quorum slot {slot}")
+        return spawn_member(
+            self._volume, self._volume.super.quorum_config, slot, self._rid, member_options, registration
+        )
 
     def _attach(self) -> Attached:
         directory, root_mode = self._prepared.directory, self._prepared.root.inode.mode
@@ -269,13 +275,20 @@ class _MountProcess:
         mounted = mounted_at(directory)
         return Attached(directory, fuse, "" if mounted is None else mounted.device, is_fuseblk)
 
-    async def _serve_until_left(self, attached: Attached, member: MemberHandle | None) -> Outcome:
+    async def _serve_until_left(
+        self, attached: Attached, member: MemberHandle | None, registration: Registration | None
+    ) -> Outcome:
         counters = Counters()
         writing: WritableVolume | None = None
 
         def changed(name: str, value: int) -> None:
             self._log(logging.INFO, f"{name} is {value} now")
-            if member is not None:
+            if name == "quorum_slot_nr":
+                self._options = self._options.with_slot(value)
+                if registration is not None:
+                    with contextlib.suppress(OSError):
+                        registration.set_slot(value)
+            elif member is not None:
                 member.set_option(name, value)
             if writing is not None:
                 writing.option_changed(name)
@@ -287,14 +300,20 @@ class _MountProcess:
         client: Client
         health: ClusterHealth | None = None
         volume_options = LiveVolumeOptions(self._volume, None)
-        if self._options.norecovery:
+        membership: Membership | None = None
+        if member is None:
             client = OfflineClient(self._volume)
         else:
             client = connected = self._client(counters)
-            meta, config = self._volume.meta, self._volume.super.quorum_config
-            connected.is_confirmed_dead = partial(is_confirmed, meta, self._volume.fsid, config, self._rid)
+            volume = self._volume
+            connected.is_confirmed_dead = lambda: is_confirmed(
+                volume.meta, volume.fsid, volume.quorum_config, self._rid
+            )
+            membership = Membership(volume, connected, member, options, self._log)
             volume_options = LiveVolumeOptions(self._volume, connected.ask)
-            health = ClusterHealth(connected, None if member is None else lambda: member.alive, self._lacks_fencing)
+            health = ClusterHealth(
+                connected, lambda: None if member.slot is None else member.alive, self._lacks_fencing
+            )
             if not self._options.read_only:
                 notifications = Notifications(
                     attached.fuse, attached.drop_unused, attached.probe_size, attached.revalidate
@@ -305,12 +324,13 @@ class _MountProcess:
 
         listening = self._publish()
         ioctl_socket = None if writing is None else self._listen_to_programs()
+        orders = None if membership is None else self._listen_to_orders()
         view = MountView(
             volume=self._volume,
             rid=self._rid,
             options=options,
             connection=client,
-            member=member,
+            handle=member,
             own_counters=counters,
             log=self._log,
             volume_options=volume_options,
@@ -327,10 +347,11 @@ class _MountProcess:
             writing=writing,
             listening=listening,
             ioctl_socket=ioctl_socket,
+            keep_membership=trio.sleep_forever if membership is None else partial(membership.run, orders),
             on_detached=self._unpublish,
         )
         pyfuse3.init(running.operations, f"/dev/fd/{attached.fuse}", set())
-        role = f"as member of quorum slot {self._options.slot}" if member is not None else "as client"
+        role = f"as member of quorum slot {self._options.slot}" if self._options.is_member else "as client"
         if self._options.norecovery:
             role = "without a cluster, as it is on the devices"
         self._log(logging.INFO, f"mounted {self._volume.data_path} at {attached.directory} {role}")
@@ -357,7 +378,7 @@ class _MountProcess:
             keepalive_ms=self._options.numbers["tcp_keepalive_timeout_ms"],
             log=self._log,
             counters=counters,
-            dial=partial(connect, source=self._slot_address),
+            dial=lambda address, keepalive_ms: connect(address, keepalive_ms, source=self._slot_address),
             proofs=Proofs(fencer, self._volume) if self._options.local_fencing else None,
         )
 
@@ -401,6 +422,19 @@ class _MountProcess:
         self._ioctl_path = path
         return listening
 
+    def _listen_to_orders(self) -> socket.socket | None:
+        """Create the socket for commands that change the members."""
+        if self._socket_path is None:
+            return None
+        path = self._socket_path.with_suffix(SOCKET_SUFFIX)
+        try:
+            listening = sockets.listening_socket(path)
+        except OSError as error:
+            self._log(logging.WARNING, f"'scoutfs member' cannot reach this mount: {error}")
+            return None
+        self._orders_path = path
+        return listening
+
     def _record_options(self, numbers: Mapping[str, int] | None = None) -> None:
         """Record the options for mount(8), with the present values in `numbers` of those that were changed."""
         if os.geteuid() != 0 or not self._request.record:
@@ -418,12 +452,9 @@ class _MountProcess:
 
     def _unpublish(self) -> None:
         """Undo `_publish` as soon as the directory is free for other mounts."""
-        if self._link is not None:
-            rundir.remove(self._link)
-            self._link = None
-        if self._ioctl_path is not None:
-            rundir.remove(self._ioctl_path)
-            self._ioctl_path = None
+        for path in filter(None, (self._link, self._ioctl_path, self._orders_path)):
+            rundir.remove(path)
+        self._link = self._ioctl_path = self._orders_path = None
         if self._recorded:
             self._recorded = False
             with contextlib.suppress(OSError):

@@ -39,6 +39,8 @@ class MemberProcess(Member, Protocol):
     """State of the member process, beyond its quorum status."""
 
     @property
+    def slot(self) -> int | None: ...
+    @property
     def pid(self) -> int: ...
     @property
     def supervisor(self) -> int: ...
@@ -61,6 +63,7 @@ class Metrics(Protocol):
 class MountView:
     """State of a mount as texts, all from memory.
 
+    handle: None for a mount without a cluster
     leaving: set when the mount begins to leave
     failing_text: returns the reason if commits fail
     """
@@ -69,7 +72,7 @@ class MountView:
     rid: int
     options: RunningOptions
     connection: Connection
-    member: MemberProcess | None
+    handle: MemberProcess | None
     own_counters: Counters
     log: MountLog
     volume_options: LiveVolumeOptions
@@ -81,6 +84,11 @@ class MountView:
     metrics: Metrics | None = None
     health: ClusterHealth | None = None
     leaving: bool = False
+
+    @property
+    def member(self) -> MemberProcess | None:
+        """The member, while the mount has a quorum slot."""
+        return None if self.handle is None or self.handle.slot is None else self.handle
 
     @property
     def device(self) -> tuple[int, int]:
@@ -116,13 +124,13 @@ class MountView:
 
     def pids(self) -> dict[str, int]:
         """Return the running processes of the mount by their roles."""
-        pids, member = {"mount": os.getpid()}, self.member
+        pids, member = {"mount": os.getpid()}, self.handle
         if member is not None:
             pids |= {"member": member.pid if member.alive else 0, "supervisor": member.supervisor}
         return {role: pid for role, pid in pids.items() if pid}
 
     def pids_text(self) -> str:
-        """Return a line for each process: `mount PID`, and for a member `member PID` and `supervisor PID`."""
+        """Return a line for each process: `mount PID`, for a member `member PID`, and `supervisor PID`."""
         return "".join(f"{role} {pid}\n" for role, pid in self.pids().items())
 
     def connection_text(self) -> str:
@@ -171,7 +179,9 @@ class MountView:
         if status is None:
             return ""
         role = f"this member is {status.role.name.lower()} in term {status.term}"
+        if status.unheard_leader >= 0:
+            return f"the leader in slot {status.unheard_leader} is alive, but is not heard: check the network"
         if status.votes:
-            votes_needed = self.volume.super.quorum_config.votes_needed
+            votes_needed = self.volume.quorum_config.votes_needed
             return f"{role} with {status.votes.bit_count()} of {votes_needed} votes needed"
         return role

@@ -53,7 +53,7 @@ class Watchers:
 
     async def _follow(self, stream: trio.SocketStream) -> None:
         async with stream:
-            if not _may_ask(stream):
+            if not may_ask(stream):
                 return
             send, receive = trio.open_memory_channel[str](100)
             self._streams[stream] = send
@@ -87,7 +87,7 @@ class Watchers:
                         self._abandon()
 
 
-def _may_ask(stream: trio.SocketStream) -> bool:
+def may_ask(stream: trio.SocketStream) -> bool:
     """Return True if the peer runs as root or as the owner of this process."""
     credentials = stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     _, uid, _ = struct.unpack("3i", credentials)

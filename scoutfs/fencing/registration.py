@@ -259,6 +259,11 @@ class Registration:
         self.record = replace(self.record, processes=(*self.record.processes[:1], *children))
         os.pwrite(self._fd, self.record.build(), 0)
 
+    def set_slot(self, slot: int) -> None:
+        """Record another quorum slot, -1 for none.  Raises OSError."""
+        self.record = replace(self.record, slot=slot)
+        os.pwrite(self._fd, self.record.build(), 0)
+
     def release(self, *, clean: bool) -> None:
         """Close the descriptor.
 

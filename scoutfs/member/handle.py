@@ -20,7 +20,7 @@ import trio
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Registration
 from scoutfs.fencing.requests import Answer, FenceView
-from scoutfs.format.quorum import Event, QuorumConfig
+from scoutfs.format.quorum import QuorumConfig
 from scoutfs.host import linux
 from scoutfs.log import Log
 from scoutfs.member.link import (
@@ -34,14 +34,10 @@ from scoutfs.member.link import (
     decode_status,
     receive,
 )
-from scoutfs.member.process import MemberOptions, ServerFactory, run_member, server_thread
-from scoutfs.member.supervisor import END_SIGNAL, supervise
-from scoutfs.quorum.blocks import update_block
-from scoutfs.quorum.leaders import dead_leader
-from scoutfs.quorum.roster import may_resume
+from scoutfs.member.process import MemberOptions, ServerFactory, record_end, run_member, server_thread
+from scoutfs.member.supervisor import END_SIGNAL, START_SIGNAL, WantedSlot, supervise
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.quorum.status import QuorumStatus, Role, format_status
-from scoutfs.server.takeover import read_all_blocks
 from scoutfs.storage.volume import Volume
 
 __all__ = ["MemberHandle", "MemberOptions", "spawn_member"]
@@ -56,7 +52,7 @@ RECORD_INTERVAL = 0.5
 def spawn_member(
     volume: Volume,
     config: QuorumConfig,
-    slot: int,
+    slot: int | None,
     rid: int,
     options: MemberOptions,
     registration: Registration | None,
@@ -68,9 +64,12 @@ def spawn_member(
 
     Call this before the process has other threads or an event loop.
 
+    slot: None starts only the supervisor, for `MemberHandle.join`
     registration: None for a mount that could not be registered; a fencer on this host will not find it
     """
-    verify_slots(config, slot)
+    if slot is not None:
+        verify_slots(config, slot)
+    wanted = WantedSlot(slot)
     our_end, child_end = socket.socketpair()
     parent = os.getpid()
     keep = volume.descriptors if registration is None else (*volume.descriptors, registration.fileno())
@@ -87,15 +86,16 @@ def spawn_member(
     if pid == 0:
         try:
             registrations = None if registration is None else registration.path.parent
-            run = partial(run_member, child_end, volume, config, slot, rid, options, make_server, registrations)
-            supervise(child_end, parent, keep, run)
+            run = partial(run_member, child_end, volume, config, rid, options, make_server, registrations)
+            supervise(child_end, parent, keep, wanted, run)
         finally:
             os._exit(0)
     gc.unfreeze()
     child_end.close()
-    handle = MemberHandle(pid, our_end, partial(_record_end, volume, config, slot, rid), registration)
+    handle = MemberHandle(pid, our_end, slot, wanted, lambda nr: record_end(volume, config, nr, rid), registration)
     try:
-        handle.wait_for_start(timeout)
+        if slot is not None:
+            handle.wait_for_start(timeout)
     except BaseException:
         handle.reap()
         raise
@@ -103,21 +103,30 @@ def spawn_member(
 
 
 class MemberHandle:
-    """Running member, whose process the supervisor starts again after an unexpected end.
+    """Member of a mount, whose process the supervisor starts again after an unexpected end.
 
     `status`, `counters`, `fences` and `server` hold the values that the member reported last.  `on_change` is called
     after each change, in the event loop of `run`.
 
     supervisor: process id of the supervisor; `pid` is that of the last member process
     sock: our end of the link
-    record_end: records the end of a dead member, see `_record_end`
+    slot: None while the mount is only a client; a member that has failed keeps its slot
+    wanted: shared with the supervisor
+    record_end: records the end of the dead member of a slot, see `scoutfs.member.process.record_end`
     registration: gets each new process
     """
 
     def __init__(
-        self, supervisor: int, sock: socket.socket, record_end: Callable[[], bool], registration: Registration | None
+        self,
+        supervisor: int,
+        sock: socket.socket,
+        slot: int | None,
+        wanted: WantedSlot,
+        record_end: Callable[[int], bool],
+        registration: Registration | None,
     ) -> None:
         self.supervisor, self.pid = supervisor, 0
+        self.slot, self._wanted = slot, wanted
         self.alive = False
         self.left: str | None = None
         self.counters: dict[str, int] = {}
@@ -131,12 +140,15 @@ class MemberHandle:
         self._early_lines: list[tuple[int, str]] = []
         self._outbox = Outbox()
         self._status: QuorumStatus | None = None
-        self._leaving = False
-        self._has_left = False
+        self._leaving = self._is_resigning = False
+        self._has_left = self._is_idle = slot is None
+        self._changed = trio.Event()
         self._is_killed = False
         self._process_ended = trio.Event()
         self._log: Log = lambda level, text: self._early_lines.append((level, text))
         self._failure = ""
+        self._start_failure: ScoutfsError | None = None
+        self._register_children()
 
     # -- state -------------------------------------------------------------------------------------------------------
 
@@ -172,6 +184,38 @@ class MemberHandle:
         """Report that this mount cannot connect to the server of the leader."""
         self._outbox.put("server unreachable", lambda: None)
 
+    def take_over(self, is_wanted: bool) -> None:
+        """Let the own vote of the member elect it once, or withdraw that."""
+        self._outbox.append("take over", is_wanted)
+
+    async def changed(self) -> None:
+        """Wait for the next change of the state."""
+        await self._changed.wait()
+
+    async def join(self, slot: int) -> None:
+        """Start the member of `slot` after `resign`; return once it takes part in the quorum.  Raises ScoutfsError."""
+        if self._leaving or not self.supervisor or not self._is_idle:
+            raise ScoutfsError("the supervisor of this mount has ended: mount the volume again", errno.ESRCH)
+        self.slot, self.pid, self.left, self._start_failure = slot, 0, None, None
+        self._has_left = self._is_idle = False
+        self._wanted.set(slot)
+        with contextlib.suppress(OSError):
+            linux.pidfd_send_signal(self._pidfd, START_SIGNAL)
+        while not (self.alive or self._is_idle):
+            await self.changed()
+        if not self.alive:
+            reason = self.left or "its slot was removed"
+            raise self._start_failure or ScoutfsError(f"the member process failed: {reason}", errno.EIO)
+
+    async def resign(self) -> None:
+        """Ask the member to leave as `leave` does, but keep the supervisor: the mount goes on as a client."""
+        self._is_resigning = True
+        self._outbox.append("leave")
+        while not self._is_idle:
+            await self.changed()
+        self._is_resigning = False
+        self._become_client()
+
     async def leave(self) -> None:
         """Ask the member to leave, and wait for its end: server stopped, STOP and END recorded.
 
@@ -181,6 +225,8 @@ class MemberHandle:
         if not self._leaving:
             self._leaving = True
             self._outbox.append("leave")
+            if self._is_idle:
+                self._end_processes()
         await self._process_ended.wait()
 
     def kill(self) -> None:
@@ -206,7 +252,9 @@ class MemberHandle:
                 raise ScoutfsError("the member process ended during its start", errno.EIO)
             for entry in self._decoder.feed(data):
                 self._take(entry)
-                if self.left is not None and not self.pid:
+                if self._start_failure is not None:
+                    raise self._start_failure
+                if (self.left is not None or self._has_left) and not self.pid:
                     raise ScoutfsError("the member process ended during its start", errno.EIO)
             if self.left is not None:
                 raise ScoutfsError(f"the member process failed: {self.left}", errno.EIO)
@@ -259,8 +307,7 @@ class MemberHandle:
                 self._log(logging.ERROR, f"member process {self.pid}: {error}")
                 break
         # the mount cannot supervise a member without a link
-        if not self._has_left:
-            self._end_processes()
+        self._end_processes()
 
     def _end_processes(self) -> None:
         if self.supervisor:
@@ -290,14 +337,30 @@ class MemberHandle:
             case Entry("failed", payload):
                 code, text = decode_pair(payload, int, str)
                 if not self.pid:
-                    raise ScoutfsError(text, code)
+                    self._start_failure = ScoutfsError(text, code)
                 self._failure = text
                 self._died(text)
             case Entry("left", None | str() as reason):
                 self._has_left, self.left = True, reason
+            case Entry("idle", None):
+                self._is_idle, self.alive, self.fences = True, False, ()
+                if self._leaving:
+                    self._end_processes()
+                elif self.left is None or not self.pid:
+                    self._become_client()
             case _:
                 raise LinkError(f"unknown entry of kind {entry.kind!r}")
+        self._notify()
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()
         self.on_change()
+
+    def _become_client(self) -> None:
+        self.slot, self._status, self.server, self.counters = None, None, {}, {}
+        self.left = None if self.pid else self.left
+        self._notify()
 
     def _started(self, pid: int) -> None:
         if self.pid:
@@ -305,9 +368,14 @@ class MemberHandle:
         self.pid, self.alive, self.left = pid, True, None
         for name, value in self._options.items():
             self.set_option(name, value)
+        if self._is_resigning:
+            self._outbox.append("leave")
+        self._register_children()
+
+    def _register_children(self) -> None:
         if self._registration is not None:
             with contextlib.suppress(OSError):
-                self._registration.set_children(pid, self.supervisor)
+                self._registration.set_children(*filter(None, (self.pid, self.supervisor)))
 
     def _died(self, reason: str) -> None:
         """Note the end of a member process, or the failure of its start; each reason is logged once."""
@@ -322,13 +390,13 @@ class MemberHandle:
         """Reap the supervisor, and log its end if that was not requested."""
         os.waitpid(self.supervisor, 0)
         os.close(self._pidfd)
-        self.alive, self.supervisor, self.fences = False, 0, ()
+        self.alive, self.supervisor, self.fences, self._is_idle = False, 0, (), True
         if not self._has_left:
             self.left = self.left or "killed with its supervisor"
             if not self._leaving:
                 text = "this mount no longer takes part in quorum, and goes on as a client; mount it again"
                 self._log(logging.ERROR, f"the supervisor of the member process has ended: {text}")
-        self.on_change()
+        self._notify()
 
     async def _end_for_member(self, stream: trio.SocketStream) -> None:
         """Record the end of a member that no process will start again; other hosts count on it until then."""
@@ -337,9 +405,9 @@ class MemberHandle:
             while await stream.receive_some():
                 pass
         failure = ""
-        while not self._is_killed:
+        while not self._is_killed and self.slot is not None:
             try:
-                if await trio.to_thread.run_sync(self._record_end, abandon_on_cancel=True):
+                if await trio.to_thread.run_sync(self._record_end, self.slot, abandon_on_cancel=True):
                     self._log(logging.INFO, "the end of the member is recorded in its quorum block")
                 return
             except ScoutfsError as error:
@@ -349,17 +417,3 @@ class MemberHandle:
             if self._leaving:
                 return
             await trio.sleep(RECORD_INTERVAL)
-
-
-def _record_end(volume: Volume, config: QuorumConfig, slot: int, rid: int) -> bool:
-    """Record END for the dead member of the mount `rid`, after STOP if it has led.  Blocks; raises ScoutfsError.
-
-    Returns False, and writes nothing, if the mount was fenced, has lost its slot, or has recorded END.
-    """
-    blocks = read_all_blocks(volume, config.slots)
-    if (own := blocks[slot]) is None or not may_resume(blocks, slot, rid):
-        return False
-    if (leader := dead_leader(blocks, slot, {rid})) is not None:
-        update_block(volume, slot, Event.STOP, rid, leader.term)
-    update_block(volume, slot, Event.END, rid, own.greatest_term)
-    return True

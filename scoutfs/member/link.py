@@ -9,8 +9,9 @@
 | `fences` | requests that `fence/` shows |
 | `server` | `ServerInfo` |
 | `log` | level and text |
-| `left` | reason, null after a requested leave |
+| `left` | reason, null after a requested leave or the removal of the slot |
 | `died`, from the supervisor | reason; another member process follows |
+| `idle`, from the supervisor | none; the member process that has left has ended |
 
 | kind from the mount | payload |
 |---|---|
@@ -18,6 +19,7 @@
 | `option` | name and value of a mount option |
 | `fence` | rid and answer |
 | `server unreachable` | none |
+| `take over` | true, or false to withdraw that |
 
 No side ever blocks on the other: a new value of a kind replaces an older one that was not sent yet.
 """

@@ -27,7 +27,7 @@ from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
 from scoutfs.fencing.requests import FenceRequests, FenceView, LocalFencer
-from scoutfs.format.quorum import QuorumConfig
+from scoutfs.format.quorum import Event, QuorumConfig
 from scoutfs.host.background_log import LogStream
 from scoutfs.host.workers import WorkerPool
 from scoutfs.member.link import (
@@ -43,6 +43,8 @@ from scoutfs.member.supervisor import traceback_lines
 from scoutfs.metadata.btree import tree_of
 from scoutfs.metadata.mounts import mount_addresses, of_other_hosts
 from scoutfs.quorum.agent import Agent, bind_socket
+from scoutfs.quorum.blocks import update_block
+from scoutfs.quorum.leaders import dead_leader
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import MemberWatch, may_resume
 from scoutfs.quorum.status import Exchange, QuorumStatus
@@ -85,9 +87,12 @@ class MemberOptions:
 class Server(Protocol):
     """Server of this member; no method blocks."""
 
+    config: QuorumConfig
     limits: Limits
     members: Callable[[], MemberWatch]
     on_fenced: Callable[[int], None]
+    on_reconfigured: Callable[[QuorumConfig], None]
+    on_hand_over: Callable[[int], None]
     last_received: Mapping[int, Exchange]
 
     @property
@@ -159,25 +164,40 @@ def run_member(
     link: socket.socket,
     volume: Volume,
     config: QuorumConfig,
-    slot: int,
     rid: int,
     options: MemberOptions,
     make_server: ServerFactory,
     registrations: Path | None,
+    slot: int,
     is_restart: bool,
 ) -> bool:
     """Run the member process until it should exit; return True if it has left for good, False if its start has failed.
 
     link: our end of the socketpair
+    config: configuration at the start of the mount
     registrations: directory in which the mounts of this host are registered, None for the default
     is_restart: True if an earlier member process of this mount has ended
     """
     gc.enable()
     sys.setswitchinterval(_SWITCH_INTERVAL)
-    member = _Member(volume, config, slot, rid, options, make_server, registrations)
+    member = _Member(volume, volume.read_later_config(config), slot, rid, options, make_server, registrations)
     threading.excepthook = member.on_defect
     trio.run(member.main, link, is_restart, clock=MonotonicClock())
     return member.has_left
+
+
+def record_end(volume: Volume, config: QuorumConfig, slot: int, rid: int) -> bool:
+    """Record END for the dead member of the mount `rid`, after STOP if it has led.  Blocks; raises ScoutfsError.
+
+    Returns False, and writes nothing, if the mount was fenced, has lost its slot, or has recorded END.
+    """
+    blocks = read_all_blocks(volume, {*volume.read_later_config(config).slots, slot})
+    if (own := blocks[slot]) is None or not may_resume(blocks, slot, rid):
+        return False
+    if (leader := dead_leader(blocks, slot, {rid})) is not None:
+        update_block(volume, slot, Event.STOP, rid, leader.term)
+    update_block(volume, slot, Event.END, rid, own.greatest_term)
+    return True
 
 
 class _Member:
@@ -212,11 +232,14 @@ class _Member:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send, stream)
             try:
-                if is_restart and not self._may_resume():
+                if self._slot not in self._config.slots:
+                    record_end(self._volume, self._config, self._slot, self._rid)
+                    self._leave(None)
+                elif is_restart and not self._may_resume():
                     self._log(logging.ERROR, "the member does not start again: this mount was fenced, or lost its slot")
                     self._leave("it has lost its slot")
                 else:
-                    self._set_up(is_restart)
+                    self._set_up()
                     await self._take_part(stream)
             except ScoutfsError as error:
                 self._outbox.append("failed", [error.errno, str(error)])
@@ -232,7 +255,7 @@ class _Member:
     def _may_resume(self) -> bool:
         return may_resume(read_all_blocks(self._volume, self._config.slots), self._slot, self._rid)
 
-    def _set_up(self, is_restart: bool) -> None:
+    def _set_up(self) -> None:
         # a stalled standard error must not delay heartbeats
         sys.stderr = LogStream(self._log)
         WorkerPool(RESERVE_THREADS, self._log).install()
@@ -265,10 +288,12 @@ class _Member:
             counters=self._counters,
             publish=self._publish,
             # for the agent, a leader is dead when its server is: that of this mount has ended with its process
-            dead=dead | {self._rid} if is_restart else dead,
+            dead=dead | {self._rid},
         )
         self._server.members = lambda: self._agent.watch
         self._server.on_fenced = self._agent.mount_fenced
+        self._server.on_reconfigured = self._agent.reconfigure
+        self._server.on_hand_over = self._agent.hand_over
 
     async def _take_part(self, stream: trio.SocketStream) -> None:
         """Run the agent until it has left or failed, then stop the server.  Raises ScoutfsError if it cannot begin."""
@@ -318,6 +343,8 @@ class _Member:
             self._agent.leave()
         elif entry.kind == "server unreachable":
             self._agent.report_unreachable_server()
+        elif entry.kind == "take over":
+            self._agent.take_over(bool(entry.payload))
         elif entry.kind == "option":
             name, value = decode_pair(entry.payload, str, int)
             if name == "quorum_heartbeat_timeout_ms":
@@ -352,13 +379,14 @@ class _Member:
     # -- the server --------------------------------------------------------------------------------------------------
 
     def _make_fences(self, nursery: trio.Nursery) -> FenceRequests:
-        key = self._volume.key if self._options.local_fencing else None
+        volume = self._volume
+        key = volume.key if self._options.local_fencing else None
         self._fences = FenceRequests(
             nursery,
             self._log,
             fencer=self._fencer,
             fence_by_device=None if key is None else partial(self._fence_by_device, key),
-            is_confirmed=partial(is_confirmed, self._volume.meta, self._volume.fsid, self._config),
+            is_confirmed=lambda rid: is_confirmed(volume.meta, volume.fsid, volume.quorum_config, rid),
             daemon_runs=daemon.is_running,
             on_change=self._on_fences,
         )

@@ -1,7 +1,7 @@
 """Supervisor: the parent of the member process, which starts it again (docs/decisions/two-processes.md).
 
 The mount process has threads by then, and cannot fork.  The supervisor has none.  It passes its end of the link to one
-member process after the other, and never outlives the mount.
+member process after the other, and never outlives the mount.  A client has a supervisor too: it may become a member.
 """
 
 from __future__ import annotations
@@ -9,12 +9,14 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import mmap
 import os
 import signal
 import socket
 import time
 import traceback
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 
 from scoutfs.host import linux
@@ -32,6 +34,10 @@ PAUSE_MIN, PAUSE_MAX = 0.1, 5.0
 END_SIGNAL = signal.SIGUSR1
 """Signal that makes the supervisor kill the member process, and exit after it."""
 
+START_SIGNAL = signal.SIGURG
+"""Signal that makes an idle supervisor look at its `WantedSlot`; harmless before the supervisor waits for it."""
+
+_NO_SLOT = 0xFF
 _TRACEBACK_LINES = 40
 _PR_SET_PDEATHSIG = 1
 _IGNORED_SIGNALS = (
@@ -46,23 +52,62 @@ _IGNORED_SIGNALS = (
 """Signals that a terminal or service manager sends to the whole process group; only the mount handles them."""
 
 
-def supervise(link: socket.socket, parent: int, keep: Iterable[int], run_member: Callable[[bool], bool]) -> None:
-    """Run member processes until one has left, or until END_SIGNAL.  Raises OSError if the link is broken.
+class WantedSlot:
+    """Slot in which the supervisor has to run a member, None for none; shared with processes that are forked later."""
+
+    def __init__(self, slot: int | None) -> None:
+        self._memory = mmap.mmap(-1, 1)
+        self.set(slot)
+
+    def get(self) -> int | None:
+        """Return the slot."""
+        return None if self._memory[0] == _NO_SLOT else self._memory[0]
+
+    def set(self, slot: int | None) -> None:
+        """Change the slot."""
+        self._memory[0] = _NO_SLOT if slot is None else slot
+
+
+def supervise(
+    link: socket.socket, parent: int, keep: Iterable[int], wanted: WantedSlot, run_member: Callable[[int, bool], bool]
+) -> None:
+    """Run the member of each slot that is wanted, until END_SIGNAL.  Raises OSError if the link is broken.
 
     link: our end of the socketpair
     parent: pid of the mount
     keep: descriptors to keep open besides `link` and the standard ones; an inherited one would outlive the mount
-    run_member: runs in a child, with True for a restart; returns True if the member has left for good
+    run_member: runs in a child, with the slot and True for a restart; returns True if the member has left for good
     """
     _close_others({0, 1, 2, link.fileno(), *keep})
     for number in (*_IGNORED_SIGNALS, signal.SIGPIPE):
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.set_wakeup_fd(-1)
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD, END_SIGNAL})
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD, END_SIGNAL, START_SIGNAL})
     _become(NAME, parent)
     with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, NICE)
+    while True:
+        while (slot := wanted.get()) is None:
+            if signal.sigwait({START_SIGNAL, END_SIGNAL}) == END_SIGNAL:
+                return
+        _drop_requests(link)
+        if not _run_until_left(link, partial(run_member, slot)):
+            return
+        wanted.set(None)
+        _send(link, encode("idle"))
+
+
+def _drop_requests(link: socket.socket) -> None:
+    """Discard the requests that an earlier member has not read."""
+    link.setblocking(False)
+    with contextlib.suppress(BlockingIOError):
+        while link.recv(65536):
+            pass
+
+
+def _run_until_left(link: socket.socket, run_member: Callable[[bool], bool]) -> bool:
+    """Run member processes until one has left; return False after END_SIGNAL."""
     pause, is_restart = 0.0, False
     while signal.sigtimedwait({END_SIGNAL}, pause) is None:
         began = time.monotonic()
@@ -72,10 +117,11 @@ def supervise(link: socket.socket, parent: int, keep: Iterable[int], run_member:
             _send(link, encode("failed", [error.errno, f"cannot start the member process: {error.strerror}"]))
         else:
             if not code:
-                return
+                return code is not None
             _send(link, encode("died", f"killed by signal {-code}" if code < 0 else f"exited with status {code}"))
         pause = PAUSE_MIN if time.monotonic() > began + PAUSE_MAX else min(max(2 * pause, PAUSE_MIN), PAUSE_MAX)
         is_restart = True
+    return False
 
 
 def traceback_lines(defect: BaseException | None) -> list[str]:
@@ -97,15 +143,15 @@ def _fork(link: socket.socket, run_member: Callable[[bool], bool], is_restart: b
         os._exit(0 if has_left else 1)
 
 
-def _wait(pid: int) -> int:
-    """Return the exit code of a member process once its last write has returned; 0 after END_SIGNAL."""
+def _wait(pid: int) -> int | None:
+    """Return the exit code of a member process once its last write has returned; None after END_SIGNAL."""
     while signal.sigwait({signal.SIGCHLD, END_SIGNAL}) == signal.SIGCHLD:
         ended, status = os.waitpid(pid, os.WNOHANG)
         if ended:
             return os.waitstatus_to_exitcode(status)
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
-    return 0
+    return None
 
 
 def _close_others(keep: set[int]) -> None:

@@ -122,6 +122,8 @@ class Rules(NamedTuple):
     repeat_failed_writes: bool = True
     show_life_without_leader: bool = True
     count_remaining_members: bool = True
+    break_ties_by_disk: bool = True
+    follow_changes: bool = True
 
 
 STRICT_RULES = Rules()

@@ -12,6 +12,7 @@ import random as _random
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
+from dataclasses import replace
 from typing import Protocol
 
 import trio
@@ -39,6 +40,7 @@ from scoutfs.quorum.actions import (
     WriteEvent,
 )
 from scoutfs.quorum.blocks import QuorumBlockError, UpdateRefused, update_block
+from scoutfs.quorum.changes import change_in_progress
 from scoutfs.quorum.election import Election
 from scoutfs.quorum.leaders import Blocks
 from scoutfs.quorum.led_server import ServerStatus
@@ -81,6 +83,9 @@ RunSync = Callable[[Callable[[], object]], Awaitable[object]]
 class Server(Protocol):
     """Interface of the server that an agent controls; no method blocks."""
 
+    config: QuorumConfig
+    """Configuration in which the member was elected; set before each start."""
+
     def start(self, term: int, *, confirm: bool = False) -> None:
         """Start the server of `term`; see `StartServer`."""
 
@@ -110,6 +115,10 @@ def bind_socket(slot: int, address: SlotAddress) -> socket.socket:
         text = f"quorum slot {slot}: cannot bind UDP {address}: {error.strerror}{hint}"
         raise ScoutfsError(text, error.errno or errno.EIO) from error
     return sock
+
+
+def _addresses_of(config: QuorumConfig) -> dict[int, tuple[str, int]]:
+    return {nr: (address.address, address.port) for nr, address in config.slots.items()}
 
 
 async def in_thread(function: Callable[[], object]) -> object:
@@ -146,7 +155,8 @@ class Agent:
         dead: Collection[int] = (),
     ) -> None:
         self._volume, self._slot, self._rid = volume, slot, rid
-        self._addresses = {nr: (address.address, address.port) for nr, address in config.slots.items()}
+        self._config, self._change = config, ""
+        self._addresses = _addresses_of(config)
         self._heartbeat_timeout = heartbeat_timeout
         self._sock, self._server, self._log, self._counters = sock, server, log, counters
         self._publish_status = publish
@@ -194,6 +204,18 @@ class Agent:
     def mount_fenced(self, rid: int) -> None:
         """Report that our server has fenced a mount."""
         self._post(lambda now: self._election.mount_fenced(rid, now))
+
+    def reconfigure(self, config: QuorumConfig) -> None:
+        """Report a configuration that our server has committed."""
+        self._post(lambda now: self._reconfigured(config, now))
+
+    def hand_over(self, successor: int) -> None:
+        """Hand the leadership over to the member of a slot."""
+        self._post(lambda now: self._election.hand_over(successor, now))
+
+    def take_over(self, is_wanted: bool) -> None:
+        """Let the own vote of this member elect it once, or withdraw that."""
+        self._post(lambda now: self._election.take_over(is_wanted, now))
 
     def server_changed(self, status: ServerStatus) -> None:
         """Report a new status of our server."""
@@ -322,6 +344,8 @@ class Agent:
         except MessageError:
             return None
         expected = self._addresses.get(message.sender)
+        if source != expected or message.changes >= self._config.version > 0:
+            self._senders.read_soon(self._now())
         if expected is None:
             return None
         if source != expected:
@@ -347,6 +371,7 @@ class Agent:
                 case ReadBlocks():
                     self._nursery.start_soon(self._read)
                 case StartServer(term, confirm):
+                    self._server.config = self._config
                     self._server.start(term, confirm=confirm)
                 case ContinueServer():
                     self._server.go_on()
@@ -362,8 +387,9 @@ class Agent:
                     self._left = action
 
     def _send(self, to: int, message: Message, regular: bool) -> None:
-        if self._is_abandoned:
+        if self._is_abandoned or to not in self._addresses:
             return
+        message = replace(message, changes=max(self._config.version - 1, 0))
         try:
             sent = self._sock.sendto(message.build(self._volume.fsid), self._addresses[to]) == MESSAGE_SIZE
         except OSError:
@@ -424,8 +450,18 @@ class Agent:
         self._feed(lambda now: self._election.blocks_read(blocks, now))
 
     async def _read_blocks(self) -> Blocks:
+        """Read the slots and their blocks.  A change of the slots reaches the election before the blocks do."""
         read: dict[int, QuorumBlock | Exception] = {}
-        await self._run_sync(lambda: read.update(self._volume.read_quorum_blocks(self._addresses)))
+        config = self._config
+
+        def read_both() -> None:
+            nonlocal config
+            config = self._volume.read_later_config(config)
+            read.update(self._volume.read_quorum_blocks({*config.slots, self._slot}))
+
+        await self._run_sync(read_both)
+        if config.version > self._config.version:
+            self._feed(lambda now: self._reconfigured(config, now))
         blocks: dict[int, QuorumBlock | None] = {}
         for slot, block in read.items():
             blocks[slot] = block if isinstance(block, QuorumBlock) else None
@@ -434,12 +470,24 @@ class Agent:
             if error and self._unreadable.get(slot) != error:
                 self._log(logging.ERROR, f"error reading quorum block of slot {slot}: {error}")
             self._unreadable[slot] = error
+        self._change = change_in_progress(config, blocks)
         return blocks
+
+    def _reconfigured(self, config: QuorumConfig, now: float) -> list[Action]:
+        old = self._config
+        if config.version <= old.version:
+            return []
+        self._config, self._status_changed = config, True
+        self._wrong_sources.clear()
+        if config.slots.get(self._slot) != old.slots.get(self._slot):
+            return self._election.reconfigured((), now)
+        self._addresses = _addresses_of(config)
+        return self._election.reconfigured(config.slots, now)
 
     def _publish(self) -> None:
         self._status_changed = False
         self._published_at = self._now()
-        self._published = self._election.status
+        self._published = replace(self._election.status, version=self._config.version, change=self._change)
         self._publish_status(self._published)
 
     def _now(self) -> float:

@@ -5,6 +5,8 @@ Pure, like `scoutfs.quorum.election`, which explains the rules.
 
 from __future__ import annotations
 
+import logging
+
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event
 from scoutfs.quorum.actions import (
@@ -14,12 +16,13 @@ from scoutfs.quorum.actions import (
     WriteEvent,
 )
 from scoutfs.quorum.candidacy import NO_SLOT, Ballot, Candidacy, is_recorded_leader, next_candidacy
-from scoutfs.quorum.leaders import Blocks, greatest_stop
+from scoutfs.quorum.leaders import Blocks, greatest_stop, named_successor
 from scoutfs.quorum.liveness import UnreachableMembers
 from scoutfs.quorum.member_state import MemberState
 from scoutfs.quorum.roster import MemberWatch, Roster
 from scoutfs.quorum.status import Role
-from scoutfs.quorum.timeouts import HEARTBEAT_INTERVAL, LEASE, POLL_INTERVAL, RETURN_TIME
+from scoutfs.quorum.tiebreak import UnheardLeader
+from scoutfs.quorum.timeouts import HAND_OVER_TIME, HEARTBEAT_INTERVAL, LEASE, LIFE_INTERVAL, POLL_INTERVAL, RETURN_TIME
 
 
 class Campaign(MemberState):
@@ -47,6 +50,8 @@ class Campaign(MemberState):
             self._timeout = self._timeouts.heartbeat(heard.heard_at)
             self._actions.append(Publish())
             return
+        if self._leaves_election_to_another(blocks, now):
+            return
         may_repeat = self.role is Role.CANDIDATE and self.rules.repeat_request_while_isolated
         unanswered = may_repeat and not self._heard_since_request
         last = Candidacy(self.term, self._repeats)
@@ -62,11 +67,30 @@ class Campaign(MemberState):
         else:
             self._campaign(term, now)
 
+    def _leaves_election_to_another(self, blocks: Blocks, now: float) -> bool:
+        """Restart the timeout if a named successor may still campaign, or an unheard leader may live (spec 07)."""
+        named = named_successor(blocks) if self.rules.follow_changes else None
+        if named is not None and named[1] != self.slot and named[0] > self._held_back_for:
+            self._held_back_for, self._timeout = named[0], self._timeouts.election(now + HAND_OVER_TIME)
+            return True
+        if self._unheard.may_live(self._timeouts.heartbeat_timeout, self._exchanges.last_recv):
+            self._timeout, self._life_due = self._timeouts.election(now), min(self._life_due, now + LIFE_INTERVAL)
+            return True
+        return False
+
+    def _watch_unheard_leader(self, blocks: Blocks, now: float) -> None:
+        known = self._unheard.living_slot
+        self._unheard = self._unheard.read(blocks, self.slot, now) if self._disk_breaks_tie else UnheardLeader()
+        if (slot := self._unheard.living_slot) not in (known, NO_SLOT):
+            text = f"the leader in slot {slot} is alive, but its heartbeats do not arrive"
+            self._report(logging.WARNING, f"{text}: waiting for it; check the network between the hosts")
+            self._actions.append(Publish())
+
     def _count_voters(self, blocks: Blocks) -> None:
         """Take the members whose majority elects us from the blocks; a candidacy may last long if writes fail."""
         roster = Roster.of(blocks)
         counts_roster = self._has_joined and self.rules.count_remaining_members
-        self._votes_to_win = roster.votes_needed if counts_roster else self.votes_needed
+        self._votes_to_win = 1 if self._takes_over else roster.votes_needed if counts_roster else self.votes_needed
         self._voters = sum(1 << slot for slot, block in blocks.items() if roster.has_member_of(block))
 
     def _campaign(self, term: int, now: float) -> None:

@@ -13,6 +13,7 @@
 | no heartbeat for a second | write the block twice a second | likewise | |
 | block update fails | repeat it until it is durable | likewise | stop the server, resign, repeat it |
 | server is down | record STOP | record STOP | resign, record STOP |
+| the slots change | take them, or leave without its slot | likewise, become follower | take those of its server |
 | leave | stop the server, record END | likewise | stop the server, resign, record STOP and END |
 
 `scoutfs.quorum.actions.Rules` lists the exceptions.  Leaders, and followers that hear one, decline a REQUEST_VOTE of a
@@ -33,6 +34,7 @@ delay for a dead leader.
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event
@@ -50,6 +52,7 @@ from scoutfs.quorum.leaders import Blocks, find_server, greatest_fence, later_le
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import marked_as_fenced, running_rids
 from scoutfs.quorum.status import Role
+from scoutfs.quorum.tiebreak import UnheardLeader, is_asked_for_life
 from scoutfs.quorum.timeouts import (
     BOOT_TIMEOUTS,
     HEARTBEAT_INTERVAL,
@@ -128,6 +131,8 @@ class Election(Campaign):
                 self._timeout = self._timeouts.heartbeat(now) if self._expects_leader else self._timeouts.election(now)
                 if self._expects_leader and self._awaits_boot:
                     self._timeout += (BOOT_TIMEOUTS - 1) * self._timeouts.heartbeat_timeout
+                if self._expects_leader and self._disk_breaks_tie:
+                    self._expect_heartbeat(now)
                 self._receive_held(now)
             case Event.TERM if self._holding:
                 self._term_is_durable(now)
@@ -182,6 +187,8 @@ class Election(Campaign):
         self._block = self._block.all_are_fenced_before(greatest_fence(blocks))
         if self.role is Role.CANDIDATE:
             self._count_voters(blocks)
+        if reading is Reading.CAMPAIGN or (reading is Reading.UNLED and self._is_unled):
+            self._watch_unheard_leader(blocks, now)
         if reading is Reading.RETRY:
             still_fails = own is None and now <= self._leave_by
             self._block = self._block.failed(now + RETRY_INTERVAL) if still_fails else self._block.resumed()
@@ -233,6 +240,45 @@ class Election(Campaign):
         if led and self._begun and not (self.finished or self._leaving or self._ending or self._block.writes):
             self._update(Event.TERM, self.term)
         return self._take_actions()
+
+    def reconfigured(self, present: Collection[int], now: float) -> list[Action]:
+        """Take the slots of a later configuration; leave if ours is not among them (spec 07 §4).
+
+        Votes count only in the configuration in which they were requested.  Only the leader whose server has started
+        keeps its role: no other server can have made the change.
+        """
+        if self.finished or self._leaving:
+            return []
+        if self.slot not in present:
+            self._report(logging.INFO, f"quorum slot {self.slot} was removed: this mount goes on as a client")
+            return self.leave(now)
+        self._set_slots(present)
+        if self.role is Role.CANDIDATE:
+            self._become_follower(self.term, self.slot)
+        elif self.role is Role.LEADER and self.server.recorded != Event.FENCE:
+            self._resign("the quorum slots have changed since the election: shutting down the server", now)
+        return self._finish_input(now)
+
+    def hand_over(self, successor: int, now: float) -> list[Action]:
+        """Stop our server, and name the slot that campaigns first; does nothing unless the server is up."""
+        if self.finished or not self._leads_its_server or self.server.is_waiting:
+            return []
+        self._report(logging.INFO, f"handing the leadership over to slot {successor}")
+        self._hand_over = self.term, successor
+        self._update(Event.TERM, self.term)
+        self._request_stop()
+        return self._finish_input(now)
+
+    def take_over(self, is_wanted: bool, now: float) -> list[Action]:
+        """Let our own vote elect us once, as with two slots, or withdraw that.  A heartbeat withdraws it too."""
+        if self.finished or self._leaving or self.role is Role.LEADER:
+            return []
+        self._takes_over, self._unheard = is_wanted, UnheardLeader()
+        if self.role is Role.CANDIDATE:
+            self._become_follower(self.term, self.slot)
+        if is_wanted:
+            self._timeout = min(self._timeout, self._timeouts.election(now))
+        return self._finish_input(now)
 
     def set_heartbeat_timeout(self, seconds: float, now: float) -> list[Action]:
         """Change the heartbeat timeout; it applies from the next time the timeout is started (§1.2)."""
@@ -433,11 +479,14 @@ class Election(Campaign):
         """Renew the lease of a leader with the blocks of a poll, or step down if they show a later leader."""
         if self.role is not Role.LEADER:
             return
+        is_asked = self.rules.break_ties_by_disk and is_asked_for_life(self.watch.blocks, blocks, self.slot)
         self.watch = self.watch.polled(blocks, now)
         later = later_leader(blocks, self.term)
         if later is None:
             if blocks.get(self.slot) is not None:
                 self._leader = self._leader.leased(now, LEASE + POLL_INTERVAL)
+            if is_asked and not self._block.writes:
+                self._update(Event.TERM, self.term)
             self._resign_if_unreachable(blocks)
             return
         text = f"slot {later.slot} recorded a leader of term {later.term}, ours is {self.term}: no longer leader, "

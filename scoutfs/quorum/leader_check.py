@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import BlockError
@@ -13,19 +13,19 @@ from scoutfs.storage.volume import Volume
 
 
 class LeaderCheck:
-    """Repeated check of the quorum blocks of `slots` for a later leader.
+    """Repeated check of the quorum blocks of the present `slots` for a later leader.
 
     A damaged block hides no leader, since ELECT is written with a whole block.  But a block that is being written may
     look damaged, so a block counts as damaged only if the previous check has found the same damage.
     """
 
-    def __init__(self, volume: Volume, slots: Iterable[int]) -> None:
-        self._volume, self._slots = volume, tuple(slots)
+    def __init__(self, volume: Volume, slots: Callable[[], Iterable[int]]) -> None:
+        self._volume, self._slots = volume, slots
         self._damage: set[str] = set()
 
     def __call__(self, term: int) -> None:
         """Read the blocks.  Raises ScoutfsError if they show a leader after `term` (ESTALE), or may hide one (EIO)."""
-        found = self._volume.read_quorum_blocks(self._slots)
+        found = self._volume.read_quorum_blocks(self._slots())
         known, self._damage = self._damage, {str(block) for block in found.values() if isinstance(block, BlockError)}
         blocks = {slot: block for slot, block in found.items() if isinstance(block, QuorumBlock)}
         if (later := later_leader(blocks, term)) is not None:

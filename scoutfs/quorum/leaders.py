@@ -59,16 +59,15 @@ def was_fenced_while_serving(blocks: Blocks, slot: int, rid: int) -> bool:
 def find_server(blocks: Blocks) -> Leader | None:
     """Return the leader whose server may run: the greatest ELECT that is neither stopped nor fenced (§5.4).
 
-    Of equal terms the lowest slot wins.  A leader below the greatest FENCE term was fenced, but its record stays on
-    disk; the original takes such a record for a server at every cold start.
+    Of equal terms the one with FENCE wins, or else the lowest slot.  A leader below the greatest FENCE term was fenced,
+    but its record stays on disk; the original takes such a record for a server at every cold start.
     """
     fenced_below = greatest_fence(blocks)
     found: Leader | None = None
     for slot, block in sorted(blocks.items()):
-        elect = block.leader if block is not None else None
-        if elect is None or elect.term < fenced_below:
+        if block is None or (elect := block.leader) is None or elect.term < fenced_below:
             continue
-        if found is None or elect.term > found.term:
+        if found is None or elect.term > found.term or block.event(Event.FENCE).term == found.term:
             found = Leader(slot, elect.term, elect.rid)
     return found
 
@@ -126,13 +125,14 @@ def previous_leaders(blocks: Blocks, rid: int, term: int) -> list[Leader]:
 def time_to_stop(blocks: Blocks, leader: Leader) -> float:
     """Return the seconds from the start of a server until it requests the fencing of a previous leader.
 
-    A leader records TERM after its ELECT only when it has learnt that it leads no more.  A leader whose slot has
-    another mount cannot record anything.
+    A leader records TERM after its ELECT when it has learnt that it leads no more, unless its mark says otherwise.  A
+    leader whose slot has another mount cannot record anything.
     """
     block = blocks[leader.slot]
     if block is None or block.event(Event.BEGIN).rid != leader.rid:
         return 0.0
-    return TIME_TO_STOP if block.event(Event.TERM).write_nr > block.event(Event.ELECT).write_nr else TIME_TO_NOTICE
+    has_noticed = block.event(Event.TERM).write_nr > block.event(Event.ELECT).write_nr and not block.own_mark.leads
+    return TIME_TO_STOP if has_noticed else TIME_TO_NOTICE
 
 
 def has_stepped_down(leader: Leader, last_received: Mapping[int, Exchange]) -> bool:
@@ -178,6 +178,23 @@ def later_leader(blocks: Blocks, term: int) -> Leader | None:
             if record is not None and record.term > term and (found is None or record.term > found.term):
                 found = Leader(slot, record.term, record.rid)
     return found
+
+
+def rival(blocks: Blocks, slot: int, term: int) -> int | None:
+    """Return another slot that was elected in `term` too; the server of `slot` must not start then (spec 07 §5).
+
+    Each of the two writes ELECT before it reads, so at least one finds the other, and neither has to be fenced.
+    """
+    others = (block for block in blocks.values() if block is not None and block.slot != slot)
+    return next((block.slot for block in others if block.event(Event.ELECT).term == term), None)
+
+
+def named_successor(blocks: Blocks) -> tuple[int, int] | None:
+    """Return the term of the last leader and the slot to which it hands over, None if it does not (spec 07 §4)."""
+    last = max(filter(None, blocks.values()), key=lambda block: block.event(Event.ELECT).term, default=None)
+    if last is None or (successor := last.own_mark.successor) is None or successor not in blocks:
+        return None
+    return last.event(Event.ELECT).term, successor
 
 
 def may_name(blocks: Blocks, rid: int) -> bool:

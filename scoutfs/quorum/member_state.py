@@ -29,10 +29,12 @@ from scoutfs.quorum.liveness import LeaderLease, QuorumBlockPolls, UnreachableMe
 from scoutfs.quorum.own_block import QuorumBlockUpdates
 from scoutfs.quorum.roster import MemberWatch, marked_as_fenced, running_rids
 from scoutfs.quorum.status import Exchanges, QuorumStatus, Role
+from scoutfs.quorum.tiebreak import UnheardLeader
 from scoutfs.quorum.timeouts import LEASE, Timeouts
 
 _HELD_MESSAGES_MAX = 64
 _FOREVER = float("inf")
+_NO_SIGNS = UnheardLeader()
 
 
 class MemberState:
@@ -62,8 +64,7 @@ class MemberState:
         dead: Collection[int] = (),
     ) -> None:
         self.slot = slot
-        self.others = tuple(sorted(nr for nr in present if nr != slot))
-        self.votes_needed = votes_to_win(len(self.others) + 1)
+        self._set_slots(present)
         self.rid = rid
         self.rules = rules
         jitter, back_off = rules.jitter_heartbeat_timeout, rules.back_off_after_failed_server
@@ -93,6 +94,9 @@ class MemberState:
         self._voters = 0  # bit mask of the slots of that roster
         self._has_joined = False  # the cluster has had a leader since our start
         self._start_stop = greatest_stop(blocks)  # a greater STOP shows that as well
+        self._takes_over = False  # the own vote is enough, once
+        self._held_back_for = 0  # term of the last leader whose successor has had its time
+        self._hand_over: tuple[int, int] | None = None  # our term as a leader, and the slot of our successor
 
         # other members
         self._leader = LeaderLease(lease_until=now)  # last heartbeat received, and the lease of that leader
@@ -102,6 +106,7 @@ class MemberState:
         self._is_unled = False  # such writes have begun since the last heartbeat
         self._fenced = marked_as_fenced(blocks) & running_rids(blocks)  # fenced members, for our mark
         self.watch = MemberWatch()  # what the polls of a leader show
+        self._unheard = _NO_SIGNS  # what the block of a leader without heartbeats shows
         self._exchanges = Exchanges()  # last messages, for the status only
 
         # server and own block
@@ -143,7 +148,12 @@ class MemberState:
     def mark(self) -> Mark | None:
         """Mark to write with each update of our block."""
         features = MemberFeature.HAND_OVER if self.rules.count_remaining_members else MemberFeature.NONE
-        return Mark(self.rid, features, self._fenced, self._is_unled) if features or self._is_unled else None
+        if self.rules.follow_changes:
+            features |= MemberFeature.CHANGES
+        leads = self.role is Role.LEADER and self.rules.break_ties_by_disk
+        successor = self._hand_over[1] if self._hand_over and self._hand_over[0] == self.term else None
+        mark = Mark(self.rid, features, self._fenced, self._is_unled, leads, successor)
+        return mark if features or self._is_unled or leads else None
 
     @property
     def status(self) -> QuorumStatus:
@@ -160,13 +170,23 @@ class MemberState:
             dict(self._exchanges.last_send),
             dict(self._exchanges.last_recv),
             self._exchanges.delays.snapshot(),
+            self._unheard.living_slot,
         )
+
+    @property
+    def _disk_breaks_tie(self) -> bool:
+        """True if the own vote elects, so that only the blocks can show whether the leader lives."""
+        return self.rules.break_ties_by_disk and (self.votes_needed == 1 or self._takes_over)
 
     @property
     def _leads_its_server(self) -> bool:
         return self.role is Role.LEADER and self.term == self.server.start_term and not self._leaving
 
     # -- helpers -----------------------------------------------------------------------------------------------------
+
+    def _set_slots(self, present: Iterable[int]) -> None:
+        self.others = tuple(sorted(nr for nr in present if nr != self.slot))
+        self.votes_needed = votes_to_win(len(self.others) + 1)
 
     def _become_follower(self, term: int, vote_for: int) -> None:
         self.role = Role.FOLLOWER
@@ -177,7 +197,10 @@ class MemberState:
 
     def _has_leader(self, now: float) -> None:
         """Note a heartbeat that was received or sent."""
-        self._has_joined, self._is_unled = True, False
+        self._has_joined, self._is_unled, self._takes_over, self._unheard = True, False, False, _NO_SIGNS
+        self._expect_heartbeat(now)
+
+    def _expect_heartbeat(self, now: float) -> None:
         if self.rules.show_life_without_leader:
             self._life_due = now + LEASE
 

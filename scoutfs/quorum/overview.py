@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
+from scoutfs.format.quorum import Event, MemberFeature, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.format.superblock import SuperBlock
+from scoutfs.quorum.changes import change_in_progress
 from scoutfs.quorum.leaders import Leader, find_server, greatest_fence, greatest_term, previous_leaders
 from scoutfs.quorum.roster import Roster
 from scoutfs.quorum.slots import verify_slots
@@ -87,6 +88,8 @@ class Overview:
     to_fence: earlier leaders that have not stopped and are not fenced yet; `server` is not among them
     problems: lines of text for people
     roster: members that have neither left nor been fenced
+    change: text of a change of the members that is in progress
+    unfinished: by slot, mounts that have not recorded their end in a slot that was removed
     """
 
     fsid: int
@@ -100,6 +103,8 @@ class Overview:
     mounts_recorded: bool
     problems: tuple[str, ...]
     roster: Roster
+    change: str
+    unfinished: Mapping[int, int]
 
     @property
     def unreadable(self) -> int:
@@ -140,6 +145,8 @@ def overview(super_block: SuperBlock, blocks: Mapping[int, QuorumBlock | str]) -
         mounts_recorded=super_block.raw.mounted_clients.ref.blkno != 0,
         problems=tuple(_problems(config, slots, blocks)),
         roster=Roster.of(readable),
+        change=change_in_progress(config, readable),
+        unfinished={block.slot: block.event(Event.BEGIN).rid for block in _removed_but_running(config, blocks)},
     )
 
 
@@ -168,8 +175,6 @@ def _problems(config: QuorumConfig, slots: tuple[SlotView, ...], blocks: Mapping
         verify_slots(config, min(config.slots, default=0))
     except ScoutfsError as error:
         problems.append(f"no member can be mounted: {error}")
-    if len(config.slots) == 2:
-        problems.append("with two slots each member elects itself: both may lead at once until one fences the other")
     for view in slots:
         if view.block is None:
             problems.append(
@@ -182,7 +187,13 @@ def _problems(config: QuorumConfig, slots: tuple[SlotView, ...], blocks: Mapping
             problems.append(
                 f"slot {view.slot}: its block was written {view.block.write_nr} times, but its last event is {greatest}"
             )
-    for slot, block in sorted(blocks.items()):
-        if slot not in config.slots and isinstance(block, QuorumBlock) and block.agent_may_run:
-            problems.append(f"slot {slot} is not configured, but a member may still be running in it")
+    for block in _removed_but_running(config, blocks):
+        # our members leave a removed slot by themselves
+        if not block.has(MemberFeature.CHANGES):
+            problems.append(f"slot {block.slot} is not configured, but a member may still be running in it")
     return problems
+
+
+def _removed_but_running(config: QuorumConfig, blocks: Mapping[int, QuorumBlock | str]) -> list[QuorumBlock]:
+    unused = (block for slot, block in sorted(blocks.items()) if slot not in config.slots)
+    return [block for block in unused if isinstance(block, QuorumBlock) and block.agent_may_run]

@@ -57,7 +57,7 @@ class Roster(NamedTuple):
             for block in blocks.values()
         )
         ended = (block.event(Event.BEGIN).rid for block in blocks.values() if block and not block.agent_may_run)
-        return cls(rids, len(blocks), hands_over, frozenset(ended) - {0})
+        return cls(rids, len(blocks), hands_over, frozenset(ended) - {0} - rids)
 
     @property
     def votes_needed(self) -> int:

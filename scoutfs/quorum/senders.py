@@ -31,6 +31,9 @@ PATIENCE = 1.0
 RETRY_MIN, RETRY_MAX = 0.01, 1.0
 """Seconds between two reads for a slot whose block does not admit its messages; doubled after each read."""
 
+HINT_INTERVAL = 0.2
+"""Seconds between two reads for messages that suggest a change of the slots."""
+
 _FOREVER = float("inf")
 
 
@@ -82,6 +85,7 @@ class SenderFilter:
         self._due = _FOREVER
         self._read_since: float | None = None
         self._expired = -_FOREVER
+        self._is_hinted, self._hinted = False, -_FOREVER
         self._learn(blocks, now)
 
     @property
@@ -103,6 +107,11 @@ class SenderFilter:
         self._waiting[slot, message.type] = _Waiting(message, now)
         self._due = min(self._due, max(now, self._not_before.get(slot, now)))
         return False
+
+    def read_soon(self, now: float) -> None:
+        """Ask for a read because the slots may have changed; strangers can cause this, so its rate is limited."""
+        self._due = min(self._due, max(now, self._hinted + HINT_INTERVAL))
+        self._is_hinted = True
 
     def awaits_request(self, term: int) -> bool:
         """Return True if the read in progress decides about a REQUEST_VOTE of `term`."""
@@ -128,6 +137,8 @@ class SenderFilter:
     def begin_read(self, now: float) -> None:
         """Note the start of a read."""
         self._read_since, self._due = now, _FOREVER
+        if self._is_hinted:
+            self._is_hinted, self._hinted = False, now
 
     def end_read(self, blocks: Blocks, now: float) -> CheckedMessages:
         """Check the waiting messages against the blocks."""
@@ -148,7 +159,7 @@ class SenderFilter:
                     pause = min(max(RETRY_MIN, 2 * self._pauses.get(slot, 0.0)), RETRY_MAX)
                     self._pauses[slot], self._not_before[slot] = pause, now + pause
                 # a running member has recorded BEGIN before its first message
-                if self._records[slot].term >= 0 and now < since + PATIENCE:
+                if self._records.get(slot, _Record()).term >= 0 and now < since + PATIENCE:
                     continue
                 checked.refused.append(message)
             del self._waiting[key]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Any, NamedTuple
 
@@ -45,6 +45,9 @@ class QuorumStatus:
     votes: bit mask of the slots that voted for us
     server_event: 0, 2 (ELECT) or 3 (FENCE)
     delays: late heartbeats by whole seconds
+    unheard_leader: slot of a leader that writes its block, but whose heartbeats do not arrive, or -1
+    version: version of the quorum configuration, 0 if it is unknown
+    change: text of a change of the members that is in progress
     """
 
     slot: int
@@ -58,6 +61,9 @@ class QuorumStatus:
     last_send: Mapping[int, Exchange] = field(default_factory=dict)
     last_recv: Mapping[int, Exchange] = field(default_factory=dict)
     delays: Mapping[int, Delay] = field(default_factory=dict)
+    unheard_leader: int = -1
+    version: int = 0
+    change: str = ""
 
     @property
     def is_leader(self) -> bool:
@@ -66,18 +72,12 @@ class QuorumStatus:
 
     def shifted(self, seconds: float) -> QuorumStatus:
         """Return the snapshot with `seconds` added to every time, to convert between clocks of the same rate."""
-        return QuorumStatus(
-            self.slot,
-            self.term,
-            self.role,
-            self.vote_for,
-            self.votes,
-            self.timeout + seconds,
-            self.server_start_term,
-            self.server_event,
-            {slot: e._replace(time=e.time + seconds) for slot, e in self.last_send.items()},
-            {slot: e._replace(time=e.time + seconds) for slot, e in self.last_recv.items()},
-            {late: d._replace(time=d.time + seconds) for late, d in self.delays.items()},
+        return replace(
+            self,
+            timeout=self.timeout + seconds,
+            last_send={slot: e._replace(time=e.time + seconds) for slot, e in self.last_send.items()},
+            last_recv={slot: e._replace(time=e.time + seconds) for slot, e in self.last_recv.items()},
+            delays={late: d._replace(time=d.time + seconds) for late, d in self.delays.items()},
         )
 
     def to_dict(self) -> dict[str, Any]:
@@ -94,6 +94,9 @@ class QuorumStatus:
             "last_send": [[slot, *exchange] for slot, exchange in self.last_send.items()],
             "last_recv": [[slot, *exchange] for slot, exchange in self.last_recv.items()],
             "delays": [[late, *delay] for late, delay in self.delays.items()],
+            "unheard_leader": self.unheard_leader,
+            "version": self.version,
+            "change": self.change,
         }
 
     @classmethod
@@ -111,6 +114,9 @@ class QuorumStatus:
             last_send={int(slot): Exchange(int(a), int(b), float(c)) for slot, a, b, c in fields["last_send"]},
             last_recv={int(slot): Exchange(int(a), int(b), float(c)) for slot, a, b, c in fields["last_recv"]},
             delays={int(late): Delay(int(count), float(time)) for late, count, time in fields["delays"]},
+            unheard_leader=int(fields["unheard_leader"]),
+            version=int(fields["version"]),
+            change=str(fields["change"]),
         )
 
 
@@ -129,6 +135,10 @@ def format_status(status: QuorumStatus, now: float) -> str:
         f"vote_bits 0x{status.votes:x} (count {status.votes.bit_count()})",
         f"timeout_in_secs {_seconds(status.timeout - now)}",
     ]
+    if status.version:
+        lines.append(f"quorum_config_version {status.version}")
+    if status.change:
+        lines.append(f"change_in_progress {status.change}")
     for label, exchanges in (("last_send to", status.last_send), ("last_recv from", status.last_recv)):
         lines += [
             f"{label} {slot} term {term} type {type_} secs_since {_seconds(now - time)}"

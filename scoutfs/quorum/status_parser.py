@@ -18,7 +18,9 @@ _HEAD = re.compile(
     r"role ([012]) \((follower|candidate|leader)\)\n"
     r"vote_for (-1|\d{1,20})\n"
     rf"vote_bits 0x([0-9a-f]{{1,16}}) \(count {_NUMBER}\)\n"
-    rf"timeout_in_secs {_SECONDS}\n",
+    rf"timeout_in_secs {_SECONDS}\n"
+    rf"(?:quorum_config_version {_NUMBER}\n)?"
+    r"(?:change_in_progress ([ -~]+)\n)?",
     re.ASCII,
 )
 _EXCHANGE = re.compile(
@@ -43,7 +45,8 @@ def parse_status(text: str, now: float) -> QuorumStatus:
     head = _HEAD.match(text)
     if head is None:
         raise StatusError(f"it starts with {text[:40]!r}")
-    slot, term, server_start_term, server_event, role, role_name, vote_for, votes, count, *timeout = head.groups()
+    *fields, version, change = head.groups()
+    slot, term, server_start_term, server_event, role, role_name, vote_for, votes, count, *timeout = fields
     if Role(int(role)).name.lower() != role_name:
         raise StatusError(f"role {role} is not {role_name!r}")
     if int(votes, 16).bit_count() != int(count):
@@ -74,6 +77,8 @@ def parse_status(text: str, now: float) -> QuorumStatus:
         last_send=exchanges["last_send to"],
         last_recv=exchanges["last_recv from"],
         delays=delays,
+        version=int(version or 0),
+        change=change or "",
     )
 
 

@@ -28,6 +28,9 @@ LIFE_INTERVAL = 0.5
 RETURN_TIME = 15.0
 """Time after its own isolation in which a new leader waits for members that are alive, but still out of reach."""
 
+HAND_OVER_TIME = 1.5
+"""Time for which the other members leave the election to the successor that a leader has named."""
+
 STOP_TIMEOUT = 10.0
 """Limit for stopping the server and for recording ELECT; after that a device probably hangs: the leader steps down."""
 

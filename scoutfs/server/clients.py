@@ -216,6 +216,16 @@ class Clients:
         if greeting.rid in (0, RID_MAX):
             raise FormatError(f"its rid {greeting.rid:016x} is not valid")
 
+    def changes_role(self, payload: bytes) -> bool:
+        """Return True if a greeting is that of a known mount that has taken a quorum slot, or has given it up."""
+        try:
+            greeting = Greeting.parse(payload)
+        except FormatError:
+            return False
+        known = self.clients.get(greeting.rid) or self.recorded.get(greeting.rid)
+        is_member = GreetingFlag.QUORUM in greeting.flags
+        return known is not None and GreetingFlag.MEMBERS in greeting.flags and known.member != is_member
+
     # -- disconnecting and fencing -------------------------------------------------------------------------------
 
     def parked(self, rid: int, session: ServerSession, now: float) -> bool:
@@ -332,7 +342,7 @@ class Clients:
         _, others = self._counts()
         remaining = sorted({rid for rid, each in self.clients.items() if self._is_member(each)} - set(self._farewells))
         reasons = []
-        if self._hands_over() and self._staying_members():
+        if self._hands_over() and self.staying_members():
             return dict.fromkeys(self._farewells, "the members that stay cannot elect a leader while others are absent")
         if remaining and not self._hands_over():
             reasons.append(f"the last members leave together: {_listed(remaining)} not leaving yet")
@@ -381,7 +391,7 @@ class Clients:
         members = (client for client in self.clients.values() if self._is_member(client) and client.recorded)
         return self.roster().hands_over and all(GreetingFlag.HAND_OVER in client.extensions for client in members)
 
-    def _staying_members(self) -> list[int]:
+    def staying_members(self) -> list[int]:
         """Return the members that are connected and have not asked to leave."""
         connected = (client for client in self.clients.values() if client.session and client.parked_since is None)
         members = (client for client in connected if self._is_member(client))
@@ -389,7 +399,7 @@ class Clients:
 
     def _successors(self) -> set[int]:
         """Return the members that stay, and have shown that they are alive."""
-        return set(self._staying_members()) - self._unheard
+        return set(self.staying_members()) - self._unheard
 
     def _has_successor(self) -> bool:
         return self.roster().without(self._farewells).can_elect(self._successors())

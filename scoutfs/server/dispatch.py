@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.logs import LogMergeComplete, LogTrees
+from scoutfs.format.members import NetMembers
 from scoutfs.format.net import Command, NetError
 from scoutfs.format.payloads import NetCount, NetLock, NetResizeDevices, NetRid, OpenInoMapArgs
 from scoutfs.format.srch import SrchCompact
@@ -66,6 +67,7 @@ class RequestDispatcher:
     farewell: handler of FAREWELL
     prove_dead, health: handlers of PROVE_DEAD and GET_HEALTH
     renew: handler of RENEW
+    members: answers MEMBERS
     spawn: starts the tasks that answer requests
     wake: called after a task has queued responses
     """
@@ -80,6 +82,7 @@ class RequestDispatcher:
         prove_dead: Handler,
         health: Handler,
         renew: Handler,
+        members: Callable[[int, bytes], Awaitable[bytes]],
         spawn: Spawn,
         wake: Callable[[], None],
         log: Log,
@@ -111,6 +114,7 @@ class RequestDispatcher:
             Command.PROVE_DEAD: _Route(prove_dead, NetRid),
             Command.GET_HEALTH: _Route(health),
             Command.RENEW: _Route(renew),
+            Command.MEMBERS: _Route(task(members), NetMembers),
         }
 
     def dispatch(self, rid: int, session: ServerSession, request: Request) -> None:

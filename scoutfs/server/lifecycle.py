@@ -44,6 +44,7 @@ from scoutfs.server.clients import Clients
 from scoutfs.server.eviction import Limits
 from scoutfs.server.group_commit import GroupCommit, OpenTransactions
 from scoutfs.server.log_trees import all_log_trees
+from scoutfs.server.membership import Membership, Slots
 from scoutfs.server.mounted_clients import RecordedMount, recorded_mounts
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS
 from scoutfs.server.service import Service
@@ -102,6 +103,7 @@ class ServerInfo:
 class ServerThread:
     """Server of one quorum member, in a thread of its own: DOWN until `start`, and again after each end.
 
+    config: configuration in which the member was elected; may be replaced while the server is DOWN
     slot: number of the quorum slot
     rid: mount that the server belongs to
     fences_factory: called in the event loop of the server at each start
@@ -137,6 +139,10 @@ class ServerThread:
         """Returns what the agent knows about the members, with times of `time.monotonic`; must be thread-safe."""
         self.on_fenced: Callable[[int], None] = lambda rid: None
         """Called in the thread of the server with each mount that it has fenced."""
+        self.on_reconfigured: Callable[[QuorumConfig], None] = lambda config: None
+        """Called in the thread of the server with each configuration that it has committed."""
+        self.on_hand_over: Callable[[int], None] = lambda slot: None
+        """Called in the thread of the server with the slot that has to lead next."""
         self.failure = ""
         """Logged failure that will repeat at every start: the same one is not logged again."""
         self._on_status = on_status
@@ -218,6 +224,7 @@ class ServerRun:
         """A time at which the ELECT record was on the device; with `confirm` only after `_wait_confirmed`."""
         self._offload = Offload()
         self._address = server.config.slots[own.slot]
+        self._slots = Slots(server.config)
         self._service: Service | None = None
         self._status = ServerStatus.STARTING
         self._stop_wanted = False
@@ -315,7 +322,7 @@ class ServerRun:
                 own,
                 server.config,
                 volume.fsid,
-                self._read_blocks,
+                self._read_blocks_as_elected,
                 fences,
                 server.log,
                 server.counters,
@@ -329,13 +336,16 @@ class ServerRun:
             number = error.errno or errno.EIO
             text = f"server failed to bind to {self._address}: {os.strerror(number)}"
             raise StartError(text, number, _BIND_REMEDIES.get(number, "")) from error
-        check = LeaderCheck(volume, server.config.slots)
+        check = LeaderCheck(volume, lambda: self._slots.watched)
         authority = Authority(partial(Offload(), check, own.term), self._elected)
         await self._step("get its lease", authority.confirm())
         nursery.start_soon(authority.run)
+        leased = volume.under(authority.lease)
         transactions = await self._step(
-            "read the super block", self._offload(OpenTransactions, volume.under(authority.lease), self._client_count)
+            "read the super block", self._offload(OpenTransactions, leased, self._client_count)
         )
+        # R1 of spec 07 §4: with other slots, there may be a leader that this one has not fenced
+        self._check_version(transactions.stable.quorum_config)
         transactions.reader.report_damage = DamageLog(server.log)
         recorded = await self._step("read what the volume records", self._offload(_read_recorded, transactions))
         self._volume = GroupCommit(transactions)
@@ -361,6 +371,17 @@ class ServerRun:
             fences,
             self._volume,
             authority,
+            Membership(
+                own,
+                self._slots,
+                leased,
+                self._volume,
+                clients,
+                authority.has_lapsed,
+                server.on_reconfigured,
+                server.on_hand_over,
+                server.log,
+            ),
             lambda: volume.data.size,
             partial(self._statfs, self._volume),
             partial(self._roots, self._volume),
@@ -387,7 +408,18 @@ class ServerRun:
             raise StartError(f"server failed to {name}: {error}", error.errno) from error
 
     async def _read_blocks(self) -> Blocks:
-        return await self._offload(read_all_blocks, self._server.volume, tuple(self._server.config.slots))
+        return await self._offload(read_all_blocks, self._server.volume, tuple(self._slots.config.slots))
+
+    async def _read_blocks_as_elected(self) -> Blocks:
+        """Read the blocks; a leader that has missed a change of the slots must not have any mount fenced."""
+        blocks = await self._read_blocks()
+        self._check_version(await self._offload(self._server.volume.read_later_config, self._slots.config))
+        return blocks
+
+    def _check_version(self, found: QuorumConfig) -> None:
+        if found.version != (elected := self._slots.config.version):
+            text = f"the quorum configuration has version {found.version}, this leader was elected in {elected}"
+            raise ScoutfsError(text, errno.ESTALE)
 
     async def _statfs(self, volume: GroupCommit) -> Statfs:
         return await volume.change(lambda current: count_free(volume.reader, current.stable))
@@ -405,7 +437,7 @@ class ServerRun:
 
     async def _host_answers(self, address: str) -> bool:
         """Check another host at the port of its quorum slot, which a firewall has to leave open, or else at ours."""
-        slots = (slot for slot in self._server.config.slots.values() if slot.address == address)
+        slots = (slot for slot in self._slots.config.slots.values() if slot.address == address)
         slot = next(slots, SlotAddress(address, self._address.port))
         return address == self._address.address or await host_answers(slot)
 

@@ -39,6 +39,15 @@ def record(volume: ServerVolume, mount: RecordedMount) -> None:
         volume.mounted_clients.insert(key, MountedClient.build(fields))
 
 
+def set_member(volume: ServerVolume, rid: int, member: bool) -> None:
+    """Change whether the record of a mount, if there is one, shows a quorum slot."""
+    item = volume.mounted_clients.lookup(key := mounted_client_key(rid))
+    if item is not None:
+        fields = parsed(MountedClient, item, volume)
+        fields.flags = fields.flags & ~int(MountedClientFlag.QUORUM) | MountedClientFlag.QUORUM * member
+        volume.mounted_clients.update(key, MountedClient.build(fields))
+
+
 def forget(volume: ServerVolume, rid: int) -> None:
     """Remove the record of a mount, if there is one.  Reclaim its resources first."""
     if is_recorded(volume, rid):

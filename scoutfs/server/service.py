@@ -15,7 +15,7 @@ import trio
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceReason, FenceRequests, FenceView
-from scoutfs.format.net import EXTENSIONS, Command, Greeting, NetError
+from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag, NetError
 from scoutfs.format.payloads import HEALTH_ABSENT_MAX, NetHealth, NetRid
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.free_space import Statfs
@@ -30,7 +30,8 @@ from scoutfs.server.clients import Client, Clients, Farewell, Verdict, Welcome
 from scoutfs.server.dispatch import RequestDispatcher
 from scoutfs.server.group_commit import GroupCommit
 from scoutfs.server.lock_and_omap import LockAndOmapService
-from scoutfs.server.mounted_clients import RecordedMount
+from scoutfs.server.membership import Membership
+from scoutfs.server.mounted_clients import RecordedMount, set_member
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS, VolumeRequests
 
 RECLAIM_INTERVAL = 1.0
@@ -48,6 +49,7 @@ class Service:
     fences: fence requests of the server
     volume: transactions of the server
     authority: leases of the server
+    membership: changes of the members
     data_size: returns the current size of the data device in bytes
     statfs: counts the free space
     roots: reads the roots of the committed trees
@@ -63,6 +65,7 @@ class Service:
         fences: FenceRequests,
         volume: GroupCommit,
         authority: Authority,
+        membership: Membership,
         data_size: Callable[[], int],
         statfs: Callable[[], Awaitable[Statfs]],
         roots: Callable[[], Awaitable[Roots]],
@@ -90,6 +93,7 @@ class Service:
             self._prove_dead,
             self._health,
             authority.renew,
+            lambda rid, payload: membership.answer(rid, payload, is_recovering=not self._requests.recovered.is_set()),
             self._spawn,
             self._wake_all,
             log,
@@ -238,6 +242,7 @@ class Service:
                 return
             if connection.closed and not newcomer.is_new:
                 return
+        changes_role = self.clients.changes_role(frame.payload)
         welcome = self.clients.greet(frame.header, frame.payload, connection.peer, recorded=recorded)
         if welcome.verdict is Verdict.REFUSE:
             self._repeats.once("refused", logging.WARNING, f"refused a mount at {connection.peer}: {welcome.text}")
@@ -250,6 +255,9 @@ class Service:
             if newcomer is not None and newcomer.is_new and welcome.rid not in self.clients.clients:
                 self._nursery.start_soon(self._reclaim, welcome.rid)
         else:
+            if changes_role and (client := self.clients.clients.get(welcome.rid)) is not None:
+                client.member = GreetingFlag.QUORUM in Greeting.parse(frame.payload).flags
+                self._volume.begin(partial(set_member, rid=client.rid, member=client.member))
             self._accepted(connection, frame, welcome, welcome.session)
             if connection.closed:
                 self._disconnected(connection)  # closed while the mount was recorded: start its reconnect timeout

@@ -2,6 +2,7 @@
 
 Stricter than the original:
 * A later leader that appears meanwhile ends the start (W2).
+* So does a rival of the same term (spec 07 §5).
 * A failed fence request fails the start (W3).
 * The server never gives up on an earlier leader of its own slot (W4): its STOP record would replace the record of that
   leader, and hide it from every later leader.
@@ -27,7 +28,7 @@ from scoutfs.format.block import BlockError
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig
 from scoutfs.host.paths import mount_name
 from scoutfs.log import Log
-from scoutfs.quorum.leaders import Leader, later_leader, previous_leaders, time_to_stop
+from scoutfs.quorum.leaders import Leader, later_leader, previous_leaders, rival, time_to_stop
 from scoutfs.storage.volume import Volume
 
 _STOP_POLL_INTERVAL = 0.05
@@ -84,7 +85,7 @@ async def fence_previous_leaders(
     patience: returns the seconds that an earlier leader gets to stop by itself
 
     Raises ScoutfsError: EIO if a block cannot be read or a fence request fails, ETIMEDOUT if one is not answered,
-    ESTALE if there is a later leader.
+    ESTALE if there is a later leader or a rival.
     """
     requests = _LeaderRequests(own, config, fsid, fences, log, counters)
     started = trio.current_time()
@@ -96,6 +97,8 @@ async def fence_previous_leaders(
         if later is not None:
             text = f"slot {later.slot} has recorded a leader of term {later.term}, this one has {own.term}"
             raise ScoutfsError(text, errno.ESTALE)
+        if (other := rival(blocks, own.slot, own.term)) is not None:
+            raise ScoutfsError(f"slot {other} was elected in term {own.term} too", errno.ESTALE)
         leaders = [leader for leader in previous_leaders(blocks, own.rid, own.term) if leader.rid not in fenced]
         requests.withdraw_all_but(leaders)
         if not leaders:

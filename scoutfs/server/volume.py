@@ -20,7 +20,7 @@ from scoutfs.server.allocator import ServerAllocator
 from scoutfs.server.watermarks import ORIGINAL_TARGETS, AllocatorWatermarks
 from scoutfs.storage.volume import SUPER_OFFSET
 
-_FIELDS = ("inode_count", "next_ino", "volopt", "total_meta_blocks", "total_data_blocks")
+_FIELDS = ("inode_count", "next_ino", "volopt", "qconf", "total_meta_blocks", "total_data_blocks")
 """Fields of the super block that are attributes of a `ServerVolume`."""
 
 SEQ_MAX = 2**63 - 1
@@ -79,7 +79,7 @@ class ServerVolume:
         self.seqs.raise_to(raw.seq)
         self.inode_count: int = raw.inode_count
         self.next_ino: int = raw.next_ino
-        self.volopt = raw.volopt
+        self.volopt, self.qconf = raw.volopt, raw.qconf
         self.total_meta_blocks: int = raw.total_meta_blocks
         self.total_data_blocks: int = raw.total_data_blocks
         self.writer = BlockWriter(reader, new_seq)

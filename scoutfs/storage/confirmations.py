@@ -17,13 +17,18 @@ from scoutfs.storage.device import Device, DeviceError
 from scoutfs.storage.volume import QUORUM_OFFSET
 
 
-def is_confirmed(device: Device, fsid: int, config: QuorumConfig, rid: int) -> bool:
-    """Return True if the death of a mount is confirmed; False also if the device cannot be read."""
+def confirmed(device: Device, fsid: int, config: QuorumConfig) -> tuple[int, ...]:
+    """Return the mounts whose death is confirmed; none if the device cannot be read."""
     slot = spare_slot(config)
     try:
-        return slot is not None and rid in _read(device, fsid, slot)[1]
+        return () if slot is None else _read(device, fsid, slot)[1]
     except DeviceError:
-        return False
+        return ()
+
+
+def is_confirmed(device: Device, fsid: int, config: QuorumConfig, rid: int) -> bool:
+    """Return True if a mount is among the `confirmed` ones."""
+    return rid in confirmed(device, fsid, config)
 
 
 def confirm(device: Device, fsid: int, config: QuorumConfig, rids: Iterable[int]) -> None:

@@ -10,7 +10,7 @@ from typing import Self
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, QUORUM_BLKNO, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, Magic
-from scoutfs.format.quorum import QuorumBlock
+from scoutfs.format.quorum import QuorumBlock, QuorumConfig
 from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, SuperBlock
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import RESCAN, Device, DeviceError, DeviceTooSmall, VolumeSizes
@@ -161,6 +161,19 @@ class Volume(VolumeSizes):
             raise VolumeError(f"{place}: fmt_vers: {fresh.fmt_vers}, no longer {self.fmt_vers}: mount again")
         self._latest[0] = fresh
         return fresh
+
+    @property
+    def quorum_config(self) -> QuorumConfig:
+        """Quorum configuration in the last super block that was read."""
+        return self._latest[0].quorum_config
+
+    def read_later_config(self, known: QuorumConfig) -> QuorumConfig:
+        """Read the quorum configuration; return `known` unless it is a later one, also if it cannot be read."""
+        try:
+            found = self.read_super()
+        except ScoutfsError:
+            return known
+        return found.quorum_config if found.raw.qconf.version > known.version else known
 
     def read_meta_blocks(self) -> int:
         """Return the present number of 64 KiB metadata blocks; see `VolumeSizes`."""

@@ -1,4 +1,4 @@
-"""`scoutfs change-quorum-config`: replacement of the quorum slots of an unmounted volume (spec 01 §8.1, §8.2)."""
+"""`scoutfs change-quorum-config`: replacement of the quorum slots of a volume (spec 01 §8.1, §8.2; spec 07 §4)."""
 
 from __future__ import annotations
 
@@ -31,27 +31,31 @@ _OPTIONS = (
     Option("offline", "F"),
     Option("quorum-slot", "Q", takes_value=True),
     Option("dry-run", "n"),
+    Option("force"),
     Option("usage"),
     Option("help", "h"),
 )
 
-_USAGE = "usage: scoutfs change-quorum-config {-F|--offline} -Q NR,ADDRESS,PORT... META-DEVICE"
+_USAGE = "usage: scoutfs change-quorum-config [-F|--offline] -Q NR,ADDRESS,PORT... META-DEVICE"
 
 _HELP = """\
 
-Replace all quorum slots of a volume with the given ones.  No host may have the volume mounted.  For a
-volume on one device, META-DEVICE is that device.
+Replace all quorum slots of a volume with the given ones.  For a volume on one device, META-DEVICE is
+that device.  Without --offline, the volume must be mounted on this host, META-DEVICE may be a mount
+point, and the change is that of 'scoutfs member'.
 
-  -F, --offline                      confirm that no host has the volume mounted; required
+  -F, --offline                      confirm that no host has the volume mounted
+      --force                        without --offline: accept too few running members
   -Q, --quorum-slot NR,ADDRESS,PORT  a slot, 0 to 14, and the address and port of its member; ADDRESS
                                      is IPv4, IPv6, or a host name that is resolved now
-  -n, --dry-run                      check everything and print the result, but change nothing
+  -n, --dry-run                      with --offline: check and print the result, but change nothing
   -h, --help                         print this help
 
-The command fails if a mount may still be running, or if a mount has crashed and was not recovered.
-To recover it, mount a majority of the present slots again, and unmount them.
+With --offline, the command fails if a mount may still be running, or has crashed and was not
+recovered.  To recover it, mount a majority of the present slots again, and unmount them.
 
-example:
+examples:
+  scoutfs change-quorum-config -Q 0,10.0.0.1,6000 -Q 1,10.0.0.2,6000 /mnt/scoutfs
   scoutfs change-quorum-config --offline -Q 0,10.0.0.1,6000 -Q 1,10.0.0.2,6000 /dev/meta"""
 
 
@@ -61,6 +65,7 @@ class _Request:
     paths: list[str] = field(default_factory=list)
     offline: bool = False
     dry_run: bool = False
+    force: bool = False
     information: str = ""
 
 
@@ -80,6 +85,8 @@ def _parse(arguments: Sequence[str]) -> _Request:
                 add_slot(request.slots, value)
             case "dry-run":
                 request.dry_run = True
+            case "force":
+                request.force = True
             case "usage":
                 request.information = _USAGE
                 return request
@@ -90,8 +97,8 @@ def _parse(arguments: Sequence[str]) -> _Request:
                 if request.paths:
                     raise UsageError("more than one metadata device argument given")
                 request.paths.append(value)
-    if not request.offline:
-        raise UsageError("must specify --offline")
+    if request.dry_run and not request.offline:
+        raise UsageError("must specify --offline with --dry-run")
     request.slots = resolve_slots(request.slots)
     if not request.paths:
         raise UsageError("no metadata device argument given")
@@ -101,6 +108,11 @@ def _parse(arguments: Sequence[str]) -> _Request:
 def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
     """Check everything, write the super block, print the result; raises ScoutfsError."""
     path = request.paths[0]
+    if not request.offline:
+        from scoutfs.tools.member import change_slots
+
+        change_slots(path, request.slots, force=request.force)
+        return
     with open_device(path, "meta", io, read_only=request.dry_run) as device:
         old = read_meta_super(device)
         identify_for_writing([device])

@@ -46,7 +46,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     paths = [args.meta] if args.meta else {record.fsid: record.devices[0] for record in here if record.devices}.values()
     if not paths:
         raise ScoutfsError("no volume is mounted on this host: name its metadata device with -m", errno.ENOENT)
-    found = [(volume, _mounts(volume)) for volume in map(read_volume, paths)]
+    found = [(volume, _unrecorded(volume, args.mounts) | _mounts(volume)) for volume in map(read_volume, paths)]
     alive = {record.rid for record in here}
     slots = [slot.address for volume, _ in found for slot in volume.quorum.config.slots.values()]
     try:
@@ -93,6 +93,14 @@ def _mounts(volume: VolumeState) -> dict[int, str]:
     leaders = (*quorum.to_fence, *filter(None, [quorum.server]))
     recorded = {} if volume.trees is None else volume.trees.clients
     return {**recorded, **{leader.rid: quorum.config.slots[leader.slot].address for leader in leaders}}
+
+
+def _unrecorded(volume: VolumeState, named: Collection[int | str]) -> dict[int, str]:
+    """Return the members among `named` that only their quorum blocks show; they keep their slots from being reused."""
+    quorum = volume.quorum
+    members = {rid: f"the removed slot {slot}" for slot, rid in quorum.unfinished.items()}
+    members |= {slot.rid: slot.address.address for slot in quorum.slots if slot.agent_may_run}
+    return {rid: address for rid, address in members.items() if rid in named}
 
 
 def _parser() -> argparse.ArgumentParser:

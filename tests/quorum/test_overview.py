@@ -137,7 +137,6 @@ def test_blocks_of_slots_that_are_not_configured() -> None:
     [
         ({}, "no member can be mounted: the volume has no usable quorum slots"),
         ({0: SlotAddress("10.0.0.1", 65535)}, "no member can be mounted: quorum slot 0 at 10.0.0.1:65535"),
-        ({0: ADDRESSES[0], 1: ADDRESSES[1]}, "with two slots each member elects itself"),
     ],
 )
 def test_configurations(slots: dict[int, SlotAddress], text: str) -> None:

@@ -80,7 +80,7 @@ async def test_a_server_outlasts_a_short_failure_of_its_check(autojump_clock: Mo
 
 def test_the_check_for_a_later_leader() -> None:
     volume = FakeVolume(quorum_config())
-    check = LeaderCheck(volume, volume.config.slots)
+    check = LeaderCheck(volume, lambda: volume.config.slots)
     volume.elected(0, 0xA, 5)
     check(5)
     volume.blocks[2] = BlockError("quorum block of slot 2", "crc", 1, 2)

@@ -134,12 +134,20 @@ async def test_a_leader_that_appears_during_fencing_is_fenced_too() -> None:
     start = Start(9)
     start.volume.elected(1, B, 5)
     async with start.started():
-        start.volume.record(2, Event.ELECT, C, 9)  # has the same term, so neither leader counts as later
+        start.volume.record(2, Event.ELECT, C, 8)
         await start.fence(B)
         assert start.outcome is None
         assert (C, "10.0.0.3") in start.asked
         await start.fence(C)
         assert isinstance(start.outcome, dict)
+
+
+async def test_a_rival_of_the_same_term_ends_the_start_and_is_not_fenced() -> None:
+    start = Start(9)
+    start.volume.record(2, Event.ELECT, C, 9)
+    async with start.started():
+        assert isinstance(start.outcome, ScoutfsError)
+        assert (start.outcome.errno, start.asked) == (errno.ESTALE, [])
 
 
 @pytest.mark.parametrize("event", [Event.ELECT, Event.FENCE])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import trio
 from trio.testing import memory_stream_pair, wait_all_tasks_blocked
@@ -24,6 +25,7 @@ from scoutfs.server.client_recovery import Surroundings
 from scoutfs.server.clients import Clients
 from scoutfs.server.eviction import Limits
 from scoutfs.server.group_commit import GroupCommit, OpenTransactions, RunInThread
+from scoutfs.server.membership import Membership
 from scoutfs.server.mounted_clients import RecordedMount, record, recorded_mounts
 from scoutfs.server.service import Service
 from scoutfs.storage.volume import Volume
@@ -117,6 +119,7 @@ class World:
             self.fences,
             self.volume,
             self.authority,
+            Mock(Membership),
             lambda: self.device_volume.data.size,
             self.statfs,
             self.roots,

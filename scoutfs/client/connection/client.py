@@ -186,7 +186,7 @@ class Client:
         self._dial, self._proofs = dial, proofs
         self._peers = PeerCheck(volume.metadata_path)
         self._offload = offload or Offload()
-        self._leader_check = LeaderCheck(volume, volume.super.quorum_config.slots)
+        self._leader_check = LeaderCheck(volume, lambda: volume.quorum_config.slots)
         self._session = ClientSession()
         self._connection: Connection | None = None
         self._server_rid: int | None = None
@@ -267,6 +267,13 @@ class Client:
     def stays_recorded(self) -> bool:
         """True if `farewell` has returned without a server; the next server has to reclaim the mount."""
         return self._stays_recorded
+
+    def set_member(self, member: bool) -> None:
+        """Change whether the mount has a quorum slot; the server learns that from a new greeting."""
+        if member != self._member:
+            self._member = member
+            if self._connection is not None:
+                self._connection.close("this mount has taken a quorum slot" if member else "this mount is a client now")
 
     def leased(self, volume: Volume) -> Volume:
         """Return a volume with its I/O under the lease of this mount."""
@@ -487,7 +494,7 @@ class Client:
         """Leave without a server, and confirm the end of this mount so that the next one does not fence its host."""
         text = "no member leads: leaving without a farewell, all changes are committed"
         try:
-            await self._offload(confirm, self._volume.meta, self.fsid, self._volume.super.quorum_config, [self._rid])
+            await self._offload(confirm, self._volume.meta, self.fsid, self._volume.quorum_config, [self._rid])
         except ScoutfsError as error:
             text += f"; the next leader fences this host unless it mounts again: {error}"
         self._log(logging.WARNING, text)

@@ -1,0 +1,210 @@
+"""Decisions of a leader about live changes of the members (spec 07 §4).  Pure.
+
+Each decision is one step.  The sender of a request repeats it until the answer is DONE or REFUSED, so a server keeps no
+state about a change, and the next one can complete it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple, TypeAlias
+
+from scoutfs.format.members import MembersReply, MembersRequest, Outcome, Wish
+from scoutfs.format.quorum import Event, MemberFeature, QuorumConfig, SlotAddress
+from scoutfs.quorum.leaders import Blocks, fenced_rids, named_successor
+from scoutfs.quorum.roster import Roster, marked_as_fenced
+from scoutfs.quorum.slots import InvalidSlots, check_slots, usable_slots
+
+Slots: TypeAlias = Mapping[int, SlotAddress]
+
+
+class HandOver(NamedTuple):
+    """Stop the server, and let the member of `slot` lead."""
+
+    slot: int
+
+
+class Commit(NamedTuple):
+    """Confirm the death of the mounts `dead`, write empty blocks for the slots `added`, then commit `config`."""
+
+    config: QuorumConfig
+    added: tuple[int, ...]
+    dead: tuple[int, ...]
+
+
+Step: TypeAlias = MembersReply | HandOver | Commit
+
+
+class Situation(NamedTuple):
+    """Knowledge of the serving leader in `slot` of `term`.
+
+    blocks: those of all slots, also of unused ones, read for this decision
+    connected: mounts that are connected as members, renew their leases, and have not asked to leave
+    mounted: mounts that the volume records; the server fences those that stay absent
+    dead: mounts that this server has fenced, or whose death is confirmed
+    """
+
+    config: QuorumConfig
+    slot: int
+    term: int
+    blocks: Blocks
+    connected: Collection[int]
+    mounted: Collection[int]
+    dead: Collection[int] = ()
+    is_recovering: bool = False
+
+    @property
+    def used_blocks(self) -> Blocks:
+        """Blocks of the configured slots."""
+        return {slot: self.blocks[slot] for slot in self.config.slots}
+
+    @property
+    def running(self) -> list[int]:
+        """Configured slots with a connected member, ascending."""
+        return [slot for slot in sorted(self.config.slots) if self.occupant(slot) in self.connected]
+
+    def last_mount(self, slot: int) -> int:
+        """Return the mount that has recorded BEGIN and no END in a slot, 0 for none."""
+        block = self.blocks[slot]
+        return block.event(Event.BEGIN).rid if block is not None and block.agent_may_run else 0
+
+    def occupant(self, slot: int) -> int:
+        """Return the mount that may still write the block of a slot, 0 for none."""
+        rid, used = self.last_mount(slot), self.used_blocks
+        return 0 if rid in {*self.dead, *marked_as_fenced(used), *fenced_rids(used)} else rid
+
+
+def next_step(situation: Situation, rid: int, request: MembersRequest) -> Step:
+    """Return the next step for the request of the mount `rid`."""
+    own = situation.blocks[situation.slot]
+    # R2: with its FENCE on disk, this leader hides no earlier one by removing a slot
+    if own is None or own.event(Event.FENCE).term != situation.term or situation.is_recovering:
+        return _again("the server recovers the locks of the mounts, and fences those that are lost")
+    if situation.slot not in situation.running:
+        return _again("the mount of the leader is not connected, or is leaving")
+    if request.wish is Wish.LEAD:
+        return _lead(situation, request.slot)
+    if request.wish is Wish.RESIGN:
+        return _resign(situation, rid)
+    return _change(situation, request.config, force=request.force)
+
+
+def without_moved(old: Slots, new: Slots) -> Slots:
+    """Return `old` without the slots that get another address: a slot is removed before it is added again."""
+    return {slot: address for slot, address in old.items() if new.get(slot, address) == address}
+
+
+def change_in_progress(config: QuorumConfig, blocks: Blocks) -> str:
+    """Return what the blocks of the configured slots show of an unfinished change, empty if nothing."""
+    if (named := named_successor(blocks)) is not None:
+        return f"the leadership is handed over to slot {named[1]}"
+    unused = [slot for slot in sorted(config.slots) if (block := blocks.get(slot)) and not block.event(Event.BEGIN).rid]
+    if config.version <= 1 or not unused:
+        return ""
+    return f"no member has mounted {_listed(config.slots, unused)} yet"
+
+
+def _change(situation: Situation, wanted: QuorumConfig, *, force: bool) -> Step:
+    config, running = situation.config, situation.running
+    if wanted.slots == config.slots:
+        return _DONE
+    if wanted.version != config.version:
+        return _refused(f"the slots have changed meanwhile, to version {config.version}: see 'scoutfs member list'")
+    kept = [slot for slot, address in sorted(wanted.slots.items()) if config.slots.get(slot) == address]
+    staying = [slot for slot in running if slot in kept]
+    if not staying:
+        return _refused("no running member would keep its slot: first add another slot, and mount it")
+    if objection := _invalid(wanted.slots) or _foreign_member(situation, kept):
+        return objection
+    lacking = wanted.votes_needed - len(staying)
+    if lacking > max(0, config.votes_needed - len(running)) and not force:
+        absent = _listed(config.slots, [slot for slot in kept if slot not in staying])
+        text = f"{len(wanted.slots)} slots need {wanted.votes_needed} running members, and {len(staying)} would run"
+        remedy = f"first mount or remove {absent}" if absent else "add one slot at a time, and mount it"
+        return _refused(f"{text}: {remedy}, or give --force")
+    for slot in sorted(wanted.slots.keys() - set(kept)):
+        if objection := _still_in_use(situation, slot):
+            return objection
+    if situation.slot not in kept:  # R2: the greatest FENCE stays in a configured block
+        return _hand_over(situation, staying[0])
+    rest = without_moved(config.slots, wanted.slots)
+    slots = wanted.slots if rest == config.slots else rest
+    removed = (slot for slot in sorted(config.slots) if slot not in slots and not situation.occupant(slot))
+    dead = tuple(filter(None, map(situation.last_mount, removed)))
+    # R3: an added block may have the records of leaders of long ago
+    return Commit(QuorumConfig(config.version + 1, slots), tuple(sorted(slots.keys() - config.slots.keys())), dead)
+
+
+def _lead(situation: Situation, slot: int) -> Step:
+    slots = situation.config.slots
+    if slot == situation.slot:
+        return _DONE
+    if slot not in slots:
+        return _refused(f"the volume has no slot {slot}, only {usable_slots(situation.config)}")
+    if objection := _foreign_member(situation, slots):
+        return objection
+    if slot not in situation.running:
+        return _refused(f"no member runs in {_listed(slots, [slot])}: mount it first, or choose another slot")
+    return _hand_over(situation, slot)
+
+
+def _resign(situation: Situation, rid: int) -> Step:
+    if objection := _foreign_member(situation, situation.config.slots):
+        return objection
+    staying = [slot for slot in situation.running if situation.occupant(slot) != rid]
+    if not staying:
+        return _refused("this is the last running member: first mount another slot")
+    if not Roster.of(situation.used_blocks).without([rid]).can_elect(situation.connected):
+        return _again(_ABSENT)
+    return _DONE if situation.slot in staying else _hand_over(situation, staying[0])
+
+
+def _hand_over(situation: Situation, slot: int) -> Step:
+    return HandOver(slot) if Roster.of(situation.used_blocks).can_elect(situation.connected) else _again(_ABSENT)
+
+
+def _invalid(slots: Slots) -> MembersReply | None:
+    try:
+        check_slots(slots)
+    except InvalidSlots as error:
+        return _refused(str(error))
+    return None
+
+
+def _foreign_member(situation: Situation, kept: Collection[int]) -> MembersReply | None:
+    """Object to a member that would not notice a change.  An unreadable block may hide one, but can be removed."""
+    for slot, block in sorted(situation.used_blocks.items()):
+        name = _listed(situation.config.slots, [slot])
+        if block is None and slot in kept:
+            return _again(f"the quorum block of {name} cannot be read; if it is damaged, remove the slot")
+        if block is not None and (rid := situation.occupant(slot)) and not block.has(MemberFeature.CHANGES):
+            text = f"the member in {name} is a mount of the kernel module or of an earlier version"
+            return _refused(f"{text}: unmount it first; if it is dead, run 'scoutfs confirm-dead {rid:016x}'")
+    return None
+
+
+def _still_in_use(situation: Situation, slot: int) -> MembersReply | None:
+    """Object to a slot for a new address while its last mount may write its block, and hide a later leader."""
+    rid = situation.occupant(slot)
+    if not rid or slot in situation.running:
+        return None
+    if rid in situation.mounted:
+        return _again(f"mount {rid:016x} of slot {slot} has neither given up its slot nor been fenced yet")
+    text = f"mount {rid:016x} of slot {slot} has not recorded its end, and is not known to be dead"
+    return _refused(f"{text}: use another slot, or make sure that it is dead and run 'scoutfs confirm-dead {rid:016x}'")
+
+
+def _listed(slots: Slots, numbers: Collection[int]) -> str:
+    return " and ".join(f"slot {slot} at {slots[slot]}" for slot in numbers)
+
+
+def _again(text: str) -> MembersReply:
+    return MembersReply(Outcome.AGAIN, text)
+
+
+def _refused(text: str) -> MembersReply:
+    return MembersReply(Outcome.REFUSED, text)
+
+
+_DONE = MembersReply(Outcome.DONE)
+_ABSENT = "the running members cannot elect a leader until the absent ones are fenced"

@@ -1,0 +1,216 @@
+"""`scoutfs member`: the members of a mounted volume, and their live changes (spec 07 §4)."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.format.block import QUORUM_MAX_SLOTS
+from scoutfs.format.quorum import QuorumConfig, SlotAddress
+from scoutfs.member.orders import TIMEOUT_DEFAULT, Order, Verb, send_order
+from scoutfs.quorum.overview import Overview
+from scoutfs.quorum.slots import check_slots, usable_slots
+from scoutfs.tools.arguments import BadValue, CommandParser
+from scoutfs.tools.json_output import json_id, json_line
+from scoutfs.tools.quorum.control import NAME
+from scoutfs.tools.quorum_slots import parse_address
+from scoutfs.tools.status.gather import read_reports
+from scoutfs.tools.status.mounts import MountState
+from scoutfs.tools.status.report import Report, Thresholds
+
+_READ_TIMEOUT = 20.0
+
+_DESCRIPTION = """\
+List and change the members of a volume while it is mounted.  The command works on any host that has the volume
+mounted, and prints the slots afterwards.  A change that is refused changes nothing.
+
+ADDRESS is HOST[:PORT] or [IPV6]:PORT; the default port is that of the other slots.  A host takes its new slot when it
+mounts the volume with quorum_slot_nr=auto or =N.  A client that is mounted with auto takes it by itself, another one
+with 'mount -o remount,quorum_slot_nr=N'.  The mount of a removed slot goes on as a client.
+"""
+_EPILOG = """\
+exit status: 0 on success, 1 if the change is refused or not done in time, 64 for a wrong command line
+
+examples:
+  scoutfs member list
+  scoutfs member add host4
+  scoutfs member replace 2 10.0.0.9
+  scoutfs member remove 3 4
+  scoutfs member lead 1 /mnt/scoutfs
+  scoutfs member take-over
+"""
+_ACTIONS = {
+    "list": "print the slots and their members",
+    "add": "add a slot for a host",
+    "remove": "remove slots; a leader hands over first",
+    "replace": "give a slot the address of another host; a lost mount in it is fenced first",
+    "lead": "hand the leadership over to the member of a slot",
+    "take-over": "after the loss of a majority: make the member of this host the leader, and remove the lost slots",
+}
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status.  Raises ScoutfsError."""
+    parser = _parser()
+    args = parser.parse_args(sys.argv[1:] if argv is None else argv)
+    if args.action == "remove" and args.path is None and not args.slots[-1].isdigit() and len(args.slots) > 1:
+        args.path = args.slots.pop()
+    target = args.path or args.option_path
+    report, added = _report(target), None
+    try:
+        if args.action == "take-over":
+            _take_over(report, args)
+        elif args.action == "lead":
+            _send(_mount(report), Order(Verb.LEAD, _used_slot(report, args.slot), timeout=args.timeout))
+        elif args.action != "list":
+            slots, added = _wanted(report, args)
+            _change(report, slots, force=args.force, timeout=args.timeout)
+    except BadValue as error:
+        parser.error(str(error))
+    _print(report if args.action == "list" else _report(target), added, as_json=args.json)
+    return 0
+
+
+def change_slots(target: str, slots: Mapping[int, SlotAddress], *, force: bool) -> None:
+    """Replace the slots of the volume of a mount or a metadata device, and print them.  Raises ScoutfsError."""
+    _change(_report(target), slots, force=force, timeout=TIMEOUT_DEFAULT)
+    _print(_report(target), None, as_json=False)
+
+
+def _wanted(report: Report, args: argparse.Namespace) -> tuple[dict[int, SlotAddress], int | None]:
+    """Return the slots after an action, and the one that gets an address."""
+    quorum = _quorum(report)
+    slots = dict(quorum.config.slots)
+    if args.action == "remove":
+        removed = {_used_slot(report, word) for word in args.slots}
+        if removed == slots.keys():
+            raise ScoutfsError("the last slot cannot be removed: first add another one, and mount it", errno.EBUSY)
+        return {slot: address for slot, address in slots.items() if slot not in removed}, None
+    address = parse_address(args.address, slots)
+    if args.action == "replace":
+        slot = _used_slot(report, args.slot)
+    elif address in slots.values():
+        slot = next(slot for slot in slots if slots[slot] == address)
+        raise ScoutfsError(f"slot {slot} has the address {address} already", errno.EEXIST)
+    elif free := set(range(QUORUM_MAX_SLOTS)) - slots.keys():
+        slot = min(free, key=lambda slot: (slot in quorum.unfinished, slot))
+    else:
+        raise ScoutfsError(f"all {QUORUM_MAX_SLOTS} slots are used: remove or replace one", errno.ENOSPC)
+    return slots | {slot: address}, slot
+
+
+def _change(report: Report, slots: Mapping[int, SlotAddress], *, force: bool, timeout: float) -> None:
+    check_slots(slots)
+    config = QuorumConfig(_quorum(report).config.version, slots)
+    _send(_mount(report), Order(Verb.SLOTS, config=config, force=force, timeout=timeout))
+
+
+def _take_over(report: Report, args: argparse.Namespace) -> None:
+    mount = _mount(report)
+    _send(mount, Order(Verb.TAKE_OVER, timeout=args.timeout))
+    if not args.keep_slots:
+        report = _report(mount.directory)
+        running = {slot.slot: slot.address for slot in report.slots if not slot.missing}
+        _change(report, running, force=False, timeout=args.timeout)
+
+
+def _send(mount: MountState, order: Order) -> None:
+    send_order(Path(mount.directory, NAME), order, lambda text: print(f"scoutfs member: {text}", file=sys.stderr))
+
+
+def _report(target: str | None) -> Report:
+    reports = read_reports(target, Thresholds(), _READ_TIMEOUT)
+    if len(reports) > 1:
+        raise ScoutfsError("several volumes are mounted on this host: name a mount point", errno.EINVAL)
+    _quorum(reports[0])
+    return reports[0]
+
+
+def _quorum(report: Report) -> Overview:
+    if report.volume is None:
+        reasons = [problem.text for problem in report.problems] or ["run the command as root"]
+        raise ScoutfsError(f"the slots cannot be read: {reasons[-1]}", errno.EIO)
+    return report.volume.quorum
+
+
+def _mount(report: Report) -> MountState:
+    """Return the mount of this host that gets the order: a member that has a server, if there is one."""
+    mounts = [mount for mount in report.mounts if mount.view and not mount.is_offline]
+    if not mounts:
+        remedy = "run the command on a host that has it mounted, or use 'scoutfs change-quorum-config --offline'"
+        raise ScoutfsError(f"the volume is not mounted on this host: {remedy}", errno.ENOENT)
+    return max(mounts, key=lambda mount: (mount.is_served, bool(mount.view and mount.view.status)))
+
+
+def _used_slot(report: Report, word: str) -> int:
+    config = _quorum(report).config
+    if not (word.isascii() and word.isdigit()):
+        raise BadValue(f"'{word}' is not the number of a slot")
+    if int(word) not in config.slots:
+        raise ScoutfsError(f"the volume has no slot {word}, only {usable_slots(config)}", errno.ENOENT)
+    return int(word)
+
+
+def _print(report: Report, added: int | None, *, as_json: bool) -> None:
+    quorum, leader = _quorum(report), report.leader and report.leader.slot
+    roles = {slot.slot: "" if slot.missing else "leader" if slot.slot == leader else "member" for slot in report.slots}
+    if as_json:
+        slots = [
+            {
+                "slot": slot.slot,
+                "address": slot.address.address,
+                "port": slot.address.port,
+                "rid": json_id(slot.rid) if slot.rid else None,
+                "role": roles[slot.slot] or None,
+                "missing": slot.missing or None,
+            }
+            for slot in report.slots
+        ]
+        fields = {"quorum_config_version": quorum.config.version, "votes_needed": quorum.config.votes_needed}
+        rest = {"leader": leader, "change_in_progress": quorum.change or None, "new_slot": added, "slots": slots}
+        sys.stdout.write(json_line({"fsid": json_id(quorum.fsid), **fields, **rest}))
+        return
+    width = max(len(str(slot.address)) for slot in report.slots)
+    print(f"quorum config version {quorum.config.version}")
+    for slot in report.slots:
+        print(f"slot {slot.slot:<2}  {slot.address!s:{width}}  {roles[slot.slot] or f'no member: {slot.missing}'}")
+    if added is not None and not roles.get(added):
+        print(f"next: on that host, mount with -o quorum_slot_nr=auto, or remount with quorum_slot_nr={added}")
+    elif quorum.change:
+        print(f"change in progress: {quorum.change}")
+
+
+def _parser() -> argparse.ArgumentParser:
+    raw = argparse.RawDescriptionHelpFormatter
+    parser = CommandParser(prog="scoutfs member", description=_DESCRIPTION, epilog=_EPILOG, formatter_class=raw)
+    actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
+    for name, text in _ACTIONS.items():
+        action = actions.add_parser(name, help=text, description=text, prog=f"scoutfs member {name}")
+        if name in ("replace", "lead"):
+            action.add_argument("slot", metavar="SLOT", help="number of a slot")
+        if name == "remove":
+            action.add_argument("slots", metavar="SLOT", nargs="+", help="number of a slot")
+        if name in ("add", "replace"):
+            action.add_argument("address", metavar="ADDRESS", help="HOST[:PORT] or [IPV6]:PORT")
+        where = "mount point or metadata device; needed only if this host has several volumes mounted"
+        action.add_argument("path", metavar="PATH", nargs="?", help=where)
+        action.add_argument("-p", "--path", dest="option_path", metavar="PATH", help="like the operand")
+        action.add_argument("--json", action="store_true", help="print one JSON object")
+        if name in ("add", "remove", "replace"):
+            action.add_argument("--force", action="store_true", help="accept too few running members for an election")
+        if name == "take-over":
+            action.add_argument("--keep-slots", action="store_true", help="keep the slots: their hosts will return")
+        if name != "list":
+            text = f"seconds to wait, for example for a fence; {TIMEOUT_DEFAULT:g} by default"
+            action.add_argument("--timeout", metavar="SECONDS", type=_seconds, default=TIMEOUT_DEFAULT, help=text)
+    return parser
+
+
+def _seconds(text: str) -> float:
+    if not text.replace(".", "", 1).isdecimal() or not 0 < float(text) <= 86400:
+        raise argparse.ArgumentTypeError(f"'{text}' is not a number of seconds up to 86400")
+    return float(text)
