@@ -25,6 +25,7 @@ from scoutfs.member.handle import MemberHandle
 from scoutfs.member.orders import Order, Verb, line
 from scoutfs.mount.control.tree import RunningOptions
 from scoutfs.mount.options import NOT_A_MEMBER
+from scoutfs.mount.session.device_key import needs_key
 from scoutfs.mount.session.preflight import check_writable, find_slot
 from scoutfs.mount.session.umount_socket import may_ask
 from scoutfs.quorum.agent import bind_socket
@@ -187,7 +188,11 @@ class Membership:
 
     async def _check(self, slot: int) -> None:
         """Raise ScoutfsError unless this mount can be the member of a slot."""
-        check_writable(self._volume, self._options.given.with_slot(slot))
+        options = self._options.given.with_slot(slot)
+        check_writable(self._volume, options)
+        if needs_key(self._volume, options) and self._volume.key is None:
+            text = "a member writes to the devices, and this read-only mount has no key on them"
+            raise ScoutfsError(f"{text}: unmount it, and mount it with quorum_slot_nr={slot}", errno.EROFS)
         bind_socket(slot, verify_slots(await self._read_config(), slot)).close()
 
     async def _join(self, slot: int) -> None:

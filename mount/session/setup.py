@@ -134,6 +134,7 @@ class _MountProcess:
         self._recorded = False
         self._table_error = ""
         self._member_ran = False
+        self._take_slot(self._options.slot)
 
     def run(self) -> int:
         # a mount without a cluster never needs to be fenced
@@ -166,11 +167,11 @@ class _MountProcess:
             self._readiness.failed(outcome.code, outcome.text)
         return outcome.code
 
-    @property
-    def _slot_address(self) -> str:
-        """Address of the quorum slot, which fence commands know this host by; empty for a mount without one."""
-        slot = self._volume.quorum_config.slots.get(self._options.slot)
-        return "" if slot is None else slot.address
+    def _take_slot(self, slot: int) -> None:
+        """Note the quorum slot, and its address: fence commands know this host by that, also after a replacement."""
+        self._options = self._options.with_slot(slot)
+        address = self._volume.quorum_config.slots.get(slot)
+        self._slot_address = "" if address is None else address.address
 
     def _register(self) -> Registration | None:
         """Register the mount on this host.
@@ -284,7 +285,7 @@ class _MountProcess:
         def changed(name: str, value: int) -> None:
             self._log(logging.INFO, f"{name} is {value} now")
             if name == "quorum_slot_nr":
-                self._options = self._options.with_slot(value)
+                self._take_slot(value)
                 if registration is not None:
                     with contextlib.suppress(OSError):
                         registration.set_slot(value)

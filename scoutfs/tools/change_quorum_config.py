@@ -97,8 +97,8 @@ def _parse(arguments: Sequence[str]) -> _Request:
                 if request.paths:
                     raise UsageError("more than one metadata device argument given")
                 request.paths.append(value)
-    if request.dry_run and not request.offline:
-        raise UsageError("must specify --offline with --dry-run")
+    if not request.offline and (request.dry_run or not request.slots):
+        raise UsageError("must specify --offline")
     request.slots = resolve_slots(request.slots)
     if not request.paths:
         raise UsageError("no metadata device argument given")

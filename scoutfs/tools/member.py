@@ -10,7 +10,7 @@ from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
-from scoutfs.format.quorum import QuorumConfig, SlotAddress
+from scoutfs.format.quorum import MemberFeature, QuorumConfig, SlotAddress
 from scoutfs.member.orders import TIMEOUT_DEFAULT, Order, Verb, send_order
 from scoutfs.quorum.overview import Overview
 from scoutfs.quorum.slots import check_slots, usable_slots
@@ -106,7 +106,14 @@ def _wanted(report: Report, args: argparse.Namespace) -> tuple[dict[int, SlotAdd
 def _change(report: Report, slots: Mapping[int, SlotAddress], *, force: bool, timeout: float) -> None:
     check_slots(slots)
     config = QuorumConfig(_quorum(report).config.version, slots)
-    _send(_mount(report), Order(Verb.SLOTS, config=config, force=force, timeout=timeout))
+    mount = _mount(report)
+    _send(mount, Order(Verb.SLOTS, config=config, force=force, timeout=timeout))
+    after = _quorum(_report(mount.directory))
+    # such a member would have prevented the change, so it has begun since, and may have read the slots before
+    for slot in after.slots if after.config.version != config.version else ():
+        if slot.block and slot.rid in after.roster.rids and not slot.block.has(MemberFeature.CHANGES):
+            text = f"the member in slot {slot.slot} at {slot.address} was mounted during the change"
+            raise ScoutfsError(f"the slots are changed, but {text}, and may use the old ones: unmount it", errno.EBUSY)
 
 
 def _take_over(report: Report, args: argparse.Namespace) -> None:

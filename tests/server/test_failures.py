@@ -6,7 +6,6 @@ import errno
 import os
 import queue
 import socket
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -88,8 +87,9 @@ def test_a_read_error_fails_the_start_and_the_next_start_succeeds(kind: str, rec
         if io.happened is None:
             assert seen[-1] is ServerStatus.UP
             break
-        if kind == "short":
-            assert seen[-1] is ServerStatus.UP  # the rest is read with the next call
+        # the rest of a short read comes with the next call; the slots after the three blocks are read once more later
+        if kind == "short" or n == 3 + 1:
+            assert seen[-1] is ServerStatus.UP
         else:
             assert seen[-1] is ServerStatus.DOWN
             (error,) = log.errors
@@ -155,7 +155,7 @@ def test_a_socket_that_fails(call: str, recorded: dict[str, Image], monkeypatch:
         raise OSError(errno.ENOBUFS, os.strerror(errno.ENOBUFS))
 
     setattr(Failing, call, fail)
-    monkeypatch.setattr(listener, "_socket", SimpleNamespace(**{**vars(socket), "socket": Failing}))
+    monkeypatch.setattr(listener, "socket_for", lambda address, kind: Failing(type=kind))
     server.start(1)
     assert [statuses.get(timeout=DEADLINE) for _ in range(3)][-1] is ServerStatus.DOWN
     number = errno.ENOBUFS

@@ -9,6 +9,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 import trio
@@ -323,6 +324,22 @@ def test_a_super_block_that_cannot_be_read(member: Member) -> None:
     member.volume.super_error = None
     member.start(2)
     member.reaches(STARTING, UP)
+
+
+def test_a_leader_that_has_missed_a_change_of_the_slots_fences_no_mount(member: Member) -> None:
+    member.volume.elected(1, THEM, 3)
+    member.volume.config = replace(member.config, version=2)
+    member.start(5)
+    member.reaches(STARTING, STOPPING, DOWN)
+    assert "has version 2, this leader was elected in 1" in member.log.errors[0]
+
+
+def test_a_server_does_not_start_on_a_super_block_with_other_slots(member: Member) -> None:
+    # the check before the fences passes
+    member.server.config = member.volume.config = replace(member.config, version=2)
+    member.start()
+    member.reaches(STARTING, STOPPING, DOWN)
+    assert "has version 1, this leader was elected in 2" in member.log.errors[0]
 
 
 def test_a_quorum_block_that_cannot_be_read(member: Member) -> None:

@@ -440,7 +440,7 @@ def test_dry_run(capsys):
 @pytest.mark.parametrize("option", ["--help", "-h", "--usage"])
 def test_information(option, capsys):
     assert cli.main(["change-quorum-config", option]) == 0
-    assert capsys.readouterr().out.startswith("usage: scoutfs change-quorum-config {-F|--offline} -Q NR,ADDRESS,PORT")
+    assert capsys.readouterr().out.startswith("usage: scoutfs change-quorum-config [-F|--offline] -Q NR,ADDRESS,PORT")
 
 
 def test_a_member_of_the_new_slots_can_use_the_volume():

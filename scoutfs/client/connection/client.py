@@ -13,11 +13,11 @@ import os
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 import trio
 
-from scoutfs.client.connection.answers import answer
+from scoutfs.client.connection.conversation import Conversation, NoConversation
 from scoutfs.client.connection.discovery import (
     Quorum,
     Server,
@@ -69,44 +69,6 @@ _ENDED = "all requests fail, and changes that were not synced are lost; unmount 
 _Answer = TypeVar("_Answer")
 
 Dial = Callable[[SlotAddress, int], Awaitable[Connected]]
-
-
-class Conversation(Protocol):
-    """Handler of asynchronous messages; its methods are called in the order in which the messages arrive."""
-
-    def server_changed(self) -> None:
-        """Handle a new server.  Requests without a response are sent to it again."""
-
-    def asked(self, request: Request) -> bytes | None:
-        """Return the payload of the response to a request, or None to respond later.
-
-        Raises FormatError if the request is invalid.
-        """
-
-    def answered(self, response: Response) -> None:
-        """Handle the response to a request sent with `Client.send`.
-
-        Raises FormatError if the response is invalid; the client then closes the connection.
-        """
-
-    def abandoned(self) -> None:
-        """Handle a forced unmount: no message is sent or received any more."""
-
-
-class _NoConversation:
-    """Handler for a mount without locks and transactions: sends no requests and responds to all immediately."""
-
-    def server_changed(self) -> None:
-        pass
-
-    def asked(self, request: Request) -> bytes | None:
-        return answer(request)
-
-    def answered(self, response: Response) -> None:
-        pass
-
-    def abandoned(self) -> None:
-        pass
 
 
 _SHARED = frozenset({Command.STATFS, Command.GET_ROOTS, Command.GET_LAST_SEQ})
@@ -191,7 +153,7 @@ class Client:
         self._connection: Connection | None = None
         self._server_rid: int | None = None
         """Mount that the connected server belongs to."""
-        self.conversation: Conversation = _NoConversation()
+        self.conversation: Conversation = NoConversation()
         self.failing_for: Callable[[], float] = lambda: 0.0
         """Returns the seconds for which changes have been failing in this mount, not in the server."""
         self._waiters: dict[int, _Waiter] = {}

@@ -111,6 +111,10 @@ def _add_volume(found: Families, report: Report) -> None:
         present = sum(not slot.missing for slot in report.slots)
         found.gauge("scoutfs_quorum_members", "Number of quorum slots with a member.", labels, present)
         found.gauge("scoutfs_quorum_votes_needed", "Number of members that can elect a leader.", labels, needed)
+        quorum = report.volume.quorum
+        found.gauge("scoutfs_quorum_config_version", "Version of the quorum slots.", labels, quorum.config.version)
+        text = "1 during a hand-over, and until each added slot has been mounted."
+        found.gauge("scoutfs_quorum_change_in_progress", text, labels, bool(quorum.change))
         if report.volume.trees is not None:
             text = "Number of log trees: in use by mounts, or waiting for a merge."
             waiting = report.volume.trees.finalized

@@ -42,6 +42,8 @@ def fields(report: Report) -> dict[str, Any]:
         trees = volume.trees
         found |= json_name("meta_device", volume.path) | {
             "votes_needed": votes_needed(volume, leader),
+            "quorum_config_version": volume.quorum.config.version,
+            "change_in_progress": volume.quorum.change or None,
             "log_trees": None if trees is None else trees.log_trees,
             "log_trees_to_merge": None if trees is None else trees.finalized,
             "merging": None if trees is None else trees.merging,
@@ -140,6 +142,9 @@ def _volume_lines(report: Report) -> list[str]:
         if present and not any(mount.is_served for mount in report.mounts):
             there += ", as recorded on the device"
         rows.append(("Members", f"{there}; {needed} can elect a leader"))
+        if (quorum := report.volume.quorum).config.version > 1 or quorum.change:
+            change = quorum.change and f"; change in progress: {quorum.change}"
+            rows.append(("Slots", f"version {quorum.config.version}{change}"))
     rows += [
         (part.title.capitalize(), f"{size_text(part.used)} of {size_text(part.total)} used, {part.percent:.0f} %")
         for part in report.space

@@ -219,7 +219,8 @@ def _missing(volume: VolumeState, view: SlotView) -> str:
         return "its mount was fenced"
     if not view.agent_may_run:
         is_mounted = volume.trees is not None and view.rid in volume.trees.clients
-        return "the member process of its mount has ended: mount it again" if is_mounted else "it was unmounted"
+        as_client = f"its mount is only a client now: remount it with quorum_slot_nr={view.slot}, or remove the slot"
+        return as_client if is_mounted else "it was unmounted"
     if any(lost.rid == view.rid for lost in volume.quorum.to_fence):
         return "its mount has lost the leadership without stopping, and has to be fenced"
     server = volume.quorum.server

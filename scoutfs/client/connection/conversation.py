@@ -1,0 +1,46 @@
+"""Interface between the connection of a mount and its locks and transactions."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from scoutfs.client.connection.answers import answer
+from scoutfs.network.session import Request, Response
+
+
+class Conversation(Protocol):
+    """Handler of asynchronous messages; its methods are called in the order in which the messages arrive."""
+
+    def server_changed(self) -> None:
+        """Handle a new server.  Requests without a response are sent to it again."""
+
+    def asked(self, request: Request) -> bytes | None:
+        """Return the payload of the response to a request, or None to respond later.
+
+        Raises FormatError if the request is invalid.
+        """
+
+    def answered(self, response: Response) -> None:
+        """Handle the response to a request sent with `Client.send`.
+
+        Raises FormatError if the response is invalid; the client then closes the connection.
+        """
+
+    def abandoned(self) -> None:
+        """Handle a forced unmount: no message is sent or received any more."""
+
+
+class NoConversation:
+    """Handler for a mount without locks and transactions: sends no requests and responds to all immediately."""
+
+    def server_changed(self) -> None:
+        pass
+
+    def asked(self, request: Request) -> bytes | None:
+        return answer(request)
+
+    def answered(self, response: Response) -> None:
+        pass
+
+    def abandoned(self) -> None:
+        pass
