@@ -67,6 +67,12 @@ MarkStruct = FixedStruct(
 MARK_MAGIC = b"usermark"
 _MARK_OFFSET = QuorumBlockStruct.sizeof()
 
+KEYS_MAX = 2
+"""Number of shared keys that a mount can have."""
+
+KeyIdsStruct = FixedStruct("ids" / Array(KEYS_MAX, Int64ul))
+"""16 bytes behind a mark with `MemberFeature.KEYS`; 0 stands for no key (spec 07 §7.2)."""
+
 
 class MemberFeature(IntFlag):
     """`features` of a mark; unknown bits are ignored."""
@@ -76,6 +82,8 @@ class MemberFeature(IntFlag):
     """The member needs no votes of slots whose mounts have left or were fenced."""
     CHANGES = 2
     """The member follows live changes of the slots, and lets a named successor campaign first."""
+    KEYS = 4
+    """The member has shared keys.  Only on the device: a decoded mark has `key_ids` instead."""
 
 
 _UNLED, _LEADS, _SUCCESSOR_SHIFT = 1, 2, 8
@@ -89,6 +97,7 @@ class Mark:
     is_unled: True if the member received no heartbeats when it wrote the block
     leads: True if it was the leader then; it writes the block again whenever an unled member has written its own
     successor: slot to which it hands the leadership over
+    key_ids: shared keys of the member, the newest first
     """
 
     rid: int
@@ -97,6 +106,7 @@ class Mark:
     is_unled: bool = False
     leads: bool = False
     successor: int | None = None
+    key_ids: tuple[int, ...] = ()
 
     @classmethod
     def parse(cls, data: bytes) -> Mark | None:
@@ -106,8 +116,8 @@ class Mark:
             return None
         fenced, state = frozenset(parsed.fenced) - {0}, parsed.state
         successor = named - 1 if (named := state >> _SUCCESSOR_SHIFT & 0xFF) else None
-        features = MemberFeature(parsed.features)
-        return cls(parsed.rid, features, fenced, bool(state & _UNLED), bool(state & _LEADS), successor)
+        mark = cls(parsed.rid, MemberFeature(parsed.features), fenced, bool(state & _UNLED), bool(state & _LEADS))
+        return replace(mark, successor=successor)._with_key_ids(data)
 
     def build(self) -> bytes:
         """Encode the mark.  Raises FormatError for a number out of range, or too many rids."""
@@ -115,7 +125,17 @@ class Mark:
         named = 0 if self.successor is None else self.successor + 1
         state = _UNLED * self.is_unled | _LEADS * self.leads | named << _SUCCESSOR_SHIFT
         fields = {"magic": MARK_MAGIC, "rid": self.rid, "features": self.features, "state": state, "fenced": fenced}
-        return build(MarkStruct, fields, "mark of a quorum block")
+        if not self.key_ids:
+            return build(MarkStruct, fields, "mark of a quorum block")
+        start = replace(self, features=self.features | MemberFeature.KEYS, key_ids=()).build()
+        ids = [*self.key_ids, *[0] * (KEYS_MAX - len(self.key_ids))]
+        return start + build(KeyIdsStruct, {"ids": ids}, "key IDs of a quorum block")
+
+    def _with_key_ids(self, data: bytes) -> Mark:
+        if MemberFeature.KEYS not in self.features:
+            return self
+        ids = tuple(filter(None, KeyIdsStruct.parse(data[MarkStruct.sizeof() :]).ids))
+        return replace(self, features=self.features ^ MemberFeature.KEYS, key_ids=ids)
 
 
 class Event(IntEnum):
@@ -250,6 +270,11 @@ class QuorumBlock:
         """Mark of the mount that recorded BEGIN; an empty one if it writes none."""
         rid = self.event(Event.BEGIN).rid
         return self.mark if self.mark is not None and self.mark.rid == rid else Mark(rid)
+
+    @property
+    def key_ids(self) -> tuple[int, ...]:
+        """Shared keys of the member that has written the block last."""
+        return () if self.mark is None else self.mark.key_ids
 
     def has(self, feature: MemberFeature) -> bool:
         """Return True if the mount that recorded BEGIN has announced `feature`."""

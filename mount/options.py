@@ -167,6 +167,7 @@ _OTHER_NAMES = (
     "foreground",
     "wait",
     "log",
+    "key_file",
     "fence",
     "allow_other",
     "noallow_other",
@@ -175,7 +176,12 @@ _OTHER_NAMES = (
 )
 
 _NEEDED: Mapping[str, str] = MappingProxyType(
-    {"metadev_path": "the path of the metadata device", "fence": "local or agent", "log": "the path of a file"}
+    {
+        "metadev_path": "the path of the metadata device",
+        "fence": "local or agent",
+        "log": "the path of a file",
+        "key_file": "the path of a file that 'scoutfs key new' has made",
+    }
 )
 
 _HINTS: Mapping[str, str] = MappingProxyType(
@@ -198,6 +204,7 @@ class MountOptions:
     wait: seconds that the mount command waits until the filesystem is usable; None does not wait, infinity has no
         timeout
     log: file for the log of the mount, None for syslog or standard error
+    key_file: file with the shared keys, None for a cluster without them
     allow_other: None if it was not given
     nofail: a missing device is not an error
     norecovery: the volume is read without a cluster
@@ -214,6 +221,7 @@ class MountOptions:
     foreground: bool = False
     wait: float | None = None
     log: str | None = None
+    key_file: str | None = None
     local_fencing: bool = True
     allow_other: bool | None = None
     nofail: bool = False
@@ -276,7 +284,8 @@ def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
             security.append(f'{name}="{value}"' if "," in value else item)
         elif change := _own_option(name, value if equals else None):
             changes.update(change)
-        elif not (sloppy or ("remount" in items and name in _SHOWN_BY_KERNEL)):
+        # a mount must not go on without the key that it was meant to have
+        elif name == "key_file" or not (sloppy or ("remount" in items and name in _SHOWN_BY_KERNEL)):
             raise _unknown(item)
         given.add(name)
     return replace(
@@ -322,9 +331,9 @@ def option_string(options: MountOptions, numbers: Mapping[str, int] | None = Non
     if numbers["quorum_slot_nr"] == NOT_A_MEMBER:
         del items["quorum_slot_nr"]
     items["acl" if options.acl else "noacl"] = "acl" if options.acl else "noacl"
-    if options.metadev_path is not None:
-        path = options.metadev_path
-        items["metadev_path"] = f'metadev_path="{path}"' if "," in path else f"metadev_path={path}"
+    for name, path in (("metadev_path", options.metadev_path), ("key_file", options.key_file)):
+        if path is not None:
+            items[name] = f'{name}="{path}"' if "," in path else f"{name}={path}"
     if options.norecovery:
         items["norecovery"] = "norecovery"
     if not options.local_fencing:
@@ -357,6 +366,8 @@ def _own_option(name: str, value: str | None) -> dict[str, Any] | None:
             return {"wait": float(NumberOption("wait", 1, WAIT_SECONDS_MAX, 1).parse(text))}
         case "log", str(path) if path:
             return {"log": path}
+        case "key_file", str(path) if path:
+            return {"key_file": path}
         case "fence", "agent" | "local":
             return {"local_fencing": value == "local"}
         case "fence", str(text):

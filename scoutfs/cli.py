@@ -19,6 +19,7 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
     {
         "Make and change volumes": {
             "mkfs": "make a volume on one device or two",
+            "key": "make or change the shared key that keeps strangers out of a cluster",
             "resize-devices": "grow a mounted volume",
             "trim": "discard the free blocks of a volume that is not mounted, so that images shrink",
             "member": "list, add, remove or replace the members of a mounted volume; choose the leader",

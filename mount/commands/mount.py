@@ -32,6 +32,7 @@ Mounts a ScoutFS volume.  DEVICE is its data device, or its only one; image file
                      quorum_slot_nr=N       be the member of quorum slot N; without it the mount is a client only
                      quorum_slot_nr=auto    be the member of the slot with an address of this host, if there is one
                      quorum_slot_nr=none    be a client only; with remount, all three change the role of a mount
+                     key_file=FILE          admit only holders of this shared key, see `scoutfs key --help`
                      wait[=SECONDS]         return when the filesystem is usable, fail if that takes longer
                      foreground             stay in the foreground and log to standard error
                      log=FILE               write the log to a file instead of syslog
@@ -169,6 +170,7 @@ def _mount(line: CommandLine, options: MountOptions) -> int:
         source, directory = absolute(line.source), absolute(line.directory)
         metadev_path = options.metadev_path and absolute(options.metadev_path)
         log = options.log and absolute(options.log)
+        key_file = options.key_file and absolute(options.key_file)
     except ScoutfsError as error:
         print(f"{PROGRAM}: {error}", file=sys.stderr)
         return ExitCode.FAILURE
@@ -193,7 +195,7 @@ def _mount(line: CommandLine, options: MountOptions) -> int:
         request = MountRequest(
             source,
             directory,
-            replace(options, metadev_path=metadev_path, log=log),
+            replace(options, metadev_path=metadev_path, log=log, key_file=key_file),
             fake=line.fake,
             verbose=line.verbose,
             record=line.record,

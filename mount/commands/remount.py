@@ -1,4 +1,4 @@
-"""`mount -o remount`: changes generic mount flags and the quorum slot, and refuses changes that need a new mount.
+"""`mount -o remount`: changes generic flags, the quorum slot and the shared keys; refuses what needs a new mount.
 
 mount(8) passes all options of a line in fstab again, so options that match the running mount are accepted.
 """
@@ -13,6 +13,7 @@ from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import mounted_at
+from scoutfs.host.paths import absolute
 from scoutfs.member.orders import Order, Verb, send_order
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.options import (
@@ -47,11 +48,19 @@ def remount(target: str, text: str, options: MountOptions, *, fake: bool = False
             raise OptionError(f"{wanted} cannot be changed by a remount, it is {present}: unmount first")
     if running.norecovery and options.is_member:
         check_combination(replace(options, norecovery=True))
+    if options.key_file is not None and running.key_file is None and not running.norecovery:
+        raise OptionError("key_file cannot be added by a remount: unmount the volume on all hosts first")
     if not fake:
-        if "quorum_slot_nr" in given and not running.norecovery:
-            slot = options.slot if options.is_member else None
-            send_order(Path(directory, ".scoutfs"), Order(Verb.AUTO if options.finds_slot else Verb.BE, slot), _say)
+        for order in () if running.norecovery else _orders(given, options):
+            send_order(Path(directory, ".scoutfs"), order, _say)
         syscalls.remount(directory, options.flags & ~MountFlag.REMOUNT)
+
+
+def _orders(given: set[str], options: MountOptions) -> Iterator[Order]:
+    if options.key_file is not None:
+        yield Order(Verb.KEYS, path=absolute(options.key_file))
+    if "quorum_slot_nr" in given:
+        yield Order(Verb.AUTO if options.finds_slot else Verb.BE, options.slot if options.is_member else None)
 
 
 def _say(text: str) -> None:

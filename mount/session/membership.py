@@ -42,16 +42,28 @@ PATIENCE = 1.5
 SLOTS_INTERVAL = 1.0
 """Seconds between two reads of the slots by a client with `quorum_slot_nr=auto`."""
 
-_ORDER_MAX = 4096
+_ORDER_MAX = 65536
 
 Wait = Callable[[str], Awaitable[None]]
 """Function that pauses before the next attempt; it gets the reason."""
 
 
 class Membership:
-    """Changes of the members that go through one mount."""
+    """Orders that one mount carries out.
 
-    def __init__(self, volume: Volume, client: Client, member: MemberHandle, options: RunningOptions, log: Log) -> None:
+    change_keys: makes the mount use the keys of a file; raises ScoutfsError
+    """
+
+    def __init__(
+        self,
+        volume: Volume,
+        client: Client,
+        member: MemberHandle,
+        options: RunningOptions,
+        change_keys: Callable[[str], Awaitable[None]],
+        log: Log,
+    ) -> None:
+        self._change_keys = change_keys
         self._volume, self._client, self._member, self._options, self._log = volume, client, member, options, log
         self._finds_slot = options.given.finds_slot
         self._offload = Offload()
@@ -120,6 +132,9 @@ class Membership:
                 await self._change_slots(order, wait)
             elif order.verb is Verb.LEAD:
                 await self._ask_until_done(MembersRequest(Wish.LEAD, slot=order.slot or 0), wait)
+            elif order.verb is Verb.KEYS:
+                async with self._role_change:
+                    await self._change_keys(order.path)
             else:
                 async with self._role_change:
                     await (self._take_over(wait) if order.verb is Verb.TAKE_OVER else self._change_role(order, wait))

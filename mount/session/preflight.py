@@ -20,6 +20,7 @@ from scoutfs.host.addresses import is_local
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.host.paths import mounts_directory
 from scoutfs.host.threads import start_thread
+from scoutfs.keys.ring import KeyRing
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.damaged import Report
 from scoutfs.mount.control.tree import NAME as CONTROL_NAME
@@ -27,6 +28,7 @@ from scoutfs.mount.fuse.root import RootDirectory, read_root
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.options import NOT_A_MEMBER, MountOptions, check_combination
 from scoutfs.mount.session.device_key import check_key, needs_key
+from scoutfs.mount.session.shared_keys import checked_keys
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.damaged import open_readable
@@ -61,6 +63,7 @@ class Prepared:
 
     request: the request with its quorum slot, if that had to be found
     needs_key: the mount must call `register_key` before its first write
+    shared_keys: contents of its key file
     """
 
     directory: str
@@ -68,6 +71,7 @@ class Prepared:
     root: RootDirectory
     request: MountRequest
     needs_key: bool
+    shared_keys: KeyRing
 
 
 def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO | None = None) -> Prepared:
@@ -97,13 +101,14 @@ def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO |
         if not request.options.norecovery:
             check_not_a_copy(volume)
         check_slot(volume, request.options, say)
+        shared_keys = KeyRing() if request.options.norecovery else checked_keys(volume, request.options.key_file)
         if not request.options.is_member and not request.options.norecovery:
             _note_missing_members(volume, say)
         if is_keyed := needs_key(volume, request.options):
             check_key(volume, ENDING_TIMEOUT)
         if not is_keyed or not request.options.local_fencing:
             check_fence_daemon(volume, request.options, say)
-        return Prepared(directory, volume, read_root(volume, report), request, is_keyed)
+        return Prepared(directory, volume, read_root(volume, report), request, is_keyed, shared_keys)
     except DamagedBlock as error:
         volume.close()
         text = "ro,norecovery mounts what can be read, and 'scoutfs cp -r' copies it"

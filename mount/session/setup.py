@@ -17,6 +17,7 @@ import socket
 import sys
 import traceback
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TextIO, cast
@@ -31,6 +32,7 @@ from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer, Registration
 from scoutfs.format.block import FormatError
+from scoutfs.format.quorum import SlotAddress
 from scoutfs.host import sockets
 from scoutfs.host.addresses import source_for
 from scoutfs.host.background_log import LogStream
@@ -38,6 +40,7 @@ from scoutfs.host.linux import SHORTAGES
 from scoutfs.host.mount_table import mounted_at
 from scoutfs.host.paths import mount_name
 from scoutfs.host.workers import WorkerPool
+from scoutfs.keys.current import CurrentKeys
 from scoutfs.member.handle import MemberHandle, MemberOptions, spawn_member
 from scoutfs.member.orders import SOCKET_SUFFIX
 from scoutfs.member.process import MonotonicClock
@@ -56,10 +59,11 @@ from scoutfs.mount.session.health import ClusterHealth
 from scoutfs.mount.session.main_loop import ENDING_SIGNALS, Attached, Client, Outcome, RunningMount
 from scoutfs.mount.session.membership import Membership
 from scoutfs.mount.session.preflight import MountRequest, Prepared, lacks_fence_daemon, prepare
+from scoutfs.mount.session.shared_keys import MountKeys
 from scoutfs.mount.session.state import MountView
 from scoutfs.mount.session.volume_options import LiveVolumeOptions
 from scoutfs.mount.session.writable import COMMIT_INTERVAL, WritableVolume
-from scoutfs.network.connection import connect
+from scoutfs.network.connection import Connected, connect
 from scoutfs.storage.confirmations import is_confirmed
 
 _RESOURCE_ERRORS = SHORTAGES | {errno.EAGAIN}
@@ -127,6 +131,7 @@ class _MountProcess:
         self._rid = rundir.draw_rid(self._volume.fsid)
         name = mount_name(self._volume.fsid, self._rid)
         self._log = MountLog(name, foreground=self._options.foreground, file=log_file)
+        self._keys = CurrentKeys(prepared.shared_keys)
         self._link: Path | None = None
         self._socket_path: Path | None = None
         self._ioctl_path: Path | None = None
@@ -255,6 +260,7 @@ class _MountProcess:
             log_merge_wait_timeout_ms=numbers["log_merge_wait_timeout_ms"],
             evict_timeout_ms=numbers["evict_timeout_ms"],
             local_fencing=self._options.local_fencing,
+            keys=self._keys,
         )
         slot = self._options.slot if self._options.is_member else None
         if slot is not None:
@@ -297,6 +303,13 @@ class _MountProcess:
                 # mount(8) passes the recorded options again for a remount
                 self._record_options({name: options[name] for name in NUMBERS})
 
+        async def change_keys(path: str) -> None:
+            await keys.change(path, member.set_keys if member and member.alive else None, lambda: client.connected)
+            self._options = options.given = replace(self._options, key_file=path)
+            if self._recorded:
+                self._record_options({name: options[name] for name in NUMBERS})
+
+        keys = MountKeys(self._keys, self._volume, self._rid, self._connect, self._log)
         options = RunningOptions(self._options, self._log, changed)
         client: Client
         health: ClusterHealth | None = None
@@ -305,12 +318,12 @@ class _MountProcess:
         if member is None:
             client = OfflineClient(self._volume)
         else:
-            client = connected = self._client(counters)
+            client = connected = self._client(counters, keys)
             volume = self._volume
             connected.is_confirmed_dead = lambda: is_confirmed(
                 volume.meta, volume.fsid, volume.quorum_config, self._rid
             )
-            membership = Membership(volume, connected, member, options, self._log)
+            membership = Membership(volume, connected, member, options, change_keys, self._log)
             volume_options = LiveVolumeOptions(self._volume, connected.ask)
             health = ClusterHealth(
                 connected, lambda: None if member.slot is None else member.alive, self._lacks_fencing
@@ -338,6 +351,7 @@ class _MountProcess:
             control_path=str(self._socket_path or ""),
             ioctl_path=str(self._ioctl_path or ""),
             health=health,
+            keys=self._keys,
         )
         running = RunningMount(
             attached,
@@ -370,7 +384,10 @@ class _MountProcess:
         else:
             self._readiness.ready()
 
-    def _client(self, counters: Counters) -> ClusterClient:
+    async def _connect(self, address: SlotAddress, keepalive_ms: int) -> Connected:
+        return await connect(address, keepalive_ms, source=self._slot_address)
+
+    def _client(self, counters: Counters, keys: MountKeys) -> ClusterClient:
         fencer = LocalFencer(fsid=self._volume.fsid, own_rid=self._rid)
         return ClusterClient(
             self._volume,
@@ -379,7 +396,7 @@ class _MountProcess:
             keepalive_ms=self._options.numbers["tcp_keepalive_timeout_ms"],
             log=self._log,
             counters=counters,
-            dial=lambda address, keepalive_ms: connect(address, keepalive_ms, source=self._slot_address),
+            dial=keys.dial,
             proofs=Proofs(fencer, self._volume) if self._options.local_fencing else None,
         )
 
@@ -424,14 +441,14 @@ class _MountProcess:
         return listening
 
     def _listen_to_orders(self) -> socket.socket | None:
-        """Create the socket for commands that change the members."""
+        """Create the socket for the orders of commands."""
         if self._socket_path is None:
             return None
         path = self._socket_path.with_suffix(SOCKET_SUFFIX)
         try:
             listening = sockets.listening_socket(path)
         except OSError as error:
-            self._log(logging.WARNING, f"'scoutfs member' cannot reach this mount: {error}")
+            self._log(logging.WARNING, f"'scoutfs member' and remounts cannot reach this mount: {error}")
             return None
         self._orders_path = path
         return listening

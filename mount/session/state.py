@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from scoutfs.counters import Counters
+from scoutfs.keys.current import CurrentKeys
 from scoutfs.mount.control.tree import Member, RunningOptions
 from scoutfs.mount.host.daemonize import MountLog
 from scoutfs.mount.session.health import ClusterHealth
@@ -83,6 +84,7 @@ class MountView:
     failing_text: Callable[[], str] = str
     metrics: Metrics | None = None
     health: ClusterHealth | None = None
+    keys: CurrentKeys = field(default_factory=CurrentKeys)
     leaving: bool = False
 
     @property
@@ -151,6 +153,10 @@ class MountView:
             return failing and f"{failing}\n"
         reasons = [reason for reason in (self.connection.waiting_for, self._role()) if reason]
         return f"waiting for a server for {max(0.0, self.now() - since):.1f} s: {'; '.join(reasons)}\n"
+
+    def keys_text(self) -> str:
+        """Return a line with the ID of each shared key, the newest first."""
+        return "".join(f"{id:016x}\n" for id in self.keys.ring.ids)
 
     def log_text(self) -> str:
         """Return the latest lines of the log."""

@@ -10,6 +10,7 @@ import os
 import signal
 import socket
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -22,6 +23,7 @@ from scoutfs.fencing.registration import Registration
 from scoutfs.fencing.requests import Answer, FenceView
 from scoutfs.format.quorum import QuorumConfig
 from scoutfs.host import linux
+from scoutfs.keys.ring import KeyRefused, KeyRing
 from scoutfs.log import Log
 from scoutfs.member.link import (
     Decoder,
@@ -147,6 +149,7 @@ class MemberHandle:
         self._process_ended = trio.Event()
         self._log: Log = lambda level, text: self._early_lines.append((level, text))
         self._failure = ""
+        self._key_requests: deque[trio.MemorySendChannel[str]] = deque()
         self._start_failure: ScoutfsError | None = None
         self._register_children()
 
@@ -175,6 +178,15 @@ class MemberHandle:
         """Send the new value of a mount option."""
         self._options[name] = value
         self._outbox.append("option", [name, value])
+
+    async def set_keys(self, ring: KeyRing) -> None:
+        """Pass new keys to the member process.  Raises KeyRefused; waits for ever if the process does not answer."""
+        if not self._is_idle:
+            send, answer = trio.open_memory_channel[str](1)
+            self._key_requests.append(send)
+            self._outbox.append("keys", ring.text)
+            if refusal := await answer.receive():
+                raise KeyRefused(refusal)
 
     def answer_fence(self, rid: int, answer: Answer) -> None:
         """Send the text that was written into the directory of a fence request."""
@@ -329,6 +341,9 @@ class MemberHandle:
                 level, text = decode_pair(payload, int, str)
                 self._log(level, text)
                 return
+            case Entry("keys", str(refusal)):
+                if self._key_requests:
+                    self._key_requests.popleft().send_nowait(refusal)
             case Entry("started", int(pid)):
                 self._started(pid)
             case Entry("died", str(reason)):
@@ -353,6 +368,8 @@ class MemberHandle:
         self._notify()
 
     def _notify(self) -> None:
+        while self._key_requests and not self.alive:
+            self._key_requests.popleft().send_nowait("the member process has ended: repeat the remount")
         self._changed.set()
         self._changed = trio.Event()
         self.on_change()

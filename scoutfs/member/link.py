@@ -9,6 +9,7 @@
 | `fences` | requests that `fence/` shows |
 | `server` | `ServerInfo` |
 | `log` | level and text |
+| `keys` | reason for refusing the last keys, empty if they are in use |
 | `left` | reason, null after a requested leave or the removal of the slot |
 | `died`, from the supervisor | reason; another member process follows |
 | `idle`, from the supervisor | none; the member process that has left has ended |
@@ -18,6 +19,7 @@
 | `leave` | none |
 | `option` | name and value of a mount option |
 | `fence` | rid and answer |
+| `keys` | text of a key file |
 | `server unreachable` | none |
 | `take over` | true, or false to withdraw that |
 

@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
@@ -30,6 +30,7 @@ from scoutfs.fencing.requests import FenceRequests, FenceView, LocalFencer
 from scoutfs.format.quorum import Event, QuorumConfig
 from scoutfs.host.background_log import LogStream
 from scoutfs.host.workers import WorkerPool
+from scoutfs.keys.current import CurrentKeys
 from scoutfs.member.link import (
     Decoder,
     Entry,
@@ -77,6 +78,7 @@ class MemberOptions:
     log_merge_wait_timeout_ms: int = 500
     local_fencing: bool = True
     evict_timeout_ms: int = EVICT_TIMEOUT_DEFAULT_MS
+    keys: CurrentKeys = field(default_factory=CurrentKeys)
 
     @property
     def limits(self) -> Limits:
@@ -142,6 +144,7 @@ def server_thread(setup: ServerSetup) -> Server:
         on_status=setup.on_status,
         keepalive_ms=setup.options.tcp_keepalive_timeout_ms,
         merge_wait_ms=setup.options.log_merge_wait_timeout_ms,
+        keys=setup.options.keys,
     )
 
 
@@ -259,6 +262,7 @@ class _Member:
         # a stalled standard error must not delay heartbeats
         sys.stderr = LogStream(self._log)
         WorkerPool(RESERVE_THREADS, self._log).install()
+        self._options.keys.inherit()
         sock = bind_socket(self._slot, self._config.slots[self._slot])
         token = trio.lowlevel.current_trio_token()
         self._server = self._make_server(
@@ -289,6 +293,7 @@ class _Member:
             publish=self._publish,
             # for the agent, a leader is dead when its server is: that of this mount has ended with its process
             dead=dead | {self._rid},
+            keys=self._options.keys,
         )
         self._server.members = lambda: self._agent.watch
         self._server.on_fenced = self._agent.mount_fenced
@@ -353,6 +358,11 @@ class _Member:
             elif name == "evict_timeout_ms":
                 self._options = replace(self._options, evict_timeout_ms=value)
             self._server.limits = self._options.limits
+        elif entry.kind == "keys":
+            refusal = self._options.keys.take(str(entry.payload))
+            self._outbox.append("keys", refusal)
+            if not refusal:
+                self._agent.keys_changed()
         elif entry.kind == "fence":
             rid, answer = decode_pair(entry.payload, int, str)
             if self._fences is not None:

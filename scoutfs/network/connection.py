@@ -22,6 +22,7 @@ from scoutfs.counters import Counters
 from scoutfs.format.block import FormatError
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.addresses import socket_for
+from scoutfs.keys.tls import KeyedStream, Unauthenticated
 from scoutfs.network.framing import Decoder, Frame, Side
 from scoutfs.network.session import Batch, Request, Response, Session, SessionError
 
@@ -153,7 +154,7 @@ class Connection:
     @property
     def is_unacknowledged(self) -> bool:
         """True if the host of the peer has not acknowledged all bytes that the socket has taken."""
-        if self.closed or not isinstance(self._stream, trio.SocketStream):
+        if self.closed or not isinstance(self._stream, trio.SocketStream | KeyedStream):
             return False
         return fcntl.ioctl(self._stream.socket.fileno(), termios.TIOCOUTQ, bytes(4)) != bytes(4)
 
@@ -264,5 +265,7 @@ class Connection:
 
 
 def _reason(error: BaseException) -> str:
+    if isinstance(error, Unauthenticated):
+        return str(error)
     cause = error.__cause__
     return os.strerror(cause.errno) if isinstance(cause, OSError) and cause.errno else "connection lost"

@@ -1,8 +1,8 @@
 """Listening socket of the server (spec 03 §1.5).
 
-Any host can connect.  On this host, only processes of users who can write the volume's devices can.  A connection
-without a greeting is dropped after a few seconds.  If too many are open, the oldest is dropped first, so that silent
-connections cannot keep clients out.
+If the mount has keys, only their holders can greet.  Otherwise any host can, and on this host the processes of users
+who can write the volume's devices.  A connection without a greeting is dropped after a few seconds.  If too many are
+open, those of strangers are dropped first, so that they cannot keep clients out.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from __future__ import annotations
 import errno
 import logging
 import socket as _socket
-from collections.abc import Awaitable, Callable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection
 
 import trio
 
@@ -18,6 +19,8 @@ from scoutfs.counters import Counters
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.addresses import socket_for
 from scoutfs.host.linux import SHORTAGES
+from scoutfs.keys.current import CurrentKeys
+from scoutfs.keys.tls import KeyedStream
 from scoutfs.log import Log
 from scoutfs.network.connection import Connection, configure, endpoints
 from scoutfs.network.framing import Side
@@ -56,7 +59,8 @@ class Listener:
     """Listener that runs each accepted connection in a task of its own.
 
     keepalive_ms: called for each socket, since the option may change
-    peers: check of the processes that connect
+    peers: check of the processes that connect without a key
+    known_hosts: returns the IP addresses of the mounts that the server knows
     """
 
     def __init__(
@@ -66,12 +70,15 @@ class Listener:
         log: Log,
         keepalive_ms: Callable[[], int],
         peers: PeerCheck,
+        keys: CurrentKeys | None = None,
+        known_hosts: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._sock = sock
         self._counters = counters
         self._log = log
         self._keepalive_ms = keepalive_ms
         self._peers = peers
+        self._keys, self._known_hosts = keys or CurrentKeys(), known_hosts
         self._ungreeted: dict[Connection, None] = {}
         self._logged_levels: set[int] = set()
 
@@ -112,8 +119,9 @@ class Listener:
 
     async def _run(self, handle: Handle, connection: Connection) -> None:
         try:
-            refusal = await self._peers.refusal_of_client(connection.peer, connection.local)
-            if refusal:
+            # a key proves more than this check, and a stranger must not get the thread that it takes
+            is_checked = not self._keys.ring.keys
+            if is_checked and (refusal := await self._peers.refusal_of_client(connection.peer, connection.local)):
                 connection.close(refusal)
             await handle(connection)
         finally:
@@ -134,17 +142,25 @@ class Listener:
             return None
         try:
             configure(sock, self._keepalive_ms())
-            return Connection(trio.SocketStream(sock), Side.SERVER, self._counters, *endpoints(sock))
+            plain = trio.SocketStream(sock)
+            stream = KeyedStream(plain, self._keys) if self._keys.ring.keys else plain
+            return Connection(stream, Side.SERVER, self._counters, *endpoints(sock))
         except OSError:
             sock.close()
             return None
 
     def _limit_ungreeted(self) -> None:
-        """Drop the oldest connection without a greeting if too many are open."""
+        """Drop a connection without a greeting if too many are open.
+
+        It is the oldest one of the host that has the most; hosts with a mount come last.
+        """
         # a closed connection is removed only when its task ends
         still_open = [connection for connection in self._ungreeted if not connection.closed]
         if len(still_open) > UNGREETED_MAX:
-            still_open[0].close("too many connections without a greeting")
+            counts, known = Counter(connection.peer.address for connection in still_open), self._known_hosts()
+            host = max(counts, key=lambda address: (address not in known, counts[address]))
+            oldest = next(connection for connection in still_open if connection.peer.address == host)
+            oldest.close("too many connections without a greeting")
 
     def _log_once(self, level: int, text: str) -> None:
         """Log the first line of each level only: the number of invalid connections is unlimited."""

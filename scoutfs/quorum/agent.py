@@ -13,15 +13,17 @@ import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
-from typing import Protocol
+from typing import Protocol, cast
 
 import trio
 
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.message import MESSAGE_SIZE, Message, MessageError, MessageType
+from scoutfs.format.message import Message, MessageError, MessageType
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.host.addresses import socket_for
+from scoutfs.keys.current import CurrentKeys
+from scoutfs.keys.datagrams import DATAGRAM_MAX
 from scoutfs.log import Log
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.actions import (
@@ -42,6 +44,8 @@ from scoutfs.quorum.actions import (
 from scoutfs.quorum.blocks import QuorumBlockError, UpdateRefused, update_block
 from scoutfs.quorum.changes import change_in_progress
 from scoutfs.quorum.election import Election
+from scoutfs.quorum.key_guard import KeyGuard
+from scoutfs.quorum.key_rules import has_foreign_leader, leader_refusal
 from scoutfs.quorum.leaders import Blocks
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import MemberWatch
@@ -53,9 +57,6 @@ PUBLISH_INTERVAL = 0.1
 """Minimum seconds between two snapshots of the status, unless the election requests one."""
 HEARTBEAT_PUBLISH_INTERVAL = 0.5
 """The same if only times of messages have changed: each snapshot costs more than a heartbeat."""
-
-_DATAGRAM_MAX = 64
-"""Receive buffer in bytes; a message has 32."""
 
 _DRAIN_MAX = 1024
 """Maximum number of datagrams received in a row: more than a socket buffer holds, so a flood cannot stop the timers."""
@@ -153,6 +154,7 @@ class Agent:
         rules: Rules = STRICT_RULES,
         run_sync: RunSync = in_thread,
         dead: Collection[int] = (),
+        keys: CurrentKeys | None = None,
     ) -> None:
         self._volume, self._slot, self._rid = volume, slot, rid
         self._config, self._change = config, ""
@@ -163,6 +165,8 @@ class Agent:
         self._random = random or _random.Random()
         self._rules, self._run_sync = rules, run_sync
         self._dead = dead
+        self._keys = KeyGuard(keys or CurrentKeys(), slot, rid, log, counters)
+        self._key_refusal: str | None = None
         self.watch = MemberWatch()
         """Knowledge of a leader about the members, with times of trio's clock; any thread may read it."""
         self._token: trio.lowlevel.TrioToken | None = None
@@ -217,6 +221,10 @@ class Agent:
         """Let the own vote of this member elect it once, or withdraw that."""
         self._post(lambda now: self._election.take_over(is_wanted, now))
 
+    def keys_changed(self) -> None:
+        """Report that the mount has other keys."""
+        self._post(lambda now: self._election.keys_changed(now))
+
     def server_changed(self, status: ServerStatus) -> None:
         """Report a new status of our server."""
         self._post(lambda now: self._election.server_changed(status, now))
@@ -258,7 +266,7 @@ class Agent:
                 nursery.cancel_scope.cancel()
             if not announced:
                 task_status.started()
-            return self._left.error if self._left else None
+            return (self._left.error if self._left else None) or self._key_refusal
         finally:
             self._sock.close()
 
@@ -323,7 +331,7 @@ class Agent:
             if self._left is not None:
                 return
             try:
-                datagram, source = self._sock.recvfrom(_DATAGRAM_MAX)
+                datagram, source = self._sock.recvfrom(DATAGRAM_MAX)
             except BlockingIOError:
                 return
             except OSError as error:
@@ -334,6 +342,8 @@ class Agent:
             message = self._checked(datagram, source[:2])
             if message is None:
                 self._counters.add("quorum_recv_invalid")
+            elif not self._keys.admits(message, datagram):
+                continue
             elif not self._rules.check_senders or self._senders.admits(message, self._now()):
                 self._perform(self._election.received(message, self._now()))
 
@@ -390,8 +400,9 @@ class Agent:
         if self._is_abandoned or to not in self._addresses:
             return
         message = replace(message, changes=max(self._config.version - 1, 0))
+        datagram = self._keys.sealed(to, message.build(self._volume.fsid))
         try:
-            sent = self._sock.sendto(message.build(self._volume.fsid), self._addresses[to]) == MESSAGE_SIZE
+            sent = self._sock.sendto(datagram, self._addresses[to]) == len(datagram)
         except OSError:
             sent = False
         self._election.sent(to, message, self._now())
@@ -402,9 +413,9 @@ class Agent:
         if self._is_abandoned:
             return
         event, term, named = action
-        mark = self._election.mark
+        mark = self._keys.marked(self._election.mark)
         try:
-            await self._run_sync(
+            block = await self._run_sync(
                 lambda: update_block(self._volume, self._slot, event, self._rid, term, named=named, mark=mark)
             )
         except QuorumBlockError as error:
@@ -412,6 +423,9 @@ class Agent:
             self._feed(lambda now: self._election.write_failed(text, now, final=final))
         else:
             self._has_begun |= event is Event.BEGIN
+            if event is Event.BEGIN:
+                for to, message in self._keys.begun(cast("QuorumBlock", block)).items():
+                    self._send(to, message, regular=False)
             if event is Event.TERM and self._senders.awaits_request(term):
                 # a candidate votes for a rival that asked first
                 self._postponed.append(lambda now: self._election.wrote(now))
@@ -471,7 +485,18 @@ class Agent:
                 self._log(logging.ERROR, f"error reading quorum block of slot {slot}: {error}")
             self._unreadable[slot] = error
         self._change = change_in_progress(config, blocks)
+        await self._check_keys(blocks)
         return blocks
+
+    async def _check_keys(self, blocks: Blocks) -> None:
+        """Leave, before the election sees the blocks, if they show a leader with which we share no key."""
+        self._keys.learn(blocks)
+        if self._key_refusal is None and has_foreign_leader(blocks, self._keys.ids):
+            text = await self._run_sync(lambda: leader_refusal(self._volume, blocks, self._keys.ids))
+            if text and self._key_refusal is None:
+                self._key_refusal = str(text)
+                self._log(logging.ERROR, f"{text}. This mount no longer takes part in quorum; unmount it.")
+                self._feed(lambda now: self._election.leave(now))
 
     def _reconfigured(self, config: QuorumConfig, now: float) -> list[Action]:
         old = self._config

@@ -222,6 +222,16 @@ class Election(Campaign):
             self._update(Event.FENCE, self.term)
         return self._take_actions()
 
+    def keys_changed(self, now: float) -> list[Action]:
+        """Write our block again, for the key IDs in its mark.  A leader whose server starts records FENCE anyway."""
+        if self.finished or self._leaving:
+            return []
+        if self.role is not Role.LEADER:
+            self._update(Event.TERM, self.term)
+        elif self._leads_its_server and self.server.status is ServerStatus.UP:
+            self._update(Event.FENCE, self.term)
+        return self._take_actions()
+
     def storage_blocked(self, seconds: float, now: float) -> list[Action]:
         """Resign if I/O on the metadata device has not returned for too many `seconds`; polls may still work."""
         limit = max(STOP_TIMEOUT, self._timeouts.heartbeat_timeout)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import math
 import os
 import threading
 import time
@@ -26,6 +27,8 @@ from scoutfs.fencing.requests import Answer, FenceRequests
 from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
 from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.host.waiting import Offload
+from scoutfs.keys.current import CurrentKeys
+from scoutfs.keys.ring import can_talk
 from scoutfs.log import DamageLog, Log
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.free_space import Statfs, count_free
@@ -126,11 +129,13 @@ class ServerThread:
         on_status: Callable[[ServerStatus], None],
         keepalive_ms: int = KEEPALIVE_DEFAULT_MS,
         merge_wait_ms: int = MERGE_WAIT_DEFAULT_MS,
+        keys: CurrentKeys | None = None,
     ) -> None:
         self.volume, self.config, self.slot, self.rid, self.fmt_vers = volume, config, slot, rid, fmt_vers
         self.fences_factory = fences_factory
         self.log, self.counters = log, counters
         self.keepalive_ms, self.merge_wait_ms = keepalive_ms, merge_wait_ms
+        self.keys = keys or CurrentKeys()
         self.limits = Limits()
         """Timeouts for mounts that others wait for; may be changed at any time."""
         self.last_received: Mapping[int, Exchange] = {}
@@ -364,7 +369,10 @@ class ServerRun:
             roster=lambda: server.members().roster,
         )
         peers = PeerCheck(volume.metadata_path)
-        listener = Listener(listening[0], server.counters, server.log, lambda: server.keepalive_ms, peers)
+        known_hosts = partial(_hosts_of, clients)
+        listener = Listener(
+            listening[0], server.counters, server.log, lambda: server.keepalive_ms, peers, server.keys, known_hosts
+        )
         return Service(
             clients,
             listener,
@@ -431,6 +439,8 @@ class ServerRun:
     def _patience(self, blocks: Blocks, leader: Leader) -> float:
         """Return the seconds that a previous leader gets to record its STOP."""
         server = self._server
+        if not can_talk(server.keys.ring.ids, blocks[leader.slot].key_ids):
+            return math.inf  # its silence means nothing
         if time_to_stop(blocks, leader) and has_stepped_down(leader, server.last_received):
             return server.limits.evict_timeout  # it is alive, and only its storage fails
         return time_to_stop(blocks, leader)
@@ -486,6 +496,12 @@ def _read_recorded(transactions: OpenTransactions) -> list[RecordedMount]:
     for trees in all_log_trees(volume):
         volume.seqs.raise_to(trees.max_item_seq)
     return recorded_mounts(volume)
+
+
+def _hosts_of(clients: Clients) -> set[str]:
+    """Return the IP addresses of the mounts that have greeted, or that the volume records."""
+    recorded = {mount.address.address for mount in clients.recorded.values()}
+    return recorded | {client.address.address for client in clients.clients.values()}
 
 
 async def _cancel_when(event: trio.Event, scope: trio.CancelScope) -> None:

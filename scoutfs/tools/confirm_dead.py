@@ -46,7 +46,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     paths = [args.meta] if args.meta else {record.fsid: record.devices[0] for record in here if record.devices}.values()
     if not paths:
         raise ScoutfsError("no volume is mounted on this host: name its metadata device with -m", errno.ENOENT)
-    found = [(volume, _unrecorded(volume, args.mounts) | _mounts(volume)) for volume in map(read_volume, paths)]
+    found = [(volume, _in_removed_slots(volume, args.mounts) | _mounts(volume)) for volume in map(read_volume, paths)]
     alive = {record.rid for record in here}
     slots = [slot.address for volume, _ in found for slot in volume.quorum.config.slots.values()]
     try:
@@ -88,19 +88,19 @@ def _confirm(path: str, rids: Collection[int], sharing: Sharing = Sharing.NONE) 
 
 
 def _mounts(volume: VolumeState) -> dict[int, str]:
-    """Return the addresses of the mounts that a server may have to fence, by rid."""
+    """Return the addresses of the mounts that a server may have to fence, and of all members, by rid."""
     quorum = volume.quorum
     leaders = (*quorum.to_fence, *filter(None, [quorum.server]))
     recorded = {} if volume.trees is None else volume.trees.clients
-    return {**recorded, **{leader.rid: quorum.config.slots[leader.slot].address for leader in leaders}}
+    members = {
+        view.rid: view.address.address for view in quorum.slots if view.agent_may_run and view.rid in quorum.roster.rids
+    }
+    return {**members, **recorded, **{leader.rid: quorum.config.slots[leader.slot].address for leader in leaders}}
 
 
-def _unrecorded(volume: VolumeState, named: Collection[int | str]) -> dict[int, str]:
-    """Return the members among `named` that only their quorum blocks show; they keep their slots from being reused."""
-    quorum = volume.quorum
-    members = {rid: f"the removed slot {slot}" for slot, rid in quorum.unfinished.items()}
-    members |= {slot.rid: slot.address.address for slot in quorum.slots if slot.agent_may_run}
-    return {rid: address for rid, address in members.items() if rid in named}
+def _in_removed_slots(volume: VolumeState, named: Collection[int | str]) -> dict[int, str]:
+    """Return the mounts among `named` that keep a removed slot from being used again."""
+    return {rid: f"the removed slot {slot}" for slot, rid in volume.quorum.unfinished.items() if rid in named}
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -14,6 +14,7 @@ import trio
 from scoutfs.counters import Counters
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
+from scoutfs.keys.current import CurrentKeys
 from scoutfs.quorum.actions import STRICT_RULES, Rules
 from scoutfs.quorum.agent import Agent, RunSync, bind_socket
 from scoutfs.quorum.led_server import ServerStatus
@@ -127,6 +128,7 @@ class Member:
         io: SystemIO | None = None,
         wrap: Callable[[socket.socket], socket.socket] = lambda sock: sock,
         random: Random | None = None,
+        keys: CurrentKeys | None = None,
     ) -> None:
         self.slot, self.rid = slot, rid or 0xA000 + slot
         self.lines: list[tuple[int, str]] = []
@@ -150,6 +152,7 @@ class Member:
             random=random or Random(slot),
             rules=rules,
             run_sync=run_sync,
+            keys=keys,
         )
         self.server.agent = self.agent
 

@@ -19,7 +19,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceRequests
 from scoutfs.format.message import MessageType
 from scoutfs.format.net import Command, GreetingFlag
-from scoutfs.format.quorum import Event
+from scoutfs.format.quorum import Event, Mark
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.network.connection import connect
 from scoutfs.quorum import leaders
@@ -27,6 +27,7 @@ from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Exchange
 from scoutfs.server.eviction import Limits
 from scoutfs.server.lifecycle import ServerThread
+from tests.keys.rings import OLD, holding
 from tests.network.peer import Peer
 from tests.server.fakes import FakeVolume, RecordedLog, quorum_config, record_mount
 
@@ -227,6 +228,25 @@ def test_a_leader_that_has_resigned_gets_the_evict_timeout_to_record_its_stop(
     assert not member.log.has("fencing previous leader")
     member.server.limits = Limits(evict_timeout=0.1)
     member.logs("fencing previous leader")
+
+
+@pytest.mark.parametrize("we_have_it", [False, True])
+def test_a_leader_that_shares_no_key_is_awaited_and_not_fenced(
+    member: Member, monkeypatch: pytest.MonkeyPatch, we_have_it: bool
+) -> None:
+    monkeypatch.setattr(leaders, "TIME_TO_NOTICE", 0.0)
+    member.volume.elected(1, THEM, 3)
+    if we_have_it:
+        member.server.keys = holding(OLD)
+    else:
+        member.volume.blocks[1] = replace(member.volume.blocks[1], mark=Mark(THEM, key_ids=(OLD.id,)))
+    member.start(5)
+    member.reaches(STARTING)
+    with pytest.raises(queue.Empty):
+        member.statuses.get(timeout=0.3)
+    member.volume.record(1, Event.STOP, THEM, 3)
+    member.reaches(UP)
+    assert not member.log.has("fencing previous leader")
 
 
 def test_a_stop_does_not_wait_for_fencing(member: Member) -> None:

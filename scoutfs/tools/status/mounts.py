@@ -55,6 +55,7 @@ class MountState:
     metadata: path of the metadata device
     requests: lines about blocked requests, empty if this user may not read them
     metrics: contents of `.scoutfs/metrics`, empty for mounts that have none
+    key_ids: shared keys of the mount
     read_at: time at which they were read, in seconds since 1970
     """
 
@@ -70,6 +71,7 @@ class MountState:
     requests: tuple[str, ...] = ()
     metrics: dict[str, Any] = field(default_factory=dict)
     read_at: float = 0.0
+    key_ids: tuple[str, ...] = ()
 
     @property
     def is_usable(self) -> bool:
@@ -187,4 +189,5 @@ def _state(control: Path, directory: str, view: MountView) -> MountState:
         requests=tuple(requests.splitlines()),
         metrics=metrics if isinstance(metrics, dict) else {},
         read_at=time.time(),
+        key_ids=tuple(optional_text(control / "key_ids").split()),
     )

@@ -10,6 +10,7 @@ from scoutfs.tools.json_output import json_id, json_name
 from scoutfs.tools.quorum.as_json import fence_fields
 from scoutfs.tools.quorum.report import Table, plain_lines
 from scoutfs.tools.sizes import size_text
+from scoutfs.tools.status.keys import key_fields, keys_text
 from scoutfs.tools.status.mounts import MountState
 from scoutfs.tools.status.report import Leading, Report, Severity, Space, Thresholds, votes_needed
 
@@ -56,6 +57,7 @@ def fields(report: Report) -> dict[str, Any]:
             | {"rid": json_id(slot.rid) if slot.rid else None, "missing": slot.missing or None}
             for slot in report.slots
         ],
+        "keys": key_fields(report),
         "fence": [fence_fields(fence) for fence in report.fences],
         "mounts": [_mount_fields(mount) for mount in report.mounts],
         "problems": [{"state": each.severity.name.lower(), "text": each.text} for each in report.problems],
@@ -145,6 +147,8 @@ def _volume_lines(report: Report) -> list[str]:
         if (quorum := report.volume.quorum).config.version > 1 or quorum.change:
             change = quorum.change and f"; change in progress: {quorum.change}"
             rows.append(("Slots", f"version {quorum.config.version}{change}"))
+    if keys := keys_text(report):
+        rows.append(("Keys", keys))
     rows += [
         (part.title.capitalize(), f"{size_text(part.used)} of {size_text(part.total)} used, {part.percent:.0f} %")
         for part in report.space

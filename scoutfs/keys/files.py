@@ -1,0 +1,82 @@
+"""Key files: reading with a check of their permissions, writing in one step, new keys (spec 07 §7.1).  Blocks."""
+
+from __future__ import annotations
+
+import datetime
+import errno
+import os
+import stat
+import sys
+import tempfile
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.keys.ring import TEXT_MAX, KeyRefused, KeyRing, SharedKey
+
+
+def read_key_file(path: str) -> KeyRing:
+    """Return the keys of a file that only root or this user can read and change.  Raises KeyRefused."""
+    try:
+        # the open of a FIFO must not wait
+        with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
+            _check_access(path, os.fstat(file.fileno()))
+            return KeyRing.parse(file.read(TEXT_MAX).decode("ascii", "replace"))
+    except OSError as error:
+        raise KeyRefused(f"key file {path}: {error.strerror}: copy it from another host of the volume") from error
+    except KeyRefused as error:
+        raise KeyRefused(f"key file {path}: {error}") from error
+
+
+def write_key_file(path: str, ring: KeyRing, *, replace: bool) -> None:
+    """Write a key file with mode 0600, durably and in one step.  Raises ScoutfsError.
+
+    replace: True to replace the file, whose owner stays; False to refuse if it exists
+    """
+    target = os.path.realpath(path)
+    directory = os.path.dirname(target)
+    try:
+        with tempfile.TemporaryDirectory(dir=directory, prefix=".scoutfs-key-") as private:
+            with open(os.open(f"{private}/key", os.O_WRONLY | os.O_CREAT, 0o600), "w", encoding="ascii") as file:
+                if replace:
+                    os.fchown(file.fileno(), os.stat(target).st_uid, -1)
+                file.write(ring.text)
+                file.flush()
+                os.fsync(file.fileno())
+            (os.replace if replace else os.link)(f"{private}/key", target)
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except FileExistsError as error:
+        text = f"{path} exists: choose another name, or change its key with 'scoutfs key add'"
+        raise ScoutfsError(text, errno.EEXIST) from error
+    except OSError as error:
+        raise ScoutfsError(f"{path}: {error.strerror}", error.errno or errno.EIO) from error
+
+
+def new_key() -> SharedKey:
+    """Return a random key.  Raises ScoutfsError if the package `cryptography` is missing."""
+    try:
+        from cryptography import x509
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+        from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+    except ImportError as error:
+        text = f"new keys need the package cryptography: run `{sys.executable} -m pip install cryptography`"
+        raise ScoutfsError(text, errno.ENOPKG) from error
+    key, serial = Ed25519PrivateKey.generate(), x509.random_serial_number()
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "scoutfs")])
+    # valid at any time, so that the clocks of the hosts do not matter
+    times = datetime.datetime(1950, 1, 1), datetime.datetime(9999, 12, 31)
+    certificate = x509.CertificateBuilder(name, name, key.public_key(), serial, *times).sign(key, None)
+    private = key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
+    return SharedKey(private, certificate.public_bytes(Encoding.DER))
+
+
+def _check_access(path: str, status: os.stat_result) -> None:
+    if not stat.S_ISREG(status.st_mode):
+        raise KeyRefused("not a regular file: name the file that 'scoutfs key new' has made")
+    if status.st_uid not in (0, os.geteuid()):
+        raise KeyRefused(f"it belongs to user {status.st_uid}: run 'chown {os.geteuid()} {path}'")
+    if status.st_mode & 0o077:
+        mode = stat.S_IMODE(status.st_mode)
+        raise KeyRefused(f"other users have access to it (mode {mode:04o}): run 'chmod 600 {path}'")

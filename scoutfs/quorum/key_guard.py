@@ -1,0 +1,72 @@
+"""Part of an agent that concerns shared keys: its mark, and the tags of its datagrams (spec 07 §7.2, §7.4)."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from scoutfs.counters import Counters
+from scoutfs.format.message import Message, MessageType
+from scoutfs.format.quorum import Mark, QuorumBlock
+from scoutfs.keys.current import CurrentKeys
+from scoutfs.keys.datagrams import Run, Sealer, Verdict
+from scoutfs.keys.ring import can_talk
+from scoutfs.log import Log
+from scoutfs.quorum.leaders import Blocks
+
+
+class KeyGuard:
+    """Keys of the agent of `slot`.  Without keys, marks and datagrams pass unchanged."""
+
+    def __init__(self, keys: CurrentKeys, slot: int, rid: int, log: Log, counters: Counters) -> None:
+        self._keys, self._slot, self._rid, self._log, self._counters = keys, slot, rid, log, counters
+        self._sealer = Sealer()
+        self._blocks: Blocks = {}
+        self._logged: set[int] = set()
+
+    @property
+    def ids(self) -> tuple[int, ...]:
+        """IDs of the current keys."""
+        return self._keys.ring.ids
+
+    def marked(self, mark: Mark | None) -> Mark | None:
+        """Return the mark of the election with our key IDs."""
+        return replace(mark or Mark(self._rid), key_ids=self.ids) if self.ids else mark
+
+    def learn(self, blocks: Blocks) -> None:
+        """Note the blocks of a read: datagrams name the run of their receiver."""
+        self._blocks = blocks
+        self._sealer.runs |= {slot: Run.of(block) for slot, block in blocks.items() if block is not None}
+
+    def begun(self, own: QuorumBlock) -> dict[int, Message]:
+        """Note our block with its BEGIN.  Return messages by slot that tell the other members about this run.
+
+        Without them, we would not hear a leader until its next read of the blocks.
+        """
+        self._sealer.own = Run.of(own)
+        return {
+            slot: Message(0, MessageType.VOTE, self._slot)
+            for slot, block in self._blocks.items()
+            if slot != self._slot and block and block.agent_may_run and self.ids and can_talk(self.ids, block.key_ids)
+        }
+
+    def sealed(self, to: int, message: bytes) -> bytes:
+        """Return the datagram for an encoded message to the slot `to`."""
+        return self._sealer.seal(self._keys.ring, to, message) if self.ids else message
+
+    def admits(self, message: Message, datagram: bytes) -> bool:
+        """Return True if the election may see the message of a datagram.
+
+        The caller checks the source address first: otherwise a copy from elsewhere would use up the original.
+        """
+        if not self.ids:
+            return True
+        verdict = self._sealer.check(self._keys.ring, message.sender, datagram)
+        if verdict is Verdict.FRESH:
+            return message.term > 0  # the messages of `begun` have term 0
+        self._counters.add("quorum_recv_invalid")
+        if verdict is Verdict.FORGED and message.sender not in self._logged:
+            self._logged.add(message.sender)
+            text = f"message of slot {message.sender} was not made with a key of this mount"
+            self._log(logging.WARNING, f"{text}: dropped (further ones are not logged)")
+        return False

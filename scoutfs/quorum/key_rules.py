@@ -1,0 +1,94 @@
+"""Rules that keep mounts apart which share no key, by the marks in the quorum blocks (spec 07 §7.5).  Blocks.
+
+Such mounts do not hear each other, so each would take the other for dead, and have it fenced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.registration import LocalFencer
+from scoutfs.format.block import FormatError
+from scoutfs.format.quorum import Event, QuorumBlock
+from scoutfs.keys.ring import can_talk, ids_text
+from scoutfs.metadata.btree import tree_of
+from scoutfs.metadata.mounts import mount_addresses
+from scoutfs.quorum.leaders import Blocks, fenced_rids, find_server
+from scoutfs.quorum.roster import Roster
+from scoutfs.storage.confirmations import is_confirmed
+from scoutfs.storage.volume import Volume
+
+
+def has_foreign_leader(blocks: Blocks, ids: Collection[int]) -> bool:
+    """Return True if the blocks show a leader that a mount with the keys `ids` cannot talk to.  Does not block."""
+    block = _block_of_leader(blocks)
+    return block is not None and not can_talk(ids, block.key_ids)
+
+
+def leader_refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
+    """Return the line about such a leader; empty if it is known to be dead."""
+    block = _block_of_leader(blocks)
+    if block is None or _is_dead(volume, _rid(block)):
+        return ""
+    return mismatch_text(f"the leader in slot {block.slot} has", block.key_ids, ids)
+
+
+def refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
+    """Return the reason why a mount cannot have the keys `ids` beside the other mounts; empty if it can.
+
+    Raises ScoutfsError or FormatError if the volume cannot be read.
+    """
+    readable = [block for block in blocks.values() if block is not None]
+    if all(can_talk(ids, block.key_ids) for block in readable):
+        return ""
+    running = Roster.of(blocks).rids - fenced_rids(blocks)
+    members = [block for block in readable if _rid(block) in running and not _is_dead(volume, _rid(block))]
+    leader = _block_of_leader(blocks)
+    if leader is not None and leader in members:
+        # a member that the leader does not understand, as one of the original, is no part of the cluster
+        members = [block for block in members if can_talk(leader.key_ids, block.key_ids)]
+    if others := [block for block in members if not can_talk(ids, block.key_ids)]:
+        text = mismatch_text(f"the member in slot {others[0].slot} has", others[0].key_ids, ids)
+        return f"{text}; {_if_crashed([_rid(block) for block in others])}"
+    # without a member, clients may wait that the last leader has served
+    last = max(readable, key=lambda block: block.event(Event.FENCE).term)
+    if members or not last.event(Event.FENCE).term or can_talk(ids, last.key_ids):
+        return ""
+    recorded = mount_addresses(tree_of(volume, volume.read_super().raw.mounted_clients))
+    if clients := [rid for rid in recorded if not _is_dead(volume, rid)]:
+        return f"{mismatch_text('the volume is still mounted with', last.key_ids, ids)}; {_if_crashed(clients)}"
+    return ""
+
+
+def mismatch_text(start: str, theirs: Collection[int], ours: Collection[int]) -> str:
+    """Return a line about mounts that share no key, with the remedy.  `start` ends in front of the keys `theirs`."""
+    if not theirs:
+        remedy = "mount without key_file, or unmount the volume on all hosts before the first mount with a key"
+    else:
+        remedy = f"give key_file a copy of the key file of {'that mount' if ours else 'the cluster'}"
+    return f"no common key: {start} {ids_text(theirs)}, and this mount has {ids_text(ours)}: {remedy}"
+
+
+def _block_of_leader(blocks: Blocks) -> QuorumBlock | None:
+    leader = find_server(blocks)
+    return None if leader is None else blocks[leader.slot]
+
+
+def _rid(block: QuorumBlock) -> int:
+    return block.event(Event.BEGIN).rid
+
+
+def _is_dead(volume: Volume, rid: int) -> bool:
+    """Return True if this host has proof or a confirmation that a mount is dead."""
+    if LocalFencer(fsid=volume.fsid, own_rid=0).look(rid).dead:
+        return True
+    try:
+        return is_confirmed(volume.meta, volume.fsid, volume.read_super().quorum_config, rid)
+    except (ScoutfsError, FormatError):
+        return False
+
+
+def _if_crashed(rids: list[int]) -> str:
+    names = " ".join(f"{rid:016x}" for rid in rids)
+    return f"only if all mounts with other keys have crashed, run: scoutfs confirm-dead -m DEVICE {names}"

@@ -1,0 +1,68 @@
+"""`scoutfs key`: the file with the shared key of a cluster."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import sys
+from collections.abc import Sequence
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.format.quorum import KEYS_MAX
+from scoutfs.keys.files import new_key, read_key_file, write_key_file
+from scoutfs.keys.ring import KeyRing
+from scoutfs.tools.arguments import CommandParser
+from scoutfs.tools.json_output import json_id, json_line
+
+_DESCRIPTION = """\
+Make and change the file for the mount option key_file.  Only mounts that have a key of this file can take part in the
+cluster, and their connections are encrypted.  Keep it out of the volume, and copy it over a safe way, such as ssh.
+
+commands:
+  new         make FILE, with one key
+  add         add a new key to FILE
+  drop-old    remove the older of the two keys from FILE
+  list        change nothing
+
+Each command prints the IDs of the keys in FILE, the newest first.  To change the key of a mounted volume, run `add`,
+then `drop-old`.  After each of the two, copy FILE to all hosts, and remount on all hosts.
+"""
+_EPILOG = """\
+exit status: 0 on success, 1 if nothing was changed, 64 for a wrong command line
+
+examples:
+  scoutfs key new /etc/scoutfs/key
+  mount -t scoutfs -o key_file=/etc/scoutfs/key,quorum_slot_nr=auto /dev/volume /mnt
+  scoutfs key add /etc/scoutfs/key
+  mount -o remount,key_file=/etc/scoutfs/key /mnt
+"""
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the command and return its exit status.  Raises ScoutfsError."""
+    args = _parser().parse_args(argv)
+    keys = () if args.action == "new" else read_key_file(args.file).keys
+    if args.action == "add" and len(keys) == KEYS_MAX:
+        text = "has a new key already: remount with it on all hosts, then run 'scoutfs key drop-old'"
+        raise ScoutfsError(f"{args.file} {text}", errno.EEXIST)
+    if args.action == "drop-old" and len(keys) == 1:
+        raise ScoutfsError(f"{args.file} has only one key: run 'scoutfs key add' first", errno.ENOENT)
+    if args.action != "list":
+        keys = keys[:-1] if args.action == "drop-old" else (new_key(), *keys)
+        write_key_file(args.file, KeyRing(keys), replace=args.action != "new")
+    for key in keys:
+        sys.stdout.write(json_line({"id": json_id(key.id)}) if args.json else f"{json_id(key.id)}\n")
+    return 0
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = CommandParser(
+        prog="scoutfs key",
+        description=_DESCRIPTION,
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--json", action="store_true", help="print one JSON object for each key")
+    parser.add_argument("action", choices=("new", "add", "drop-old", "list"), help="what to do")
+    parser.add_argument("file", metavar="FILE", help="key file")
+    return parser

@@ -1,0 +1,37 @@
+"""Shared keys in the output of `scoutfs status`: those of the members, and of the mounts of this host.  Pure."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from scoutfs.tools.json_output import json_id, json_name
+from scoutfs.tools.status.report import Report
+
+
+def key_fields(report: Report) -> list[dict[str, Any]]:
+    """Return each key in use with the slots and the mounts of this host that have it, for `--json`."""
+    return [
+        {"id": id, "slots": slots, "mounts": [json_name("directory", directory) for directory in directories]}
+        for id, (slots, directories) in _holders(report).items()
+    ]
+
+
+def keys_text(report: Report) -> str:
+    """Return the same for people; empty for a volume without keys."""
+    return "; ".join(
+        f"{id}: {', '.join([*(f'slot {slot}' for slot in slots), *directories])}"
+        for id, (slots, directories) in _holders(report).items()
+    )
+
+
+def _holders(report: Report) -> dict[str, tuple[list[int], list[str]]]:
+    found: dict[str, tuple[list[int], list[str]]] = {}
+    if (volume := report.volume) is not None:
+        for view in volume.quorum.slots:
+            if view.block and view.agent_may_run and view.rid in volume.quorum.roster.rids - volume.dead:
+                for number in view.block.key_ids:
+                    found.setdefault(json_id(number), ([], []))[0].append(view.slot)
+    for mount in report.mounts:
+        for id in mount.key_ids:
+            found.setdefault(id, ([], []))[1].append(mount.directory)
+    return found
