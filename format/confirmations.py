@@ -1,4 +1,4 @@
-"""Confirmations that mounts are dead, an extension in the quorum block of an unused slot (spec 02 §6.7)."""
+"""Confirmations that mounts are dead, an extension in the quorum block of an unused slot (spec 07 §2.4)."""
 
 from __future__ import annotations
 

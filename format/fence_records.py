@@ -1,4 +1,4 @@
-"""Fence records on the data device of a volume that uses persistent reservations (spec 01 §1.2).
+"""Fence records on the data device of a volume that uses persistent reservations (spec 07 §2.2).
 
 They are an extension, in blocks that the original never reads or writes.  A block has no checksum, and an update moves
 no entry: so a torn write loses at most the update itself.

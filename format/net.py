@@ -91,7 +91,7 @@ class GreetingFlag(IntFlag):
 EXTENSIONS = (
     GreetingFlag.PROOFS | GreetingFlag.LEASES | GreetingFlag.PROGRESS | GreetingFlag.HAND_OVER | GreetingFlag.MEMBERS
 )
-"""Extensions that a client offers in its greeting; a server answers with those that it shares (spec 03 §3.1)."""
+"""Extensions that a client offers in its greeting; a server answers with those that it shares (spec 07 §3)."""
 
 
 NetHeader = FixedStruct(

@@ -62,7 +62,7 @@ MarkStruct = FixedStruct(
     "state" / Int32ul,
     "fenced" / Array(QUORUM_MAX_SLOTS, Int64ul),
 )
-"""144 bytes at offset 280 of a quorum block.  The original ignores them, and writes zeros (spec 02 §5.1)."""
+"""144 bytes at offset 280 of a quorum block.  The original ignores them, and writes zeros (spec 07 §2.3)."""
 
 MARK_MAGIC = b"usermark"
 _MARK_OFFSET = QuorumBlockStruct.sizeof()

@@ -88,7 +88,7 @@ class SuperBlock:
 
     @property
     def generation(self) -> int:
-        """Field `id`: number of commits of our servers in which a mount has joined or left (spec 01 §3.3).
+        """Field `id`: number of commits of our servers in which a mount has joined or left (spec 07 §2.1).
 
         The data device gets the number first, so a lower one there shows an earlier copy of that device.  One that is
         higher by two or more shows an earlier copy of the metadata device.
@@ -107,7 +107,7 @@ class SuperBlock:
 
     @property
     def uses_reservations(self) -> bool:
-        """True if every mount that writes must register its rid on the devices (spec 01 §3.3)."""
+        """True if every mount that writes must register its rid on the devices (spec 07 §2.1)."""
         return bool(self.raw.flags & SuperFlag.RESERVATIONS)
 
     @property

@@ -5,7 +5,7 @@ so the last quorum members wait for it during the recovery time before they may 
 server, they also wait for members whose quorum blocks show them running, and briefly for mounts that are not recorded.
 
 That is the rule of the original, which keeps a majority of the slots mounted.  If all members can hand over
-(`scoutfs.quorum.roster`), only the leader waits: for members that can elect its successor, or briefly for the clients.
+(spec 07 §3.1), only the leader waits: for members that can elect its successor, or briefly for the clients.
 The last member then closes the server: the clients commit and get no further transaction, so they can leave without it.
 A leader whose successor needs its vote steps down, and leaves as a follower.
 """

@@ -1,4 +1,4 @@
-"""Unmounts that wait for the response to a farewell (spec 02 §8.3), and their invariants.
+"""Unmounts that wait for the response to a farewell (spec 07 §3.1), and their invariants.
 
 They apply to an unmount that begins while a leader serves, and until the next fault.  Members may have died before.
 

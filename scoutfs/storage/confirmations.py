@@ -1,4 +1,4 @@
-"""Confirmations on the metadata device that mounts are dead (spec 02 §6.7).  Blocks.
+"""Confirmations on the metadata device that mounts are dead (spec 07 §2.4).  Blocks.
 
 Every host can write them, and every server reads them, also before it listens.  Of two concurrent writes one may be
 lost; that only leaves a mount unconfirmed.

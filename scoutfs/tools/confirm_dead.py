@@ -1,4 +1,4 @@
-"""`scoutfs confirm-dead`: confirmation that lost mounts cannot write, in place of a fence (spec 02 §6.7)."""
+"""`scoutfs confirm-dead`: confirmation that lost mounts cannot write, in place of a fence (spec 07 §2.4)."""
 
 from __future__ import annotations
 

@@ -203,7 +203,7 @@ def test_every_event_has_its_own_place() -> None:
 
 
 def test_the_mark_follows_the_events_and_counts_only_for_the_mount_that_began() -> None:
-    """Offsets of spec 02 §5.1."""
+    """Offsets of spec 07 §2.3."""
     plain = QuorumBlock(7, 0).updated(Event.BEGIN, 0xA, 1, 0)
     marked = QuorumBlock(7, 0).updated(Event.BEGIN, 0xA, 1, 0, Mark(0xA, MemberFeature(5), frozenset({0xC, 0xB}), True))
     data = marked.build()

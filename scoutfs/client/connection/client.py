@@ -121,7 +121,7 @@ class Client:
     unchanging = False
     """False: other mounts may write to the volume."""
     is_confirmed_dead: Callable[[], bool] | None = None
-    """Blocking check for a confirmation of the death of this mount (spec 02 §6.7); set it before `run`."""
+    """Blocking check for a confirmation of the death of this mount (spec 07 §2.4); set it before `run`."""
 
     def __init__(
         self,
