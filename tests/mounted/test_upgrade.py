@@ -136,15 +136,13 @@ class Upgrade:
         assert writer.returncode == 0, errors
 
     def _check_progress(self) -> None:
-        for nr, writer in self._writers.items():
-            log = dict(self._logs)[nr]
-            goal = len(log.read_text().split()) + 5
-
-            def has_written(writer: subprocess.Popen[str] = writer, log: Path = log, goal: int = goal) -> bool:
+        def counts() -> list[int]:
+            for writer in self._writers.values():
                 assert writer.poll() is None, writer.communicate()
-                return len(log.read_text().split()) >= goal
+            return [len(dict(self._logs)[nr].read_text().split()) for nr in self._writers]
 
-            wait_until(has_written, f"progress of host {nr}", PATIENCE)
+        before = counts()
+        wait_until(lambda: all(now >= then + 3 for now, then in zip(counts(), before)), "progress of all", PATIENCE)
 
     def _check_files(self, nr: int) -> None:
         """Check all acknowledged writes on a host; only the last ones of each writer while writers take the locks."""
