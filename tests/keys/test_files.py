@@ -103,7 +103,7 @@ def test_key_ids_follow_the_mark_only_if_there_are_some():
     plain = b"usermark" + (7).to_bytes(8, "little") + b"\1" + bytes(127)
     assert Mark(7, MemberFeature.HAND_OVER).build() == plain
     assert Mark.parse(plain + b"\xff" * 100) == Mark(7, MemberFeature.HAND_OVER)
-    keyed = plain[:16] + b"\x09" + plain[17:] + bytes(16) + b"\x02\x01" + bytes(14)
+    keyed = plain[:16] + b"\x05" + plain[17:] + b"\x02\x01" + bytes(14)
     mark = Mark(7, MemberFeature.HAND_OVER, key_ids=(0x102,))
     assert (mark.build(), Mark.parse(keyed)) == (keyed, mark)
 

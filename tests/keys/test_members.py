@@ -20,7 +20,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scoutfs.format.message import Message, MessageType
-from scoutfs.format.quorum import Event, Mark
+from scoutfs.format.quorum import Event, Mark, QuorumBlock
 from scoutfs.keys.datagrams import Run, Sealer, Verdict
 from scoutfs.keys.ring import KeyRing, SharedKey
 from scoutfs.network.socket_owners import PeerCheck
@@ -235,11 +235,12 @@ async def test_datagrams_and_blocks_are_those_of_the_specification(cluster: Clus
     if not keys:
         assert (cluster.wire[0][2], any(behind_mark)) == (message, False)
         return
-    begins = [cluster.disk.block(slot).event(Event.BEGIN).write_nr for slot in (0, 1)]
-    body = message + struct.pack("<5Q", member.rid, begins[0], 0xB, begins[1], 1)
+    begins = [cluster.disk.block(slot).event(Event.BEGIN) for slot in (0, 1)]
+    runs = member.rid ^ begins[0].ts, begins[0].write_nr, 0xB ^ begins[1].ts, begins[1].write_nr
+    body = message + struct.pack("<5Q", *runs, 1)
     secret = hmac.new(OLD.private, b"scoutfs datagrams", hashlib.sha256).digest()
     assert cluster.wire[0][2] == body + hmac.new(secret, body, hashlib.sha256).digest()[:16]
-    assert behind_mark[16:24] == hmac.new(OLD.private, b"scoutfs key id" + OLD.certificate, hashlib.sha256).digest()[:8]
+    assert behind_mark[:8] == hmac.new(OLD.private, b"scoutfs key id" + OLD.certificate, hashlib.sha256).digest()[:8]
 
 
 def _pair() -> tuple[Sealer, Sealer]:
@@ -247,6 +248,11 @@ def _pair() -> tuple[Sealer, Sealer]:
     sender.own, receiver.own = Run(1, 10), Run(2, 20)
     sender.runs[1] = receiver.own
     return sender, receiver
+
+
+def test_a_mount_that_begins_again_in_an_emptied_block_has_another_run():
+    first, second = (Run.of(QuorumBlock(1, 0).updated(Event.BEGIN, 0xB, 0, ts)) for ts in (5, 6))
+    assert first != second
 
 
 def test_no_changed_or_shortened_datagram_counts():

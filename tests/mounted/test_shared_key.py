@@ -166,7 +166,7 @@ def test_a_stranger_with_recorded_traffic_changes_nothing(make_hosts: Callable[.
             assert f"has key {OLD.id:016x}, and this mount has {has}: give key_file" in line
         wait_until(lambda: stranger.connections > 4 * UNGREETED_MAX, "many connections")
         for nr in followers:
-            assert int(mounts[nr].read("counters/quorum_recv_invalid")) > 10
+            wait_until(lambda nr=nr: int(mounts[nr].read("counters/quorum_recv_invalid")) > 10, "refused datagrams")
             assert mounts[nr].read("counters/quorum_recv_resignation") == "0\n"
             assert "client disconnected" not in mounts[nr].log()
         assert (mounts[leader].is_leader, mounts[leader].term, hosts.fenced()) == (True, term, [])
