@@ -30,7 +30,7 @@ setup: $(ready) ## Install the Debian packages that are missing (as root) and ma
 $(ready): pyproject.toml scripts/setup scripts/install-binding scripts/pyfuse3.patch $(compiled)
 	@PYTHON="$(PYTHON)" scripts/setup
 
-demo: $(ready) ## Mount a cluster of three on this host, kill its leader, watch the failover (root)
+demo: $(ready) ## Mount a cluster of three on this host, kill its leader, and replace it (root)
 	@scripts/demo
 
 test: $(ready) ## Run all tests (as root for those with real mounts); ARGS="-k quorum" picks some

@@ -82,12 +82,18 @@ def its_leader_is_cut_off(cluster: Cluster, directory: Path) -> None:
     lost = members(cluster, directory)[leader]
     assert (lost["is_cut"], lost["faults"]) == (True, ["cut off", "fenced"])
 
+    assert f"{directory}/3  10.77.7.4 " in command(cluster, "add", directory)
+    replace = "scoutfs", "member", "replace", str(leader), "10.77.7.4", str(directory / "3")
+    inside = cluster.start("scoutfs", "cluster", "run", str(directory), "3", *replace)
+    assert inside.wait(100) == 0, inside.communicate()
     command(cluster, "heal", directory, str(leader))
     assert within(60, (directory / str(leader) / "file").read_text) == "hello"
     found = members(cluster, directory)
-    assert [(member["is_cut"], member["state"]) for member in found] == [(False, "running")] * 3
+    assert [(member["is_cut"], member["state"]) for member in found] == [(False, "running")] * 4
+    assert [(found[nr]["slot"], found[nr]["address"]) for nr in (leader, 3)] == [(None, None), (leader, "10.77.7.4")]
+    wait_until(lambda: members(cluster, directory)[3]["role"] == "follower", "a member on the new host")
     namespaces = namespaces_of(directory)
-    assert len(namespaces) == 4
+    assert len(namespaces) == 5
     command(cluster, "down", directory)
     assert_nothing_is_left(directory, [pid for member in found for pid in member["pids"]])
     assert not any(path.exists() for path in namespaces)

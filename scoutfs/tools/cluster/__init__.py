@@ -17,7 +17,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
 from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.cluster.hosts import SeparateHost
-from scoutfs.tools.cluster.local import LocalCluster, reported
+from scoutfs.tools.cluster.local import CLIENTS_MAX, LocalCluster, reported
 from scoutfs.tools.cluster.status import leader_of, read_state, state_fields, state_text
 from scoutfs.tools.cluster.storage import StorageFault
 from scoutfs.tools.json_output import json_line
@@ -25,6 +25,7 @@ from scoutfs.tools.json_output import json_line
 _SUMMARIES = MappingProxyType(
     {
         "up": "make a volume, and mount it N times; return when all mounts are usable",
+        "add": "make one more host, and mount it; `scoutfs member` gives it a slot",
         "status": "show roles, processes, faults and connections of the members",
         "run": "run a command on the host of a member",
         "kill": "kill the processes of members with SIGKILL",
@@ -53,7 +54,7 @@ commands:
 
 N is the number of a member, `leader` for the present leader, or `all`.  The other members elect a new leader 10 seconds
 after the leader is lost; -o quorum_heartbeat_timeout_ms=2000 shortens that.  The new leader fences the old one, and
-`heal` mounts it again.  Avoid clusters of two: each member can lead alone, and may fence the other.
+`heal` mounts it again.  Separate hosts mount with quorum_slot_nr=auto, so they follow `scoutfs member`.
 """
 _EPILOG = """\
 exit status: 0 on success, 1 on failure, 64 for a wrong command line, 130 if interrupted; a failed or interrupted `up`
@@ -66,11 +67,11 @@ examples:
   scoutfs cluster storage /tmp/c hangs 1
   scoutfs cluster heal /tmp/c all
   scoutfs cluster run /tmp/c 0 scoutfs status /tmp/c/0
+  scoutfs cluster add /tmp/c; scoutfs cluster run /tmp/c 3 scoutfs member replace 0 10.77.7.4 /tmp/c/3
   scoutfs cluster status --json /tmp/c | jq -r '.members[] | select(.role == "leader").directory'
   scoutfs cluster down /tmp/c
 """
 _LEADER, _ALL, _WORKS = "leader", "all", "works"
-_CLIENTS_MAX = 200
 
 
 def main(argv: Sequence[str]) -> int:
@@ -86,6 +87,8 @@ def main(argv: Sequence[str]) -> int:
             cluster.remove()
             if cluster.directory.exists():
                 print(f"scoutfs: {cluster.directory}: not deleted: it is in use or has other files", file=sys.stderr)
+        elif args.action == "add":
+            _show(cluster.add(), as_json=args.json)
         elif args.action == "status":
             _show(cluster, as_json=args.json)
         elif args.action == "run":
@@ -228,7 +231,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = CommandParser(
         prog="scoutfs cluster",
         usage="scoutfs cluster up [--isolated | --one-host] [--ipv6] [--clients N] [-o OPTIONS] [--json] N DIR\n"
-        "       scoutfs cluster status [--json] DIR\n"
+        "       scoutfs cluster add|status [--json] DIR\n"
         "       scoutfs cluster run DIR N PROGRAM [ARGUMENT...]\n"
         f"       scoutfs cluster {'|'.join(_ACTIONS)} DIR N...\n"
         f"       scoutfs cluster storage DIR {'|'.join([*StorageFault, _WORKS])} N...\n"
@@ -254,7 +257,7 @@ def _parser() -> argparse.ArgumentParser:
                 "-o", dest="options", metavar="OPTIONS", default="", help="mount options of all members"
             )
             action.add_argument("count", metavar="N", type=_count, help=f"number of members, up to {QUORUM_MAX_SLOTS}")
-        if name in ("up", "status"):
+        if name in ("up", "add", "status"):
             action.add_argument("--json", action="store_true", help="print the state as one JSON object")
         action.add_argument("directory", metavar="DIR", type=Path, help="directory of the cluster")
         if name == "run":
@@ -275,6 +278,6 @@ def _count(text: str) -> int:
 
 
 def _clients(text: str) -> int:
-    if not text.isdecimal() or int(text) > _CLIENTS_MAX:
-        raise argparse.ArgumentTypeError(f"'{text}' is not a number of clients from 0 to {_CLIENTS_MAX}")
+    if not text.isdecimal() or int(text) > CLIENTS_MAX:
+        raise argparse.ArgumentTypeError(f"'{text}' is not a number of clients from 0 to {CLIENTS_MAX}")
     return int(text)

@@ -65,12 +65,19 @@ class SeparateHosts:
         for host in self.hosts:
             host.storage.attach(images)
         self._fence_log.touch()
-        self.fence_command.write_text(self._fence_script())
-        self.fence_command.chmod(0o755)
+        self._write_fence_command()
         if fence_daemons:
             command = shlex.quote(str(self.fence_command))
             self.fence_config.write_text(f"SCOUTFS_FENCED_DELAY={FENCE_DELAY}\nSCOUTFS_FENCED_RUN={command}\n")
         self.boot(self.hosts)
+
+    def create_last(self, images: Sequence[Path]) -> None:
+        """Make and boot the last host, while the others run."""
+        host = self.hosts[-1]
+        self.network.add_port(host.nr)
+        host.storage.attach(images)
+        self._write_fence_command()
+        self.boot([host])
 
     def boot(self, hosts: Collection[SeparateHost]) -> None:
         """Boot hosts that are off; return when their fence daemons run.  Nothing is mounted."""
@@ -97,6 +104,13 @@ class SeparateHosts:
         self.network.delete()
         if self.directory.exists():
             shutil.rmtree(self.directory)
+
+    def _write_fence_command(self) -> None:
+        # a shell that runs the command goes on reading its file
+        new = self.fence_command.with_suffix(".new")
+        new.write_text(self._fence_script())
+        new.chmod(0o755)
+        new.replace(self.fence_command)
 
     def _fence_script(self) -> str:
         lines = ["#!/bin/sh", "set -e", "case $SCOUTFS_FENCED_REQ_IP in"]

@@ -32,6 +32,7 @@ from scoutfs.host.mount_table import mount_table
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.creation import NewVolume, write_volume
 from scoutfs.storage.device import Device
+from scoutfs.storage.volume import read_super_block
 from scoutfs.tools.cluster.hosts import POLL, SeparateHost, SeparateHosts, mount_processes, wait_for
 from scoutfs.tools.cluster.network import IsolatedNetwork
 
@@ -39,6 +40,7 @@ IMAGE_SIZE = 64 << 30
 """Size in bytes of each of the two sparse images: the minimum of mkfs.scoutfs without -A."""
 START_TIMEOUT = 60
 """Seconds until all mounts of a new cluster must be usable; on a busy machine that takes several."""
+CLIENTS_MAX = 200
 
 _DESCRIPTION = "cluster.json"
 _PORT = 23450
@@ -49,10 +51,10 @@ _INTERRUPTED_TIMEOUT = 5.0
 
 
 class LocalCluster:
-    """A cluster in `directory`; mount N is at `directory`/N, and is the member of quorum slot N if there is one.
+    """A cluster in `directory`; mount N is at `directory`/N.
 
-    slots: addresses of the quorum slots
-    clients: number of further mounts, which have no slot
+    slots: quorum slots of the new volume; slot N has the address of mount N
+    clients: number of further mounts
     options: mount options of all mounts
     network: name of the network of separate hosts, None if all mounts are on this host
     """
@@ -61,7 +63,7 @@ class LocalCluster:
         self, directory: Path, slots: Mapping[int, SlotAddress], clients: int, options: str, network: str | None
     ) -> None:
         self.directory = directory
-        self.slots = slots
+        self._first_slots = slots
         self.numbers = range(len(slots) + clients)
         ipv6 = any(family_of(slot.address) == socket.AF_INET6 for slot in slots.values())
         isolated = IsolatedNetwork(network, len(self.numbers), ipv6=ipv6) if network else None
@@ -137,16 +139,39 @@ class LocalCluster:
             raise ScoutfsError(f"{self.directory}: {text}", errno.EOPNOTSUPP)
         return self.separate.hosts[nr]
 
+    def slots(self) -> dict[int, tuple[int, SlotAddress]]:
+        """Return the number and the address of the present slot of each mount that has one.  Raises ScoutfsError."""
+        present = read_slots(self.meta_image).items()
+        if self.separate:
+            hosts = self.separate.hosts
+            return {host.nr: slot for host in hosts for slot in present if slot[1].address == host.address}
+        return {nr: slot for nr, address in self._first_slots.items() for slot in present if slot[1] == address}
+
     def create(self) -> None:
         """Make the volume and the hosts.  Raises ScoutfsError."""
         with reported(self.directory):
-            make_volume(self.meta_image, self.data_image, self.slots)
+            make_volume(self.meta_image, self.data_image, self._first_slots)
             if self.separate:
                 self.separate.create([self.meta_image, self.data_image])
 
     def start(self) -> None:
         """Make all mounts; return when they are usable.  Raises ScoutfsError."""
         self.mount(self.numbers, wait=True)
+
+    def add(self) -> LocalCluster:
+        """Make one more host and mount; return the cluster with it.  Raises ScoutfsError or OSError."""
+        description = self.directory / _DESCRIPTION
+        fields = json.loads(description.read_text())
+        if fields["clients"] >= CLIENTS_MAX:
+            raise ScoutfsError(f"{self.directory}: has the most mounts possible: make another cluster", errno.ENOSPC)
+        new = description.with_suffix(".new")
+        new.write_text(json.dumps(fields | {"clients": fields["clients"] + 1}))
+        new.replace(description)
+        larger = self.at(self.directory)
+        if larger.separate:
+            larger.separate.create_last([self.meta_image, self.data_image])
+        larger.mount(larger.numbers[-1:], wait=True)
+        return larger
 
     def command(self, nr: int, words: Sequence[str]) -> tuple[list[str], dict[str, str]]:
         """Return the words and the environment of a command that runs on the host of a mount."""
@@ -185,7 +210,7 @@ class LocalCluster:
     def heal(self, members: Collection[int]) -> None:
         """End all faults of members, and mount those again that have ended.  Raises ScoutfsError or OSError.
 
-        Hosts that are off or fenced are booted.  Returns without waiting for a leader, except in a cluster of two.
+        Hosts that are off or fenced are booted.  Returns without waiting for a leader.
         """
         if self.separate:
             hosts = [self.host(nr) for nr in members]
@@ -226,29 +251,15 @@ class LocalCluster:
             self.directory.rmdir()
 
     def mount(self, members: Collection[int], *, wait: bool) -> None:
-        """Mount members; with `wait` return when they are usable.  Raises ScoutfsError."""
-        if len(self.slots) == 2:
-            # Each of two members can lead alone.  If both start together, both may lead until one kills the other.
-            for nr in members:
-                self._mount_concurrently([nr], f"wait={START_TIMEOUT}")
-        else:
-            self._mount_concurrently(members, *([f"wait={START_TIMEOUT}"] if wait else []))
-
-    def _boot(self, members: Collection[int]) -> None:
-        hosts = [self.host(nr) for nr in members]
-        for host in hosts:
-            host.power_off()
-        if self.separate:
-            self.separate.boot(hosts)
-
-    def _mount_concurrently(self, members: Collection[int], *options: str) -> None:
-        """Mount members concurrently.  Raises ScoutfsError with the reason of the first that fails."""
+        """Mount members concurrently; with `wait` return when they are usable.  Raises ScoutfsError."""
+        options = [f"wait={START_TIMEOUT}"] if wait else []
+        slots = {} if self.separate else {nr: f"quorum_slot_nr={slot}" for nr, (slot, _) in self.slots().items()}
         started: list[subprocess.Popen[str]] = []
         try:
             for nr in members:
                 self.mount_point(nr).mkdir(exist_ok=True)
                 meta, data = self.host(nr).storage.devices if self.separate else (self.meta_image, self.data_image)
-                slot = f"quorum_slot_nr={nr}" if nr in self.slots else ""
+                slot = "quorum_slot_nr=auto" if self.separate else slots.get(nr, "")
                 words = [slot, f'metadev_path="{meta}"', *options, self._options]
                 operands = ["-o", ",".join(filter(None, words)), str(data), str(self.mount_point(nr))]
                 started.append(self._start(nr, "mount", operands))
@@ -263,6 +274,13 @@ class LocalCluster:
             raise _failed(self.directory, error) from error
         finally:
             self._stop(started)
+
+    def _boot(self, members: Collection[int]) -> None:
+        hosts = [self.host(nr) for nr in members]
+        for host in hosts:
+            host.power_off()
+        if self.separate:
+            self.separate.boot(hosts)
 
     def _stop(self, started: Sequence[subprocess.Popen[str]]) -> None:
         """End mount commands that still run, with what they have started."""
@@ -326,6 +344,12 @@ def make_volume(meta_image: Path, data_image: Path, slots: Mapping[int, SlotAddr
         Device.open(data_image, writable=True, sharing=Sharing.EXCLUSIVE) as data,
     ):
         write_volume(meta, data, new)
+
+
+def read_slots(meta_image: Path) -> Mapping[int, SlotAddress]:
+    """Return the present quorum slots of a volume.  Raises ScoutfsError."""
+    with Device.open(meta_image) as device:
+        return read_super_block(device).quorum_config.slots
 
 
 def separate_slots(network: IsolatedNetwork, count: int) -> dict[int, SlotAddress]:

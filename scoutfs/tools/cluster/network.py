@@ -38,8 +38,12 @@ class IsolatedNetwork:
         run("ip", "netns", "add", self._name("switch"))
         self._ip("switch", "link add switch up type bridge")
         for nr in range(self.count):
-            # segments that the kernel has joined would pass a port whatever its MTU is
-            self._ip("switch", f"link add port{nr} up master switch type veth peer name card{nr} gso_max_segs 1")
+            self.add_port(nr)
+
+    def add_port(self, nr: int) -> None:
+        """Create the port and the card of a host."""
+        # segments that the kernel has joined would pass a port whatever its MTU is
+        self._ip("switch", f"link add port{nr} up master switch type veth peer name card{nr} gso_max_segs 1")
 
     def address(self, nr: int) -> str:
         """Return the address of a host."""

@@ -92,12 +92,14 @@ def leader_of(members: Sequence[MemberState]) -> int | None:
 def state_text(cluster: LocalCluster, members: Sequence[MemberState]) -> str:
     """Return the state as a table."""
     rows = [("DIRECTORY", "ADDRESS", "STATE", "TERM", "PIDS", "NOTES")]
+    addresses = {host.nr: host.address for host in cluster.separate.hosts} if cluster.separate else {}
+    addresses |= {nr: str(address) for nr, (_, address) in cluster.slots().items()}
     for member in members:
         state = member.role if member.condition is Condition.RUNNING and member.role else str(member.condition)
         rows.append(
             (
                 str(cluster.mount_point(member.nr)),
-                str(cluster.slots.get(member.nr, "-")),
+                addresses.get(member.nr, "-"),
                 ", ".join([state, *member.faults]),
                 "-" if member.term is None else str(member.term),
                 " ".join(map(str, member.pids)) or "-",
@@ -114,16 +116,12 @@ def state_fields(cluster: LocalCluster, members: Sequence[MemberState]) -> dict[
     """Return the state as a JSON object."""
     found = json_name("directory", str(cluster.directory))
     found |= json_name("meta_device", str(cluster.meta_image)) | json_name("data_device", str(cluster.data_image))
+    slots = {nr: {"slot": slot} | json_address(address) for nr, (slot, address) in cluster.slots().items()}
     return found | {
         "separate_hosts": cluster.separate is not None,
         "members": [
             json_name("directory", str(cluster.mount_point(member.nr)))
-            | {"slot": member.nr if member.nr in cluster.slots else None}
-            | (
-                json_address(cluster.slots[member.nr])
-                if member.nr in cluster.slots
-                else {"address": None, "port": None}
-            )
+            | slots.get(member.nr, {"slot": None, "address": None, "port": None})
             | {
                 "state": str(member.condition),
                 "role": member.role,
