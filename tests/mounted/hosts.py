@@ -10,16 +10,17 @@ from functools import partial
 from pathlib import Path
 
 from scoutfs.tools.cluster.hosts import SeparateHost, SeparateHosts
-from scoutfs.tools.cluster.local import make_volume, separate_slots
+from scoutfs.tools.cluster.local import make_volume, read_slots, separate_slots
 from scoutfs.tools.cluster.network import IsolatedNetwork
 from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
 
 FAST = ("quorum_heartbeat_timeout_ms=2000", "tcp_keepalive_timeout_ms=4000")
 """Mount options with the shortest timeouts."""
+AUTO = "quorum_slot_nr=auto"
 
 
 class Hosts:
-    """Hosts that share a new volume; host N has quorum slot N, and the last `clients` have none.
+    """Hosts that share a new volume; at first host N has quorum slot N, and the last `clients` have none.
 
     `hosts[nr]` is a `SeparateHost`, which has the faults.
 
@@ -59,7 +60,13 @@ class Hosts:
     @property
     def volume(self) -> Volume:
         """The volume in its images, which no fault reaches."""
-        return Volume(str(self.images[1]), self.volumes[0].slots, str(self.images[0]))
+        slots = {nr: f"{slot.address},{slot.port}" for nr, slot in read_slots(self.images[0]).items()}
+        return Volume(str(self.images[1]), slots, str(self.images[0]))
+
+    def slots(self) -> dict[int, int]:
+        """Return the present slot of each host that has one, from the device."""
+        numbers = {host.address: host.nr for host in self}
+        return {numbers[address.address]: slot for slot, address in read_slots(self.images[0]).items()}
 
     def set_constants(self, constants: Mapping[str, float]) -> None:
         """Change module constants, by their full names, in all later mounts."""
@@ -72,8 +79,8 @@ class Hosts:
 
     def mount(self, nr: int, *more: str) -> Mount:
         """Mount the volume on a host, always at the same directory, without waiting for a server."""
-        slot = nr if nr in self._slots else None
         options = (*self.options, f"log={self.log_file(nr)}", *more)
+        slot = nr if nr in self._slots and AUTO not in options else None
         self.mounts[nr] = self.clusters[nr].mount(self.volumes[nr], slot, *options, name="m")
         return self.mounts[nr]
 
