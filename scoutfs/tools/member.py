@@ -92,7 +92,9 @@ def _wanted(report: Report, args: argparse.Namespace) -> tuple[dict[int, SlotAdd
         return {slot: address for slot, address in slots.items() if slot not in removed}, None
     address = parse_address(args.address, slots)
     if args.action == "replace":
-        slot = _used_slot(report, args.slot)
+        slot = _slot_number(args.slot)
+        if slot not in slots:  # a replacement removes the slot first, and may have been interrupted
+            print(f"scoutfs member: slot {slot} is not in use, so it is added", file=sys.stderr)
     elif address in slots.values():
         slot = next(slot for slot in slots if slots[slot] == address)
         raise ScoutfsError(f"slot {slot} has the address {address} already", errno.EEXIST)
@@ -154,11 +156,15 @@ def _mount(report: Report) -> MountState:
 
 
 def _used_slot(report: Report, word: str) -> int:
-    config = _quorum(report).config
-    if not (word.isascii() and word.isdigit()):
+    config, slot = _quorum(report).config, _slot_number(word)
+    if slot not in config.slots:
+        raise ScoutfsError(f"the volume has no slot {slot}, only {usable_slots(config)}", errno.ENOENT)
+    return slot
+
+
+def _slot_number(word: str) -> int:
+    if not (word.isascii() and word.isdigit() and int(word) < QUORUM_MAX_SLOTS):
         raise BadValue(f"'{word}' is not the number of a slot")
-    if int(word) not in config.slots:
-        raise ScoutfsError(f"the volume has no slot {word}, only {usable_slots(config)}", errno.ENOENT)
     return int(word)
 
 

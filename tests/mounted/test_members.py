@@ -93,3 +93,11 @@ def test_a_member_without_our_mark_prevents_changes_until_it_has_left(make_hosts
     assert "is a mount of the kernel module" in remount(hosts, 0, "none")
     record(Event.END)
     assert [slot["slot"] for slot in member(hosts, 0, "remove", "1")["slots"]] == [0]
+
+
+def test_a_replacement_that_ended_after_the_removal_can_be_repeated(make_hosts: Callable[..., Hosts]):
+    hosts = make_hosts("hosts", 2, 1, fence_daemons=False)
+    hosts.mount(0, "wait=30")
+    member(hosts, 0, "remove", "1")
+    assert "slot 1 is not in use" in hosts.scoutfs(0, "member", "replace", "1", address(hosts, 2)).stderr
+    assert hosts.slots() == {0: 0, 2: 1}
