@@ -11,12 +11,12 @@ from enum import StrEnum
 from scoutfs.tools.cluster.storage import StorageFault
 
 MEMBERS, HOSTS = 3, 4
-"""The last host has no quorum slot."""
+"""At first, the last host has no quorum slot."""
 LEADER, ALL = "leader", "all"
 
 
 class Kind(StrEnum):
-    """Kind of a fault.  After the first four, the host mounts again when the fault ends."""
+    """Kind of a fault or of a change of the members.  After the first four, the host mounts again when it ends."""
 
     POWER_OFF = "power-off"
     REBOOT = "reboot"
@@ -30,10 +30,17 @@ class Kind(StrEnum):
     FAILS_WRITES = StorageFault.FAILS_WRITES.value
     READ_ONLY = StorageFault.READ_ONLY.value
     HANGS = StorageFault.HANGS.value
+    ADD = "add"
+    REMOVE = "remove"
+    REPLACE = "replace"
+    LEAD = "lead"
+    REMOUNT = "remount"
 
 
 ENDING = (Kind.POWER_OFF, Kind.REBOOT, Kind.KILL, Kind.UNMOUNT)
 STORAGE = tuple(Kind(fault.value) for fault in StorageFault)
+NETWORK = (Kind.CUT, Kind.DROP_LARGE)
+CHANGES = (Kind.ADD, Kind.REMOVE, Kind.REPLACE, Kind.LEAD, Kind.REMOUNT)
 _FOR_ALL = (Kind.POWER_OFF, Kind.UNMOUNT, Kind.CUT, *STORAGE)
 _DURATIONS = ((0.1, 1.5), (1.5, 6.0), (6.0, 14.0))
 """Seconds: below all timeouts of a run, near those of heartbeats and leases, and near the longest ones."""
@@ -82,7 +89,9 @@ def rounds(seed: int, kinds: Collection[Kind], first: int = 1) -> Iterator[Round
             is_for_all = kind in _FOR_ALL and draw.random() < 0.3
             target = ALL if is_for_all else draw.choice((LEADER, LEADER, *range(HOSTS)))
             duration = 0.0 if kind is Kind.REBOOT else draw.uniform(*draw.choice(_DURATIONS))
+            if kind in CHANGES and kind is not Kind.REMOUNT:
+                duration = 0.0
             faults.append(Fault(kind, target, start, start + duration))
             # the next one begins during this one, or during the recovery from it
-            start += draw.uniform(0.0, min(duration + 2.0, 7.0))
+            start += draw.uniform(0.0, 1.0 if kind in CHANGES else min(duration + 2.0, 7.0))
         yield Round(number, tuple(faults), unfences=draw.random() < 0.25)

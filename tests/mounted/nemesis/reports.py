@@ -7,19 +7,19 @@ import re
 from typing import Any
 
 from tests.mounted.hosts import Hosts
-from tests.mounted.nemesis.plan import MEMBERS
 
 
 def untruths_when_healthy(hosts: Hosts, observer: int, leader: int) -> list[str]:
     """Return what the observer says wrongly about a cluster in which all hosts work."""
     status, metrics = _ask(hosts, observer)
+    slots = hosts.slots()
     expected = {
         "state": "fine",
-        "leader": leader,
+        "leader": slots[leader],
         "missing": [],
-        "rids": [hosts.mounts[nr].rid for nr in range(MEMBERS)],
+        "rids": [hosts.mounts[nr].rid for nr in sorted(slots, key=slots.__getitem__)],
         "scoutfs_status": 0,
-        "scoutfs_quorum_members": MEMBERS,
+        "scoutfs_quorum_members": len(slots),
         "scoutfs_mount_usable": 1,
         "scoutfs_mount_leader": int(observer == leader),
     }
@@ -29,8 +29,10 @@ def untruths_when_healthy(hosts: Hosts, observer: int, leader: int) -> list[str]
 def untruths_without(hosts: Hosts, observer: int, lost: int) -> list[str]:
     """Return what the observer says wrongly about a cluster in which one member has long been silent."""
     status, metrics = _ask(hosts, observer)
-    expected = {"is fine": False, "missing": [lost], "scoutfs_quorum_members": MEMBERS - 1, "leader is lost": False}
-    is_leader = (status["leader"] or {}).get("slot") == lost and status["leader"]["confirmed"]
+    slots = hosts.slots()
+    slot = slots[lost]
+    expected = {"is fine": False, "missing": [slot], "scoutfs_quorum_members": len(slots) - 1, "leader is lost": False}
+    is_leader = (status["leader"] or {}).get("slot") == slot and status["leader"]["confirmed"]
     is_fine = status["state"] == "fine" or metrics.get("scoutfs_status") == 0
     return _differences(expected, status, metrics | {"is fine": is_fine, "leader is lost": is_leader})
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import signal
 import statistics
 import subprocess
 import sys
@@ -21,17 +22,32 @@ from pathlib import Path
 from typing import TextIO
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.quorum import Event
+from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.host.waiting import within
+from scoutfs.tools.cluster.hosts import mount_processes
 from scoutfs.tools.cluster.storage import StorageFault
 from tests.mounted.cluster import at_once, wait_until
-from tests.mounted.hosts import Hosts
+from tests.mounted.hosts import AUTO, Hosts
+from tests.mounted.members import remount
 from tests.mounted.nemesis import reports, worker
 from tests.mounted.nemesis.blame import Excuses
+from tests.mounted.nemesis.changes import Changes
 from tests.mounted.nemesis.ledger import Complaint, Journal, Ledger
-from tests.mounted.nemesis.plan import ALL, ENDING, HOSTS, LEADER, MEMBERS, STORAGE, Fault, Kind, Round
+from tests.mounted.nemesis.plan import (
+    ALL,
+    CHANGES,
+    ENDING,
+    HOSTS,
+    LEADER,
+    MEMBERS,
+    NETWORK,
+    STORAGE,
+    Fault,
+    Kind,
+    Round,
+)
 
-OPTIONS = ("quorum_heartbeat_timeout_ms=3000", "tcp_keepalive_timeout_ms=4000", "evict_timeout_ms=5000")
+OPTIONS = ("quorum_heartbeat_timeout_ms=3000", "tcp_keepalive_timeout_ms=4000", "evict_timeout_ms=5000", AUTO)
 CONSTANTS = {
     "scoutfs.server.client_recovery.RECONNECT_TIMEOUT": 8.0,
     "scoutfs.server.client_recovery.RECOVERY_TIME": 12.0,
@@ -70,9 +86,10 @@ class Summary:
         kinds = ", ".join(f"{count} {kind}" for kind, count in sorted(self.faults.items()))
         times, counts = self.recoveries or [0.0], self.counts
         rows = {
-            "run": f"seed {self.seed}, {self.seconds / 60:.0f} min, {MEMBERS} members and {HOSTS - MEMBERS} client",
+            "run": f"seed {self.seed}, {self.seconds / 60:.0f} min, {HOSTS} hosts, at first {MEMBERS} of them members",
             "faults": f"{self.faults.total():,} in {counts['rounds']:,} rounds: {kinds}",
             "of these": f"{counts['for all']:,} on all hosts, {counts['overlapping']:,} during a fault or its recovery",
+            "changes of members": f"{counts['changed']:,} done, {counts['unchanged']:,} refused or ended by a fault",
             "load": f"{counts['written']:,} files written, {counts['synced'] + counts['appended']:,} syncs",
             "hosts fenced": f"{counts['fences']:,} times; {counts['unfenced']:,} got their write access back too early",
             "all hosts wrote again": f"after {statistics.median(times):.1f} s (median), at most {max(times):.1f} s",
@@ -111,12 +128,15 @@ class Nemesis:
         self._ledger = Ledger(hosts.directory / "journals")
         self._lives: dict[int, _Life] = {}
         self._active: list[_Active] = []
-        self._own_faults, self._storage_faults = Excuses(), Excuses()
+        self._own_faults, self._storage_faults, self._lonely_leaders = Excuses(), Excuses(), Excuses()
         self._buried: list[_Life] = []
         self._errors: list[Complaint] = []
         self._lock = threading.Lock()
         self._fences_seen = self._round = 0
         self._keeps_fenced = False
+        self._changes = Changes(hosts, self._say)
+        self._fewest_members = MEMBERS
+        """Lower bound of the running members in this round, apart from faults."""
 
     def run(self, rounds: Iterable[Round], *, faults: int, seconds: float) -> Summary:
         """Run rounds until there were `faults` faults and `seconds` have passed, or until a `Failure`."""
@@ -130,6 +150,7 @@ class Nemesis:
                 self.summary.counts["rounds"] += 1
                 self._inject(each)
                 self._recover(unfences=each.unfences)
+                self._complete_changes(each)
                 self._check_reports()
                 self._check_files(each.number % HOSTS, everything=each.number % 20 == 0)
             self._finish()
@@ -153,6 +174,8 @@ class Nemesis:
 
     def _inject(self, plan: Round) -> None:
         self._keeps_fenced = plan.unfences
+        shrinking = sum(fault.kind in CHANGES and fault.kind is not Kind.LEAD for fault in plan.faults)
+        self._fewest_members = len(self._hosts.slots()) - shrinking
         events = [(fault.start, False, index) for index, fault in enumerate(plan.faults)]
         events += [(fault.end, True, index) for index, fault in enumerate(plan.faults)]
         begun: dict[int, _Active] = {}
@@ -175,6 +198,9 @@ class Nemesis:
         self.summary.faults[fault.kind] += 1
         self.summary.counts["for all"] += target == ALL
         active = _Active(fault, numbers, time.time())
+        if fault.kind in CHANGES:
+            self._changes.begin(fault.kind, numbers[0], (self._round + len(self._active)) % HOSTS)
+            return active
         self._active.append(active)
         for nr, life in self._lives.items():
             # the fault may keep a new mount from proving the death of the one before it
@@ -185,6 +211,9 @@ class Nemesis:
                 self._own_faults.begin(nr, active.since)
             if fault.kind in STORAGE:
                 self._storage_faults.begin(nr, active.since)
+        if fault.kind in NETWORK and self._fewest_members <= 2 and target != ALL:
+            # a leader of one or two members stays, also if its own network is the broken one
+            self._lonely_leaders.begin(numbers[0], active.since)
         if fault.kind is Kind.UNMOUNT:
             for nr in numbers:
                 self._unmount(nr)
@@ -206,11 +235,16 @@ class Nemesis:
             self._hosts[nr].power_off()
         elif kind is Kind.KILL:
             if nr in self._lives:
-                self._hosts.mounts[nr].kill()
+                for _, process in mount_processes(self._hosts[nr].state_directory):
+                    process.send_signal(signal.SIGKILL)
         else:
             self._apply(kind, nr)
 
     def _end(self, active: _Active, *, is_alone: bool) -> None:
+        if active.fault.kind is Kind.REMOUNT:
+            self._changes.end_remounts()
+        if active.fault.kind in CHANGES:
+            return
         if is_alone:
             self._check_reports_during(active)
         self._say(f"end: {active.fault}")
@@ -223,7 +257,7 @@ class Nemesis:
         host, kinds = self._hosts[nr], self._kinds(nr)
         if changed in STORAGE:
             host.storage.set_fault(next((StorageFault(kind) for kind in reversed(kinds) if kind in STORAGE), None))
-        elif changed in (Kind.CUT, Kind.DROP_LARGE):
+        elif changed in NETWORK:
             if changed not in kinds:
                 host.connect()
             if Kind.CUT in kinds:
@@ -243,8 +277,10 @@ class Nemesis:
 
     def _find_leader(self) -> int:
         """Return the latest leader on the device, which needs no answer of a mount."""
-        terms = {nr: block.event(Event.ELECT).term for nr, block in self._hosts.volume.quorum_blocks().items()}
-        return max(terms, key=terms.__getitem__)
+        slots, blocks = self._hosts.slots(), self._hosts.volume.quorum_blocks()
+        # of two leaders of one term, one has given way
+        ranks = {nr: _rank(blocks[slot]) for nr, slot in slots.items() if slot in blocks}
+        return max(ranks, key=ranks.__getitem__)
 
     # -- the administrator -------------------------------------------------------------------------------------------
 
@@ -258,9 +294,10 @@ class Nemesis:
             text = f"host {fence.by} has fenced host {fence.host} for the mount {fence.rid}"
             self._say(text)
             if not self._own_faults.covers(fence.host, fence.time):
-                self._violation(f"{text}, but that host had no fault of its own")
+                if not self._lonely_leaders.covers(fence.by, fence.time):
+                    self._violation(f"{text}, but that host had no fault of its own")
                 self._own_faults.begin(fence.host, fence.time - 1.0)
-        able = [nr for nr in range(HOSTS) if set(self._kinds(nr)) <= {Kind.CUT, Kind.DROP_LARGE}]
+        able = [nr for nr in range(HOSTS) if set(self._kinds(nr)) <= set(NETWORK)]
         for nr in able:
             if nr in self._lives and self._needs_reboot(nr):
                 self._say(f"host {nr} is rebooted: its mount is fenced, or has ended")
@@ -338,6 +375,21 @@ class Nemesis:
         for nr in range(HOSTS):
             self._own_faults.end(nr, time.time())
             self._storage_faults.end(nr, time.time())
+            self._lonely_leaders.end(nr, time.time())
+
+    def _complete_changes(self, plan: Round) -> None:
+        """Wait for the commands, which must succeed if they were alone; repeat the remounts that a fault has hit."""
+        while self._changes.is_busy:
+            self._attend()
+        failures = self._changes.failures()
+        self.summary.counts["changed"] = self._changes.done
+        self.summary.counts["unchanged"] += len(failures)
+        if failures and len(plan.faults) == 1:
+            self._violation(f"a change without a fault has failed: {failures[0]}")
+        if any(fault.kind is Kind.REMOUNT for fault in plan.faults) and failures:
+            for nr in range(HOSTS):
+                if refusal := remount(self._hosts, nr, "auto"):
+                    self._violation(f"host {nr} cannot take its slot again: {refusal}")
 
     def _unfence_too_early(self, ended: float) -> None:
         """Let a fenced mount reach its devices again, after the others have gone on without it."""
@@ -413,9 +465,11 @@ class Nemesis:
     def _check_reports_during(self, active: _Active) -> None:
         lost, *others = active.hosts
         is_silent = active.fault.kind in (Kind.POWER_OFF, Kind.KILL, Kind.UNMOUNT, Kind.PAUSE, Kind.FREEZE)
-        if is_silent and not others and lost < MEMBERS and time.time() - active.since > _NOTICED:
+        members = self._hosts.slots().keys()
+        is_one_of_several = lost in members and self._fewest_members > 1 and not others
+        if is_silent and is_one_of_several and time.time() - active.since > _NOTICED:
             leader = self._find_leader()
-            observer = (lost + 1) % MEMBERS if leader == lost else leader
+            observer = min(members - {lost}) if leader == lost else leader
             if wrong := reports.untruths_without(self._hosts, observer, lost):
                 self._violation(f"during the {active.fault}, host {observer} reports {'; '.join(wrong)}")
             self.summary.counts["reports"] += 1
@@ -426,8 +480,7 @@ class Nemesis:
             self._bury(nr)
         wait_until(lambda: self._read_journals() or not self._buried, "the end of the workers")
         self._check_files(0, everything=True)
-        self._hosts.mounts[HOSTS - 1].umount()
-        self._hosts.clusters[0].umount_all([self._hosts.mounts[nr] for nr in range(MEMBERS)])
+        self._hosts.clusters[0].umount_all(list(self._hosts.mounts.values()))
         self._hosts.clusters[0].assert_all_have_left(self._hosts.volume)
         done = self._hosts.clusters[0].run("fsck.scoutfs", *map(str, self._hosts.images), timeout=600, check=False)
         if done.returncode:
@@ -454,3 +507,7 @@ class Nemesis:
         for output in self._outputs:
             stamp = f"{time.strftime('%T', time.localtime(now))}.{int(now % 1 * 1000):03}"
             print(f"{stamp} round {self._round}: {text}", file=output, flush=True)
+
+
+def _rank(block: QuorumBlock) -> tuple[int, int]:
+    return block.event(Event.ELECT).term, block.event(Event.FENCE).term
