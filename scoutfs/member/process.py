@@ -47,7 +47,7 @@ from scoutfs.quorum.agent import Agent, bind_socket
 from scoutfs.quorum.blocks import update_block
 from scoutfs.quorum.leaders import dead_leader
 from scoutfs.quorum.led_server import ServerStatus
-from scoutfs.quorum.roster import MemberWatch, may_resume
+from scoutfs.quorum.roster import MemberWatch, may_resume, running_rids
 from scoutfs.quorum.status import Exchange, QuorumStatus
 from scoutfs.server.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
 from scoutfs.server.takeover import read_all_blocks
@@ -183,7 +183,7 @@ def run_member(
     """
     gc.enable()
     sys.setswitchinterval(_SWITCH_INTERVAL)
-    member = _Member(volume, volume.read_later_config(config), slot, rid, options, make_server, registrations)
+    member = _Member(volume, config, slot, rid, options, make_server, registrations)
     threading.excepthook = member.on_defect
     trio.run(member.main, link, is_restart, clock=MonotonicClock())
     return member.has_left
@@ -214,7 +214,8 @@ class _Member:
         make_server: ServerFactory,
         registrations: Path | None,
     ) -> None:
-        self._volume, self._config, self._slot, self._rid = volume, config, slot, rid
+        self._volume, self._config, self._slot, self._rid = volume, volume.read_later_config(config), slot, rid
+        self._slots_have_changed = self._config.version > config.version
         self._options, self._make_server = options, make_server
         self._fencer: LocalFencer | None = None
         if options.local_fencing:
@@ -235,7 +236,7 @@ class _Member:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send, stream)
             try:
-                if self._slot not in self._config.slots:
+                if self._slot not in self._config.slots or (is_restart and self._is_replaced()):
                     record_end(self._volume, self._config, self._slot, self._rid)
                     self._leave(None)
                 elif is_restart and not self._may_resume():
@@ -254,6 +255,12 @@ class _Member:
         """Log the exception that ended the thread of the server."""
         for line in traceback_lines(defect.exc_value):
             self._log(logging.ERROR, line)
+
+    def _is_replaced(self) -> bool:
+        """Return True if the slot was removed and added again since the last member process has recorded END."""
+        if not self._slots_have_changed:
+            return False
+        return self._rid not in running_rids(read_all_blocks(self._volume, [self._slot]))
 
     def _may_resume(self) -> bool:
         return may_resume(read_all_blocks(self._volume, self._config.slots), self._slot, self._rid)

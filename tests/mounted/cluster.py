@@ -179,6 +179,7 @@ class Cluster:
     prefix: words before every command
     network: path of the network namespace that `prefix` enters, if it does nothing else
     constants: new values of module constants by their full names, for what `run` starts in forks
+    mount_command: `mount.scoutfs`, or a variant of it in `MODULES`
     owner: uid of images and directories
     namespace_of: process in whose mount namespace the mounts are
     """
@@ -194,6 +195,7 @@ class Cluster:
         self.prefix: list[str] = []
         self.network = ""
         self.constants: dict[str, float] = {}
+        self.mount_command = "mount.scoutfs"
         self.owner = os.geteuid()
         self.namespace_of = "self"
         self._loops: list[str] = []
@@ -283,7 +285,7 @@ class Cluster:
         with contextlib.suppress(FileExistsError):
             os.mkdir(directory)
             os.chown(directory, self.owner, -1)
-        return self.run("mount.scoutfs", *words, "-o", options, device, str(directory), timeout=timeout, check=False)
+        return self.run(self.mount_command, *words, "-o", options, device, str(directory), timeout=timeout, check=False)
 
     def mount(
         self,

@@ -32,6 +32,7 @@ MODULES = {
     "scoutfs": "scoutfs.cli",
     "host_view": "tests.mounted.host_view",
     "faulty_mount": "tests.mounted.faulty_mount",
+    "breakpoints": "tests.mounted.breakpoints",
 }
 """Commands and the modules that have their `main`."""
 

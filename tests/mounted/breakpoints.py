@@ -1,0 +1,59 @@
+"""`mount.scoutfs` whose member process waits at a step of a change of the members, so that a test can kill there.
+
+A test creates the file `STEP` in the directory of the variable `BREAKPOINTS`.  The first process that reaches the step
+renames it to `reached`, and waits until that file is removed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from scoutfs.format.quorum import Event
+from scoutfs.mount.commands import mount
+from scoutfs.quorum import agent
+from scoutfs.server import lifecycle, membership
+
+VARIABLE, REACHED = "BREAKPOINTS", "reached"
+
+
+def main() -> int:
+    """Run the command and return its exit status."""
+
+    def kind(step: Any) -> str:
+        return "addition" if step.added else "removal"
+
+    def event(_volume: object, _slot: int, written: Event, *_: object) -> str:
+        return written.name
+
+    # an addition writes its empty block in `_prepare`
+    _surround(membership.Membership, "_prepare", lambda _, step: f"preparation of {kind(step)}")
+    _surround(agent.Agent, "reconfigure", lambda _, config: f"answer with {len(config.slots)} slots")
+    _surround(agent.Agent, "hand_over", lambda *_: "hand-over")
+    _surround(lifecycle.ServerThread, "start", lambda *_: "start of server")
+    _surround(agent, "update_block", event)
+    return mount.main()
+
+
+def _surround(owner: object, name: str, step_of: Callable[..., str]) -> None:
+    function = getattr(owner, name)
+
+    def surrounded(*arguments: object, **keywords: object) -> object:
+        _wait_at(f"before {step_of(*arguments)}")
+        result = function(*arguments, **keywords)
+        _wait_at(f"after {step_of(*arguments)}")
+        return result
+
+    setattr(owner, name, surrounded)
+
+
+def _wait_at(step: str) -> None:
+    directory = Path(os.environ[VARIABLE])
+    with contextlib.suppress(FileNotFoundError):
+        (directory / step).rename(directory / REACHED)
+        while (directory / REACHED).exists():
+            time.sleep(0.01)
