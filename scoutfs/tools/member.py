@@ -71,14 +71,14 @@ def main(argv: Sequence[str] | None = None) -> int:
             _change(report, slots, force=args.force, timeout=args.timeout)
     except BadValue as error:
         parser.error(str(error))
-    _print(report if args.action == "list" else _report(target), added, as_json=args.json)
+    _print(report if args.action == "list" else _report_after_change(target), added, as_json=args.json)
     return 0
 
 
 def change_slots(target: str, slots: Mapping[int, SlotAddress], *, force: bool) -> None:
     """Replace the slots of the volume of a mount or a metadata device, and print them.  Raises ScoutfsError."""
     _change(_report(target), slots, force=force, timeout=TIMEOUT_DEFAULT)
-    _print(_report(target), None, as_json=False)
+    _print(_report_after_change(target), None, as_json=False)
 
 
 def _wanted(report: Report, args: argparse.Namespace) -> tuple[dict[int, SlotAddress], int | None]:
@@ -137,6 +137,13 @@ def _report(target: str | None) -> Report:
         raise ScoutfsError("several volumes are mounted on this host: name a mount point", errno.EINVAL)
     _quorum(reports[0])
     return reports[0]
+
+
+def _report_after_change(target: str | None) -> Report:
+    try:
+        return _report(target)
+    except ScoutfsError as error:
+        raise ScoutfsError(f"the change is done, but {error}", error.errno) from error
 
 
 def _quorum(report: Report) -> Overview:
