@@ -79,11 +79,6 @@ class Writers:
         self._stop = threading.Event()
         self._running = {nr: in_background(each.run, self._stop.is_set) for nr, each in self._appenders.items()}
 
-    @property
-    def slowest(self) -> float:
-        """Seconds of the longest step so far: an append, its sync, a create and a rename."""
-        return max(each.slowest for each in self._appenders.values())
-
     def await_progress(self, *, of_doomed: bool = False) -> None:
         """Wait until each writer has begun and completed a further step."""
         for nr, each in self._appenders.items():
