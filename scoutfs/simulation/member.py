@@ -232,6 +232,10 @@ class Member:
         """Report to the agent that its server has fenced a mount."""
         self._after_pause(self._mount_fenced, rid)
 
+    def hand_over(self, successor: int) -> None:
+        """Ask the agent to hand the leadership over to the member of a slot."""
+        self._after_pause(self._hand_over, successor)
+
     def report_unreachable_server(self) -> None:
         """Report to the agent that the mount cannot connect to the server of the leader."""
         self._after_pause(self._misses_server, None)
@@ -278,6 +282,11 @@ class Member:
     def _mount_fenced(self, rid: int) -> None:
         if self.election is not None and self.alive:
             self._perform(self.election.mount_fenced(rid, self.now))
+
+    def _hand_over(self, successor: int) -> None:
+        if self.election is not None:
+            self._perform(self.election.hand_over(successor, self.now))
+            self._stepped()
 
     def _misses_server(self, _: None) -> None:
         if self.election is not None:

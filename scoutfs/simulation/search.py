@@ -41,6 +41,7 @@ _EXCLUDED = frozenset(
         "_unreachable",
         "_life_due",
         "_is_unled",
+        "_unheard",
         "_isolated_at",
         "_has_joined",
         "_voters",

@@ -6,7 +6,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
 from scoutfs.quorum.actions import StartServer
-from scoutfs.quorum.leaders import Blocks, Leader, later_leader, previous_leaders, time_to_stop
+from scoutfs.quorum.leaders import Blocks, Leader, later_leader, previous_leaders, rival, time_to_stop
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.simulation.evictor import Evictor
 
@@ -37,10 +37,12 @@ class ServerRules(NamedTuple):
     """A failed fence request ends the start (remedy W3)."""
     await_stop: bool = True
     """Give a leader that may be alive time to record STOP before it is fenced."""
+    yield_to_rival: bool = True
+    """Stop when another slot was elected in the same term (spec 07 §5)."""
 
 
 STRICT_SERVER_RULES = ServerRules()
-ORIGINAL_SERVER_RULES = ServerRules(False, False, False)
+ORIGINAL_SERVER_RULES = ServerRules(*(False for _ in ServerRules._fields))
 
 
 class FenceResult(Enum):
@@ -140,6 +142,10 @@ class Server:
         later = later_leader(blocks, self.term) if self.rules.yield_to_later_leader else None
         if later is not None:
             self._shut_down(f"yields to slot {later.slot}, leader of term {later.term}")
+            return
+        other = rival(blocks, self._member.slot, self.term) if self.rules.yield_to_rival else None
+        if other is not None:
+            self._shut_down(f"yields to slot {other}, which was elected in the same term")
             return
         then(blocks)  # type: ignore[operator]
 

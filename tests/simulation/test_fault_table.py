@@ -195,17 +195,13 @@ def test_two_slots_split_leave_one_server(seed: int) -> None:
     scene = Scene(seed, members=2)
     old = scene.lead()
     scene.fault(Kind.SPLIT, 1, 120.0)
-    begun = scene.now
-    new = scene.until_other_serves(old, FAILOVER[1] + FENCE_WAIT)
-    assert new.term == old.term + 1 or not old.alive
-    assert scene.servers == [new]
-    scene.run(100.0 - (scene.now - begun))
-    assert len(scene.servers) == 1
+    scene.run(100.0)
+    assert (scene.servers, scene.elections, len(scene.members)) == ([old], 1, 2)
     scene.settle()
 
 
 def test_two_slots_that_start_together_without_network_leave_one_server(seed: int) -> None:
-    """Both may lead the same term: one is fenced, and no heartbeat silences the other (W9)."""
+    """Both may lead the same term: at most one serves, and no heartbeat silences the other (W9)."""
     scene = Scene(seed, members=2)
     scene.fault(Kind.SPLIT, 1, 0.37)
     scene.start_all()

@@ -137,7 +137,7 @@ NEVER = property(lambda clients: False, lambda clients, value: None)
     [
         ("must_step_down", lambda *_: False, leader_leaves_after_a_death, "L1"),
         ("_has_successor", lambda _: True, leader_leaves_after_a_death, "L3"),
-        ("_successors", lambda clients: set(clients._staying_members()), leader_leaves_after_a_death, "L3"),
+        ("_successors", lambda clients: set(clients.staying_members()), leader_leaves_after_a_death, "L3"),
         (
             "must_step_down",
             lambda clients, now, _: must_step_down(clients, now, lambda _: True),

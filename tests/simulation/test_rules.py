@@ -71,6 +71,9 @@ def test_without_the_rule_the_fault_shows_and_with_it_it_does_not(rule: str) -> 
 # -- two candidates of one term ----------------------------------------------------------------------------------------
 
 
+RIVALS_STAY = STRICT_SERVER_RULES._replace(yield_to_rival=False)
+
+
 def two_candidates(seed: int, *, voter: bool = True, **config: Any) -> Scene:
     """Let slots 0 and 1 request votes of term 1 together: their disks stall during the read; no datagram arrives.
 
@@ -96,7 +99,7 @@ def deliver(scene: Scene, kind: MessageType, source: int, destination: int) -> N
 
 @scenario("abstain_in_start_term")
 def a_voter_that_restarts_within_a_term_gives_a_second_leader(seed: int, **config: Any) -> bool:
-    scene = two_candidates(seed, **config)
+    scene = two_candidates(seed, server_rules=RIVALS_STAY, **config)
     deliver(scene, MessageType.REQUEST_VOTE, 0, 2)
     scene.run(0.1)
     deliver(scene, MessageType.VOTE, 2, 0)
@@ -169,7 +172,7 @@ def a_losing_candidate_misses_the_end_of_the_winner(seed: int, **config: Any) ->
 
 @scenario("ignore_rival_heartbeat")
 def two_leaders_of_one_term_silence_each_other(seed: int, **config: Any) -> bool:
-    scene = two_candidates(seed, members=2, **config)
+    scene = two_candidates(seed, members=2, server_rules=RIVALS_STAY, **config)
     for slot in scene.slots:
         scene.fencing[slot] = Fencing.ABSENT
     scene.run(0.1)
@@ -180,6 +183,23 @@ def two_leaders_of_one_term_silence_each_other(seed: int, **config: Any) -> bool
     scene.run(2.0)
     assert len(scene.leaders) == 2
     return any(len(scene.texts(slot, "beat", since)) < 10 for slot in scene.slots)
+
+
+@scenario("yield_to_rival")
+def two_leaders_of_one_term_fence_each_other(seed: int, **config: Any) -> bool:
+    scene = two_candidates(seed, members=2, **config)
+    scene.run(8.0)
+    return len(scene.members) < 2 or scene.serving_leader is None
+
+
+@scenario("follow_changes", SOME)
+def another_member_than_the_named_successor_leads(seed: int, **config: Any) -> bool:
+    scene = Scene(seed, **config)
+    old = scene.lead(calm=0.2)
+    successor = scene.followers()[0]
+    old.hand_over(successor.slot)
+    scene.run(3.0)
+    return scene.serving_leader is not successor
 
 
 # -- restarts ----------------------------------------------------------------------------------------------------------
@@ -288,6 +308,12 @@ def a_late_request_of_a_returning_member_deposes_a_healthy_leader(seed: int, **c
     scene.network.hold(())
     scene.run(15.0)
     return scene.elections > 1 or scene.serving_leader is not leader
+
+
+@scenario("break_ties_by_disk")
+def one_of_two_that_loses_its_network_deposes_the_healthy_leader(seed: int, **config: Any) -> bool:
+    scene, leader, _ = isolate_a_follower(seed, 20.0, members=2, **config)
+    return scene.serving_leader is not leader
 
 
 @scenario("watch_blocks_while_leading")
