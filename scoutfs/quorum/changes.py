@@ -185,6 +185,8 @@ def _foreign_member(situation: Situation, kept: Collection[int]) -> MembersReply
 
 def _still_in_use(situation: Situation, slot: int) -> MembersReply | None:
     """Object to a slot for a new address while its last mount may write its block, and hide a later leader."""
+    if situation.blocks[slot] is None:
+        return _again(f"the quorum block of slot {slot} cannot be read; if it is damaged, add another slot instead")
     rid = situation.occupant(slot)
     if not rid or slot in situation.running:
         return None

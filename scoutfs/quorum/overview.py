@@ -90,6 +90,7 @@ class Overview:
     roster: members that have neither left nor been fenced
     change: text of a change of the members that is in progress
     unfinished: by slot, mounts that have not recorded their end in a slot that was removed
+    doubtful: slots in whose blocks a member may be running, and those whose blocks cannot be read
     """
 
     fsid: int
@@ -105,6 +106,7 @@ class Overview:
     roster: Roster
     change: str
     unfinished: Mapping[int, int]
+    doubtful: frozenset[int]
 
     @property
     def unreadable(self) -> int:
@@ -147,6 +149,7 @@ def overview(super_block: SuperBlock, blocks: Mapping[int, QuorumBlock | str]) -
         roster=Roster.of(readable),
         change=change_in_progress(config, readable),
         unfinished={block.slot: block.event(Event.BEGIN).rid for block in _removed_but_running(config, blocks)},
+        doubtful=frozenset(slot for slot, block in blocks.items() if isinstance(block, str) or block.agent_may_run),
     )
 
 

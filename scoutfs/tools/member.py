@@ -99,7 +99,7 @@ def _wanted(report: Report, args: argparse.Namespace) -> tuple[dict[int, SlotAdd
         slot = next(slot for slot in slots if slots[slot] == address)
         raise ScoutfsError(f"slot {slot} has the address {address} already", errno.EEXIST)
     elif free := set(range(QUORUM_MAX_SLOTS)) - slots.keys():
-        slot = min(free, key=lambda slot: (slot in quorum.unfinished, slot))
+        slot = min(free, key=lambda slot: (slot in quorum.doubtful, slot))
     else:
         raise ScoutfsError(f"all {QUORUM_MAX_SLOTS} slots are used: remove or replace one", errno.ENOSPC)
     return slots | {slot: address}, slot

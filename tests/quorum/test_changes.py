@@ -160,6 +160,11 @@ def test_a_slot_with_an_unreadable_block_can_be_removed_but_does_not_stay() -> N
     assert says(change(situation({2: None}), slots(0, 2)), Outcome.AGAIN, "slot 2 at 10.0.0.3:5000 cannot be read")
 
 
+def test_a_slot_with_an_unreadable_block_is_not_used_again() -> None:
+    assert says(change(situation({3: None}), slots(0, 1, 2, 3)), Outcome.AGAIN, "block of slot 3 cannot be read")
+    assert says(change(situation({2: None}), slots(0, 1) | {2: NEW}), Outcome.AGAIN, "block of slot 2 cannot be read")
+
+
 def test_the_leadership_goes_only_to_a_running_member() -> None:
     assert lead(situation(), 0) == DONE
     assert lead(situation(), 2) == HandOver(2)

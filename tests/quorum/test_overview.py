@@ -127,6 +127,7 @@ def test_blocks_of_slots_that_are_not_configured() -> None:
     view = seen({7: [(BEGIN, A, 4)], 8: "broken", 9: [(BEGIN, B, 3), (END, B, 3)]})
     assert [slot.slot for slot in view.slots] == [0, 1, 2]
     assert view.problems == ("slot 7 is not configured, but a member may still be running in it",)
+    assert view.doubtful == {7, 8}
     assert view.unreadable == 0
     # clients do not search for a leader in such a slot
     assert seen({7: [(ELECT, A, 9)]}).server is None
