@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeAlias
 
 from scoutfs.format.members import MembersReply, MembersRequest, Outcome, Wish
 from scoutfs.format.quorum import Event, MemberFeature, QuorumConfig, SlotAddress
-from scoutfs.quorum.leaders import Blocks, fenced_rids, named_successor
+from scoutfs.quorum.leaders import Blocks, named_successor, was_fenced_while_serving
 from scoutfs.quorum.roster import Roster, marked_as_fenced
 from scoutfs.quorum.slots import InvalidSlots, check_slots, usable_slots
 
@@ -71,7 +71,7 @@ class Situation(NamedTuple):
     def occupant(self, slot: int) -> int:
         """Return the mount that may still write the block of a slot, 0 for none."""
         rid, used = self.last_mount(slot), self.used_blocks
-        return 0 if rid in {*self.dead, *marked_as_fenced(used), *fenced_rids(used)} else rid
+        return 0 if rid in {*self.dead, *marked_as_fenced(used)} or was_fenced_while_serving(used, slot, rid) else rid
 
 
 def next_step(situation: Situation, rid: int, request: MembersRequest) -> Step:

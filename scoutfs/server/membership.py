@@ -57,6 +57,7 @@ class Membership:
         self._own, self._slots, self._volume, self._commits = own, slots, volume, commits
         self._clients, self._has_lapsed, self._log = clients, has_lapsed, log
         self._on_reconfigured, self._on_hand_over = on_reconfigured, on_hand_over
+        self._superseded = frozenset(clients.refused)  # leaders below the greatest FENCE, which may be alive
         self._turn = trio.Lock()
         self._handing_over: MembersReply | None = None
 
@@ -81,7 +82,7 @@ class Membership:
         clients, own = self._clients, self._own
         connected = {rid for rid in clients.staying_members() if not self._has_lapsed(rid)}
         mounted = {*clients.clients, *clients.recorded}
-        dead |= clients.refused - mounted
+        dead |= clients.refused - self._superseded - mounted
         return Situation(self._slots.config, own.slot, own.term, blocks, connected, mounted, dead, is_recovering)
 
     def _read(self) -> tuple[Blocks, set[int]]:

@@ -155,6 +155,10 @@ def test_the_death_of_a_fenced_member_is_confirmed_when_its_slot_is_removed() ->
     assert change(given, slots(0, 1)) == commit(slots(0, 1), dead=(C,))
 
 
+def test_a_leader_whose_elect_came_after_our_fence_is_not_taken_for_dead() -> None:
+    assert change(situation({2: member(2, (ELECT, 3))}), slots(0, 1)) == commit(slots(0, 1))
+
+
 def test_a_slot_with_an_unreadable_block_can_be_removed_but_does_not_stay() -> None:
     assert change(situation({2: None}), slots(0, 1)) == commit(slots(0, 1))
     assert says(change(situation({2: None}), slots(0, 2)), Outcome.AGAIN, "slot 2 at 10.0.0.3:5000 cannot be read")
