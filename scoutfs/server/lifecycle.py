@@ -37,7 +37,14 @@ from scoutfs.network.connection import KEEPALIVE_DEFAULT_MS, host_answers
 from scoutfs.network.listener import Listener, listen
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.leader_check import LeaderCheck
-from scoutfs.quorum.leaders import Leader, fenced_rids, has_stepped_down, silent_predecessor, time_to_stop
+from scoutfs.quorum.leaders import (
+    Leader,
+    fenced_rids,
+    has_stepped_down,
+    previous_leaders,
+    silent_predecessor,
+    time_to_stop,
+)
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import MemberWatch
 from scoutfs.quorum.status import Exchange
@@ -421,7 +428,8 @@ class ServerRun:
     async def _read_blocks_as_elected(self) -> Blocks:
         """Read the blocks; a leader that has missed a change of the slots must not have any mount fenced."""
         blocks = await self._read_blocks()
-        self._check_version(await self._offload(self._server.volume.read_later_config, self._slots.config))
+        if previous_leaders(blocks, self._own.rid, self._own.term):
+            self._check_version((await self._offload(self._server.volume.read_super)).quorum_config)
         return blocks
 
     def _check_version(self, found: QuorumConfig) -> None:

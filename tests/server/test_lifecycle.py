@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -200,7 +201,7 @@ async def test_clients_continue_with_the_next_server(member: Member) -> None:
 
 def test_nothing_else_is_read_before_previous_leaders_are_fenced(member: Member) -> None:
     member.volume.elected(1, THEM, 3)
-    member.volume.super_error = ScoutfsError("the super block was read too early")
+    member.volume.under = leased = Mock(wraps=member.volume.under)  # type: ignore[method-assign]
     member.start(5)
     member.reaches(STARTING)
     with pytest.raises(queue.Empty):
@@ -208,9 +209,10 @@ def test_nothing_else_is_read_before_previous_leaders_are_fenced(member: Member)
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection((member.address.address, member.address.port), timeout=1).close()
     member.logs("fencing previous leader")
-    member.volume.super_error = None
+    leased.assert_not_called()
     member.server.answer_fence(THEM, "fenced")
     member.reaches(UP)
+    leased.assert_called_once()
     member.logs(f"successfully reclaimed resources for fenced rid {THEM:016x}")
 
 
@@ -332,6 +334,14 @@ def test_a_port_in_use_is_logged_once(member: Member) -> None:
     member.start(4)
     member.reaches(STARTING, UP)
     assert member.log.lines[-1] == f"server ready at {member.address}"
+
+
+def test_no_leader_is_fenced_while_the_slots_cannot_be_read(member: Member) -> None:
+    member.volume.record(1, Event.ELECT, THEM, 1)
+    member.volume.super_error = ScoutfsError("/dev/meta: reading: Input/output error", errno.EIO)
+    member.start(2)
+    member.reaches(STARTING, STOPPING, DOWN)
+    assert not member.log.has("fencing previous leader")
 
 
 def test_a_super_block_that_cannot_be_read(member: Member) -> None:
