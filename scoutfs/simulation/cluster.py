@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from random import Random
 
+from scoutfs.format.block import QUORUM_MAX_SLOTS
+from scoutfs.format.members import MembersReply, Outcome
 from scoutfs.format.message import Message, MessageType
-from scoutfs.format.quorum import Event
+from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.quorum.actions import ORIGINAL_RULES, STRICT_RULES, Rules
+from scoutfs.quorum.leaders import Blocks
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
+from scoutfs.simulation.changes import Changes
 from scoutfs.simulation.departures import Departures
 from scoutfs.simulation.disk import Disk, DiskPath
 from scoutfs.simulation.invariants import Invariants, Violation
@@ -24,7 +28,7 @@ FSID = 0x5C0077F5
 Tell = Callable[[float, int, str, str], None]
 """Callback for events of the timeline: `tell(time, slot, kind, text)`, with the virtual time in seconds.
 
-Kinds are mount, log, write, send, beat, server, role and fault; `slot` is -1 for an event of no slot.
+Kinds are mount, log, write, send, beat, server, role, change and fault; `slot` is -1 for an event of no slot.
 """
 
 
@@ -46,6 +50,7 @@ class ClusterConfig:
     forger: True if a program uses the port of each slot that is not mounted, and sends messages in its name
     evicts: True if servers fence silent members, as if other mounts always waited for their locks
     writers: number of mounts without a slot, which write all the time; None if members leave without a farewell
+    spares: number of further slots that may be added; None if the slots never change
     """
 
     members: int = 3
@@ -60,27 +65,32 @@ class ClusterConfig:
     forger: bool = False
     evicts: bool = False
     writers: int | None = None
+    spares: int | None = None
 
     @property
     def present(self) -> tuple[int, ...]:
-        """Present slots, ascending."""
+        """Slots that are present at the start, ascending."""
         return tuple(sorted(self.slots)) or tuple(range(self.members))
+
+    @property
+    def possible(self) -> tuple[int, ...]:
+        """Present slots, then the spare ones."""
+        return (*self.present, *[nr for nr in range(QUORUM_MAX_SLOTS) if nr not in self.present][: self.spares or 0])
 
 
 class Cluster:
-    """Simulated cluster.
+    """Simulated cluster.  The hosts that have a slot one after the other share its links and its path to the disk.
 
     tell: called for every event of the timeline; None is faster
     """
 
     def __init__(self, config: ClusterConfig, seed: int, tell: Tell | None = None) -> None:
         self.config = config
-        self.slots = config.present
-        self.votes_needed = 1 if len(self.slots) < 3 else len(self.slots) // 2 + 1
+        self.slots = config.possible
         self.random = Random(seed)
         self.schedule = Schedule()
         self.network = Network(self.schedule, self.random, self._deliver, config.network_delay)
-        self.disk = Disk(FSID, self.slots)
+        self.disk = Disk(FSID, self.slots, config.present)
         self.paths = {slot: DiskPath() for slot in self.slots}
         self.fencing = dict.fromkeys(self.slots, Fencing.WORKS)
         self._disk_busy_until = 0.0
@@ -99,6 +109,7 @@ class Cluster:
         self.elections = 0
         self.invariants = Invariants(self)
         self.departures = Departures(self)
+        self.changes = Changes(self)
         if config.forger:
             self._forge(Random(f"forger {seed}"), None)
 
@@ -135,8 +146,8 @@ class Cluster:
         return rid in self._alive
 
     def start_all(self) -> None:
-        """Mount every slot that is not mounted."""
-        for slot in self.slots:
+        """Mount every configured slot that is not mounted."""
+        for slot in self.disk.config.slots:
             if slot not in self.members:
                 self.start(slot)
 
@@ -165,6 +176,17 @@ class Cluster:
     def read_time(self, slot: int) -> float:
         """Return the time at which a read of all blocks by the host of `slot` is complete, if it starts now."""
         return self._busy_until(self.paths[slot].read_time(self.now, self.random))
+
+    def read_blocks(self, slot: int, early: Mapping[int, QuorumBlock]) -> Blocks:
+        """Return what the host of `slot` has read of blocks that were `early` at the start; each has its own time."""
+        blocks: dict[int, QuorumBlock | None] = {}
+        for nr, old in early.items():
+            if self.paths[slot].fails_to_read(nr, self.random):
+                blocks[nr] = None
+            else:
+                new = self.disk.blocks[nr]
+                blocks[nr] = old if old is new or self.random.random() < 0.5 else new
+        return blocks
 
     def update_time(self, slot: int) -> float:
         """Return the time at which an update by the host of `slot` is complete, if it starts now."""
@@ -213,8 +235,16 @@ class Cluster:
 
     @property
     def is_whole(self) -> bool:
-        """True if the agent of every present slot is running."""
-        return len(self.members) == len(self.slots) and all(m.participates for m in self.members.values())
+        """True if the agent of every configured slot is running and knows the configuration, and no other one."""
+        config, members = self.disk.config, self.members
+        return members.keys() == config.slots.keys() and all(
+            member.participates and member.config is config for member in members.values()
+        )
+
+    @property
+    def votes_needed(self) -> int:
+        """Votes that elect a leader among all configured slots."""
+        return self.disk.config.votes_needed
 
     # -- running -----------------------------------------------------------------------------------------------------
 
@@ -230,6 +260,7 @@ class Cluster:
         """End every fault, and remount every slot whose mount is gone or has failed."""
         self.tell(None, "fault", "all faults end")
         self.departures.disturb(0.0)
+        self.changes.interrupt()
         self.network.heal()
         self.network.set_delay(self.config.network_delay)
         for slot in self.slots:
@@ -263,7 +294,8 @@ class Cluster:
         leader: Member | None = None
         since = begun
         while self.now - begun < limit + calm:
-            serving = self.serving_leader if self.is_whole and not self.departures.waiting else None
+            is_idle = not self.departures.waiting and not self.changes.running
+            serving = self.serving_leader if self.is_whole and is_idle else None
             if serving is not leader:
                 leader, since = serving, self.now
             elif leader is not None and self.now - since >= calm:
@@ -271,6 +303,16 @@ class Cluster:
             self.run(0.25)
             self.start_all()
         raise Violation("I17", self.now, -1, f"no leader serves {limit:.0f} s after all faults have ended")
+
+    def shrink(self) -> None:
+        """Assert C6 after `settle`: all slots but one can be removed within 10 s, and their members leave."""
+        slot, address = self.random.choice(list(self.disk.config.slots.items()))
+        members, replies = list(self.members.values()), list[MembersReply]()
+        self.changes.start(self.changes.change({slot: address}), replies.append)
+        self.run(10.0)
+        left = all(member.has_left or member.slot == slot for member in members)
+        if replies != [MembersReply(Outcome.DONE)] or not left or not self.is_whole or self.serving_leader is None:
+            raise Violation("C6", self.now, slot, f"does not serve alone; the command has ended with {replies}")
 
     def tell(self, member: Member | None, kind: str, text: str) -> None:
         """Add an event to the timeline; a mount whose slot was taken over is named by its rid."""

@@ -13,7 +13,7 @@ from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from scoutfs.simulation.cluster import Cluster, ClusterConfig, Fencing, links_between
 from scoutfs.simulation.console import CommandError, Console
-from scoutfs.simulation.disk import DiskPath
+from scoutfs.simulation.disk import DiskPath, address_of
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.member import Member
 from scoutfs.simulation.server import STRICT_SERVER_RULES
@@ -97,6 +97,7 @@ def _cluster(console: Console, words: list[str]) -> None:
         rules=rules,
         server_rules=server_rules,
         originals=frozenset(originals),
+        spares=int(given.pop("spares")) if "spares" in given else None,
     )
     seed = int(given.pop("seed"))
     if given:
@@ -121,6 +122,7 @@ _CONDITIONS: Mapping[str, Callable[[Cluster], Callable[[], bool]]] = MappingProx
         "served": lambda cluster: lambda: cluster.serving_leader is not None,
         "elected": lambda cluster: lambda: bool(cluster.leaders),
         "unmounted": lambda cluster: lambda: not any(member.leaving for member in cluster.members.values()),
+        "done": lambda cluster: lambda: not cluster.changes.running,
     }
 )
 
@@ -132,6 +134,8 @@ def _mount(console: Console, words: list[str]) -> None:
     for slot in console.slots(words):
         if slot in console.cluster.members:
             raise CommandError(f"slot {slot} is mounted already")
+        if slot not in console.cluster.disk.config.slots:
+            raise CommandError(f"slot {slot} is not configured")
         console.cluster.start(slot)
 
 
@@ -184,6 +188,24 @@ def _heartbeat_timeout(console: Console, words: list[str]) -> None:
     *words, seconds = words
     for member in console.members(words):
         member.set_heartbeat_timeout(_duration(seconds))
+
+
+def _member(console: Console, words: list[str]) -> None:
+    """Start a change of the members: `add 3`, `remove 1 2`, `replace 1`, `lead 1`, `resign 1` or `take-over 1`."""
+    cluster, changes, (verb, *names) = console.cluster, console.cluster.changes, words
+    if cluster.config.spares is None:
+        raise CommandError("only a cluster with 'spares' can change its members")
+    config, named = cluster.disk.config, console.slots(names)
+    if verb == "remove":
+        changes.start(changes.change({slot: config.slots[slot] for slot in config.slots if slot not in named}))
+    elif verb in ("add", "replace"):
+        changes.start(changes.change({**config.slots, **{slot: address_of(slot, config.version) for slot in named}}))
+    elif verb == "lead":
+        (slot,) = named
+        changes.start(changes.lead(slot))
+    else:
+        for member in console.members(names):
+            changes.start({"resign": changes.resign, "take-over": changes.take_over}[verb](member))
 
 
 # -- the network -----------------------------------------------------------------------------------------------------
@@ -363,9 +385,9 @@ class _Command(NamedTuple):
 _COMMANDS: Mapping[str, _Command] = MappingProxyType(
     {
         "cluster": _Command(
-            _cluster, "members=N seed=N [heartbeat_timeout=10s] [originals=SLOT,...] [without=RULE,...]"
+            _cluster, "members=N seed=N [spares=N] [heartbeat_timeout=10s] [originals=SLOT,...] [without=RULE,...]"
         ),
-        "run": _Command(_run, "DURATION | until served|elected|unmounted within DURATION"),
+        "run": _Command(_run, "DURATION | until served|elected|unmounted|done within DURATION"),
         "mount": _Command(_mount, "SLOTS"),
         "replace": _Command(_replace, "SLOTS"),
         "unmount": _Command(_unmount, "SLOTS"),
@@ -374,6 +396,7 @@ _COMMANDS: Mapping[str, _Command] = MappingProxyType(
         "pause": _Command(_pause, "SLOTS for DURATION"),
         "server": _Command(_server, "SLOTS fails"),
         "heartbeat_timeout": _Command(_heartbeat_timeout, "SLOTS DURATION"),
+        "member": _Command(_member, "add|remove|replace|lead|resign|take-over SLOTS"),
         "cut": _Command(_cut, "SLOT ->|<-> SLOT [for DURATION]"),
         "isolate": _Command(_isolate, "SLOTS [for DURATION]"),
         "split": _Command(_split, "SLOTS | SLOTS [for DURATION]"),

@@ -96,7 +96,7 @@ class Console:
             raise ValueError("no slot")
         for name in names:
             if name == "all":
-                found += cluster.slots
+                found += sorted(cluster.disk.config.slots)
             elif name == "leader":
                 found.append(self._leader())
             elif name == "followers":

@@ -43,7 +43,7 @@ class Evictor:
         assert member.election is not None
         watch, now, path = member.election.watch, member.now, cluster.paths[member.slot]
         heard = {other.rid for other in cluster.members.values() if cluster.network.connects(member.slot, other.slot)}
-        watched = sorted(watch.roster.rids | cluster.departures.recorded_members)
+        watched = sorted(watch.roster.rids | cluster.departures.recorded_members | cluster.changes.mounted)
         self._heard_at = {rid: now if rid in heard else self._heard_at.get(rid, now) for rid in watched}
         if self._predecessor in heard:
             self._predecessor = 0
@@ -65,4 +65,5 @@ class Evictor:
             self._requested.discard(rid)
         elif self._serves():
             self._member.cluster.invariants.fenced(rid)
+            self._member.server.fenced.add(rid)
             self._member.has_fenced(rid)

@@ -10,7 +10,7 @@ from types import MappingProxyType
 
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.simulation.cluster import Cluster, Fencing, links_between
-from scoutfs.simulation.disk import DiskPath
+from scoutfs.simulation.disk import DiskPath, address_of
 from scoutfs.simulation.member import Member
 
 
@@ -69,6 +69,16 @@ class Kind(StrEnum):
     """The fence agent of `slot` is not running for `seconds`."""
     REPLACE = "replace"
     """`slot` is mounted elsewhere while its mount is paused for `seconds`, which violates assumption A1."""
+    ADD = "add"
+    """`slot` is added for, or moved to, its host number `peer`, and mounted `seconds` after the command."""
+    REMOVE = "remove"
+    """`slot` is removed, and `peer` too if `amount` is below a quarter.  Both kinds use force above a half."""
+    LEAD = "lead"
+    """The leadership is handed over to `slot`."""
+    RESIGN = "resign"
+    """The member of `slot` gives up its slot; it is mounted again `seconds` after the command."""
+    TAKE_OVER = "take over"
+    """The member of `slot` takes over."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +126,11 @@ _TEXT: Mapping[Kind, str] = MappingProxyType(
         Kind.FENCE_ERROR: "the fence agent of slot {slot} reports errors for {s:.3f} s",
         Kind.FENCE_ABSENT: "the fence agent of slot {slot} is not running for {s:.3f} s",
         Kind.REPLACE: "slot {slot} is mounted elsewhere while its mount is paused for {s:.3f} s",
+        Kind.ADD: "command: give slot {slot} to its host {peer}",
+        Kind.REMOVE: "command: remove slot {slot}",
+        Kind.LEAD: "command: let slot {slot} lead",
+        Kind.RESIGN: "command: make the mount of slot {slot} a client",
+        Kind.TAKE_OVER: "command: let slot {slot} take over",
     }
 )
 
@@ -127,7 +142,7 @@ class Scenario:
     weights: relative frequency of each kind
     gap: mean seconds between two faults
     originals: number of members that follow the rules of the original
-    evicts, writers: see `ClusterConfig`
+    evicts, writers, spares: see `ClusterConfig`
     """
 
     text: str
@@ -138,6 +153,7 @@ class Scenario:
     clock_drift: float = 0.0005
     evicts: bool = False
     writers: int | None = None
+    spares: int | None = None
 
 
 _NETWORK = {
@@ -168,6 +184,8 @@ _DISKS = {
 }
 _FENCING = {Kind.FENCE_ERROR: 1.0, Kind.FENCE_ABSENT: 0.5}
 _ALL = {**_NETWORK, **_MOUNTS, **_DISKS, **_FENCING}
+CHANGES = {Kind.ADD: 16.0, Kind.REMOVE: 8.0, Kind.LEAD: 4.0, Kind.RESIGN: 3.0, Kind.TAKE_OVER: 4.0}
+"""Commands among the kinds, with their weights; they need a cluster with `spares`."""
 
 SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
     {
@@ -201,6 +219,13 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
             {Kind.UNMOUNT: 16.0, Kind.REBOOT: 3.0, Kind.CRASH: 1.0, Kind.STORAGE_FAILS: 1.0, Kind.STORAGE_HANGS: 1.0},
             evicts=True,
             writers=2,
+        ),
+        "changes": Scenario(
+            "slots are added, moved and removed, leaders hand over and members take over, among faults of every kind",
+            {**_ALL, **CHANGES, Kind.REBOOT: 2.0},
+            gap=1.2,
+            evicts=True,
+            spares=2,
         ),
         "mixed": Scenario("one member follows the rules of the original", _ALL, originals=1),
         "original": Scenario("all members follow the rules of the original", _ALL, originals=15),
@@ -244,6 +269,8 @@ def _apply(cluster: Cluster, fault: Fault) -> None:
         cluster.departures.disturb(0.0 if fault.kind in (Kind.CRASH, Kind.REBOOT) else fault.seconds)
     if fault.kind in _MOUNT_FAULTS:
         _mount_fault(cluster, fault)
+    elif fault.kind in CHANGES:
+        _change(cluster, fault)
     elif fault.kind in _LINKS:
         links = _LINKS[fault.kind](cluster, fault)
         cluster.network.cut(links)
@@ -305,8 +332,26 @@ def _mount_fault(cluster: Cluster, fault: Fault) -> None:
             member.server.fail()
         case Kind.REPLACE:
             member.pause(fault.seconds)
-            cluster.start(fault.slot)
+            if fault.slot in cluster.disk.config.slots:
+                cluster.start(fault.slot)
     _later(cluster, fault, lambda: _mount_again(cluster, fault))
+
+
+def _change(cluster: Cluster, fault: Fault) -> None:
+    changes, slots, member = cluster.changes, cluster.disk.config.slots, cluster.members.get(fault.slot)
+    force = fault.amount > 0.5
+    if fault.kind is Kind.ADD:
+        command = changes.change({**slots, fault.slot: address_of(fault.slot, fault.peer)}, force=force)
+    elif fault.kind is Kind.REMOVE:
+        removed = {fault.slot, fault.peer if fault.amount < 0.25 else fault.slot}
+        command = changes.change({slot: slots[slot] for slot in slots if slot not in removed}, force=force)
+    elif fault.kind is Kind.LEAD:
+        command = changes.lead(fault.slot)
+    elif member is not None and member.participates:
+        command = changes.resign(member) if fault.kind is Kind.RESIGN else changes.take_over(member)
+    else:
+        return
+    changes.start(command, lambda reply: _later(cluster, fault, lambda: _mount_again(cluster, fault)))
 
 
 def _disk_fault(cluster: Cluster, fault: Fault) -> None:
@@ -335,8 +380,8 @@ def _mend_disk(cluster: Cluster, fault: Fault) -> None:
 
 
 def _mount_again(cluster: Cluster, fault: Fault, _: object = None) -> None:
-    """Mount the slot if its mount is gone or has failed; a mount that is leaving is checked again later."""
-    member = cluster.members.get(fault.slot)
+    """Mount a configured slot if its mount is gone, has failed or has its old address; wait for one that leaves."""
+    member, address = cluster.members.get(fault.slot), cluster.disk.config.slots.get(fault.slot)
     if member is not None and (member.leaving or member.rid in cluster.departures.waiting):
         cluster.schedule.at(cluster.now + 1.0, _mount_again, cluster, fault)
         return
@@ -344,7 +389,7 @@ def _mount_again(cluster: Cluster, fault: Fault, _: object = None) -> None:
     if member is not None and gave_up and member.server.status is ServerStatus.DOWN:
         member.crash("is unmounted because its agent has failed")
         member = None
-    if member is None:
+    if address is not None and (member is None or member.address != address):
         cluster.start(fault.slot)
 
 

@@ -10,6 +10,16 @@ The rules of this project change some of them:
   a message that names its own slot.
 
 I17 requires a cluster without faults; `Cluster.settle` asserts it.
+
+If the slots change, I9 and I10 apply within one configuration, and not to a member that takes over.  In addition:
+
+* C1: each commit increases the version by one.
+* C2: a change that is answered is on disk; `Changes` asserts it.
+* C3: the greatest FENCE of the configured blocks never falls.
+* C4: a fence request for a previous leader has the address of that mount.
+* C5: a server whose configuration was replaced before its start has no leader fenced.
+* C6: a change is possible after all faults have ended; `Cluster.shrink` asserts it.
+* C7: a block is not emptied while the mount that has recorded BEGIN in it may still write it.
 """
 
 from __future__ import annotations
@@ -18,7 +28,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from scoutfs.format.message import Message, MessageType
-from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
+from scoutfs.format.quorum import Event, EventRecord, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.quorum.actions import Action, Count, Publish, Report, StartServer, WriteEvent
 from scoutfs.quorum.election import ABSURD_TERM_STEP
 from scoutfs.quorum.led_server import ServerStatus
@@ -52,7 +62,7 @@ class Invariants:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._granted: dict[tuple[int, int], int] = {}
-        self._leaders: dict[int, Member] = {}
+        self._leaders: dict[tuple[int, int], Member] = {}
         self._excused_terms: set[int] = set()
         self._serving: dict[int, Member] = {}
         self._shared_slots: set[int] = set()
@@ -63,11 +73,16 @@ class Invariants:
         # by rid: the mounts that were running, by the disk, when it last began to read the blocks
         self._running: dict[int, set[int]] = {}
         self._fenced: set[int] = set()
+        self._addresses: dict[int, SlotAddress] = {}
+        self._last_blocks: dict[int, QuorumBlock] = {}  # by rid: the block before it was emptied
+        self._outdated: set[tuple[int, int]] = set()  # servers of C5, as rid and term
+        self._greatest_term = self._greatest_fence = 0
 
     # -- the agent ---------------------------------------------------------------------------------------------------
 
     def started(self, member: Member) -> None:
         """Note an agent that starts with the blocks it has read."""
+        self._addresses[member.rid] = member.address
         if not member.rules.abstain_in_start_term:
             self._excused_terms.add(member.term)
 
@@ -150,20 +165,22 @@ class Invariants:
         member.vote = (term, slot)
 
     def _elected(self, member: Member) -> None:
-        cluster, term = self._cluster, member.term
-        if len(cluster.slots) >= 3:
+        config, term = member.config, member.term
+        if member.takes_over:
+            self._excused_terms.add(term)
+        elif len(config.slots) >= 3:
             votes = self._granted.get((term, member.slot), 0) | 1 << member.slot
-            if votes.bit_count() < cluster.votes_needed:
+            if votes.bit_count() < config.votes_needed:
                 remaining = self._running.get(member.rid, set()) & self._running_now() - self._fenced
                 if not member.rules.count_remaining_members or 2 * votes.bit_count() <= len(remaining):
                     self._fail("I9", member, f"leads term {term} with votes {votes:#b} only")
                 self._excused_terms.add(term)
         self._won.add((member.rid, term))
-        other = self._leaders.get(term)
-        counts = cluster.votes_needed >= 2 and term not in self._excused_terms
+        other = self._leaders.get((config.version, term))
+        counts = config.votes_needed >= 2 and term not in self._excused_terms
         if counts and other is not None and other.rid != member.rid:
             self._fail("I10", member, f"leads term {term} that slot {other.slot} was elected in")
-        self._leaders[term] = member
+        self._leaders[config.version, term] = member
 
     # -- the disk ----------------------------------------------------------------------------------------------------
 
@@ -199,11 +216,13 @@ class Invariants:
         """Check an update that reaches the disk: I2, I5."""
         event = next(e for e, record in new.events.items() if record.write_nr == new.write_nr)
         record = new.event(event)
+        self._greatest_term = max(self._greatest_term, record.term)
         member.durable_term = max(member.durable_term, record.term)
         if event is Event.ELECT and record.rid == member.rid:
             self._led[record.rid] = record.term
         takes_slot = event is Event.BEGIN or (event is Event.STOP and record.rid != member.rid)
-        if takes_slot and self._cluster.has_other_incarnation(member):
+        is_removed = self._cluster.disk.config.slots.get(member.slot) != member.address
+        if takes_slot and (is_removed or self._cluster.has_other_incarnation(member)):
             self._shared_slots.add(member.slot)
         if self._is_shared(member):
             return
@@ -214,6 +233,23 @@ class Invariants:
         if max(r.write_nr for r in new.events.values()) != new.write_nr:
             self._fail("I2", member, "its write number is not the greatest of its events")
         self._check_leader_is_kept(member, old.leader, new.leader)
+
+    def emptying(self, leader: Member, slot: int) -> None:
+        """Check an empty block that is about to reach the disk: C7."""
+        rid = (block := self._cluster.disk.blocks[slot]).event(Event.BEGIN).rid
+        self._last_blocks[rid] = block
+        if block.agent_may_run and self._cluster.is_alive(rid) and slot not in self._shared_slots:
+            self._fail("C7", leader, f"empties the block of slot {slot}, which mount {rid:x} still uses")
+
+    def committed(self, leader: Member, old: QuorumConfig) -> None:
+        """Check a configuration that has replaced `old` on the disk: C1, C3."""
+        disk = self._cluster.disk
+        if disk.config.version != old.version + 1:
+            self._fail("C1", leader, f"the version went from {old.version} to {disk.config.version}")
+        before = max(self._greatest_fence, self._fenced_below({slot: disk.blocks[slot] for slot in old.slots}))
+        self._greatest_fence = self._fenced_below(disk.used_blocks)
+        if self._greatest_fence < before:
+            self._fail("C3", leader, f"the greatest FENCE went from {before} to {self._greatest_fence}")
 
     def _check_leader_is_kept(self, member: Member, old: EventRecord | None, new: EventRecord | None) -> None:
         """Check I5: a block keeps naming a leader until that has stopped, is fenced, or is proved dead."""
@@ -230,7 +266,7 @@ class Invariants:
         """Check an agent that has ended: I8."""
         if error is not None or self._is_shared(member):
             return
-        block = self._own_block(member)
+        block = self._last_blocks.get(member.rid) or self._own_block(member)
         if block.event(Event.END).write_nr <= block.event(Event.BEGIN).write_nr:
             self._fail("I8", member, "left without END")
         if member.server.status is not ServerStatus.DOWN and member.rules.wait_for_server_when_leaving:
@@ -250,6 +286,8 @@ class Invariants:
             self._fail("I5", member, f"starts a server while one is {member.server.status.name}")
         elect = self._own_block(member).event(Event.ELECT)
         term = action.term
+        if member.config is not self._cluster.disk.config:
+            self._outdated.add((member.rid, term))
         names_it = elect.rid == member.rid or (action.confirm and member.rules.remember_overwritten_leader)
         if (elect.term != term or not names_it) and not self._is_shared(member):
             self._fail("I5", member, f"starts the server of term {term}, its block shows ELECT {elect.term}")
@@ -276,6 +314,13 @@ class Invariants:
                     f"({other.server.status.name}), which is not fenced",
                 )
         self._serving[member.rid] = member
+
+    def fencing(self, member: Member, rid: int, address: SlotAddress) -> None:
+        """Check a fence request for a previous leader: C4, C5."""
+        if address != self._addresses.get(rid, address):
+            self._fail("C4", member, f"has {address} fenced for mount {rid:x} at {self._addresses[rid]}")
+        if (member.rid, member.server.term) in self._outdated:
+            self._fail("C5", member, f"has leader {rid:x} fenced, although the slots have changed since its election")
 
     def fenced(self, rid: int) -> None:
         """Note a mount that a fence agent has reported as fenced."""
@@ -313,10 +358,11 @@ class Invariants:
         return found
 
     def _running_now(self) -> set[int]:
-        return {block.event(Event.BEGIN).rid for block in self._cluster.disk.blocks.values() if block.agent_may_run}
+        blocks = self._cluster.disk.used_blocks.values()
+        return {block.event(Event.BEGIN).rid for block in blocks if block.agent_may_run}
 
     def _greatest_recorded(self) -> int:
-        return max(block.greatest_term for block in self._cluster.disk.blocks.values())
+        return max(self._greatest_term, *(block.greatest_term for block in self._cluster.disk.blocks.values()))
 
     def _own_block(self, member: Member) -> QuorumBlock:
         return self._cluster.disk.blocks[member.slot]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
 from scoutfs.format.message import Message, MessageType
-from scoutfs.format.quorum import Event, QuorumBlock
+from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig
 from scoutfs.quorum.actions import (
     Action,
     ContinueServer,
@@ -26,6 +28,8 @@ from scoutfs.quorum.leaders import Blocks
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.senders import SenderFilter
 from scoutfs.quorum.status import Role
+from scoutfs.simulation.disk import SUPER
+from scoutfs.simulation.network import Datagram
 from scoutfs.simulation.server import Server, ServerRules
 
 if TYPE_CHECKING:
@@ -46,10 +50,12 @@ class Member:
 
     clock: (rate, offset) of the host's monotonic clock, which shows `rate * time + offset`
     alive: True until the process has ended; the agent has ended earlier if `election` is finished
+    config: latest configuration that the agent knows
     actions_to_crash: number of actions before a crash, -1 for none
     """
 
     __slots__ = (
+        "_addresses",
         "_committed",
         "_completions",
         "_inbox",
@@ -63,10 +69,13 @@ class Member:
         "_timer_at",
         "abandoned",
         "actions_to_crash",
+        "address",
         "alive",
         "cluster",
+        "config",
         "durable_term",
         "election",
+        "has_left",
         "heard_term",
         "label",
         "leaving",
@@ -77,6 +86,7 @@ class Member:
         "rules",
         "server",
         "slot",
+        "takes_over",
         "term",
         "timer_credit",
         "vote",
@@ -97,13 +107,16 @@ class Member:
         self.cluster = cluster
         self.slot = slot
         self.rid = rid
+        self.config = cluster.disk.config
+        self._addresses = self.config.slots
+        self.address = self._addresses[slot]
         self.rules = rules
         self.original = not any(rules)
         self.label = f"slot {slot}"
         self.election: Election | None = None
         self.server = Server(self, server_rules)
         self.alive = True
-        self.leaving = False
+        self.leaving = self.has_left = False
         self.abandoned = False
         self.paused_until = 0.0
         self.actions_to_crash = -1
@@ -113,7 +126,7 @@ class Member:
         self.vote = (0, -1)
         self.durable_term = -1
         self.heard_term = 0
-        self.timer_credit = False
+        self.timer_credit = self.takes_over = False
         self._rate, self._offset = clock
         self._parameters = (heartbeat_timeout, random)
         self._inbox: list[Message | None] = []
@@ -196,7 +209,7 @@ class Member:
             if len(self._inbox) < SOCKET_QUEUE:
                 self._inbox.append(message)
             return
-        if message is None:
+        if message is None or (isinstance(message, Datagram) and not self._is_expected(message)):
             return
         senders = self._senders
         if senders is not None:
@@ -205,6 +218,16 @@ class Member:
             if not admitted:
                 return
         self._receive(message, election)
+
+    def _is_expected(self, datagram: Datagram) -> bool:
+        """Return True if a datagram has the addresses of its slots; read the slots soon if they may have changed."""
+        if datagram.destination != self.address:
+            return False
+        is_known = datagram.source == self._addresses.get(datagram.sender)
+        if self._senders is not None and (not is_known or datagram.changes >= self.config.version):
+            self._senders.read_soon(self.now)
+            self._read_senders()
+        return is_known
 
     def _receive(self, message: Message, election: Election) -> None:
         schedule = self.cluster.schedule
@@ -226,7 +249,7 @@ class Member:
 
     def server_is(self, status: ServerStatus) -> None:
         """Report a new status of the server to the agent."""
-        self._after_pause(self._server_changed, status)
+        self._after_pause(self._input, lambda election: election.server_changed(status, self.now))
 
     def has_fenced(self, rid: int) -> None:
         """Report to the agent that its server has fenced a mount."""
@@ -234,11 +257,20 @@ class Member:
 
     def hand_over(self, successor: int) -> None:
         """Ask the agent to hand the leadership over to the member of a slot."""
-        self._after_pause(self._hand_over, successor)
+        self._after_pause(self._input, lambda election: election.hand_over(successor, self.now))
+
+    def take_over(self, is_wanted: bool) -> None:
+        """Let the own vote of the member elect it once, or withdraw that."""
+        self.takes_over |= is_wanted
+        self._after_pause(self._input, lambda election: election.take_over(is_wanted, self.now))
+
+    def reconfigure(self, config: QuorumConfig) -> None:
+        """Report to the agent a configuration that its server has committed."""
+        self._after_pause(self._reconfigured, config)
 
     def report_unreachable_server(self) -> None:
         """Report to the agent that the mount cannot connect to the server of the leader."""
-        self._after_pause(self._misses_server, None)
+        self._after_pause(self._input, lambda election: election.report_unreachable_server(self.now))
 
     # -- inputs of the machine -------------------------------------------------------------------------------------
 
@@ -246,7 +278,7 @@ class Member:
         heartbeat_timeout, random = self._parameters
         self.election = election = Election(
             slot=self.slot,
-            present=self.cluster.slots,
+            present=self._addresses,
             rid=self.rid,
             heartbeat_timeout=heartbeat_timeout,
             blocks=blocks,
@@ -274,24 +306,22 @@ class Member:
         self._perform(self.election.leave(self.now))
         self._stepped()
 
-    def _server_changed(self, status: ServerStatus) -> None:
-        if self.election is not None:
-            self._perform(self.election.server_changed(status, self.now))
-            self._stepped()
-
     def _mount_fenced(self, rid: int) -> None:
         if self.election is not None and self.alive:
             self._perform(self.election.mount_fenced(rid, self.now))
 
-    def _hand_over(self, successor: int) -> None:
-        if self.election is not None:
-            self._perform(self.election.hand_over(successor, self.now))
+    def _input(self, take: Callable[[Election], list[Action]]) -> None:
+        if self.election is not None and self.alive:
+            self._perform(take(self.election))
             self._stepped()
 
-    def _misses_server(self, _: None) -> None:
-        if self.election is not None:
-            self._perform(self.election.report_unreachable_server(self.now))
-            self._stepped()
+    def _reconfigured(self, config: QuorumConfig) -> None:
+        if config.version > self.config.version:
+            self.config, stays = config, config.slots.get(self.slot) == self.address
+            self.cluster.tell(self, "mount", f"knows version {config.version} of the slots")
+            if stays:
+                self._addresses = config.slots
+            self._input(lambda election: election.reconfigured(config.slots if stays else (), self.now))
 
     def _read_senders(self) -> None:
         """Read the blocks for the filter if that is due, or set a timer."""
@@ -414,12 +444,17 @@ class Member:
     def _send(self, action: Send) -> None:
         cluster = self.cluster
         to, message = action
+        if to not in self._addresses:
+            return
         cluster.invariants.sending(self, to, message)
         if cluster.tracing:
             noisy = message.type is MessageType.HEARTBEAT
             cluster.tell(self, "beat" if noisy else "send", f"sends {message.type.name} {message.term} to {to}")
             if self.election is not None:
                 self.election.sent(to, message, self.now)
+        if cluster.config.spares is not None:
+            fields = message.term, message.type, message.sender, self.config.version - 1
+            message = Datagram(*fields, source=self.address, destination=self._addresses[to])
         cluster.network.send(self.slot, to, message)
 
     def _write(self, action: WriteEvent) -> None:
@@ -462,29 +497,33 @@ class Member:
             error = "write error"
         self._after_pause(self._wrote, error)
 
-    def _read(self, answer: Any) -> None:
-        """Read all blocks; each one is read at its own time between now and the end."""
-        cluster = self.cluster
-        done = cluster.read_time(self.slot)
-        cluster.schedule.at(done, self._read_complete, dict(cluster.disk.blocks), answer)
+    def _read(self, answer: Callable[[Blocks], None]) -> None:
+        """Read the slots now, and each of their blocks at its own time between now and the end."""
+        cluster, config = self.cluster, self.config
+        if cluster.disk.config is not config and not cluster.paths[self.slot].fails_to_read(SUPER, cluster.random):
+            config = cluster.disk.config
+        early = {slot: cluster.disk.blocks[slot] for slot in (*config.slots, self.slot)}
+        cluster.schedule.at(
+            cluster.read_time(self.slot), self._read_complete, early, partial(self._got, config, answer)
+        )
 
-    def _read_complete(self, early: dict[int, QuorumBlock], answer: Any) -> None:
-        if not self.alive:
-            return
-        cluster = self.cluster
-        path = cluster.paths[self.slot]
-        blocks: dict[int, QuorumBlock | None] = {}
-        for slot, block in cluster.disk.blocks.items():
-            if path.fails_to_read(slot, cluster.random):
-                blocks[slot] = None
-            else:
-                blocks[slot] = early[slot] if early[slot] is block or cluster.random.random() < 0.5 else block
-        self._after_pause(answer, blocks)
+    def _read_complete(self, early: dict[int, QuorumBlock], answer: Callable[[Blocks], None]) -> None:
+        if self.alive:
+            self._after_pause(answer, self.cluster.read_blocks(self.slot, early))
+
+    def _got(self, config: QuorumConfig, answer: Callable[[Blocks], None], blocks: Blocks) -> None:
+        """Pass a change of the slots to the machine before the blocks, or right after its start."""
+        if self.election is not None:
+            self._reconfigured(config)
+        if self.alive:
+            answer(blocks)
+            self._reconfigured(config)
 
     def _left(self, action: Left) -> None:
         cluster = self.cluster
         cluster.invariants.left(self, action.error)
         if action.error is None:
+            self.has_left = True
             cluster.tell(self, "mount", "has left")
             self._die()
         elif not self.abandoned:

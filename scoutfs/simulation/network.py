@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from random import Random
 
 from scoutfs.format.message import Message
+from scoutfs.format.quorum import SlotAddress
 from scoutfs.simulation.schedule import Schedule
 
 Deliver = Callable[[int, Message | None], None]
@@ -13,6 +15,14 @@ Deliver = Callable[[int, Message | None], None]
 
 REORDERING_DELAY = 0.05
 """Maximum delay in seconds of a reordered datagram."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Datagram(Message):
+    """Message with its addresses, for a cluster whose slots change."""
+
+    source: SlotAddress
+    destination: SlotAddress
 
 
 class Network:

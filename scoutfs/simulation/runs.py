@@ -61,6 +61,7 @@ def configure(
         clock_drift=scenario.clock_drift,
         evicts=scenario.evicts,
         writers=scenario.writers,
+        spares=scenario.spares,
         rules=rules,
         originals=frozenset(random.sample(range(members), min(scenario.originals, members))),
     )
@@ -81,7 +82,7 @@ def run_seed(
     """
     chosen = SCENARIOS[scenario]
     config = configure(seed, chosen, members=members, rules=rules)
-    faults = random_faults(Random(f"faults {seed}"), chosen, config.present, seconds)
+    faults = random_faults(Random(f"faults {seed}"), chosen, config.possible, seconds)
     origin = f"seed {seed} of scenario {scenario!r}, {members} members, {seconds:g} s"
     return run_faults(config, faults, seed=seed, seconds=seconds, origin=origin, tell=tell)
 
@@ -121,4 +122,6 @@ def _run(config: ClusterConfig, faults: Sequence[Fault], seed: int, seconds: flo
     inject(cluster, faults)
     cluster.run(seconds)
     settled = cluster.settle()
+    if config.spares is not None:
+        cluster.shrink()
     return Run(seed, seconds, cluster.now, cluster.elections, cluster.schedule.events, settled)

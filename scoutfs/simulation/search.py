@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
@@ -26,6 +26,8 @@ from scoutfs.quorum.status import Role
 
 _STEP = 1000.0
 """Seconds between two inputs of a machine; longer than every timeout."""
+
+_Item = TypeVar("_Item")
 
 _FOREVER = float("inf")
 _GONE = -1
@@ -196,7 +198,7 @@ class _Search:
             for label, following, violation in self._following(state):
                 steps += 1
                 if violation is not None:
-                    path = [*_path(origins, state), f"{label}: {violation}"]
+                    path = [*path_to(origins, state), f"{label}: {violation}"]
                     return Result(len(origins), steps, depth + 1, violation, tuple(path))
                 if following not in origins:
                     origins[following] = (state, label)
@@ -263,7 +265,7 @@ class _Search:
         self, state: _State, slot: int, number: int, write: WriteEvent | None
     ) -> Iterator[tuple[str, _State, str | None]]:
         """Yield the crashes of a slot, with and without its pending update on disk."""
-        gone = state._replace(machines=_with(state.machines, slot, _GONE), deaths=state.deaths - 1)
+        gone = state._replace(machines=with_item(state.machines, slot, _GONE), deaths=state.deaths - 1)
         if not self._may_return(gone, slot):
             gone = gone._replace(sent=gone.sent & ~self._inboxes[slot])
         yield f"slot {slot} crashes", gone, None
@@ -279,7 +281,7 @@ class _Search:
             machine = self._new_machine(slot, incarnation, blocks)
             machine.start(0.0)
             number = self._returned[slot, state.blocks] = self._number_of_machine(machine, 0.0)
-        following = state._replace(machines=_with(state.machines, slot, number), restarts=state.restarts - 1)
+        following = state._replace(machines=with_item(state.machines, slot, number), restarts=state.restarts - 1)
         return f"slot {slot} mounts again", following, None
 
     @staticmethod
@@ -309,7 +311,7 @@ class _Search:
             if leader not in (_GONE, machine.rid):
                 violation = f"slot {slot} and slot {leader // 16 - 1} both lead term {machine.term}"
             elif leader == _GONE:
-                leaders = _with(leaders, machine.term, machine.rid)
+                leaders = with_item(leaders, machine.term, machine.rid)
         sent = state.sent | step.sent
         if machine.armed:
             # the machine is not holding: its term is on disk, so messages of older terms stay stale
@@ -317,7 +319,7 @@ class _Search:
             if machine.role is not Role.CANDIDATE:
                 sent &= ~self._votes_to[slot][machine.term]
         following = _State(
-            _with(state.machines, slot, step.machine),
+            with_item(state.machines, slot, step.machine),
             state.blocks,
             sent,
             state.deaths,
@@ -363,7 +365,7 @@ class _Search:
         number, term, violation = update
         written = _State(
             state.machines,
-            _with(state.blocks, slot, number),
+            with_item(state.blocks, slot, number),
             state.sent & ~self._stale[slot][term],
             state.deaths,
             state.restarts,
@@ -478,11 +480,13 @@ def _updated(block: QuorumBlock, event: Event, rid: int, term: int) -> QuorumBlo
     return QuorumBlock(block.fsid, block.slot, 1, {**block.events, event: EventRecord(1, rid, term)})
 
 
-def _with(numbers: tuple[int, ...], index: int, number: int) -> tuple[int, ...]:
-    return (*numbers[:index], number, *numbers[index + 1 :])
+def with_item(items: tuple[_Item, ...], index: int, item: _Item) -> tuple[_Item, ...]:
+    """Return a tuple with one item replaced."""
+    return (*items[:index], item, *items[index + 1 :])
 
 
-def _path(origins: dict[_State, tuple[_State, str] | None], state: _State) -> list[str]:
+def path_to(origins: dict[_Item, tuple[_Item, str] | None], state: _Item) -> list[str]:
+    """Return the labels of the steps to a state; `origins` has the previous state and the label of each."""
     steps: list[str] = []
     origin = origins[state]
     while origin is not None:

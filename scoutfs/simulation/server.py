@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from scoutfs.quorum.actions import StartServer
 from scoutfs.quorum.leaders import Blocks, Leader, later_leader, previous_leaders, rival, time_to_stop
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.simulation.disk import SUPER
 from scoutfs.simulation.evictor import Evictor
 
 if TYPE_CHECKING:
@@ -39,6 +42,10 @@ class ServerRules(NamedTuple):
     """Give a leader that may be alive time to record STOP before it is fenced."""
     yield_to_rival: bool = True
     """Stop when another slot was elected in the same term (spec 07 §5)."""
+    check_version_before_fencing: bool = True
+    """Read the super block if the blocks name a previous leader; stop if the slots have changed since the election."""
+    check_version: bool = True
+    """The same once more after all fencing (rule R1 of spec 07 §4)."""
 
 
 STRICT_SERVER_RULES = ServerRules()
@@ -64,6 +71,7 @@ class Server:
         "_seen",
         "_started",
         "_stopping",
+        "config",
         "fenced",
         "rules",
         "served",
@@ -74,8 +82,9 @@ class Server:
     def __init__(self, member: Member, rules: ServerRules) -> None:
         self._member = member
         self.rules = rules
+        self.config = member.config
         self.status = ServerStatus.DOWN
-        self.term = 0
+        self.term: int = 0
         self.served = False
         self.fenced: set[int] = set()
         self._stopping = False
@@ -88,7 +97,7 @@ class Server:
     def start(self, action: StartServer) -> None:
         """Start without blocking."""
         self._run += 1
-        self.term = action.term
+        self.term, self.config = action.term, self._member.config
         self.served = False
         self.fenced = set()
         self._stopping = False
@@ -96,12 +105,12 @@ class Server:
         self._started = self._member.cluster.now
         self._confirm = action.confirm
         self._become(ServerStatus.STARTING)
-        self._read(self._check_and_fence)
+        self._read()
 
     def go_on(self) -> None:
         """Continue a start in the status FENCED: the own block names our mount, so check all blocks again."""
         if self.status is ServerStatus.FENCED:
-            self._read(self._check_and_fence)
+            self._read()
 
     def stop(self) -> None:
         """Request the stop without blocking; a start in progress notices it after the fence wait."""
@@ -124,21 +133,43 @@ class Server:
 
     # -- the start -------------------------------------------------------------------------------------------------
 
-    def _read(self, then: object) -> None:
+    def _read(self) -> None:
         cluster = self._member.cluster
-        done = cluster.read_time(self._member.slot)
-        cluster.schedule.at(done, self._read_complete, self._run, then)
+        cluster.schedule.at(cluster.read_time(self._member.slot), self._read_complete, self._run)
 
-    def _read_complete(self, run: int, then: object) -> None:
-        if self._is_over(run, self._read_complete, then):
+    def _read_complete(self, run: int, _: None) -> None:
+        if self._is_over(run, self._read_complete, None):
             return
         cluster = self._member.cluster
-        path, random = cluster.paths[self._member.slot], cluster.random
-        blocks: Blocks = {s: None if path.fails_to_read(s, random) else b for s, b in cluster.disk.blocks.items()}
-        self._seen = blocks
-        if any(block is None for block in blocks.values()):
+        self._seen = cluster.read_blocks(self._member.slot, {nr: cluster.disk.blocks[nr] for nr in self.config.slots})
+        if None in self._seen.values():
             self._shut_down("cannot read the quorum blocks")
+        else:
+            may_fence = bool(self._previous_leaders(self._seen))
+            self._read_super(may_fence and self.rules.check_version_before_fencing, self._check_blocks)
+
+    def _read_super(self, is_wanted: bool, then: Callable[[], None]) -> None:
+        """Continue with `then` if the configuration is still that of the election."""
+        cluster = self._member.cluster
+        if is_wanted and cluster.config.spares is not None:
+            check = partial(self._check_version, cluster.disk.config.version)
+            cluster.schedule.at(cluster.read_time(self._member.slot), check, self._run, then)
+        else:
+            then()
+
+    def _check_version(self, version: int, run: int, then: Callable[[], None]) -> None:
+        cluster = self._member.cluster
+        if self._is_over(run, partial(self._check_version, version), then):
             return
+        if cluster.paths[self._member.slot].fails_to_read(SUPER, cluster.random):
+            self._shut_down("cannot read the super block")
+        elif version != self.config.version:
+            self._shut_down(f"finds version {version} of the slots, and was elected in {self.config.version}")
+        else:
+            then()
+
+    def _check_blocks(self) -> None:
+        blocks = self._seen
         later = later_leader(blocks, self.term) if self.rules.yield_to_later_leader else None
         if later is not None:
             self._shut_down(f"yields to slot {later.slot}, leader of term {later.term}")
@@ -147,7 +178,7 @@ class Server:
         if other is not None:
             self._shut_down(f"yields to slot {other}, which was elected in the same term")
             return
-        then(blocks)  # type: ignore[operator]
+        self._check_and_fence(blocks)
 
     def _check_and_fence(self, blocks: Blocks) -> None:
         """Fence the leaders that the blocks name; continue once there is no new one and all requests have succeeded."""
@@ -172,7 +203,7 @@ class Server:
 
     def _look_again(self, run: int, _: None) -> None:
         if not self._is_over(run, self._look_again, None):
-            self._read(self._check_and_fence)
+            self._read()
 
     def _previous_leaders(self, blocks: Blocks) -> list[Leader]:
         return previous_leaders(blocks, self._member.rid, self.term)
@@ -182,6 +213,7 @@ class Server:
         self._requests[leader.rid] = FenceResult.PENDING
         text = f"fencing previous leader {leader.rid:x} of term {leader.term}, slot {leader.slot}"
         member.cluster.tell(member, "server", text)
+        member.cluster.invariants.fencing(member, leader.rid, self.config.slots[leader.slot])
         run = self._run
         member.cluster.fence(member, leader.rid, lambda result: self._fence_ended(run, (leader.rid, result)))
 
@@ -211,7 +243,7 @@ class Server:
                     return
                 break
         if self.rules.yield_to_later_leader:
-            self._read(self._check_and_fence)
+            self._read()
         else:
             self._all_are_fenced()
 
@@ -220,11 +252,14 @@ class Server:
             self._shut_down("cannot fence a previous leader in time")
 
     def _all_are_fenced(self) -> None:
-        cluster = self._member.cluster
         if self._confirm:
             self._confirm = False
             self._become(ServerStatus.FENCED)
-            return
+        else:
+            self._read_super(self.rules.check_version, self._recover)
+
+    def _recover(self) -> None:
+        cluster = self._member.cluster
         cluster.schedule.at(cluster.now + cluster.random.uniform(*START_TIME), self._up, self._run)
 
     def _up(self, run: int, _: None) -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from scoutfs.format.members import MembersReply
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.simulation.changes import TIMEOUT, Command
 from scoutfs.simulation.cluster import Cluster, ClusterConfig
 from scoutfs.simulation.faults import Fault, Kind, inject
 from scoutfs.simulation.member import Member
@@ -42,6 +44,13 @@ class Scene(Cluster):
         begun = self.now
         assert self.run_until(condition, seconds), f"not within {seconds} s"
         return self.now - begun
+
+    def command(self, command: Command) -> MembersReply:
+        """Advance time until a command of `changes` has ended; returns its result."""
+        replies: list[MembersReply] = []
+        self.changes.start(command, replies.append)
+        self.until(lambda: bool(replies), 3 * TIMEOUT)
+        return replies[0]
 
     def until_other_leads(self, old: Member, seconds: float) -> float:
         """Advance time until another mount than `old` leads."""

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from scoutfs.quorum.actions import STRICT_RULES, Rules
 from scoutfs.simulation.cluster import ClusterConfig
-from scoutfs.simulation.faults import Fault, Kind
+from scoutfs.simulation.faults import CHANGES, Fault, Kind
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.runs import SimulationFailure, run_faults
 from tests.budget import SOAK, budget, soak
@@ -28,7 +28,7 @@ SCRIPTS = st.lists(
     st.builds(
         Fault,
         at=milliseconds(0, int(SECONDS * 1000)),
-        kind=st.sampled_from(Kind),
+        kind=st.sampled_from([kind for kind in Kind if kind not in CHANGES]),
         slot=st.integers(0, MEMBERS - 1),
         peer=st.integers(0, MEMBERS - 1),
         seconds=milliseconds(1, 10_000),

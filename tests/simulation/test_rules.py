@@ -17,11 +17,13 @@ from scoutfs.quorum.actions import ORIGINAL_RULES, STRICT_RULES, Rules
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from scoutfs.simulation.cluster import Fencing, links_between
+from scoutfs.simulation.disk import address_of
 from scoutfs.simulation.faults import Kind
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.measure import isolation_return
+from scoutfs.simulation.member import Member
 from scoutfs.simulation.server import STRICT_SERVER_RULES, ServerRules
-from tests.simulation.scene import Scene
+from tests.simulation.scene import LONG, Scene
 
 Scenario = Callable[..., bool]
 SEEDS = range(12)
@@ -480,6 +482,44 @@ def a_mute_leader_is_fenced_although_it_stops(seed: int, **config: Any) -> bool:
     scene.until_other_serves(old, 30.0)
     scene.run(5.0)
     return not old.alive
+
+
+@scenario("check_version")
+def a_leader_that_has_missed_a_change_serves_beside_one_in_a_new_slot(seed: int, **config: Any) -> bool:
+    """Rule R1: the old leader has stopped, so the blocks that the late one knows name no previous leader."""
+    scene, late = leader_that_misses_a_change(seed, **config)
+    scene.start(2)
+    scene.run(0.5)
+    scene.command(scene.changes.lead(2))
+    late.resume()
+    scene.run(3.0)
+    return len(scene.servers) > 1
+
+
+@scenario("check_version_before_fencing")
+def a_leader_that_has_missed_a_change_has_the_healthy_one_fenced(seed: int, **config: Any) -> bool:
+    scene, late = leader_that_misses_a_change(seed, **config)
+    (healthy,) = scene.servers
+    healthy.pause(3.0)
+    late.resume()
+    scene.run(8.0)
+    return not healthy.alive
+
+
+def leader_that_misses_a_change(seed: int, **config: Any) -> tuple[Scene, Member]:
+    """Pause the follower of two just before its own vote elects it; then replace its slot by slot 2.
+
+    The follower would notice the change at its first poll, or from a datagram, so it gets neither.
+    """
+    config["rules"] = STRICT_RULES._replace(watch_blocks_while_leading=False, break_ties_by_disk=False)
+    scene = Scene(seed, members=2, spares=1, heartbeat_timeout=2.0, **config)
+    leader = scene.lead(calm=0.3)
+    (late,) = scene.followers()
+    scene.fault(Kind.ISOLATE, late.slot)
+    scene.until(lambda: late.role is Role.CANDIDATE, 3.0)
+    late.pause(LONG)
+    scene.command(scene.changes.change({slot: address_of(slot) for slot in (leader.slot, 2)}))
+    return scene, late
 
 
 def test_every_rule_has_a_scenario() -> None:

@@ -105,6 +105,7 @@ def test_an_error_names_file_and_line(text: str, error: str) -> None:
         "pause 0",
         "server 0 sleeps",
         "heartbeat_timeout 0 2",
+        "member add 2",
         "cut 0 1",
         "cut 0 => 1",
         "split 0 1",
@@ -131,6 +132,17 @@ def test_an_impossible_command_is_refused_in_one_line(command: str) -> None:
     with pytest.raises(CommandError) as raised:
         perform(console, command)
     assert "\n" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "command", ["member", "member add", "member add 4", "member fly 0", "member lead 0 1", "mount 3"]
+)
+def test_an_impossible_change_is_refused(command: str) -> None:
+    console = Console()
+    perform(console, "cluster members=3 spares=1 seed=1")
+    perform(console, "mount all")
+    with pytest.raises(CommandError):
+        perform(console, command)
 
 
 @pytest.mark.parametrize("words", ["members=16", "members=0", "members=3 rules=none", "members=3 without=sleep"])
