@@ -209,7 +209,8 @@ class Invariants:
                 self._fail("I7", member, f"writes STOP {action.term} while its server is {server.status.name}")
             elected = self._own_block(member).event(Event.ELECT).term
             elect_failed = action.term > elected and (member.rid, action.term) in self._won
-            if action.term != elected and not elect_failed and not self._is_shared(member):
+            begins_late = action.rid != 0 and self._is_removed(member)  # its block may have been emptied
+            if action.term != elected and not (elect_failed or begins_late or self._is_shared(member)):
                 self._fail("I7", member, f"writes STOP {action.term}, which is not the term of its server")
 
     def written(self, member: Member, old: QuorumBlock, new: QuorumBlock) -> None:
@@ -221,8 +222,7 @@ class Invariants:
         if event is Event.ELECT and record.rid == member.rid:
             self._led[record.rid] = record.term
         takes_slot = event is Event.BEGIN or (event is Event.STOP and record.rid != member.rid)
-        is_removed = self._cluster.disk.config.slots.get(member.slot) != member.address
-        if takes_slot and (is_removed or self._cluster.has_other_incarnation(member)):
+        if takes_slot and (self._is_removed(member) or self._cluster.has_other_incarnation(member)):
             self._shared_slots.add(member.slot)
         if self._is_shared(member):
             return
@@ -366,6 +366,9 @@ class Invariants:
 
     def _own_block(self, member: Member) -> QuorumBlock:
         return self._cluster.disk.blocks[member.slot]
+
+    def _is_removed(self, member: Member) -> bool:
+        return self._cluster.disk.config.slots.get(member.slot) != member.address
 
     def _is_shared(self, member: Member) -> bool:
         """Return True if the slot had several mounts, which violates assumption A1 on purpose."""

@@ -79,3 +79,7 @@ def test_seed_that_failed_before(seed: int, scenario: str, members: int) -> None
 
 def test_a_member_mounts_while_a_candidate_repeats_its_write() -> None:
     run_seed(1109, scenario="reboots", members=4, seconds=150.0)
+
+
+def test_a_mount_begins_after_its_slot_has_got_another_host() -> None:
+    run_seed(1006, scenario="changes", members=2, seconds=100.0)
