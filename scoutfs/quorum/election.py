@@ -48,7 +48,14 @@ from scoutfs.quorum.actions import (
 )
 from scoutfs.quorum.campaign import Campaign
 from scoutfs.quorum.candidacy import NO_SLOT, Ballot
-from scoutfs.quorum.leaders import Blocks, find_server, greatest_fence, later_leader, was_fenced_while_serving
+from scoutfs.quorum.leaders import (
+    Blocks,
+    find_server,
+    greatest_fence,
+    later_leader,
+    named_successor,
+    was_fenced_while_serving,
+)
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import marked_as_fenced, running_rids
 from scoutfs.quorum.status import Role
@@ -444,7 +451,10 @@ class Election(Campaign):
         heard = self._leader.slot
         block = blocks.get(heard)
         has_stopped = block is not None and 0 < block.event(Event.STOP).term == block.greatest_term
-        if has_stopped and self.role is Role.FOLLOWER and find_server(blocks) is None:
+        is_vacant = self.role is Role.FOLLOWER and find_server(blocks) is None
+        if is_vacant and self.rules.follow_changes and named_successor(blocks) == (self.term, self.slot):
+            self._timeout = now  # without the delay after failures of our server: the others wait only briefly
+        elif is_vacant and has_stopped:
             self._leader = self._leader.resignation_of(heard).not_deferring()
             self._timeout = min(self._timeout, self._timeouts.election(now))
         elif not self._block.writes:

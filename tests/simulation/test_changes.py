@@ -55,6 +55,20 @@ def test_a_cluster_grows_replaces_every_host_and_shrinks_without_fencing() -> No
         assert (scene.serving_leader, fences(scene)) == (scene.members[4], []), seed
 
 
+def test_a_successor_whose_server_has_failed_before_does_not_back_off() -> None:
+    for seed in FEW_TRIES:
+        scene = new_scene(seed, 2)
+        successor = scene.start(0)
+        for _ in range(5):
+            scene.until(lambda scene=scene: bool(scene.servers), 10.0)
+            successor.server.fail()
+        scene.run(0.5)
+        assert scene.lead() is not successor, seed
+        begun = scene.now
+        assert scene.command(scene.changes.lead(0)).outcome is Outcome.DONE, seed
+        assert scene.now - begun < 2.0, seed
+
+
 # -- two hosts ---------------------------------------------------------------------------------------------------------
 
 
