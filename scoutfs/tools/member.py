@@ -110,7 +110,7 @@ def _change(report: Report, slots: Mapping[int, SlotAddress], *, force: bool, ti
     config = QuorumConfig(_quorum(report).config.version, slots)
     mount = _mount(report)
     _send(mount, Order(Verb.SLOTS, config=config, force=force, timeout=timeout))
-    after = _quorum(_report(mount.directory))
+    after = _quorum(_report_after_change(mount.directory))
     # such a member would have prevented the change, so it has begun since, and may have read the slots before
     for slot in after.slots if after.config.version != config.version else ():
         if slot.block and slot.rid in after.roster.rids and not slot.block.has(MemberFeature.CHANGES):

@@ -87,9 +87,8 @@ def test_a_read_error_fails_the_start_and_the_next_start_succeeds(kind: str, rec
         if io.happened is None:
             assert seen[-1] is ServerStatus.UP
             break
-        # the rest of a short read comes with the next call; the slots after the three blocks are read once more later
-        if kind == "short" or n == 3 + 1:
-            assert seen[-1] is ServerStatus.UP
+        if kind == "short":
+            assert seen[-1] is ServerStatus.UP  # the rest is read with the next call
         else:
             assert seen[-1] is ServerStatus.DOWN
             (error,) = log.errors
