@@ -222,7 +222,9 @@ class Invariants:
         if event is Event.ELECT and record.rid == member.rid:
             self._led[record.rid] = record.term
         takes_slot = event is Event.BEGIN or (event is Event.STOP and record.rid != member.rid)
-        if takes_slot and (self._is_removed(member) or self._cluster.has_other_incarnation(member)):
+        # an END that is reported as failed may be on disk, so the slot may have a new host before it is repeated
+        is_late = (takes_slot or (event is Event.END and member.rid in self._last_blocks)) and self._is_removed(member)
+        if is_late or (takes_slot and self._cluster.has_other_incarnation(member)):
             self._shared_slots.add(member.slot)
         if self._is_shared(member):
             return

@@ -81,5 +81,6 @@ def test_a_member_mounts_while_a_candidate_repeats_its_write() -> None:
     run_seed(1109, scenario="reboots", members=4, seconds=150.0)
 
 
-def test_a_mount_begins_after_its_slot_has_got_another_host() -> None:
-    run_seed(1006, scenario="changes", members=2, seconds=100.0)
+@pytest.mark.parametrize(("seed", "members"), [(1006, 2), (7147, 5)])
+def test_a_mount_writes_its_block_after_the_slot_has_got_another_host(seed: int, members: int) -> None:
+    run_seed(seed, scenario="changes", members=members, seconds=100.0)
