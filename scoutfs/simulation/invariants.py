@@ -175,7 +175,6 @@ class Invariants:
                 if not member.rules.count_remaining_members or 2 * votes.bit_count() <= len(remaining):
                     self._fail("I9", member, f"leads term {term} with votes {votes:#b} only")
                 self._excused_terms.add(term)
-        self._won.add((member.rid, term))
         other = self._leaders.get((config.version, term))
         counts = config.votes_needed >= 2 and term not in self._excused_terms
         if counts and other is not None and other.rid != member.rid:
@@ -198,6 +197,8 @@ class Invariants:
         if busy:
             self._fail("contract", member, f"writes {action.event.name} while another update is in progress")
         server = member.server
+        if action.event is Event.ELECT:
+            self._won.add((member.rid, action.term))
         if action.event is Event.FENCE and not (server.served and server.term == action.term):
             self._fail(
                 "I6", member, f"writes FENCE {action.term}, server of term {server.term} is {server.status.name}"

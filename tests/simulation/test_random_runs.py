@@ -84,3 +84,7 @@ def test_a_member_mounts_while_a_candidate_repeats_its_write() -> None:
 @pytest.mark.parametrize(("seed", "members"), [(1006, 2), (7147, 5)])
 def test_a_mount_writes_its_block_after_the_slot_has_got_another_host(seed: int, members: int) -> None:
     run_seed(seed, scenario="changes", members=members, seconds=100.0)
+
+
+def test_a_member_is_elected_and_deposed_by_one_input_and_its_elect_fails() -> None:
+    run_seed(10221, scenario="changes", members=2, seconds=100.0)
