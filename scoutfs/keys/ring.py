@@ -6,7 +6,6 @@ import base64
 import binascii
 import errno
 import hmac
-import os
 import re
 import ssl
 import textwrap
@@ -16,6 +15,7 @@ from functools import cached_property
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import KEYS_MAX
+from scoutfs.host import linux
 
 TEXT_MAX = 16384
 """Maximum size of a key file in bytes."""
@@ -76,7 +76,7 @@ class SharedKey:
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cadata=self.certificate)
         # the module reads private keys only from files
-        with open(os.memfd_create("scoutfs-key"), "w", encoding="ascii") as file:
+        with open(linux.memfd_create("scoutfs-key"), "w", encoding="ascii") as file:
             file.write(self.text)
             file.flush()
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -95,9 +97,9 @@ def test_checks_come_in_the_order_of_the_specification() -> None:
     assert reason(with_crc(bytes(everything_wrong)), FSID) == "type"
 
 
-def test_version_and_pad_are_not_looked_at() -> None:
+def test_any_version_and_pad_are_accepted() -> None:
     odd = with_crc(VALID[:8] + b"\xff" * 8 + VALID[16:26] + b"\xff\xff")
-    assert Message.parse(odd, FSID) == Message.parse(VALID, FSID)
+    assert Message.parse(odd, FSID) == replace(Message.parse(VALID, FSID), changes=2**64 - 1)
 
 
 @given(

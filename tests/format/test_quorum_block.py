@@ -205,10 +205,10 @@ def test_every_event_has_its_own_place() -> None:
 def test_the_mark_follows_the_events_and_counts_only_for_the_mount_that_began() -> None:
     """Offsets of spec 07 §2.3."""
     plain = QuorumBlock(7, 0).updated(Event.BEGIN, 0xA, 1, 0)
-    marked = QuorumBlock(7, 0).updated(Event.BEGIN, 0xA, 1, 0, Mark(0xA, MemberFeature(5), frozenset({0xC, 0xB}), True))
+    marked = QuorumBlock(7, 0).updated(Event.BEGIN, 0xA, 1, 0, Mark(0xA, MemberFeature(9), frozenset({0xC, 0xB}), True))
     data = marked.build()
     assert data[4:280] == plain.build()[4:280]
-    assert data[280:].rstrip(b"\0") == b"usermark" + struct.pack("<QIIQB", 0xA, 5, 1, 0xB, 0xC)
+    assert data[280:].rstrip(b"\0") == b"usermark" + struct.pack("<QIIQB", 0xA, 9, 1, 0xB, 0xC)
     assert QuorumBlock.parse(data, fsid=7, slot=0) == marked
     assert marked.has(MemberFeature.HAND_OVER)
     assert not plain.has(MemberFeature.HAND_OVER)

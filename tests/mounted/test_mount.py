@@ -349,7 +349,7 @@ def test_a_dead_mount_is_replaced(cluster: Cluster):
     mount = cluster.mount(volume, 0, "wait=20")
     assert "whose mount process is dead" in mount.started.stderr
     assert mount.usable
-    assert [name for name in cluster.links() if not name.endswith((".socket", ".ioctl"))] == [
+    assert [name for name in cluster.links() if not name.endswith((".socket", ".ioctl", ".orders"))] == [
         f"f.{mount.read('fsid')[:6]}.r.{mount.read('rid')[:6]}"
     ]
     mount.umount()
@@ -432,7 +432,7 @@ def test_a_client_without_a_slot(cluster: Cluster):
     assert not client.control("quorum").exists()
     assert not client.control("fence").exists()
     assert client.read("mount_options/quorum_slot_nr") == "-1\n"
-    assert list(client.pids) == ["mount"]
+    assert list(client.pids) == ["mount", "supervisor"]
     waiting = member.umount_started()
     assert "waits: " in waiting.stderr.readline()
     client.umount()

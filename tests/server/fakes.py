@@ -68,9 +68,6 @@ class FakeVolume:
     def quorum_config(self) -> QuorumConfig:
         return self.config
 
-    def read_later_config(self, known: QuorumConfig) -> QuorumConfig:
-        return self.config if self.config.version > known.version else known
-
     def read_quorum_blocks(self, slots):
         self.reads += 1
         return {slot: self.blocks[slot] for slot in slots}

@@ -358,15 +358,15 @@ def test_a_super_block_that_cannot_be_read(member: Member) -> None:
 
 def test_a_leader_that_has_missed_a_change_of_the_slots_fences_no_mount(member: Member) -> None:
     member.volume.elected(1, THEM, 3)
-    member.volume.config = replace(member.config, version=2)
+    member.server.config = replace(member.config, version=0)
     member.start(5)
     member.reaches(STARTING, STOPPING, DOWN)
-    assert "has version 2, this leader was elected in 1" in member.log.errors[0]
+    assert "has version 1, this leader was elected in 0" in member.log.errors[0]
+    assert not member.log.has("fencing previous leader")
 
 
 def test_a_server_does_not_start_on_a_super_block_with_other_slots(member: Member) -> None:
-    # the check before the fences passes
-    member.server.config = member.volume.config = replace(member.config, version=2)
+    member.server.config = replace(member.config, version=2)
     member.start()
     member.reaches(STARTING, STOPPING, DOWN)
     assert "has version 1, this leader was elected in 2" in member.log.errors[0]

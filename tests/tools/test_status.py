@@ -328,7 +328,7 @@ def test_a_member_that_has_ended_is_told_from_an_unmount(busy: Path) -> None:
     assert trees is not None
     volume = VolumeState("meta", view, frozenset(), replace(trees, clients={0xA: "10.0.0.1"}))
     ended, unmounted, _ = judge(view.fsid, volume, (), Thresholds()).slots
-    assert ended.missing.startswith("the member process of its mount has ended")
+    assert ended.missing.startswith("its mount is only a client now: remount it")
     assert unmounted.missing == "it was unmounted"
 
 
