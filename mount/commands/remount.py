@@ -51,16 +51,24 @@ def remount(target: str, text: str, options: MountOptions, *, fake: bool = False
     if options.key_file is not None and running.key_file is None and not running.norecovery:
         raise OptionError("key_file cannot be added by a remount: unmount the volume on all hosts first")
     if not fake:
-        for order in () if running.norecovery else _orders(given, options):
-            send_order(Path(directory, ".scoutfs"), order, _say)
+        if not running.norecovery:
+            _send_orders(directory, given, options, running)
         syscalls.remount(directory, options.flags & ~MountFlag.REMOUNT)
 
 
-def _orders(given: set[str], options: MountOptions) -> Iterator[Order]:
+def _send_orders(directory: str, given: set[str], options: MountOptions, running: MountOptions) -> None:
+    """Change the keys, and then the slot, which may need them.  Raises ScoutfsError."""
+    control, done = Path(directory, ".scoutfs"), ""
     if options.key_file is not None:
-        yield Order(Verb.KEYS, path=absolute(options.key_file))
-    if "quorum_slot_nr" in given:
-        yield Order(Verb.AUTO if options.finds_slot else Verb.BE, options.slot if options.is_member else None)
+        send_order(control, Order(Verb.KEYS, path=absolute(options.key_file)), _say)
+        done = "the key file is loaded, but the slot is not changed: "
+    is_kept = "member " in _read(directory, "pids") and (options.finds_slot or options.slot == running.slot)
+    if "quorum_slot_nr" in given and not is_kept:
+        order = Order(Verb.AUTO if options.finds_slot else Verb.BE, options.slot if options.is_member else None)
+        try:
+            send_order(control, order, _say)
+        except ScoutfsError as error:
+            raise ScoutfsError(f"{done}{error}", error.errno) from error
 
 
 def _say(text: str) -> None:

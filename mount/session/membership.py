@@ -28,6 +28,7 @@ from scoutfs.mount.options import NOT_A_MEMBER
 from scoutfs.mount.session.device_key import needs_key
 from scoutfs.mount.session.preflight import check_writable, find_slot
 from scoutfs.mount.session.umount_socket import may_ask
+from scoutfs.network.connection import connect
 from scoutfs.quorum.agent import bind_socket
 from scoutfs.quorum.changes import without_moved
 from scoutfs.quorum.slots import verify_slots
@@ -51,6 +52,7 @@ Wait = Callable[[str], Awaitable[None]]
 class Membership:
     """Orders that one mount carries out.
 
+    check_keys: raises ScoutfsError if the mount has no key in common with a member
     change_keys: makes the mount use the keys of a file; raises ScoutfsError
     """
 
@@ -60,10 +62,11 @@ class Membership:
         client: Client,
         member: MemberHandle,
         options: RunningOptions,
+        check_keys: Callable[[], Awaitable[None]],
         change_keys: Callable[[str], Awaitable[None]],
         log: Log,
     ) -> None:
-        self._change_keys = change_keys
+        self._check_keys, self._change_keys = check_keys, change_keys
         self._volume, self._client, self._member, self._options, self._log = volume, client, member, options, log
         self._finds_slot = options.given.finds_slot
         self._offload = Offload()
@@ -127,6 +130,7 @@ class Membership:
                 await stream.send_all(line({"say": f"waiting: {reason}"}))
             await trio.sleep(RETRY_INTERVAL)
 
+        self._check_alive()
         with trio.move_on_after(order.timeout):
             if order.verb is Verb.SLOTS:
                 await self._change_slots(order, wait)
@@ -162,10 +166,13 @@ class Membership:
             raise ScoutfsError(reply.text, errno.EBUSY)
         await wait(reply.text)
 
+    def _check_alive(self) -> None:
+        if self._client.abandoned:
+            raise ScoutfsError(self._client.lease_text or "the mount has ended", errno.EIO)
+
     async def _ask(self, request: MembersRequest) -> MembersReply:
         client = self._client
-        if client.abandoned:
-            raise ScoutfsError(client.lease_text or "the mount has ended", errno.EIO)
+        self._check_alive()
         if not client.connected:
             return MembersReply(Outcome.AGAIN, client.waiting_for)
         try:
@@ -208,7 +215,20 @@ class Membership:
         if needs_key(self._volume, options) and self._volume.key is None:
             text = "a member writes to the devices, and this read-only mount has no key on them"
             raise ScoutfsError(f"{text}: unmount it, and mount it with quorum_slot_nr={slot}", errno.EROFS)
-        bind_socket(slot, verify_slots(await self._read_config(), slot)).close()
+        address = verify_slots(await self._read_config(), slot)
+        bind_socket(slot, address).close()
+        await self._check_keys()
+        # a member connects from the address of its slot, and would be fenced if that failed
+        if (server := self._client.server) is not None:
+            try:
+                connected = await connect(server[0], self._client.keepalive_ms, source=address.address)
+            except ConnectionRefusedError:
+                return  # its server has just stopped
+            except OSError as error:
+                text = f"the leader at {server[0]} cannot be reached from {address.address}, the address of slot {slot}"
+                remedy = f"check the network, or run 'scoutfs member replace {slot} ADDRESS'"
+                raise ScoutfsError(f"{text}: {remedy}", errno.EHOSTUNREACH) from error
+            await trio.aclose_forcefully(connected.stream)
 
     async def _join(self, slot: int) -> None:
         await self._check(slot)

@@ -323,7 +323,7 @@ class _MountProcess:
             connected.is_confirmed_dead = lambda: is_confirmed(
                 volume.meta, volume.fsid, volume.quorum_config, self._rid
             )
-            membership = Membership(volume, connected, member, options, change_keys, self._log)
+            membership = Membership(volume, connected, member, options, keys.check, change_keys, self._log)
             volume_options = LiveVolumeOptions(self._volume, connected.ask)
             health = ClusterHealth(
                 connected, lambda: None if member.slot is None else member.alive, self._lacks_fencing

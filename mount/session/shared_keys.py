@@ -72,6 +72,10 @@ class MountKeys:
         self._stream = KeyedStream(connected.stream, self._keys, ring.first_of(theirs or ()) or ring.keys[0])
         return connected._replace(stream=self._stream)
 
+    async def check(self) -> None:
+        """Raise ScoutfsError unless the present keys would admit a new mount."""
+        await self._offload(_check, self._volume, self._keys.ring)
+
     async def change(
         self, path: str, to_member: Callable[[KeyRing], Awaitable[None]] | None, is_connected: Callable[[], bool]
     ) -> None:

@@ -6,11 +6,13 @@ state about a change, and the next one can complete it.
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Collection, Mapping
 from typing import NamedTuple, TypeAlias
 
 from scoutfs.format.members import MembersReply, MembersRequest, Outcome, Wish
 from scoutfs.format.quorum import Event, MemberFeature, QuorumConfig, SlotAddress
+from scoutfs.keys.ring import can_talk
 from scoutfs.quorum.leaders import Blocks, named_successor, was_fenced_while_serving
 from scoutfs.quorum.roster import Roster, marked_as_fenced
 from scoutfs.quorum.slots import InvalidSlots, check_slots, usable_slots
@@ -42,6 +44,7 @@ class Situation(NamedTuple):
     connected: mounts that are connected as members, renew their leases, and have not asked to leave
     mounted: mounts that the volume records; the server fences those that stay absent
     dead: mounts that this server has fenced, or whose death is confirmed
+    client_keys: address and key IDs of each mount that is connected with a shared key
     """
 
     config: QuorumConfig
@@ -52,6 +55,7 @@ class Situation(NamedTuple):
     mounted: Collection[int]
     dead: Collection[int] = ()
     is_recovering: bool = False
+    client_keys: Collection[tuple[str, tuple[int, ...]]] = ()
 
     @property
     def used_blocks(self) -> Blocks:
@@ -114,7 +118,7 @@ def _change(situation: Situation, wanted: QuorumConfig, *, force: bool) -> Step:
     staying = [slot for slot in running if slot in kept]
     if not staying:
         return _refused("no running member would keep its slot: first add another slot, and mount it")
-    if objection := _invalid(wanted.slots) or _foreign_member(situation, kept):
+    if objection := _invalid(config.slots, wanted.slots) or _foreign_member(situation, kept):
         return objection
     lacking = wanted.votes_needed - len(staying)
     if lacking > max(0, config.votes_needed - len(running)) and not force:
@@ -126,7 +130,7 @@ def _change(situation: Situation, wanted: QuorumConfig, *, force: bool) -> Step:
         if objection := _still_in_use(situation, slot):
             return objection
     if situation.slot not in kept:  # R2: the greatest FENCE stays in a configured block
-        return _hand_over(situation, staying[0])
+        return _hand_over(situation, staying)
     rest = without_moved(config.slots, wanted.slots)
     slots = wanted.slots if rest == config.slots else rest
     removed = (slot for slot in sorted(config.slots) if slot not in slots and not situation.occupant(slot))
@@ -145,7 +149,7 @@ def _lead(situation: Situation, slot: int) -> Step:
         return objection
     if slot not in situation.running:
         return _refused(f"no member runs in {_listed(slots, [slot])}: mount it first, or choose another slot")
-    return _hand_over(situation, slot)
+    return _hand_over(situation, [slot])
 
 
 def _resign(situation: Situation, rid: int) -> Step:
@@ -156,19 +160,32 @@ def _resign(situation: Situation, rid: int) -> Step:
         return _refused("this is the last running member: first mount another slot")
     if not Roster.of(situation.used_blocks).without([rid]).can_elect(situation.connected):
         return _again(_ABSENT)
-    return _DONE if situation.slot in staying else _hand_over(situation, staying[0])
+    return _DONE if situation.slot in staying else _hand_over(situation, staying)
 
 
-def _hand_over(situation: Situation, slot: int) -> Step:
-    return HandOver(slot) if Roster.of(situation.used_blocks).can_elect(situation.connected) else _again(_ABSENT)
+def _hand_over(situation: Situation, slots: Collection[int]) -> Step:
+    """Choose the first of `slots` that all connected mounts could reach; it would fence the others."""
+    if not Roster.of(situation.used_blocks).can_elect(situation.connected):
+        return _again(_ABSENT)
+    for slot in slots:
+        ids = block.key_ids if (block := situation.blocks[slot]) else ()
+        if not (lost := [address for address, theirs in situation.client_keys if not can_talk(ids, theirs)]):
+            return HandOver(slot)
+    return _refused(f"the mount at {lost[0]} has no key in common with slot {slot}: remount it with the new key first")
 
 
-def _invalid(slots: Slots) -> MembersReply | None:
+def _invalid(old: Slots, new: Slots) -> MembersReply | None:
     try:
-        check_slots(slots)
+        check_slots(new)
     except InvalidSlots as error:
         return _refused(str(error))
+    if not _loopback_slots(old) and (local := _loopback_slots(new)):
+        return _refused(f"other hosts cannot reach {_listed(new, local)}: give an address of the host on their network")
     return None
+
+
+def _loopback_slots(slots: Slots) -> list[int]:
+    return [slot for slot, address in slots.items() if ipaddress.ip_address(address.address).is_loopback]
 
 
 def _foreign_member(situation: Situation, kept: Collection[int]) -> MembersReply | None:

@@ -392,6 +392,7 @@ class ServerRun:
                 leased,
                 self._volume,
                 clients,
+                server.keys,
                 authority.has_lapsed,
                 server.on_reconfigured,
                 server.on_hand_over,

@@ -13,6 +13,7 @@ from scoutfs.format.confirmations import spare_slot
 from scoutfs.format.members import MembersReply, MembersRequest, Outcome
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig, QuorumConfigStruct, config_to_struct
 from scoutfs.host.waiting import run_in_thread
+from scoutfs.keys.current import CurrentKeys
 from scoutfs.log import Log
 from scoutfs.quorum.changes import Commit, HandOver, Situation, next_step
 from scoutfs.quorum.leaders import Blocks
@@ -49,6 +50,7 @@ class Membership:
         volume: Volume,
         commits: GroupCommit,
         clients: Clients,
+        keys: CurrentKeys,
         has_lapsed: Callable[[int], bool],
         on_reconfigured: Callable[[QuorumConfig], None],
         on_hand_over: Callable[[int], None],
@@ -58,6 +60,7 @@ class Membership:
         self._clients, self._has_lapsed, self._log = clients, has_lapsed, log
         self._on_reconfigured, self._on_hand_over = on_reconfigured, on_hand_over
         self._superseded = frozenset(clients.refused)  # leaders below the greatest FENCE, which may be alive
+        self._keys = keys
         self._turn = trio.Lock()
         self._handing_over: MembersReply | None = None
 
@@ -83,7 +86,8 @@ class Membership:
         connected = {rid for rid in clients.staying_members() if not self._has_lapsed(rid)}
         mounted = {*clients.clients, *clients.recorded}
         dead |= clients.refused - self._superseded - mounted
-        return Situation(self._slots.config, own.slot, own.term, blocks, connected, mounted, dead, is_recovering)
+        keys = tuple(self._keys.clients.values())
+        return Situation(self._slots.config, own.slot, own.term, blocks, connected, mounted, dead, is_recovering, keys)
 
     def _read(self) -> tuple[Blocks, set[int]]:
         volume = self._volume

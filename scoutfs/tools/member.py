@@ -56,7 +56,12 @@ _ACTIONS = {
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status.  Raises ScoutfsError."""
     parser = _parser()
-    args = parser.parse_args(sys.argv[1:] if argv is None else argv)
+    args, rest = parser.parse_known_args(sys.argv[1:] if argv is None else argv)
+    # argparse does not find an optional operand behind an option
+    if len(rest) == 1 and args.path is None and not rest[0].startswith("-"):
+        args.path = rest.pop()
+    if rest:
+        parser.error(f"unrecognized arguments: {' '.join(rest)}")
     if args.action == "remove" and args.path is None and not args.slots[-1].isdigit() and len(args.slots) > 1:
         args.path = args.slots.pop()
     target = args.path or args.option_path

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 import pytest
 
 from scoutfs.format.quorum import Event
 from scoutfs.quorum.blocks import update_block
 from scoutfs.storage.volume import Volume
+from tests.keys.rings import NEW, OLD
 from tests.mounted.cluster import at_once, wait_until
 from tests.mounted.hosts import AUTO, Hosts
 from tests.mounted.members import address, await_slot, member, remount, writing
+from tests.mounted.test_shared_key import key_option
 
 pytestmark = pytest.mark.slow
 
@@ -101,3 +104,23 @@ def test_a_replacement_that_ended_after_the_removal_can_be_repeated(make_hosts: 
     member(hosts, 0, "remove", "1")
     assert "slot 1 is not in use" in hosts.scoutfs(0, "member", "replace", "1", address(hosts, 2)).stderr
     assert hosts.slots() == {0: 0, 2: 1}
+
+
+def test_a_client_takes_no_slot_in_which_it_would_be_fenced(make_hosts: Callable[..., Hosts], tmp_path: Path):
+    hosts = make_hosts("hosts", 2, 1)
+    old, new, both = (key_option(tmp_path, *keys) for keys in ([OLD], [NEW], [NEW, OLD]))
+    hosts.mount(0, both, "wait=30")
+    hosts.mount(1, both, "wait=30")
+    client = hosts.mount(2, old, AUTO, "wait=30")
+    assert not remount(hosts, 1, f"1,{new}")
+    directory = str(client.directory)
+    assert "has no key in common with slot 1" in refusal(hosts, 2, "lead", "1", "--timeout", "9", directory)
+
+    hosts.clusters[2].run("ip", "address", "add", "192.168.9.4/24", "dev", "eth0")
+    member(hosts, 0, "add", "192.168.9.4")
+    wait_until(lambda: "stays a client: no common key" in client.log(), "the refusal for the key")
+    assert "the key file is loaded, but the slot is not changed: the leader at" in remount(hosts, 2, f"auto,{both}")
+    assert client.read("mount_options/quorum_slot_nr") == "-1\n"
+    member(hosts, 2, "replace", "2", address(hosts, 2))
+    await_slot(hosts, 2, 2)
+    assert hosts.fenced() == []

@@ -197,3 +197,15 @@ def test_the_blocks_show_a_change_in_progress() -> None:
     assert change_in_progress(replace(config, version=1), blocks) == ""
     assert change_in_progress(config, blocks | {3: member(3)}) == ""
     assert change_in_progress(config, blocks | {0: leader(successor=3)}) == "the leadership is handed over to slot 3"
+
+
+def test_a_loopback_address_is_refused_beside_those_of_other_hosts() -> None:
+    wanted = slots(0, 1, 2) | {3: SlotAddress("127.0.0.1", 5000)}
+    assert says(change(situation(), wanted), Outcome.REFUSED, "other hosts cannot reach slot 3")
+
+
+def test_the_successor_has_a_key_of_every_connected_mount() -> None:
+    blocks = {0: leader(key_ids=(2, 1)), 1: member(1, key_ids=(2,)), 2: member(2, key_ids=(2, 1))}
+    given = situation(blocks, client_keys=[("10.0.0.9", (1,))])
+    assert says(lead(given, 1), Outcome.REFUSED, "the mount at 10.0.0.9 has no key in common with slot 1")
+    assert resign(given, A) == HandOver(2)
