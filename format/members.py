@@ -15,7 +15,12 @@ from scoutfs.format.payloads import parse_payload
 from scoutfs.format.quorum import QuorumConfig, QuorumConfigStruct, config_from_struct, config_to_struct
 
 NetMembers = FixedStruct(
-    "wish" / Int8ul, "force" / Int8ul, "slot" / Int8ul, "pad" / Padding(5), "config" / QuorumConfigStruct
+    "wish" / Int8ul,
+    "force" / Int8ul,
+    "slot" / Int8ul,
+    "stays" / Int8ul,
+    "pad" / Padding(4),
+    "config" / QuorumConfigStruct,
 )
 """496 bytes."""
 
@@ -35,17 +40,19 @@ class MembersRequest:
     config: for SLOTS, the version that the sender has read, and the slots that it wants
     force: for SLOTS, True if too few running members are accepted
     slot: for LEAD, the next leader
+    stays: True if the leader must not hand over, because earlier attempts have failed
     """
 
     wish: Wish
     config: QuorumConfig = field(default_factory=lambda: QuorumConfig(0, {}))
     force: bool = False
     slot: int = 0
+    stays: bool = False
 
     def build(self) -> bytes:
         """Encode the request.  Raises FormatError for a field out of range."""
-        fields = {"wish": self.wish, "force": self.force, "slot": self.slot, "config": config_to_struct(self.config)}
-        return build(NetMembers, fields, "MEMBERS")
+        fields = {"wish": self.wish, "force": self.force, "slot": self.slot, "stays": self.stays}
+        return build(NetMembers, fields | {"config": config_to_struct(self.config)}, "MEMBERS")
 
     @classmethod
     def parse(cls, data: bytes) -> MembersRequest:
@@ -53,15 +60,16 @@ class MembersRequest:
         raw = parse_payload(NetMembers, data, "MEMBERS")
         if raw.wish > max(Wish):
             raise FormatError(f"MEMBERS: unknown subject {raw.wish}")
-        return cls(Wish(raw.wish), config_from_struct(raw.config), bool(raw.force), raw.slot)
+        return cls(Wish(raw.wish), config_from_struct(raw.config), bool(raw.force), raw.slot, bool(raw.stays))
 
 
 class Outcome(IntEnum):
-    """Result of a request; after AGAIN the sender repeats it, maybe to another server."""
+    """Result of a request; after AGAIN and HANDING_OVER the sender repeats it, maybe to another server."""
 
     DONE = 0
     AGAIN = 1
     REFUSED = 2
+    HANDING_OVER = 3
 
 
 class MembersReply(NamedTuple):

@@ -43,6 +43,9 @@ PATIENCE = 1.5
 SLOTS_INTERVAL = 1.0
 """Seconds between two reads of the slots by a client with `quorum_slot_nr=auto`."""
 
+HAND_OVERS_MAX = 2
+"""Number of hand-overs for one order: each pauses all mounts, and the successor may be unable to lead."""
+
 _ORDER_MAX = 65536
 
 Wait = Callable[[str], Awaitable[None]]
@@ -133,7 +136,7 @@ class Membership:
         self._check_alive()
         with trio.move_on_after(order.timeout):
             if order.verb is Verb.SLOTS:
-                await self._change_slots(order, wait)
+                await self._ask_until_done(MembersRequest(Wish.SLOTS, order.config, order.force), wait)
             elif order.verb is Verb.LEAD:
                 await self._ask_until_done(MembersRequest(Wish.LEAD, slot=order.slot or 0), wait)
             elif order.verb is Verb.KEYS:
@@ -145,26 +148,27 @@ class Membership:
             return
         raise ScoutfsError(f"not done within {order.timeout:g} s: {last}", errno.ETIMEDOUT)
 
-    async def _change_slots(self, order: Order, wait: Wait) -> None:
-        request = MembersRequest(Wish.SLOTS, order.config, order.force)
+    async def _ask_until_done(self, request: MembersRequest, wait: Wait) -> None:
+        """Repeat a request, to one server after the other.  Raises ScoutfsError."""
         first = await self._read_config()
-        halfway = QuorumConfig(order.config.version + 1, without_moved(first.slots, order.config.slots))
-        while (reply := await self._ask(request)).outcome is not Outcome.DONE:
+        halfway = QuorumConfig(first.version + 1, without_moved(first.slots, request.config.slots))
+        handed_over: set[object] = set()
+        while True:
+            server = self._client.server
+            reply = await self._ask(replace(request, stays=len(handed_over) >= HAND_OVERS_MAX))
+            if reply.outcome is Outcome.DONE:
+                return
+            if reply.outcome is Outcome.HANDING_OVER:
+                handed_over.add(server)
             # from the disk: the response to our own first commit may have been lost
             if request.config.version == first.version and await self._read_config() == halfway:
-                request = replace(request, config=replace(order.config, version=halfway.version), force=True)
+                request = replace(request, config=replace(request.config, version=halfway.version), force=True)
+            elif reply.outcome is Outcome.REFUSED:
+                raise ScoutfsError(
+                    f"{'the leader has stepped down, but ' * bool(handed_over)}{reply.text}", errno.EBUSY
+                )
             else:
-                await self._go_on(reply, wait)
-
-    async def _ask_until_done(self, request: MembersRequest, wait: Wait) -> None:
-        while (reply := await self._ask(request)).outcome is not Outcome.DONE:
-            await self._go_on(reply, wait)
-
-    @staticmethod
-    async def _go_on(reply: MembersReply, wait: Wait) -> None:
-        if reply.outcome is Outcome.REFUSED:
-            raise ScoutfsError(reply.text, errno.EBUSY)
-        await wait(reply.text)
+                await wait(reply.text)
 
     def _check_alive(self) -> None:
         if self._client.abandoned:

@@ -140,6 +140,8 @@ class Campaign(MemberState):
             return
         self.role = Role.LEADER
         self._count("quorum_elected")
+        if self._takes_over:
+            self.watch = self.watch._replace(given_up=self.watch.roster.rids - {self.rid})
         self._send(self.others, MessageType.HEARTBEAT, self.term)
         self._timeout = now + HEARTBEAT_INTERVAL
         self._has_leader(now)

@@ -83,14 +83,20 @@ def next_step(situation: Situation, rid: int, request: MembersRequest) -> Step:
     own = situation.blocks[situation.slot]
     # R2: with its FENCE on disk, this leader hides no earlier one by removing a slot
     if own is None or own.event(Event.FENCE).term != situation.term or situation.is_recovering:
-        return _again("the server recovers the locks of the mounts, and fences those that are lost")
+        text = "the server recovers the locks of the mounts, and fences those that are lost"
+        return _again(f"{text}; 'scoutfs status' on its host shows a fence that fails")
     if situation.slot not in situation.running:
         return _again("the mount of the leader is not connected, or is leaving")
     if request.wish is Wish.LEAD:
-        return _lead(situation, request.slot)
-    if request.wish is Wish.RESIGN:
-        return _resign(situation, rid)
-    return _change(situation, request.config, force=request.force)
+        step = _lead(situation, request.slot)
+    elif request.wish is Wish.RESIGN:
+        step = _resign(situation, rid)
+    else:
+        step = _change(situation, request.config, force=request.force)
+    if isinstance(step, HandOver) and request.stays:
+        name = _listed(situation.config.slots, [step.slot])
+        return _refused(f"{name} does not take the leadership: check the storage and the log of that host")
+    return step
 
 
 def without_moved(old: Slots, new: Slots) -> Slots:
@@ -124,7 +130,7 @@ def _change(situation: Situation, wanted: QuorumConfig, *, force: bool) -> Step:
     if lacking > max(0, config.votes_needed - len(running)) and not force:
         absent = _listed(config.slots, [slot for slot in kept if slot not in staying])
         text = f"{len(wanted.slots)} slots need {wanted.votes_needed} running members, and {len(staying)} would run"
-        remedy = f"first mount or remove {absent}" if absent else "add one slot at a time, and mount it"
+        remedy = f"first mount or remove {absent}" if absent else "add or replace one slot at a time, and mount it"
         return _refused(f"{text}: {remedy}, or give --force")
     for slot in sorted(wanted.slots.keys() - set(kept)):
         if objection := _still_in_use(situation, slot):

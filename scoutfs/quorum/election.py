@@ -332,7 +332,7 @@ class Election(Campaign):
 
     def _receive(self, message: Message, now: float) -> None:
         """Run steps 4 to 16 of §4.3 for a message."""
-        self._heard_since_request = True
+        self._heard_since_request, self.watch = True, self.watch.heard_from(message.sender)
         kind, followed = message.type, self._leader.deferring_to
         if kind is MessageType.HEARTBEAT:
             self._leader = self._leader.heartbeat_from(message.sender, now)

@@ -86,11 +86,13 @@ class MemberWatch(NamedTuple):
 
     wary_until: end of the time after a failure of the network in which the hosts return one after the other
     seen: by slot, the last readable block, and the first and the last of consecutive polls that found it unchanged
+    given_up: members that a leader by take-over has not heard; they are fenced even if they are alive
     """
 
     wary_until: float = _LONG_AGO
     roster: Roster = Roster()
     seen: Mapping[int, tuple[QuorumBlock, float, float]] = MappingProxyType({})
+    given_up: frozenset[int] = frozenset()
 
     @property
     def blocks(self) -> Blocks:
@@ -107,6 +109,12 @@ class MemberWatch(NamedTuple):
         roster = Roster.of({slot: seen[slot][0] if slot in seen else None for slot in blocks})
         return self._replace(roster=roster, seen=seen)
 
+    def heard_from(self, slot: int) -> MemberWatch:
+        """Note a datagram of the member in `slot`."""
+        if not self.given_up or slot not in self.seen:
+            return self
+        return self._replace(given_up=self.given_up - {self.seen[slot][0].event(Event.BEGIN).rid})
+
     def may_fence(self, heard: Collection[int], now: float) -> bool:
         """Return False if the silence of mounts may be a fault of the network, or of the leader's own connection.
 
@@ -117,6 +125,6 @@ class MemberWatch(NamedTuple):
             for block, since, last in self.seen.values()
             if last - since >= QUIET_TIME >= now - last
         }
-        if not self.roster.rids.difference(heard, quiet):
+        if not self.roster.rids.difference(heard, quiet, self.given_up):
             return True
         return self.roster.can_elect(heard) and now >= self.wary_until

@@ -74,7 +74,7 @@ class Membership:
             step = self._handing_over or next_step(await self._situation(is_recovering), rid, request)
             if isinstance(step, HandOver):
                 self._on_hand_over(step.slot)
-                step = self._handing_over = MembersReply(Outcome.AGAIN, f"slot {step.slot} takes the leadership")
+                step = self._handing_over = MembersReply(Outcome.HANDING_OVER, f"slot {step.slot} takes the leadership")
             elif isinstance(step, Commit):
                 await self._commit(step)
                 step = MembersReply(Outcome.DONE if step.config.slots == request.config.slots else Outcome.AGAIN)

@@ -33,12 +33,12 @@ def test_a_slot_out_of_range_is_not_encoded() -> None:
 
 
 def test_a_reply_is_its_outcome_and_printable_text() -> None:
-    assert [MembersReply(outcome, "a").build() for outcome in Outcome] == [b"\0a", b"\1a", b"\2a"]
+    assert [MembersReply(outcome, "a").build() for outcome in Outcome] == [b"\0a", b"\1a", b"\2a", b"\3a"]
     assert MembersReply(Outcome.AGAIN, "é" * 2000).build() == b"\1" + b"?" * (MAX_DATA_LEN - 1)
     assert MembersReply.parse(b"\2no\x1b\n\xff") == MembersReply(Outcome.REFUSED, "no???")
 
 
-@pytest.mark.parametrize("data", [b"", b"\3text"])
+@pytest.mark.parametrize("data", [b"", b"\4text"])
 def test_a_reply_without_a_known_outcome_is_refused(data: bytes) -> None:
     with pytest.raises(FormatError):
         MembersReply.parse(data)

@@ -11,6 +11,7 @@ import pytest
 from scoutfs.format.quorum import Event
 from scoutfs.quorum.blocks import update_block
 from scoutfs.storage.volume import Volume
+from scoutfs.tools.cluster.storage import StorageFault
 from tests.keys.rings import NEW, OLD
 from tests.mounted.cluster import at_once, wait_until
 from tests.mounted.hosts import AUTO, Hosts
@@ -75,7 +76,7 @@ def test_a_lost_host_is_replaced_and_a_lost_majority_taken_over(make_hosts: Call
         await_slot(hosts, spare, lost)
     assert "heartbeats arrive" in refusal(hosts, spare, "take-over")
     hosts[leader].power_off()
-    hosts[follower].power_off()
+    hosts[follower].cut()  # it still writes its quorum block
     assert [slot["slot"] for slot in member(hosts, spare, "take-over")["slots"]] == [lost]
     assert sorted(hosts.fenced()) == [0, 1, 2]
     (hosts.mounts[spare].directory / "after").write_text("x")
@@ -124,3 +125,10 @@ def test_a_client_takes_no_slot_in_which_it_would_be_fenced(make_hosts: Callable
     member(hosts, 2, "replace", "2", address(hosts, 2))
     await_slot(hosts, 2, 2)
     assert hosts.fenced() == []
+
+
+def test_a_member_that_cannot_write_is_offered_the_leadership_only_twice(hosts: Hosts):
+    leader, sick, _ = hosts.start()
+    hosts[sick].storage.set_fault(StorageFault.FAILS_WRITES)
+    assert "does not take the leadership" in refusal(hosts, leader, "lead", str(sick), "--timeout", "40")
+    assert sum(hosts.log_file(nr).read_text().count("handing the leadership over") for nr in hosts.mounts) == 2

@@ -127,7 +127,11 @@ def test_a_request_for_another_version_is_refused() -> None:
     ("connected", "wanted", "text"),
     [
         ({A, B}, slots(0, 1, 2, 3), "4 slots need 3 running members, and 2 would run: first mount or remove slot 2"),
-        ({A, B, C}, slots(0, 3, 4), "3 slots need 2 running members, and 1 would run: add one slot at a time"),
+        (
+            {A, B, C},
+            slots(0, 3, 4),
+            "3 slots need 2 running members, and 1 would run: add or replace one slot at a time",
+        ),
     ],
 )
 def test_too_few_running_members_need_force(connected: set[int], wanted: dict[int, SlotAddress], text: str) -> None:

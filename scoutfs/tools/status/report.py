@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
 
@@ -202,13 +202,13 @@ def _leader(volume: VolumeState | None, mounts: tuple[MountState, ...]) -> Leadi
 def _slots(volume: VolumeState, mounts: tuple[MountState, ...]) -> tuple[SlotReport, ...]:
     silent = silent_slots(volume.quorum, mounts)
     return tuple(
-        SlotReport(view.slot, view.address, view.rid, _missing(volume, view) or silent.get(view.slot, ""))
+        SlotReport(view.slot, view.address, view.rid, _missing(volume, view, silent) or silent.get(view.slot, ""))
         for view in volume.quorum.slots
     )
 
 
-def _missing(volume: VolumeState, view: SlotView) -> str:
-    """Return the reason why a slot has no member, empty if it has one."""
+def _missing(volume: VolumeState, view: SlotView, silent: Collection[int]) -> str:
+    """Return the reason on the device why a slot has no member, empty if none; `silent` slots do not answer."""
     if view.state is SlotState.UNREADABLE:
         return f"its quorum block is unreadable: {view.error}"
     if view.state is SlotState.UNUSED:
@@ -224,7 +224,8 @@ def _missing(volume: VolumeState, view: SlotView) -> str:
     if any(lost.rid == view.rid for lost in volume.quorum.to_fence):
         return "its mount has lost the leadership without stopping, and has to be fenced"
     server = volume.quorum.server
-    follows = server is None or server.slot == view.slot or volume.trees is None or view.rid in volume.trees.clients
+    is_recorded = volume.trees is None or view.rid in volume.trees.clients
+    follows = server is None or server.slot in (view.slot, *silent) or is_recorded
     return "" if follows else "its mount has no connection to the leader"
 
 
