@@ -79,7 +79,7 @@ def line(message: object) -> bytes:
 
 
 def send_order(control: Path, order: Order, say: Callable[[str], None]) -> None:
-    """Have the mount with a control directory carry out an order.  Blocks; raises ScoutfsError.
+    """Send an order to the mount with a control directory, and wait for its end.  Blocks; raises ScoutfsError.
 
     say: gets each new reason for waiting
     """
