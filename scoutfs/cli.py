@@ -1,15 +1,17 @@
 """Command line interface `scoutfs COMMAND`: imports the module of a command and runs it.
 
-The module of a command is `scoutfs.tools.NAME`.  It has either `add_parser(subparsers)` and `run(args) -> int`, or, if
-it has to parse options exactly like the original, `main(argv) -> int`.
+The module of a command has its name, and is in `scoutfs.tools` or in one of its families.  It has either
+`add_parser(subparsers)` and `run(args) -> int`, or, if it has to parse options exactly like the original,
+`main(argv) -> int`.  The quota commands are functions of one module.
 """
 
 from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Mapping, Sequence
-from types import MappingProxyType, ModuleType
+from collections.abc import Callable, Mapping, Sequence
+from importlib.util import find_spec
+from types import MappingProxyType
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.standard_streams import open_missing_streams
@@ -97,6 +99,9 @@ COMMANDS: Mapping[str, str] = MappingProxyType(
 )
 """One line of help for each command."""
 
+_PACKAGES = ("tools", "tools.reading", "tools.mounted", "tools.indexes", "tools.offline")
+"""Packages in `scoutfs` with modules of commands."""
+
 _OTHER_WORDS: Mapping[str, str] = MappingProxyType(
     {
         "mount": "mount -t scoutfs",
@@ -160,6 +165,20 @@ def main(argv: Sequence[str] | None = None) -> int:
     return status
 
 
+def load(command: str) -> Callable[[list[str]], int]:
+    """Import the module of one of `COMMANDS`; return the function that takes its arguments and returns its status."""
+    name = command.replace("-", "_")
+    if command in GROUPS["Quotas"]:
+        return getattr(importlib.import_module("scoutfs.tools.mounted.quotas"), name)
+    places = (f"scoutfs.{package}.{name}" for package in _PACKAGES)
+    module = importlib.import_module(next(place for place in places if place in sys.modules or find_spec(place)))
+    if not hasattr(module, "add_parser"):
+        return module.main
+    parser = CommandParser(prog="scoutfs")
+    module.add_parser(parser.add_subparsers(dest="command", required=True, metavar=command))
+    return lambda arguments: module.run(parser.parse_args([command, *arguments]))
+
+
 def _print_information(option: str) -> int:
     print(_help() if option in _HELP else version())
     return 0
@@ -183,20 +202,12 @@ def _guarded(command: str, arguments: list[str]) -> int:
     from scoutfs.format.block import FormatError
 
     try:
-        return _run(importlib.import_module(f"scoutfs.tools.{command.replace('-', '_')}"), command, arguments)
+        return load(command)(arguments)
     except (ScoutfsError, FormatError) as error:
         print(f"scoutfs: {command}: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
         return 130
-
-
-def _run(module: ModuleType, command: str, arguments: list[str]) -> int:
-    if not hasattr(module, "add_parser"):
-        return int(module.main(arguments))
-    parser = CommandParser(prog="scoutfs")
-    module.add_parser(parser.add_subparsers(dest="command", required=True, metavar=command))
-    return int(module.run(parser.parse_args([command, *arguments])))
 
 
 def _help() -> str:

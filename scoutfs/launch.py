@@ -34,7 +34,7 @@ def scoutfs() -> int:
 
 def mkfs() -> int:
     """Run `mkfs.scoutfs`."""
-    return start("scoutfs.tools.mkfs")
+    return start("scoutfs.tools.offline.mkfs")
 
 
 def fsck() -> int:

@@ -176,7 +176,7 @@ NOT_OURS = ["failed to open /dev/fuse", "Input/output error", "crc is"]
 """Messages of the system and of fusermount3, and one that contains the name of a field."""
 
 PROGRAMS = {
-    "mkfs.scoutfs.8": ("scoutfs.tools.mkfs",),
+    "mkfs.scoutfs.8": ("scoutfs.tools.offline.mkfs",),
     "fsck.scoutfs.8": ("scoutfs.tools.fsck",),
     "scoutfs-fenced.8": ("scoutfs.tools.fenced",),
     "mount.scoutfs.8": ("scoutfs.mount.commands.mount", "scoutfs.mount.commands.umount"),

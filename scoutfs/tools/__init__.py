@@ -1,1 +1,1 @@
-"""Command-line tools; each module or package is one command."""
+"""Command-line tools: families of commands, single commands, and what all of them share."""

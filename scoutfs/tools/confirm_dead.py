@@ -16,7 +16,7 @@ from scoutfs.storage.confirmations import confirm
 from scoutfs.tools.arguments import BadValue, CommandParser
 from scoutfs.tools.host_names import is_name, literal_address, resolve
 from scoutfs.tools.json_output import json_id, json_line, json_name
-from scoutfs.tools.offline import read_meta_super
+from scoutfs.tools.offline.super_blocks import read_meta_super
 from scoutfs.tools.status.volume import VolumeState, read_volume
 
 _DESCRIPTION = """\

@@ -36,7 +36,7 @@ from scoutfs.storage import Device
 from scoutfs.storage.confirmations import confirm
 from scoutfs.tools.arguments import BadValue, CommandParser
 from scoutfs.tools.host_names import resolve
-from scoutfs.tools.offline import read_meta_super
+from scoutfs.tools.offline.super_blocks import read_meta_super
 
 CONFIG_FILE = "/etc/scoutfs/scoutfs-fenced.conf"
 DELAY = 2.0

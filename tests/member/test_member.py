@@ -287,7 +287,7 @@ def test_three_members_on_a_loop_device_elect_fence_fail_over_and_leave(tmp_path
     image = tmp_path / "volume"
     with image.open("wb") as file:
         file.truncate(160 << 30)
-    mkfs = [sys.executable, "-m", "scoutfs.tools.mkfs"]
+    mkfs = [sys.executable, "-m", "scoutfs.tools.offline.mkfs"]
     with loop_device(image) as device, mounts() as start_mount:
         subprocess.run([*mkfs, *slots, device], check=True, capture_output=True, timeout=60)
         volume = Volume.open(device)

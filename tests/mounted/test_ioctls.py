@@ -185,12 +185,13 @@ def test_requests_that_users_may_send(cluster: Cluster, volume: Volume, tmp_path
 
 
 AS_USER = """
-import importlib, os, sys
-tool = importlib.import_module("scoutfs.tools." + sys.argv[1])
+import os, sys
+from scoutfs import cli
+tool = cli.load(sys.argv[1].replace("_", "-"))
 os.setgroups([1234])
 os.setresgid(1234, 1234, 1234)
 os.setresuid(1234, 1234, 1234)
-sys.exit(tool.main(sys.argv[2:]))
+sys.exit(tool(sys.argv[2:]))
 """
 
 

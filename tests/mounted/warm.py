@@ -27,7 +27,7 @@ from pathlib import Path
 MODULES = {
     "mount.scoutfs": "scoutfs.mount.commands.mount",
     "umount.scoutfs": "scoutfs.mount.commands.umount",
-    "mkfs.scoutfs": "scoutfs.tools.mkfs",
+    "mkfs.scoutfs": "scoutfs.tools.offline.mkfs",
     "fsck.scoutfs": "scoutfs.tools.fsck",
     "scoutfs": "scoutfs.cli",
     "host_view": "tests.mounted.host_view",

@@ -8,7 +8,7 @@ import pytest
 
 from scoutfs.format.superblock import SuperBlockStruct
 from scoutfs.tools import fsck
-from scoutfs.tools.mkfs import main as mkfs
+from scoutfs.tools.offline.mkfs import main as mkfs
 from tests.fsck.corruption import LARGE, SUPER
 from tests.memory import Image, MemoryIO
 

@@ -24,7 +24,8 @@ from scoutfs.mount.session.device_key import check_key, needs_key
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, Volume, logical_units
 from scoutfs.storage.logical_units import NoReservations, parse_nvme_state, parse_scsi_state, unit_in
 from scoutfs.storage.reservations import FenceRecords, MountKey
-from scoutfs.tools import change_fencing, change_quorum_config, fsck, mkfs
+from scoutfs.tools import fsck
+from scoutfs.tools.offline import change_fencing, change_quorum_config, mkfs
 from tests.reservation_model import Initiator, Target
 
 SLOTS = ["-Q", "0,192.0.2.1,6000", "-Q", "1,192.0.2.2,6000"]

@@ -14,7 +14,7 @@ from scoutfs.quorum.leaders import previous_leaders
 from scoutfs.storage import Volume
 from scoutfs.tools import fsck
 from scoutfs.tools.fsck.devices import mount_points, open_devices
-from scoutfs.tools.mkfs import main as mkfs
+from scoutfs.tools.offline.mkfs import main as mkfs
 from tests import images, kernel_images
 from tests.fsck.corruption import SUPER, Corruption
 from tests.fsck.damage import DAMAGE
@@ -246,7 +246,7 @@ def test_a_repair_is_taken_back(tmp_path, capsys, monkeypatch):
     undo = tmp_path / "undo"
     assert fsck.main(["-y", "--undo", str(undo), "/m", "/d"], io=io) == 1
     monkeypatch.setattr(
-        "scoutfs.tools.undo.open_devices", lambda paths, writable: open_devices(paths, io, writable=True)
+        "scoutfs.tools.offline.undo.open_devices", lambda paths, writable: open_devices(paths, io, writable=True)
     )
     repaired = io.images["/m"].copy()
     assert cli.main(["undo", str(undo), "/m", "/d"]) == 0

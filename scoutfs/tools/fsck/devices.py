@@ -12,7 +12,7 @@ from scoutfs.fsck.kinds import Kind
 from scoutfs.host.mount_table import metadata_path, mount_table, recorded_options
 from scoutfs.storage import Device, Sharing, SystemIO
 from scoutfs.storage.identity import Identity, Proof, identify
-from scoutfs.tools.contents import identify_for_writing
+from scoutfs.tools.offline.contents import identify_for_writing
 
 
 @contextmanager

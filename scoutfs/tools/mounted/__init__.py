@@ -1,1 +1,1 @@
-"""Shared parts of the commands that send requests to a mount, as the original does by ioctl."""
+"""Commands that send requests to a mount, as the original does by ioctl."""

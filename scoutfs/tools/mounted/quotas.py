@@ -1,9 +1,10 @@
-"""Shared parts of the commands for quota rules."""
+"""`scoutfs quota-add`, `quota-del`, `quota-list`, `quota-wipe` and `quota-restore`: quota rules (spec 06 §7, §9)."""
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterable, Sequence
+import sys
+from collections.abc import Callable, Iterable, Sequence
 
 from scoutfs.files.quota import rank
 from scoutfs.files.quota_rules import FORM, parse_rule, rule_text
@@ -12,8 +13,9 @@ from scoutfs.ioctl.client import MountedVolume
 from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser, open_mount
+from scoutfs.tools.reading.arguments import add_json
 
-RULE_HELP = f"""\
+_RULE_HELP = f"""\
 A rule is a line
   {FORM}
 If several rules match, the greatest rule applies; PRIO is compared first.  The three VALUEs name a total of attributes
@@ -22,17 +24,47 @@ instead.  SELECT is S to limit the rule to files whose project, user or group is
 the creation of files, D for writes; the operation fails once the total has reached LIMIT.  The flag C compares the
 number of attributes, - the sum of their values.
 """
-_EXAMPLES = """\
-  scoutfs {command} -p /mnt/scoutfs -r '1 7,L,- 0,U,- 0,L,- D 1000000000 -'"""
+_RESTORE = "  scoutfs quota-restore -p /mnt/scoutfs < rules"
 
 
-def change_rule(command: str, argv: Sequence[str] | None) -> int:
-    """Run `quota-add` or `quota-del`; return the exit status."""
-    verb = {"quota-add": "Add", "quota-del": "Delete"}[command]
+def quota_add(argv: Sequence[str]) -> int:
+    """Run `quota-add`; return the exit status."""
+    return _change_rule("quota-add", "Add", argv)
+
+
+def quota_del(argv: Sequence[str]) -> int:
+    """Run `quota-del`; return the exit status."""
+    return _change_rule("quota-del", "Delete", argv)
+
+
+def quota_list(argv: Sequence[str]) -> int:
+    """Run `quota-list`, which prints in the original's format; return the exit status."""
+    description = "Print all quota rules, one a line, those of highest priority first."
+    examples = "  scoutfs quota-list -p /mnt/scoutfs\n  scoutfs quota-list -p /mnt/scoutfs > rules"
+    return _for_all_rules("quota-list", description, examples, _list, argv)
+
+
+def quota_wipe(argv: Sequence[str]) -> int:
+    """Run `quota-wipe`; return the exit status."""
+    description = "Delete all quota rules, and print each of them as input for quota-restore."
+    examples = f"  scoutfs quota-wipe -p /mnt/scoutfs > rules\n{_RESTORE}"
+    return _for_all_rules("quota-wipe", description, examples, _wipe, argv)
+
+
+def quota_restore(argv: Sequence[str]) -> int:
+    """Run `quota-restore`; return the exit status."""
+    description = (
+        "Add the quota rules from standard input, in the format of quota-list, and print each.  If a line is not a "
+        "valid rule,\nno rule is added."
+    )
+    return _for_all_rules("quota-restore", description, _RESTORE, _restore, argv)
+
+
+def _change_rule(command: str, verb: str, argv: Sequence[str]) -> int:
     parser = mount_parser(
         f"scoutfs {command}",
-        description=f"{verb} a quota rule.  The change takes effect immediately on all mounts.\n\n{RULE_HELP}",
-        examples=_EXAMPLES.format(command=command),
+        description=f"{verb} a quota rule.  The change takes effect immediately on all mounts.\n\n{_RULE_HELP}",
+        examples=f"  scoutfs {command} -p /mnt/scoutfs -r '1 7,L,- 0,U,- 0,L,- D 1000000000 -'",
     )
     parser.add_argument("-r", "--rule", metavar="RULE", required=True, help="quota rule")
     add_mount(parser)
@@ -47,23 +79,53 @@ def change_rule(command: str, argv: Sequence[str] | None) -> int:
     return run_command(command, parser.prog, run)
 
 
-def add_unsorted(parser: argparse.ArgumentParser) -> None:
-    """Add the option `-U`."""
+def _for_all_rules(
+    command: str, description: str, examples: str, run: Callable[[argparse.Namespace], int], argv: Sequence[str]
+) -> int:
+    parser = mount_parser(f"scoutfs {command}", description=f"{description}\n\n{_RULE_HELP}", examples=examples)
+    add_json(parser)
     parser.add_argument("-U", "--unsorted", action="store_true", help="do not sort the rules")
+    add_mount(parser)
+    args = parser.parse(argv)
+    return run_command(command, parser.prog, lambda: run(args))
 
 
-def read_rules(volume: MountedVolume, *, unsorted: bool) -> list[str]:
+def _list(args: argparse.Namespace) -> int:
+    with open_mount(args) as volume:
+        _print_rules(_read_rules(volume, unsorted=args.unsorted), json_lines=args.json)
+    return 0
+
+
+def _wipe(args: argparse.Namespace) -> int:
+    with open_mount(args) as volume:
+        for rule in _read_rules(volume, unsorted=args.unsorted):
+            # Print first: if the command is interrupted, every deleted rule can be restored.
+            _print_rules([rule], json_lines=args.json)
+            volume.ask("quota_del", rule=rule)
+    return 0
+
+
+def _restore(args: argparse.Namespace) -> int:
+    rules = [rule_text(parse_rule(line)) for line in sys.stdin if line.strip()]
+    with open_mount(args) as volume:
+        for rule in rules if args.unsorted else _in_order(rules):
+            volume.ask("quota_add", rule=rule)
+            _print_rules([rule], json_lines=args.json)
+    return 0
+
+
+def _read_rules(volume: MountedVolume, *, unsorted: bool) -> list[str]:
     """Return the lines of all rules."""
     rules = [rule for answer in volume.answers("quota_get") for rule in answer["rules"]]
-    return rules if unsorted else in_order(rules)
+    return rules if unsorted else _in_order(rules)
 
 
-def in_order(rules: Iterable[str]) -> list[str]:
+def _in_order(rules: Iterable[str]) -> list[str]:
     """Sort lines of rules by priority, highest first (spec 06 §9.3)."""
     return sorted(rules, key=lambda rule: rank(parse_rule(rule)), reverse=True)
 
 
-def print_rules(rules: Iterable[str], *, json_lines: bool) -> None:
+def _print_rules(rules: Iterable[str], *, json_lines: bool) -> None:
     """Print rules as lines, or as JSON objects."""
     for rule in rules:
         if not json_lines:

@@ -1,1 +1,1 @@
-"""Shared parts of the commands that read a volume without mounting it."""
+"""Commands that read the files of a volume, which need not be mounted."""

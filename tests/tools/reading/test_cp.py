@@ -18,8 +18,8 @@ from scoutfs.files.errors import DamagedItem
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.namespace.directory import Listed
 from scoutfs.format.xattr import Xattr
-from scoutfs.tools.cp.copier import Copier, Settings
-from scoutfs.tools.cp.report import Report
+from scoutfs.tools.reading.cp.copier import Copier, Settings
+from scoutfs.tools.reading.cp.report import Report
 from tests.files.manifests import LARGE_FILE, OFFLINE, manifest
 from tests.sparse import data_segments
 from tests.tools.reading.conftest import Commands

@@ -16,9 +16,9 @@ from scoutfs.storage import Device, Sharing, Volume
 from tests.images import load, unpack_volume
 from tests.loops import loop_device, needs_loop_devices
 from tests.memory import Image
+from tests.tools.offline.test_contents import EMPTY_DOS_TABLE, make_ext4, needs_blkid
+from tests.tools.offline.test_mkfs import MIB, SLOT, mkfs_runs
 from tests.tools.recorded import FSID, set_identity, sparse
-from tests.tools.test_contents import EMPTY_DOS_TABLE, make_ext4, needs_blkid
-from tests.tools.test_mkfs import MIB, SLOT, mkfs_runs
 
 pytestmark = needs_blkid
 

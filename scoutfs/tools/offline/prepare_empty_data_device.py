@@ -16,8 +16,15 @@ from scoutfs.storage.identity import intact_super_block, metadata_fsid
 from scoutfs.storage.reservations import is_image, require_reservations
 from scoutfs.storage.volume import SUPER_OFFSET, is_earlier_metadata, outdated_text
 from scoutfs.tools.arguments import Option, UsageError, scan
-from scoutfs.tools.contents import has_super_block, identify_for_writing, refuse_signatures
-from scoutfs.tools.offline import IsDead, check_unused, data_part, open_device, read_meta_super, run_offline_command
+from scoutfs.tools.offline.contents import has_super_block, identify_for_writing, refuse_signatures
+from scoutfs.tools.offline.super_blocks import (
+    IsDead,
+    check_unused,
+    data_part,
+    open_device,
+    read_meta_super,
+    run_offline_command,
+)
 from scoutfs.tools.sizes import size_text
 
 _COMMAND = "prepare-empty-data-device"

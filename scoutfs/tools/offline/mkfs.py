@@ -23,10 +23,10 @@ from scoutfs.storage import Device, DeviceError, Sharing, SystemIO
 from scoutfs.storage.creation import DATA_BLOCKS_MIN, META_BLOCKS_MIN, NewVolume, single_device_split, write_volume
 from scoutfs.storage.signatures import probe
 from scoutfs.tools.arguments import BadValue, Option, UsageError, parse_number, parse_size, run_command, scan
-from scoutfs.tools.contents import refuse_contents, running_mounts, wipe_signatures
-from scoutfs.tools.fencing_method import AUTO, DAEMON, RESERVATIONS, choose_method
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
-from scoutfs.tools.offline import parse_format_version
+from scoutfs.tools.offline.contents import refuse_contents, running_mounts, wipe_signatures
+from scoutfs.tools.offline.fencing_method import AUTO, DAEMON, RESERVATIONS, choose_method
+from scoutfs.tools.offline.super_blocks import parse_format_version
 from scoutfs.tools.quorum_slots import add_slot, resolve_slots, slot_lines, slot_warnings
 from scoutfs.tools.sizes import size_text
 

@@ -14,11 +14,11 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
 from scoutfs.files.rebuild import LOST_FOUND, LOST_FOUND_INO
 from scoutfs.metadata.blocks import DamagedBlock
-from scoutfs.tools.cp.copier import Copier, Settings, TargetError
-from scoutfs.tools.cp.progress import shown_progress
-from scoutfs.tools.cp.report import Report
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.reading.arguments import Parser, add_device, open_location, operand, operands_on_mount
+from scoutfs.tools.reading.cp.copier import Copier, Settings, TargetError
+from scoutfs.tools.reading.cp.progress import shown_progress
+from scoutfs.tools.reading.cp.report import Report
 from scoutfs.tools.reading.mounts import on_mount
 from scoutfs.tools.reading.problems import Problems
 

@@ -11,9 +11,9 @@ from scoutfs.format.superblock import SuperFlag
 from scoutfs.storage import SystemIO
 from scoutfs.storage.reservations import distinct, exclude_mounts
 from scoutfs.storage.volume import SUPER_OFFSET
-from scoutfs.tools.fencing_method import DAEMON, RESERVATIONS, no_reservations, try_reservations
 from scoutfs.tools.fsck.devices import open_devices
-from scoutfs.tools.offline import changed_super, check_unused, is_dead_here, read_super
+from scoutfs.tools.offline.fencing_method import DAEMON, RESERVATIONS, no_reservations, try_reservations
+from scoutfs.tools.offline.super_blocks import changed_super, check_unused, is_dead_here, read_super
 
 _DESCRIPTION = """\
 Choose how the hosts of a volume that is not mounted are fenced: by the persistent reservations of its devices, or by

@@ -13,8 +13,8 @@ from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.volume import SUPER_OFFSET
 from scoutfs.tools.arguments import Option, UsageError, scan
-from scoutfs.tools.contents import identify_for_writing
-from scoutfs.tools.offline import (
+from scoutfs.tools.offline.contents import identify_for_writing
+from scoutfs.tools.offline.super_blocks import (
     IsDead,
     changed_super,
     check_unused,

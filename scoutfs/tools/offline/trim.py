@@ -25,7 +25,7 @@ from scoutfs.tools.arguments import BadValue, parse_size
 from scoutfs.tools.fsck.devices import open_devices
 from scoutfs.tools.fsck.output import ProgressBar
 from scoutfs.tools.json_output import json_line, json_name
-from scoutfs.tools.offline import changed_super, check_unused, is_dead_here
+from scoutfs.tools.offline.super_blocks import changed_super, check_unused, is_dead_here
 from scoutfs.tools.sizes import size_text
 
 _DESCRIPTION = """\

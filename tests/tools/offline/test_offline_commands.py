@@ -13,7 +13,7 @@ from scoutfs.format.block import SMALL_BLOCK_SIZE, seal
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Volume, VolumeError
-from scoutfs.tools import change_format_version, mkfs, prepare_empty_data_device
+from scoutfs.tools.offline import change_format_version, mkfs, prepare_empty_data_device
 from tests.faults import NthFails
 from tests.images import load, manifest, unpack_volume
 from tests.memory import Image, MemoryIO

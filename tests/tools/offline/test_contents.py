@@ -16,7 +16,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.storage import Device, DeviceError
 from scoutfs.storage.signatures import probe
-from scoutfs.tools.contents import check_empty, has_super_block, running_mounts
+from scoutfs.tools.offline.contents import check_empty, has_super_block, running_mounts
 from tests.faults import BadSectors
 from tests.images import load, unpack
 from tests.loops import loop_device, needs_loop_devices

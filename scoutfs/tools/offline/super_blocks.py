@@ -17,7 +17,7 @@ from scoutfs.quorum.leaders import greatest_fence, with_mounts_ended
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, read_quorum_block
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 from scoutfs.tools.arguments import UsageError, parse_number, run_command
-from scoutfs.tools.contents import has_super_block
+from scoutfs.tools.offline.contents import has_super_block
 
 IsDead = Callable[[int, int], bool]
 """Function that returns True if the mount with an fsid and a rid is known to be dead."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from scoutfs.tools.get_attr_x import attribute_text
 from scoutfs.tools.mounted.attributes import ATTRIBUTES
+from scoutfs.tools.mounted.get_attr_x import attribute_text
 from tests import kernel_images
 from tests.files.manifests import manifest
 

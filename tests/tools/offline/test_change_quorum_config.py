@@ -20,8 +20,8 @@ from scoutfs.format.quorum import Event, QuorumBlock, SlotAddress
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.quorum.leaders import previous_leaders
 from scoutfs.storage import Device, Sharing, Volume
-from scoutfs.tools import change_quorum_config
-from scoutfs.tools.offline import running_mount
+from scoutfs.tools.offline import change_quorum_config
+from scoutfs.tools.offline.super_blocks import running_mount
 from tests.faults import BadSectors, NthFails, Recorder
 from tests.images import load, manifest, unpack_volume
 from tests.memory import Image, MemoryIO

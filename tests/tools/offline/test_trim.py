@@ -19,8 +19,8 @@ from scoutfs.format.net import Command
 from scoutfs.format.quorum import Event
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, SystemIO
-from scoutfs.tools import trim
 from scoutfs.tools.arguments import CommandParser
+from scoutfs.tools.offline import trim
 from tests import kernel_images
 from tests.client.memory_cluster import LEADER, cluster_on, new_images
 from tests.client.volume.test_space import created

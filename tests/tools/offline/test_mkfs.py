@@ -19,13 +19,13 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.format.quorum import QuorumBlock, SlotAddress
 from scoutfs.storage import Volume
 from scoutfs.storage.creation import single_device_split
-from scoutfs.tools import mkfs
-from scoutfs.tools.mkfs import KERNEL_META_SIZE_MIN
+from scoutfs.tools.offline import mkfs
+from scoutfs.tools.offline.mkfs import KERNEL_META_SIZE_MIN
 from tests.images import DIRECTORY, load, manifest
 from tests.loops import loop_device, needs_loop_devices
 from tests.memory import Image
+from tests.tools.offline.test_contents import EMPTY_DOS_TABLE, make_ext4, needs_blkid
 from tests.tools.recorded import FSID, UUID, run, set_identity, sparse, transcripts, without_our_warnings
-from tests.tools.test_contents import EMPTY_DOS_TABLE, make_ext4, needs_blkid
 
 pytestmark = needs_blkid
 

@@ -13,7 +13,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import BlockError
 from scoutfs.storage import Device, Volume
 from scoutfs.storage.creation import NewVolume, write_volume
-from scoutfs.tools import contents, mkfs
+from scoutfs.tools.offline import contents, mkfs
 from tests.faults import NthFails, Recorder
 from tests.images import load
 from tests.memory import Image, MemoryIO

@@ -8,7 +8,7 @@ import stat
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
-from scoutfs.tools.cp.report import Report
+from scoutfs.tools.reading.cp.report import Report
 
 _PRIVILEGES = stat.S_ISUID | stat.S_ISGID
 _USED = stat.S_IRUSR | stat.S_IWUSR

@@ -1,0 +1,1 @@
+"""Commands that search the indexes of a volume, which need not be mounted."""

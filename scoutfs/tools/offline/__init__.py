@@ -1,0 +1,1 @@
+"""Commands that make a volume, or change one that is not mounted."""
