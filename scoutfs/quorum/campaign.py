@@ -1,4 +1,4 @@
-"""Candidacy of a quorum member: from the expired timeout to the start of its server (spec 02 §4.3, §4.4).
+"""A quorum member without a leader: from the missing heartbeat to its own election (spec 02 §4.3, §4.4).
 
 Pure, like `scoutfs.quorum.election`, which explains the rules.
 """
@@ -9,156 +9,219 @@ import logging
 
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.actions import (
-    Publish,
-    Reading,
-    StartServer,
-    WriteEvent,
-)
-from scoutfs.quorum.candidacy import NO_SLOT, Ballot, Candidacy, is_recorded_leader, next_candidacy
-from scoutfs.quorum.leaders import Blocks, greatest_stop, named_successor
-from scoutfs.quorum.liveness import UnreachableMembers
-from scoutfs.quorum.member_state import MemberState
-from scoutfs.quorum.roster import MemberWatch, Roster
+from scoutfs.quorum.actions import Publish, Reading
+from scoutfs.quorum.candidacy import NO_SLOT, Candidacy, is_recorded_leader, next_candidacy
+from scoutfs.quorum.leaders import Blocks, find_server, greatest_stop, named_successor
+from scoutfs.quorum.leadership import Leadership
+from scoutfs.quorum.outbox import Outbox
+from scoutfs.quorum.own_block import QuorumBlockUpdates
+from scoutfs.quorum.roster import Roster
 from scoutfs.quorum.status import Role
 from scoutfs.quorum.tiebreak import UnheardLeader
-from scoutfs.quorum.timeouts import HAND_OVER_TIME, HEARTBEAT_INTERVAL, LEASE, LIFE_INTERVAL, POLL_INTERVAL, RETURN_TIME
+from scoutfs.quorum.timeouts import HAND_OVER_TIME, LEASE, LIFE_INTERVAL, RETURN_TIME
+from scoutfs.quorum.voter import Voter
+
+_FOREVER = float("inf")
+_NO_SIGNS = UnheardLeader()
 
 
-class Campaign(MemberState):
-    """Steps of a member that campaigns: read the blocks, record the term, request votes, record the election."""
+class Campaign:
+    """Steps of a member without heartbeats: show life, read the blocks, record a term, request and count votes.
 
-    def _campaign_if_possible(self, now: float) -> None:
-        """Handle the expired timeout of a follower or candidate (§4.3 step 8)."""
-        self._note_heartbeat(False, now)
-        if not self.server.is_gone or self._block.delays_campaign:
-            self._count("quorum_candidate_server_stopping")
-            self._timeout = self._timeouts.election(now)
-        elif self.rules.read_before_campaign:
-            self._campaign_timeout = self._timeout
-            self._read(Reading.CAMPAIGN, now)
+    blocks: quorum blocks at the start
+    """
+
+    def __init__(
+        self, blocks: Blocks, voter: Voter, leadership: Leadership, block: QuorumBlockUpdates, out: Outbox
+    ) -> None:
+        self._rules = voter.rules
+        self._voter, self._leadership, self._block, self._out = voter, leadership, block, out
+
+        # before a candidacy
+        self.life_due = _FOREVER  # next write that shows a leader out of reach that we are alive
+        self.is_unled = False  # such writes have begun since the last heartbeat
+        self.unheard = _NO_SIGNS  # what the block of a leader without heartbeats shows
+        self._read_for = voter.timeout  # timeout when the blocks were requested; a newer one cancels the campaign
+        self._held_back_for = 0  # term of the last leader whose successor has had its time
+
+        # requests
+        self._heard_since_request = False  # a candidate without any answer is probably isolated
+        self._repeats = 0  # consecutive unanswered vote requests
+        self._isolated_at = -_FOREVER  # last time at which several requests in a row had no answer
+
+        # votes
+        self._votes_to_win = voter.votes_needed  # of the roster, in the current candidacy
+        self._voters = 0  # bit mask of the slots of that roster
+        self._has_joined = False  # the cluster has had a leader since our start
+        self._start_stop = greatest_stop(blocks)  # a greater STOP shows that as well
+        self._takes_over = False  # the own vote is enough, once
+
+    @property
+    def disk_breaks_tie(self) -> bool:
+        """True if the own vote elects, so that only the blocks can show whether the leader lives."""
+        return self._rules.break_ties_by_disk and (self._voter.votes_needed == 1 or self._takes_over)
+
+    def expect_heartbeat(self, now: float) -> None:
+        """Begin to show life unless a heartbeat arrives within the lease."""
+        if self._rules.show_life_without_leader:
+            self.life_due = now + LEASE
+
+    def has_leader(self, now: float) -> None:
+        """Note a heartbeat of any term that was received or sent."""
+        self._has_joined, self.is_unled, self._takes_over, self.unheard = True, False, False, _NO_SIGNS
+        self.expect_heartbeat(now)
+
+    def heard(self, *, is_followed: bool) -> None:
+        """Note a message; `is_followed` if we have adopted its term, or follow its sender in ours."""
+        self._heard_since_request = True
+        if is_followed:
+            self._repeats = 0
+
+    def take_over(self, is_wanted: bool, now: float) -> None:
+        """Let our own vote elect us once, or withdraw that."""
+        self._takes_over, self.unheard = is_wanted, _NO_SIGNS
+        self._voter.end_candidacy()
+        if is_wanted:
+            self._voter.campaign_soon(now)
+
+    def timer(self, now: float) -> None:
+        """Handle the deadline of a follower or candidate: `life_due`, or its timeout (§4.3 step 8)."""
+        voter = self._voter
+        if now <= voter.timeout:
+            self.life_due, self.is_unled = now + LIFE_INTERVAL, True
+            self._out.read(Reading.UNLED, now)
+            return
+        voter.note_heartbeat(False, now)
+        if not self._leadership.server.is_gone or self._block.delays_campaign:
+            self._out.count("quorum_candidate_server_stopping")
+            voter.wait_for_election(now)
+        elif self._rules.read_before_campaign:
+            self._read_for = voter.timeout
+            self._out.read(Reading.CAMPAIGN, now)
         else:
-            self._campaign(self.term + 1, now)
+            self._campaign(voter.term + 1, now)
+
+    def blocks_read(self, reading: Reading, blocks: Blocks, now: float) -> None:
+        """Handle the blocks of any read, and continue if it was ours."""
+        voter = self._voter
+        if voter.role is Role.CANDIDATE:
+            self._count_voters(blocks)
+        if reading is Reading.CAMPAIGN:
+            self._watch_unheard_leader(blocks, now)
+            if voter.role is not Role.LEADER and voter.timeout == self._read_for and not voter.is_leaving:
+                self._campaign_or_defer(blocks, now)
+        elif reading is Reading.UNLED and self.is_unled:
+            self._watch_unheard_leader(blocks, now)
+            if not voter.is_leaving:
+                self._show_life(blocks, now)
+
+    def term_is_durable(self, now: float) -> None:
+        """Send the requests that waited for the TERM update."""
+        voter = self._voter
+        if voter.role is Role.CANDIDATE:
+            if self._rules.yield_before_requesting and self._rival_asked_first():
+                voter.become_follower(may_vote=True)
+                voter.wait_for_election(now)
+            elif not voter.is_leaving:
+                if self._rules.persist_before_sending:
+                    self._request_votes(now)
+                self.lead_if_elected(now)
+        elif voter.role is Role.FOLLOWER:
+            # the write may have taken longer than the timeout: the vote that follows must not become a campaign
+            voter.wait_until(max(voter.timeout, voter.timeouts.election(now)))
+
+    def lead_if_elected(self, now: float) -> None:
+        """Begin to lead if we are a candidate with the votes of a majority of the slots, or of the roster."""
+        voter = self._voter
+        of_roster = (voter.ballot.received & self._voters).bit_count()
+        is_elected = voter.ballot.total >= voter.votes_needed or of_roster >= self._votes_to_win
+        if voter.role is Role.CANDIDATE and is_elected:
+            self._leadership.begin(now, by_take_over=self._takes_over)
+            self.has_leader(now)
+
+    def _show_life(self, blocks: Blocks, now: float) -> None:
+        """Write our block while no heartbeats arrive; the STOP of our leader replaces a RESIGNATION that was lost."""
+        voter = self._voter
+        block = blocks.get(voter.leader.slot)
+        has_stopped = block is not None and 0 < block.event(Event.STOP).term == block.greatest_term
+        is_vacant = voter.role is Role.FOLLOWER and find_server(blocks) is None
+        if is_vacant and self._rules.follow_changes and named_successor(blocks) == (voter.term, voter.slot):
+            voter.wait_until(now)  # without the delay after failures of our server: the others wait only briefly
+        elif is_vacant and has_stopped:
+            voter.leader_has_stopped(now)
+        elif not self._block.writes:
+            voter.record(Event.TERM)
+
+    def _watch_unheard_leader(self, blocks: Blocks, now: float) -> None:
+        known = self.unheard.living_slot
+        self.unheard = self.unheard.read(blocks, self._voter.slot, now) if self.disk_breaks_tie else _NO_SIGNS
+        if (slot := self.unheard.living_slot) not in (known, NO_SLOT):
+            text = f"the leader in slot {slot} is alive, but its heartbeats do not arrive"
+            self._out.report(logging.WARNING, f"{text}: waiting for it; check the network between the hosts")
+            self._out.add(Publish())
 
     def _campaign_or_defer(self, blocks: Blocks, now: float) -> None:
-        heard = self._leader
-        is_fresh = now - heard.heard_at < self._timeouts.heartbeat_timeout
-        if self.rules.defer_to_heard_leader and is_fresh and is_recorded_leader(blocks, heard.slot, self.slot):
-            if self.role is Role.CANDIDATE:
-                self._become_follower(self.term, self.slot)
-            self._leader = heard.deferring()
-            self._timeout = self._timeouts.heartbeat(heard.heard_at)
-            self._actions.append(Publish())
+        voter = self._voter
+        is_fresh = now - voter.leader.heard_at < voter.timeouts.heartbeat_timeout
+        if self._rules.defer_to_heard_leader and is_fresh and is_recorded_leader(blocks, voter.leader.slot, voter.slot):
+            voter.defer()
+            self._out.add(Publish())
             return
         if self._leaves_election_to_another(blocks, now):
             return
-        may_repeat = self.role is Role.CANDIDATE and self.rules.repeat_request_while_isolated
+        may_repeat = voter.role is Role.CANDIDATE and self._rules.repeat_request_while_isolated
         unanswered = may_repeat and not self._heard_since_request
-        last = Candidacy(self.term, self._repeats)
-        term, self._repeats = next_candidacy(blocks, self.slot, last, unanswered=unanswered)
+        last = Candidacy(voter.term, self._repeats)
+        term, self._repeats = next_candidacy(blocks, voter.slot, last, unanswered=unanswered)
         if self._repeats > 1:
             self._isolated_at = now
         self._has_joined = self._has_joined or greatest_stop(blocks) > self._start_stop
         self._count_voters(blocks)
-        self.watch = MemberWatch(self._isolated_at + RETURN_TIME).polled(blocks, now)
-        if term == self.term:
+        self._leadership.watch_anew(blocks, self._isolated_at + RETURN_TIME, now)
+        if term == voter.term:
             self._request_votes(now)
-            self._lead_if_elected(now)
+            self.lead_if_elected(now)
         else:
             self._campaign(term, now)
 
     def _leaves_election_to_another(self, blocks: Blocks, now: float) -> bool:
         """Restart the timeout if a named successor may still campaign, or an unheard leader may live (spec 07)."""
-        named = named_successor(blocks) if self.rules.follow_changes else None
-        if named is not None and named[1] != self.slot and named[0] > self._held_back_for:
-            self._held_back_for, self._timeout = named[0], self._timeouts.election(now + HAND_OVER_TIME)
+        voter = self._voter
+        named = named_successor(blocks) if self._rules.follow_changes else None
+        if named is not None and named[1] != voter.slot and named[0] > self._held_back_for:
+            self._held_back_for = named[0]
+            voter.wait_for_election(now + HAND_OVER_TIME)
             return True
-        if self._unheard.may_live(self._timeouts.heartbeat_timeout, self._exchanges.last_recv):
-            self._timeout, self._life_due = self._timeouts.election(now), min(self._life_due, now + LIFE_INTERVAL)
+        if self.unheard.may_live(voter.timeouts.heartbeat_timeout, voter.exchanges.last_recv):
+            self.life_due = min(self.life_due, now + LIFE_INTERVAL)
+            voter.wait_for_election(now)
             return True
         return False
-
-    def _watch_unheard_leader(self, blocks: Blocks, now: float) -> None:
-        known = self._unheard.living_slot
-        self._unheard = self._unheard.read(blocks, self.slot, now) if self._disk_breaks_tie else UnheardLeader()
-        if (slot := self._unheard.living_slot) not in (known, NO_SLOT):
-            text = f"the leader in slot {slot} is alive, but its heartbeats do not arrive"
-            self._report(logging.WARNING, f"{text}: waiting for it; check the network between the hosts")
-            self._actions.append(Publish())
 
     def _count_voters(self, blocks: Blocks) -> None:
         """Take the members whose majority elects us from the blocks; a candidacy may last long if writes fail."""
         roster = Roster.of(blocks)
-        counts_roster = self._has_joined and self.rules.count_remaining_members
-        self._votes_to_win = 1 if self._takes_over else roster.votes_needed if counts_roster else self.votes_needed
+        counts_roster = self._has_joined and self._rules.count_remaining_members
+        needed = roster.votes_needed if counts_roster else self._voter.votes_needed
+        self._votes_to_win = 1 if self._takes_over else needed
         self._voters = sum(1 << slot for slot, block in blocks.items() if roster.has_member_of(block))
 
     def _campaign(self, term: int, now: float) -> None:
-        self.role = Role.CANDIDATE
-        self.term = term
-        self._ballot = Ballot.of_candidate(self.slot)
-        self._leader = self._leader.not_deferring()
+        self._voter.become_candidate(term)
         self._heard_since_request = False
-        if not self.rules.persist_before_sending:
+        if not self._rules.persist_before_sending:
             self._request_votes(now)
-        self._hold(term)
 
     def _request_votes(self, now: float) -> None:
+        voter = self._voter
         self._heard_since_request = False
-        self._count("quorum_send_request")
-        self._send(self.others, MessageType.REQUEST_VOTE, self.term)
-        self._timeout = self._timeouts.repeated_election(self._repeats, now)
-
-    def _term_is_durable(self, now: float) -> None:
-        """Send the messages that waited for the TERM update."""
-        self._holding = self._block.waits_for(Event.TERM)
-        if self._holding:
-            return
-        if self.role is Role.CANDIDATE:
-            if self.rules.yield_before_requesting and self._rival_asked_first():
-                self._become_follower(self.term, NO_SLOT)
-                self._timeout = self._timeouts.election(now)
-            elif not self._leaving:
-                if self.rules.persist_before_sending:
-                    self._request_votes(now)
-                self._lead_if_elected(now)
-        elif self.role is Role.FOLLOWER:
-            # the write may have taken longer than the timeout: the vote that follows must not become a campaign
-            self._timeout = max(self._timeout, self._timeouts.election(now))
+        self._out.count("quorum_send_request")
+        self._out.send(voter.others, MessageType.REQUEST_VOTE, voter.term)
+        voter.wait_until(voter.timeouts.repeated_election(self._repeats, now))
 
     def _rival_asked_first(self) -> bool:
         """Return True if a rival requested our vote before we sent any request: voting for it avoids a split vote."""
         return self._votes_to_win > 1 and any(
-            message.type is MessageType.REQUEST_VOTE and message.term == self.term for message in self._held
+            message.type is MessageType.REQUEST_VOTE and message.term == self._voter.term
+            for message in self._voter.held
         )
-
-    def _lead_if_elected(self, now: float) -> None:
-        of_roster = (self._ballot.received & self._voters).bit_count()
-        if self.role is not Role.CANDIDATE or (
-            self._ballot.total < self.votes_needed and of_roster < self._votes_to_win
-        ):
-            return
-        self.role = Role.LEADER
-        self._count("quorum_elected")
-        if self._takes_over:
-            self.watch = self.watch._replace(given_up=self.watch.roster.rids - {self.rid})
-        self._send(self.others, MessageType.HEARTBEAT, self.term)
-        self._timeout = now + HEARTBEAT_INTERVAL
-        self._has_leader(now)
-        self._timeouts.elected()
-        if self.rules.watch_blocks_while_leading:
-            self._polls = self._polls.watching(now)
-        self._leader = self._leader.leased(now, LEASE + POLL_INTERVAL)
-        self._exchanges.delays.clear()
-        self._unreachable = UnreachableMembers()
-        self._actions.append(Publish())
-        self.server = self.server.elected()
-        self._block = self._block.elected(self.term)
-
-    def _elect_is_durable(self, write: WriteEvent, now: float) -> None:
-        """Start the server, unless a greater term has arrived since; `_settle` then records STOP."""
-        self.server = self.server.elect_is_durable(write.term)
-        if self._leads_its_server:
-            self.server = self.server.started()
-            self._timeouts.server_started(now)
-            self._actions.append(StartServer(write.term, confirm=write.rid != 0))

@@ -1,4 +1,4 @@
-"""Liveness of other members: lease of the leader, polls of quorum blocks, members out of reach.  Pure."""
+"""Liveness of other members: lease of the leader, members out of reach.  Pure."""
 
 from __future__ import annotations
 
@@ -6,11 +6,9 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
-from scoutfs.quorum.actions import Reading
+from scoutfs.quorum.candidacy import NO_SLOT
 from scoutfs.quorum.leaders import Blocks
-from scoutfs.quorum.timeouts import LEASE, POLL_INTERVAL
-
-NO_SLOT = -1
+from scoutfs.quorum.timeouts import LEASE
 
 _LONG_AGO = -float("inf")
 
@@ -53,44 +51,6 @@ class LeaderLease(NamedTuple):
     def expired(self) -> LeaderLease:
         """End the lease; the last heartbeat is kept."""
         return self._replace(deferring_to=NO_SLOT, lease_until=_LONG_AGO)
-
-
-_FOREVER = float("inf")
-
-
-class QuorumBlockPolls(NamedTuple):
-    """Read of the quorum blocks in progress, and the next regular poll of a leader.
-
-    Immutable: methods return the new state.  Times are monotonic seconds.
-
-    reading: purpose of the read in progress, None if there is none
-    since: start of that read
-    due: time of the next regular poll
-    """
-
-    reading: Reading | None = None
-    since: float = _FOREVER
-    due: float = _FOREVER
-
-    def begun(self, reading: Reading, now: float) -> QuorumBlockPolls:
-        """Note the start of a read."""
-        return self._replace(reading=reading, since=now)
-
-    def ended(self) -> QuorumBlockPolls:
-        """Note the end of a read."""
-        return self._replace(reading=None)
-
-    def watching(self, now: float) -> QuorumBlockPolls:
-        """Schedule the next poll, which detects a later leader."""
-        return self._replace(due=now + POLL_INTERVAL)
-
-    def not_watching(self) -> QuorumBlockPolls:
-        """Stop polling: only leaders poll."""
-        return self._replace(due=_FOREVER)
-
-    def deadline(self, limit: float) -> float:
-        """Return the time of the next poll, or the time at which the read in progress exceeds `limit` seconds."""
-        return self.due if self.reading is None else self.since + limit
 
 
 POLLS = 5

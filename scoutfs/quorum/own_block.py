@@ -7,15 +7,16 @@ we die before that, the next leader still finds the mount that must be fenced.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.quorum.actions import WriteEvent
 from scoutfs.quorum.leaders import Leader
 
 
-class QuorumBlockUpdates(NamedTuple):
-    """Queue of block updates.  Immutable: methods return the new queue.
+@dataclass
+class QuorumBlockUpdates:
+    """Queue of block updates.
 
     earlier: leader of an earlier mount of the slot that may still be serving
     writes: pending updates
@@ -30,26 +31,15 @@ class QuorumBlockUpdates(NamedTuple):
     retry_at: float | None = None
     has_failed: bool = False
 
-    @classmethod
-    def after_death_of(cls, leader: Leader) -> QuorumBlockUpdates:
-        """Return a queue that begins with the STOP of a dead leader, so that no server fences its host."""
-        return cls().update(Event.STOP, leader.term, leader.rid)
-
-    @classmethod
-    def taken_over(cls, block: QuorumBlock, rid: int) -> QuorumBlockUpdates:
-        """Return the queue of the mount `rid`, with the leader that an earlier mount left in `block`."""
-        left = block.leader
-        return cls(Leader(block.slot, left.term, left.rid)) if left is not None and left.rid != rid else cls()
+    def take_over(self, block: QuorumBlock, rid: int) -> None:
+        """Keep the leader that a mount before ours, `rid`, has left in `block`."""
+        if (left := block.leader) is not None and left.rid != rid:
+            self.earlier = Leader(block.slot, left.term, left.rid)
 
     @property
     def in_progress(self) -> WriteEvent | None:
         """Update that is being written."""
         return self.writes[0] if self.writing else None
-
-    @property
-    def due(self) -> WriteEvent | None:
-        """Update to write now; at most one is in progress."""
-        return self.writes[0] if self.writes and not self.writing and self.retry_at is None else None
 
     @property
     def warning(self) -> str:
@@ -64,48 +54,54 @@ class QuorumBlockUpdates(NamedTuple):
         """Return True if an update of `event` is not durable yet."""
         return any(write.event is event for write in self.writes)
 
-    def begun(self) -> QuorumBlockUpdates:
-        """Note that the update `due` is being written."""
-        return self._replace(writing=True)
+    def begin(self) -> WriteEvent | None:
+        """Return the update to write now, if one is due; at most one is in progress."""
+        if not self.writes or self.writing or self.retry_at is not None:
+            return None
+        self.writing = True
+        return self.writes[0]
 
-    def written(self) -> QuorumBlockUpdates:
+    def written(self) -> None:
         """Remove the update in progress, which is durable."""
-        return self._replace(writes=self.writes[1:], writing=False, has_failed=False)
+        self.writes, self.writing, self.has_failed = self.writes[1:], False, False
 
-    def failed(self, retry_at: float) -> QuorumBlockUpdates:
+    def failed(self, retry_at: float) -> None:
         """Suspend all updates after a failure.
 
         A failed ELECT is not repeated: by then it would name a leader that has resigned.  It may have reached the
         disk, so its STOP follows as usual.
         """
-        writes = self.writes[1:] if self.writing and self.writes[0].event is Event.ELECT else self.writes
-        return self._replace(writes=writes, writing=False, retry_at=retry_at, has_failed=True)
+        if self.writing and self.writes[0].event is Event.ELECT:
+            self.writes = self.writes[1:]
+        self.writing, self.retry_at, self.has_failed = False, retry_at, True
 
-    def resumed(self) -> QuorumBlockUpdates:
+    def resume(self) -> None:
         """Make the first update due again."""
-        return self._replace(retry_at=None)
+        self.retry_at = None
 
     @property
     def delays_campaign(self) -> bool:
         """True while updates fail, or one is pending that does not merely repeat our term."""
         return self.retry_at is not None or any(write.event is not Event.TERM for write in self.writes)
 
-    def update(self, event: Event, term: int, rid: int = 0) -> QuorumBlockUpdates:
+    def update(self, event: Event, term: int, rid: int = 0) -> None:
         """Append an update of `event`."""
-        return self._replace(writes=(*self.writes, WriteEvent(event, term, rid)))
+        self.writes += (WriteEvent(event, term, rid),)
 
-    def elected(self, term: int) -> QuorumBlockUpdates:
+    def elected(self, term: int) -> None:
         """Append the ELECT of `term`; it names the earlier leader if there is one."""
-        return self.update(Event.ELECT, term, 0 if self.earlier is None else self.earlier.rid)
+        self.update(Event.ELECT, term, 0 if self.earlier is None else self.earlier.rid)
 
-    def all_are_fenced_before(self, term: int) -> QuorumBlockUpdates:
+    def all_are_fenced_before(self, term: int) -> None:
         """Drop the earlier leader if its term is smaller than `term`, the greatest FENCE of all blocks."""
-        return self if self.earlier is None or self.earlier.term >= term else self._replace(earlier=None)
+        if self.earlier is not None and self.earlier.term < term:
+            self.earlier = None
 
-    def earlier_is_fenced(self) -> QuorumBlockUpdates:
+    def earlier_is_fenced(self) -> None:
         """Drop the earlier leader, which our own server has fenced."""
-        return self._replace(earlier=None)
+        self.earlier = None
 
-    def stopped(self, term: int) -> QuorumBlockUpdates:
+    def stopped(self, term: int) -> None:
         """Append the STOP of `term`, unless it would hide the earlier leader that the block names."""
-        return self.update(Event.STOP, term) if self.earlier is None else self
+        if self.earlier is None:
+            self.update(Event.STOP, term)

@@ -30,9 +30,9 @@ from typing import TYPE_CHECKING
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.quorum.actions import Action, Count, Publish, Report, StartServer, WriteEvent
-from scoutfs.quorum.election import ABSURD_TERM_STEP
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
+from scoutfs.quorum.voter import ABSURD_TERM_STEP
 
 if TYPE_CHECKING:
     from scoutfs.simulation.cluster import Cluster

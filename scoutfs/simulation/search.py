@@ -11,18 +11,23 @@ of its steps is computed once, and a state of the cluster is a short tuple of nu
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass
 from random import Random
+from types import MappingProxyType
 from typing import Any, NamedTuple, TypeVar
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
 from scoutfs.quorum.actions import STRICT_RULES, Action, ReadBlocks, Rules, Send, StopServer, WriteEvent
+from scoutfs.quorum.campaign import Campaign
 from scoutfs.quorum.election import Election
+from scoutfs.quorum.leadership import Leadership
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.outbox import Outbox
 from scoutfs.quorum.own_block import QuorumBlockUpdates
 from scoutfs.quorum.status import Role
+from scoutfs.quorum.voter import Voter
 
 _STEP = 1000.0
 """Seconds between two inputs of a machine; longer than every timeout."""
@@ -31,30 +36,18 @@ _Item = TypeVar("_Item")
 
 _FOREVER = float("inf")
 _GONE = -1
-_EXCLUDED = frozenset(
+_PARTS = (Election, Campaign, Leadership, Voter, QuorumBlockUpdates, Outbox)
+"""Mutable objects of a machine; it has one of each."""
+_EXCLUDED: Mapping[type, frozenset[str]] = MappingProxyType(
     {
-        "_timeouts",
-        "_exchanges",
-        "_leader",
-        "_repeats",
-        "_timeout",
-        "_campaign_timeout",
-        "_polls",
-        "_unreachable",
-        "_life_due",
-        "_is_unled",
-        "_unheard",
-        "_isolated_at",
-        "_has_joined",
-        "_voters",
-        "_start_stop",
-        "watch",
-        "_ballot",
-        "_heard_since_request",
-        "_actions",
-        "others",
-        "rules",
-        "votes_needed",
+        Election: frozenset({"rules", "_timeouts"}),
+        Campaign: frozenset(
+            {"_rules", "life_due", "is_unled", "unheard", "_read_for", "_heard_since_request", "_repeats"}
+            | {"_isolated_at", "_voters", "_has_joined", "_start_stop"}
+        ),
+        Leadership: frozenset({"_rules", "watch", "_poll_due", "_unreachable"}),
+        Voter: frozenset({"rules", "timeouts", "others", "votes_needed", "ballot", "timeout", "leader", "exchanges"}),
+        Outbox: frozenset({"_actions", "read_since"}),
     }
 )
 """Attributes of a machine that its key leaves out.
@@ -132,7 +125,8 @@ class _Machine:
     @classmethod
     def of(cls, election: Election, time: float) -> _Machine:
         private = vars(election)
-        begun, holding, role = private["_begun"], private["_holding"], election.role
+        voter: Voter = private["_voter"]
+        begun, holding, role = private["_begun"], voter.is_holding, voter.role
         block: QuorumBlockUpdates = private["_block"]
         return cls(
             election,
@@ -142,7 +136,7 @@ class _Machine:
             role,
             election.deadline < _FOREVER,
             begun and not holding,
-            begun and holding and role is Role.CANDIDATE and not private["_held"],
+            begun and holding and role is Role.CANDIDATE and not voter.held,
             block.in_progress,
         )
 
@@ -434,29 +428,28 @@ class _Fixed(Random):
 
 def _key(machine: Election) -> Hashable:
     """Return the attributes that determine the behaviour of a machine, without times."""
-    values = vars(machine)
-    kept = (value for name, value in values.items() if name not in _EXCLUDED)
-    ballot = values["_ballot"]
-    candidacy = (ballot.received, values["_heard_since_request"]) if machine.role is Role.CANDIDATE else None
-    reading, follows = values["_polls"].reading, values["_leader"].deferring_to
-    return (
-        candidacy,
-        ballot.given_to,
-        reading,
-        follows,
-        *(tuple(value) if isinstance(value, deque) else value for value in kept),
+    parts = [machine, *(value for value in vars(machine).values() if type(value) in _PARTS)]
+    kept = (
+        tuple(value) if isinstance(value, deque) else value
+        for part in parts
+        for name, value in vars(part).items()
+        if type(value) not in _PARTS and name not in _EXCLUDED.get(type(part), ())
     )
+    voter: Voter = vars(machine)["_voter"]
+    is_answered = vars(vars(machine)["_campaign"])["_heard_since_request"]
+    candidacy = (voter.ballot.received, is_answered) if voter.role is Role.CANDIDATE else None
+    return candidacy, voter.ballot.given_to, voter.leader.deferring_to, *kept
 
 
 def _clone(machine: Election) -> Election:
     """Return an independent copy of a machine; state that only the status shows stays shared."""
-    copy = Election.__new__(Election)
-    values = vars(copy)
-    values.update(vars(machine))
-    for name, value in values.items():
-        if isinstance(value, deque | list):
-            values[name] = value.copy()
-    return copy
+    copies: dict[type, Any] = {kind: object.__new__(kind) for kind in _PARTS}
+    for part in (machine, *(value for value in vars(machine).values() if type(value) in _PARTS)):
+        vars(copies[type(part)]).update(
+            (name, value.copy() if isinstance(value, deque | list) else copies.get(type(value), value))
+            for name, value in vars(part).items()
+        )
+    return copies[Election]
 
 
 def _is_rival(machine: _Machine, message: Message) -> bool:

@@ -123,7 +123,7 @@ def test_a_returning_member_defers_to_a_leader_that_it_hears() -> None:
         member = without(rule) if rule else Machine()
         member.advance(0.301)
         member.blocks[1] = block_with(1, (Event.ELECT, OTHER, 1))
-        member.election.term, term = 4, member.election.term
+        member.election._voter.term, term = 4, member.election.term
         member.taken()
         for _ in range(30):
             member.receive(HEARTBEAT, term, 1)

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from scoutfs.quorum.actions import STRICT_RULES
-from scoutfs.quorum.election import Election
+from scoutfs.quorum.campaign import Campaign
 from scoutfs.simulation.search import Bounds, search
 from tests.budget import budget, soak
 
@@ -68,8 +68,8 @@ def test_two_slots_need_no_vote_so_both_can_lead_a_term() -> None:
 
 
 def test_a_term_that_goes_back_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    stand = Election._campaign
-    monkeypatch.setattr(Election, "_campaign", lambda self, term, now: stand(self, term - 2, now))
+    stand = Campaign._campaign
+    monkeypatch.setattr(Campaign, "_campaign", lambda self, term, now: stand(self, term - 2, now))
     result = search(bounds=Bounds(1, 0, 0, 0))
     assert result.violation == "term went from 0 to -1"
     assert result.path == ("timer of slot 0 fires: term went from 0 to -1",)
