@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import heapq
 import marshal
+import pickle
 import tempfile
-from collections.abc import Iterator
-from typing import IO
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from typing import IO, TypeVar
 
 from scoutfs.errors import ScoutfsError
 
@@ -15,6 +17,8 @@ MEMORY_MAX = 12 << 20
 
 _RECORD_COST = 45
 _BATCH = 256
+
+_Value = TypeVar("_Value")
 
 
 class Sorter:
@@ -65,6 +69,15 @@ class Sorter:
         run.flush()
         self._runs.append(run)
         self._records, self._used = [], 0
+
+
+def sorted_values(pairs: Iterable[tuple[bytes, _Value]]) -> Iterator[_Value]:
+    """Yield the values of (key, value) pairs in the order of the keys.  No key may be the start of a longer one."""
+    with closing(Sorter(MEMORY_MAX)) as sorter:
+        for key, value in pairs:
+            sorter.add(key + pickle.dumps(value) + len(key).to_bytes(4, "big"))
+        for record in sorter:
+            yield pickle.loads(record[int.from_bytes(record[-4:], "big") : -4])
 
 
 def _run(file: IO[bytes]) -> Iterator[bytes]:

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from scoutfs.files.inode import Inode
+from scoutfs.host.sorter import sorted_values
 from scoutfs.tools.reading.describe import group_name, human_size, size_text, time_text, user_name
 from scoutfs.tools.reading.names import Quote
-from scoutfs.tools.reading.sorting import sorted_within_bounds
 
 _KEY_OFFSET = 1 << 127
 _KEY_SIZE = 16
@@ -36,7 +36,7 @@ def sorted_rows(rows: Iterable[Row], order: str | None, *, reverse: bool = False
     """
     if order == "none":
         return iter(rows)
-    return sorted_within_bounds((_key(row, order, reverse), row) for row in rows)
+    return sorted_values((_key(row, order, reverse), row) for row in rows)
 
 
 def format_rows(

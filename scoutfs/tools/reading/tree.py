@@ -11,11 +11,11 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.namespace.directory import Listed, d_type
 from scoutfs.files.walk import entries, join
 from scoutfs.format.dirent import DirentType
+from scoutfs.host.sorter import sorted_values
 from scoutfs.tools.json_output import entry_type, json_line, json_path
 from scoutfs.tools.reading.arguments import Parser, add_device, add_json, open_location
 from scoutfs.tools.reading.names import literal, quoting
 from scoutfs.tools.reading.problems import Problems
-from scoutfs.tools.reading.sorting import sorted_within_bounds
 
 _DESCRIPTION = """\
 Show the contents of directories as a tree, sorted by the bytes of the names, with the number of directories and files.
@@ -101,12 +101,12 @@ class _Printer:
 
     def _enter(self, ino: int, path: bytes, indent: bytes) -> _Level:
         wanted = (
-            (listed.name, listed)
+            (listed.name + b"\0", listed)
             for listed in entries(self._files, ino, path, self._problems)
             if (self._args.all or not listed.name.startswith(b"."))
             and (listed.type == DirentType.DIR or not self._args.directories)
         )
-        return _Level(ino, path, _with_last(sorted_within_bounds(wanted)), indent)
+        return _Level(ino, path, _with_last(sorted_values(wanted)), indent)
 
     def _line(self, branch: bytes, name: bytes, path: bytes, ino: int, type: int, depth: int) -> None:
         if self._args.json:

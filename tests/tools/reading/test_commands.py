@@ -23,8 +23,9 @@ from scoutfs.files.namespace.directory import Listed
 from scoutfs.files.walk import walk
 from scoutfs.format.dirent import DirentType
 from scoutfs.format.keys import FsType
+from scoutfs.host import sorter
 from scoutfs.metadata.btree import Root, tree_of
-from scoutfs.tools.reading import listing, sorting
+from scoutfs.tools.reading import listing
 from tests import kernel_images
 from tests.files.manifests import manifest
 from tests.tools.reading.conftest import Commands
@@ -414,7 +415,7 @@ def test_a_directory_loop_is_reported_and_entered_once(
 
 
 def test_large_sorts_use_temporary_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sorting, "SORTED_IN_MEMORY", 7)
+    monkeypatch.setattr(sorter, "MEMORY_MAX", 1000)
     names = [b"%d" % (number * 7919 % 1000) for number in range(1000)]
     rows = [listing.Row(name, name, int(name), None) for name in names]
     assert [row.name for row in listing.sorted_rows(rows, None)] == sorted(names)
