@@ -31,6 +31,7 @@ from scoutfs.client.connection.discovery import (
 )
 from scoutfs.client.connection.proofs import Proofs
 from scoutfs.client.connection.renewals import MountEnded, Renewals
+from scoutfs.client.connection.requests import Requests, request_error
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import FormatError
@@ -44,7 +45,7 @@ from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.snapshot import Roots, parse_roots
 from scoutfs.network.connection import Connected, Connection, connect
 from scoutfs.network.framing import Frame, Side
-from scoutfs.network.session import ClientSession, Request, Response
+from scoutfs.network.session import ClientSession, Request
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.leader_check import LeaderCheck
 from scoutfs.storage.confirmations import confirm
@@ -69,40 +70,6 @@ _ENDED = "all requests fail, and changes that were not synced are lost; unmount 
 _Answer = TypeVar("_Answer")
 
 Dial = Callable[[SlotAddress, int], Awaitable[Connected]]
-
-
-_SHARED = frozenset({Command.STATFS, Command.GET_ROOTS, Command.GET_LAST_SEQ})
-"""Requests that read the state of the volume: one response answers all callers that came before its request.
-
-Any user can cause them at any rate, but a server closes the connection of a mount with too many unanswered requests.
-"""
-
-
-class _SharedResponse:
-    """Payload of the latest response to one of these requests.
-
-    started: number of requests so far
-    answered: number of the request that `payload` belongs to
-    """
-
-    def __init__(self) -> None:
-        self.turn = trio.Lock()
-        self.started = self.answered = 0
-        self.payload = b""
-
-
-class _Waiter:
-    """Request without a response.
-
-    resent: the request is sent again on the next connection
-    ignored: no task waits for the response
-    """
-
-    def __init__(self, resent: bool, ignored: bool = False) -> None:
-        self.resent, self.ignored = resent, ignored
-        self.since = trio.current_time()
-        self.done = trio.Event()
-        self.response: Response | None = None
 
 
 class Client:
@@ -156,9 +123,7 @@ class Client:
         self.conversation: Conversation = NoConversation()
         self.failing_for: Callable[[], float] = lambda: 0.0
         """Returns the seconds for which changes have been failing in this mount, not in the server."""
-        self._waiters: dict[int, _Waiter] = {}
-        self._shared = {command: _SharedResponse() for command in _SHARED}
-        self._sent: dict[int, float] = {}
+        self._requests = Requests(self._session, self._wake, self._aborted)
         self._usable = trio.Event()
         self.tried = trio.Event()
         """Set when the first attempt to reach a server has succeeded or failed."""
@@ -171,7 +136,6 @@ class Client:
         self._stays_recorded = False
         self._leaving = False
         self._left = trio.Event()
-        self._abandoned = False
         self._life = trio.CancelScope()
 
     @property
@@ -257,7 +221,7 @@ class Client:
     async def wait_usable(self) -> None:
         """Wait until connected to a server.  Raises ScoutfsError (ENOLINK) after a forced unmount."""
         while not self.connected:
-            if self._abandoned:
+            if self._requests.is_abandoned:
                 raise self._aborted(ScoutfsError("the mount was forcibly unmounted", errno.ENOLINK))
             await self._usable.wait()
 
@@ -266,7 +230,7 @@ class Client:
 
         hold_back: called with the reason for a delay and what to do about it, again whenever the reason changes
         """
-        if self._abandoned or self._session.server_term == 0:
+        if self._requests.is_abandoned or self._session.server_term == 0:
             self._life.cancel()
             return
         self._leaving = True
@@ -281,14 +245,14 @@ class Client:
     @property
     def abandoned(self) -> bool:
         """True after a forced unmount, or after `end`."""
-        return self._abandoned
+        return self._requests.is_abandoned
 
     def end(self, reason: str) -> None:
         """End the mount for good: no more I/O or messages, and all requests fail with EIO until it is unmounted.
 
         reason: start of the line in the log, such as "this mount was fenced"
         """
-        if not self._abandoned:
+        if not self._requests.is_abandoned:
             self._log(logging.ERROR, f"{reason}: {_ENDED}")
             self.renewals.end(f"{reason}: {_ENDED}")
             self.ended.set()
@@ -296,12 +260,9 @@ class Client:
 
     def abandon(self) -> None:
         """Disconnect for a forced unmount: pending requests fail with ECONNABORTED."""
-        self._abandoned = True
+        self._requests.abandon()
         self.renewals.end("the mount was forcibly unmounted")
         self._life.cancel()
-        self._session.abandon()
-        for waiter in self._waiters.values():
-            waiter.done.set()
         self._usable.set()
         self.conversation.abandoned()
         self._left.set()
@@ -311,19 +272,7 @@ class Client:
 
         Raises ScoutfsError with the error in the response, or with ENOLINK or ECONNABORTED after a forced unmount.
         """
-        shared = self._shared.get(command)
-        if shared is None or self._abandoned:
-            return (await self._request(command, payload)).payload
-        started = shared.started
-        async with shared.turn:
-            if self._abandoned:
-                raise self._aborted(_error(errno.ECONNABORTED, command))
-            if shared.answered <= started:
-                shared.started += 1
-                number = shared.started
-                shared.payload = (await self._request(command, payload)).payload
-                shared.answered = number
-            return shared.payload
+        return await self._requests.ask(command, payload)
 
     @property
     def has_own_server(self) -> bool:
@@ -336,8 +285,7 @@ class Client:
         The server prepares its part of the commit meanwhile.
         """
         if self.has_own_server:
-            self._waiters[self._session.request(Command.SYNC_LOG_TREES, payload)] = _Waiter(False, ignored=True)
-            self._wake()
+            self._requests.notify(Command.SYNC_LOG_TREES, payload)
 
     async def ask_own_server(self, command: Command, payload: bytes = b"") -> bytes:
         """Send a request as `ask` does, but only to the server of this mount.
@@ -346,22 +294,23 @@ class Client:
         request.  It is not sent again.
         """
         if not self.has_own_server:
-            raise _error(errno.ECONNABORTED, command)
-        return (await self._request(command, payload, resent=False)).payload
+            raise request_error(errno.ECONNABORTED, command)
+        return (await self._requests.request(command, payload, resent=False)).payload
 
     async def ask_if_shared(self, extension: GreetingFlag, command: Command, payload: bytes = b"") -> bytes | None:
         """Send a request of an extension once, as `ask_own_server` does; None without a server that has it."""
-        return (await self._request(command, payload, resent=False)).payload if self.shares(extension) else None
+        return (
+            (await self._requests.request(command, payload, resent=False)).payload if self.shares(extension) else None
+        )
 
     def send(self, command: Command, payload: bytes) -> None:
         """Send a request whose response `conversation` handles.  Does nothing after a forced unmount."""
-        if not self._abandoned:
-            self._sent[self._session.request(command, payload)] = trio.current_time()
-            self._wake()
+        if not self._requests.is_abandoned:
+            self._requests.send(command, payload)
 
     def answer(self, request: Request, payload: bytes) -> None:
         """Respond to a request that `conversation` received, unless another server has accepted the client since."""
-        if not self._abandoned:
+        if not self._requests.is_abandoned:
             self._session.respond(request, payload)
             self._wake()
 
@@ -371,27 +320,6 @@ class Client:
             return parse(await self.ask(command))
         except FormatError as error:
             raise ScoutfsError(str(error), errno.EMSGSIZE) from error
-
-    async def _request(self, command: Command, payload: bytes = b"", *, resent: bool = True) -> Response:
-        """Send a request and return the response.  Raises ScoutfsError for an error in the response.
-
-        resent: send the request again on the next connection, if this one ends
-        """
-        if self._abandoned:
-            raise self._aborted(_error(errno.ENOLINK, command))
-        id, waiter = self._session.request(command, payload), _Waiter(resent)
-        self._waiters[id] = waiter
-        self._wake()
-        try:
-            await waiter.done.wait()
-        finally:
-            del self._waiters[id]
-            self._session.forget(id)
-        if waiter.response is None:
-            raise self._aborted(_error(errno.ECONNABORTED, command))
-        if waiter.response.error:
-            raise _error(waiter.response.error.errno, command)
-        return waiter.response
 
     def _aborted(self, error: ScoutfsError) -> ScoutfsError:
         """Return the error for a request without a response: `error`, unless the mount has ended for good."""
@@ -403,11 +331,11 @@ class Client:
 
     async def _say_farewell(self) -> None:
         try:
-            response = await self._request(Command.FAREWELL)
+            response = await self._requests.request(Command.FAREWELL)
             if response.payload:
-                raise _error(errno.EMSGSIZE, Command.FAREWELL)
+                raise request_error(errno.EMSGSIZE, Command.FAREWELL)
         except ScoutfsError as error:
-            if not self._abandoned:
+            if not self._requests.is_abandoned:
                 self._counters.add("client_farewell_error")
                 self._log(logging.WARNING, f"client saw farewell error: {error}; the server may have to time it out")
         self._left.set()
@@ -472,11 +400,11 @@ class Client:
         if self._leaving:
             await trio.sleep_forever()
         if self.shares(GreetingFlag.LEASES):
-            response = await self._request(Command.RENEW, resent=False)
+            response = await self._requests.request(Command.RENEW, resent=False)
             is_valid = len(response.payload) == NetLease.sizeof()
             return int(NetLease.parse(response.payload).milliseconds) / 1000 if is_valid else 0.0
         # This server may answer after it was deposed, so the mount checks the quorum blocks in its place.
-        await self._request(Command.GET_ROOTS, resent=False)
+        await self._requests.request(Command.GET_ROOTS, resent=False)
         await self._offload(self._leader_check, self._session.server_term)
         return LENGTH
 
@@ -544,7 +472,7 @@ class Client:
             accepted = self.connected
             self._connection, self._server_rid = None, None
             self._session.detach()
-            self._fail_unsendable()
+            self._requests.fail_unsendable()
             self._ended(connection, accepted)
         return accepted and trio.current_time() - started > RETRY_DELAY
 
@@ -573,28 +501,13 @@ class Client:
             if payload is not None:
                 self._session.respond(received, payload)
                 connection.wake()
-        elif received is not None and self._sent.pop(received.id, None) is not None:
+        elif received is not None and not self._requests.deliver(received):
             self.conversation.answered(received)
-        elif received is not None:
-            waiter = self._waiters[received.id]
-            waiter.response = received
-            waiter.done.set()
-            if waiter.ignored:
-                del self._waiters[received.id]
 
     def _stall(self) -> bytes:
         """Return the response to PROGRESS."""
         seconds = max(self.failing_for(), self._volume.meta.health.blocked_for, self._volume.data.health.blocked_for)
         return NetStall.build({"milliseconds": int(seconds * 1000)})
-
-    def _fail_unsendable(self) -> None:
-        """Let the requests fail that only the last server was to receive."""
-        for id, waiter in list(self._waiters.items()):
-            if not waiter.resent:
-                self._session.forget(id)
-                waiter.done.set()
-                if waiter.ignored:
-                    del self._waiters[id]
 
     def _ended(self, connection: Connection, accepted: bool) -> None:
         reason = connection.reason or "closed"
@@ -636,8 +549,7 @@ class Client:
                 oldest: float | None = connected
                 self._wait_for(f"the server at {connection.peer} has not answered the greeting yet")
             else:
-                start_times = [*(waiter.since for waiter in self._waiters.values()), *self._sent.values()]
-                oldest = max(min(start_times), connected) if start_times else None
+                oldest = self._requests.oldest(connected)
             if oldest is None or now - oldest < PATIENCE:
                 later_since = None
                 continue
@@ -657,7 +569,3 @@ class Client:
             return await self._offload(read_quorum, self._volume)
         except ScoutfsError as error:
             return error
-
-
-def _error(number: int, command: Command) -> ScoutfsError:
-    return ScoutfsError(f"{command.name}: {os.strerror(number)}", number)
