@@ -14,7 +14,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -66,6 +66,10 @@ def in_mount_namespace(directory: Path, script: str) -> list[str]:
     others = f"""$3 ~ /^fuse(blk)?[.]scoutfs$/ && index($2, "{directory}/") != 1 {{print $2}}"""
     detach = f"awk '{others}' /proc/self/mounts | xargs -r umount -i -n -c -l 2>/dev/null"
     return ["unshare", "--mount", "--propagation", "private", "sh", "-c", f"{detach}\n{script}"]
+
+
+Scenarios = Callable[[Mapping[str, Callable[[], object]]], None]
+"""Fixture `scenarios`: runs jobs at once, and reports the result of each under its name."""
 
 
 def at_once(*jobs: Callable[[], object]) -> None:

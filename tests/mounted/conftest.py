@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from tests.mounted.cluster import Cluster, cluster_in
+from tests.mounted.cluster import Cluster, Scenarios, cluster_in
 from tests.mounted.hosts import Hosts, hosts_in
 
 _HERE = Path(__file__).parent
@@ -48,6 +49,20 @@ def clusters(tmp_path: Path) -> Iterator[Callable[[str], Cluster]]:
     with contextlib.ExitStack() as stack:
         enter = contextlib.contextmanager(cluster_in)
         yield lambda name: stack.enter_context(enter(tmp_path / name))
+
+
+@pytest.fixture
+def scenarios(subtests: pytest.Subtests) -> Scenarios:
+    """Runner of scenarios that mostly wait, so they run at once; each is a subtest with its name and its own result."""
+
+    def run(jobs: Mapping[str, Callable[[], object]]) -> None:
+        with ThreadPoolExecutor(len(jobs)) as pool:
+            futures = {name: pool.submit(job) for name, job in jobs.items()}
+        for name, future in futures.items():
+            with subtests.test(name):
+                future.result()
+
+    return run
 
 
 @pytest.fixture

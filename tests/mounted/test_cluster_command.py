@@ -14,7 +14,7 @@ import pytest
 from scoutfs.host.mount_table import mount_table
 from scoutfs.host.waiting import within
 from scoutfs.tools.cluster.local import LocalCluster
-from tests.mounted.cluster import Cluster, at_once, is_running, wait_until
+from tests.mounted.cluster import Cluster, Scenarios, is_running, wait_until
 
 FAST = "quorum_heartbeat_timeout_ms=2000"
 SLOW = "quorum_heartbeat_timeout_ms=60000"
@@ -54,7 +54,7 @@ def namespaces_of(directory: Path) -> list[Path]:
 
 
 @pytest.mark.slow
-def test_clusters_for_developers(cluster: Cluster, target: Callable[[str], Path]):
+def test_clusters_for_developers(cluster: Cluster, target: Callable[[str], Path], scenarios: Scenarios):
     cases = (
         its_leader_is_cut_off,
         its_hosts_have_faults,
@@ -62,7 +62,7 @@ def test_clusters_for_developers(cluster: Cluster, target: Callable[[str], Path]
         it_is_interrupted,
         it_is_refused,
     )
-    at_once(*(partial(case, cluster, target(case.__name__)) for case in cases))
+    scenarios({case.__name__: partial(case, cluster, target(case.__name__)) for case in cases})
 
 
 def its_leader_is_cut_off(cluster: Cluster, directory: Path) -> None:

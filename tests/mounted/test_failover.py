@@ -19,7 +19,7 @@ import pytest
 
 from scoutfs.format.quorum import Event
 from scoutfs.host.waiting import within
-from tests.mounted.cluster import Cluster, Mount, Volume, answers, at_once, wait_until
+from tests.mounted.cluster import Cluster, Mount, Scenarios, Volume, answers, wait_until
 from tests.mounted.hosts import Hosts
 
 FAST = "quorum_heartbeat_timeout_ms=2000"
@@ -34,9 +34,9 @@ def patient(make_hosts: Callable[..., Hosts]) -> Hosts:
 
 
 @pytest.mark.slow
-def test_the_leader_is_killed(clusters: Callable[[str], Cluster]):
+def test_the_leader_is_killed(clusters: Callable[[str], Cluster], scenarios: Scenarios):
     kinds = (("mount", "member"), ("mount",))
-    at_once(*(partial(kill_the_leader, clusters("+".join(roles)), roles) for roles in kinds))
+    scenarios({"+".join(roles): partial(kill_the_leader, clusters("+".join(roles)), roles) for roles in kinds})
 
 
 def kill_the_leader(cluster: Cluster, roles: tuple[str, ...]) -> None:
@@ -116,10 +116,10 @@ def test_a_member_process_that_dies_starts_again(patient: Hosts):
     assert [cluster.records() for cluster in patient.clusters] == [[]] * 3
 
 
-def test_a_follower_is_killed(make_hosts: Callable[..., Hosts]):
+def test_a_follower_is_killed(make_hosts: Callable[..., Hosts], scenarios: Scenarios):
     kinds = (("mount", "member"), ("mount",))
     make = partial(make_hosts, options=[SLOW], fence_daemons=False)
-    at_once(*(partial(kill_a_follower, make("+".join(roles)), roles) for roles in kinds))
+    scenarios({"+".join(roles): partial(kill_a_follower, make("+".join(roles)), roles) for roles in kinds})
 
 
 def kill_a_follower(hosts: Hosts, roles: tuple[str, ...]) -> None:

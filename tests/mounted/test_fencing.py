@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from tests.mounted.cluster import Cluster, Mount, Volume, answers, at_once, wait_until, waits_for_answer
+from tests.mounted.cluster import Cluster, Mount, Scenarios, Volume, answers, wait_until, waits_for_answer
 from tests.mounted.fence_daemon import FenceDaemon
 from tests.mounted.hosts import Hosts
 
@@ -56,16 +56,18 @@ def await_reclaimed(server: Mount, rids: list[str]) -> None:
 
 
 @pytest.mark.slow
-def test_lost_mounts_are_fenced(make_hosts: Callable[..., Hosts], clusters: Callable[[str], Cluster]):
+def test_lost_mounts_are_fenced(
+    make_hosts: Callable[..., Hosts], clusters: Callable[[str], Cluster], scenarios: Scenarios
+):
     shapes = {one_client: (1, 2), all_but_the_server: (3, 1), the_server: (3, 1), nobody_can_fence: (3, 0)}
-    jobs = [partial(case, clusters(case.__name__)) for case in (everything, a_client_of_this_host)]
+    jobs = {case.__name__: partial(case, clusters(case.__name__)) for case in (everything, a_client_of_this_host)}
     for case, counts in shapes.items():
         hosts = make_hosts(case.__name__, *counts, options=[LOCAL], fence_daemons=False)
         hosts.set_constants(TIMEOUTS)
         if case is nobody_can_fence:
             hosts.set_constants({"scoutfs.server.takeover.LEADERS_TIMEOUT": 6.0})
-        jobs.append(partial(case, hosts))
-    at_once(*jobs)
+        jobs[case.__name__] = partial(case, hosts)
+    scenarios(jobs)
 
 
 def reboot(hosts: Hosts, nr: int) -> Mount:

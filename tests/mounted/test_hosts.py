@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from scoutfs.format.quorum import Event
-from tests.mounted.cluster import Mount, answers, at_once, await_heartbeats, wait_until
+from tests.mounted.cluster import Mount, Scenarios, answers, await_heartbeats, wait_until
 from tests.mounted.hosts import Hosts
 
 
@@ -28,10 +28,15 @@ def await_followers(leader: Mount, members: list[Mount]) -> None:
 
 
 @pytest.mark.slow
-def test_hosts_in_a_network_partition(make_hosts: Callable[..., Hosts]):
+def test_hosts_in_a_network_partition(make_hosts: Callable[..., Hosts], scenarios: Scenarios):
     cases = (a_leader_is_fenced_by_an_agent, a_leader_steps_down, a_follower_comes_back, a_deaf_leader_resigns)
     without_daemons = (a_leader_steps_down, a_follower_comes_back)
-    at_once(*(partial(case, make_hosts(case.__name__, fence_daemons=case not in without_daemons)) for case in cases))
+    scenarios(
+        {
+            case.__name__: partial(case, make_hosts(case.__name__, fence_daemons=case not in without_daemons))
+            for case in cases
+        }
+    )
 
 
 def a_leader_is_fenced_by_an_agent(hosts: Hosts) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from scoutfs.tools.cluster.storage import StorageFault
-from tests.mounted.cluster import Mount, at_once, wait_until, waits_for_answer
+from tests.mounted.cluster import Mount, Scenarios, at_once, wait_until, waits_for_answer
 from tests.mounted.hosts import Hosts
 
 PAUSED = "the lease has run out"
@@ -195,11 +195,13 @@ def a_fenced_mount_ends(hosts: Hosts, *options: str) -> None:
     assert io_counts(hosts, nr) == before
 
 
-def test_mounts_without_a_lease(make_hosts: Callable[..., Hosts]) -> None:
+def test_mounts_without_a_lease(make_hosts: Callable[..., Hosts], scenarios: Scenarios) -> None:
     """The scenarios mostly wait, so they run concurrently."""
     paused, member, read_only = make_hosts("paused", 1, 1), make_hosts("member"), make_hosts("ro", 1, 1)
-    at_once(
-        lambda: a_pause_loses_nothing(paused),
-        lambda: a_fenced_mount_ends(member),
-        lambda: a_fenced_mount_ends(read_only, "ro"),
+    scenarios(
+        {
+            "a_pause_loses_nothing": lambda: a_pause_loses_nothing(paused),
+            "a_fenced_member_ends": lambda: a_fenced_mount_ends(member),
+            "a_fenced_read_only_mount_ends": lambda: a_fenced_mount_ends(read_only, "ro"),
+        }
     )

@@ -12,7 +12,7 @@ import pytest
 
 from scoutfs.host.waiting import within
 from scoutfs.server.clients import LAST_MEMBER_PATIENCE
-from tests.mounted.cluster import Cluster, Mount, answers, at_once, wait_until
+from tests.mounted.cluster import Cluster, Mount, Scenarios, answers, wait_until
 from tests.mounted.hosts import Hosts
 
 SLOW = "quorum_heartbeat_timeout_ms=60000"
@@ -88,9 +88,9 @@ def assert_nothing_is_left(hosts: Hosts) -> None:
 
 
 @pytest.mark.slow
-def test_orders_of_leaving(make_hosts: MakeHosts):
+def test_orders_of_leaving(make_hosts: MakeHosts, scenarios: Scenarios):
     orders = (leader_first, leader_hands_over_to_the_last, followers_first, all_together)
-    at_once(*(partial(order, partial(make_hosts, order.__name__)) for order in orders))
+    scenarios({order.__name__: partial(order, partial(make_hosts, order.__name__)) for order in orders})
 
 
 def leave_one_by_one(hosts: Hosts, members: list[Mount], client: Mount) -> None:
@@ -136,7 +136,7 @@ def all_together(make: MakeHosts) -> None:
 
 
 @pytest.mark.slow
-def test_mounts_that_have_to_wait_before_they_leave(make_hosts: MakeHosts):
+def test_mounts_that_have_to_wait_before_they_leave(make_hosts: MakeHosts, scenarios: Scenarios):
     cases = (
         a_client_outlasts_the_last_member,
         a_client_with_changes_waits_for_a_member,
@@ -145,7 +145,7 @@ def test_mounts_that_have_to_wait_before_they_leave(make_hosts: MakeHosts):
         the_leader_is_dead,
         it_is_asked_again_and_forced,
     )
-    at_once(*(partial(case, partial(make_hosts, case.__name__)) for case in cases))
+    scenarios({case.__name__: partial(case, partial(make_hosts, case.__name__)) for case in cases})
 
 
 def a_client_outlasts_the_last_member(make: MakeHosts) -> None:

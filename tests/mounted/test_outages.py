@@ -8,13 +8,13 @@ from functools import partial
 import pytest
 
 from scoutfs.tools.cluster.storage import StorageFault
-from tests.mounted.cluster import at_once, wait_until
+from tests.mounted.cluster import Scenarios, wait_until
 from tests.mounted.hosts import Hosts
 
 
 @pytest.mark.slow
-def test_faults_of_all_hosts_pass(make_hosts: Callable[..., Hosts]):
-    at_once(partial(storage_fails, make_hosts("storage")), partial(switch_reboots, make_hosts("switch")))
+def test_faults_of_all_hosts_pass(make_hosts: Callable[..., Hosts], scenarios: Scenarios):
+    scenarios({case.__name__: partial(case, make_hosts(case.__name__)) for case in (storage_fails, switch_reboots)})
 
 
 def storage_fails(hosts: Hosts) -> None:

@@ -14,6 +14,7 @@ from scoutfs.host.paths import mount_name
 from tests.mounted.cluster import (
     Cluster,
     Mount,
+    Scenarios,
     Volume,
     answers,
     at_once,
@@ -36,14 +37,14 @@ def started(cluster: Cluster, *options: str) -> tuple[Volume, list[Mount], Mount
 
 
 @pytest.mark.slow
-def test_pauses(clusters: Callable[[str], Cluster]):
+def test_pauses(clusters: Callable[[str], Cluster], scenarios: Scenarios):
     cases = (
         a_leader_is_ended_by_its_host,
         a_fenced_leader_ends_when_it_goes_on,
         a_follower_changes_nothing,
         whatever_is_asked_has_an_end,
     )
-    at_once(*(partial(case, clusters(case.__name__)) for case in cases))
+    scenarios({case.__name__: partial(case, clusters(case.__name__)) for case in cases})
 
 
 def a_leader_is_ended_by_its_host(cluster: Cluster) -> None:

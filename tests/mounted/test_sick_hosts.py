@@ -11,7 +11,7 @@ import pytest
 
 from scoutfs.tools.cluster.storage import StorageFault, can_hang
 from tests.budget import budget, soak
-from tests.mounted.cluster import at_once, wait_until
+from tests.mounted.cluster import Scenarios, wait_until
 from tests.mounted.hosts import Hosts
 
 FAULTS: dict[str, Callable[[Hosts, int], None]] = {
@@ -26,9 +26,9 @@ ALL = [(fault, role) for fault in FAULTS for role in ("follower", "leader") if f
 
 @soak
 @pytest.mark.slow
-def test_the_healthy_hosts_go_on(make_hosts: Callable[..., Hosts]):
+def test_the_healthy_hosts_go_on(make_hosts: Callable[..., Hosts], scenarios: Scenarios):
     cases = budget([("read_only", "follower")], ALL)
-    at_once(*(partial(go_on, make_hosts(f"{fault}_{role}"), fault, role) for fault, role in cases))
+    scenarios({f"{fault}_{role}": partial(go_on, make_hosts(f"{fault}_{role}"), fault, role) for fault, role in cases})
 
 
 def go_on(hosts: Hosts, fault: str, role: str) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from scoutfs.mount.host import fuseblk, loop_devices
 from scoutfs.mount.session.writable import COMMIT_INTERVAL
-from tests.mounted.cluster import Cluster, Mount, at_once, in_mount_namespace, wait_until
+from tests.mounted.cluster import Cluster, Mount, Scenarios, in_mount_namespace, wait_until
 
 needs_fuseblk = pytest.mark.skipif(
     not fuseblk.is_supported(), reason="the kernel passes on sync(2) only from Linux 6.18 on, with the patched pyfuse3"
@@ -38,7 +38,7 @@ def assert_changed(directory: Path) -> None:
 
 
 @needs_fuseblk
-def test_a_mount_killed_after_a_sync_has_lost_nothing(clusters):
+def test_a_mount_killed_after_a_sync_has_lost_nothing(clusters, scenarios: Scenarios):
     def scenario(command: str) -> None:
         cluster = clusters(command.replace(" ", ""))
         volume = cluster.volume(1, loop=False)
@@ -51,7 +51,7 @@ def test_a_mount_killed_after_a_sync_has_lost_nothing(clusters):
             mount.umount("-f")
         assert_changed(cluster.mount(volume, 0, "wait=60").directory)
 
-    at_once(*(lambda command=command: scenario(command) for command in COMMANDS))
+    scenarios({command: lambda command=command: scenario(command) for command in COMMANDS})
 
 
 def shown(cluster: Cluster, mount: Mount) -> tuple[str, str, Path]:
