@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scoutfs.files.errors import DamagedItem, NoAttribute, NotADirectory, NotFound, TooManyLinks, WrongType
+from scoutfs.files.errors import DamagedItem, NameTooLong, NoAttribute, NotADirectory, NotFound, TooManyLinks, WrongType
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import decode_inode
 from scoutfs.files.items import NUMBER_MAX, fs_key
@@ -86,14 +86,14 @@ def test_following_a_final_symbolic_link_is_optional(tree: Filesystem) -> None:
         (b"dir/file/..", NotADirectory, errno.ENOTDIR),
         (b"loop", TooManyLinks, errno.ELOOP),
         (b"loop/x", TooManyLinks, errno.ELOOP),
-        (b"x" * 256, OSError, errno.ENAMETOOLONG),
+        (b"x" * 256, NameTooLong, errno.ENAMETOOLONG),
     ],
 )
 def test_invalid_paths(tree: Filesystem, path: bytes, error: type, number: int) -> None:
     with pytest.raises(Exception) as raised:
         tree.resolve(path)
     assert getattr(raised.value, "errno", None) == number
-    assert error is OSError or isinstance(raised.value, error)
+    assert isinstance(raised.value, error)
 
 
 def test_missing_inodes_and_attributes(tree: Filesystem) -> None:

@@ -113,7 +113,7 @@ def test_quorum_blocks() -> None:
     def read(data: bytes) -> None:
         block = QuorumBlock.parse(data, fsid=FSID, slot=3)
         assert QuorumBlock.parse(block.build(), fsid=FSID, slot=3) == block
-        assert block.greatest_term >= 0
+        assert all(block.greatest_term >= record.term for record in block.events.values() if record.rid)
         assert block.leader is None or block.leader.term > block.event(Event.STOP).term
 
     assert 750 < count_read(damaged_blocks(2, quorum_blocks(), 280, 8), read, BlockError) < CASES // 8

@@ -21,5 +21,5 @@ def test_recorded_attributes(name: str) -> None:
             seconds, _, nanoseconds = text.partition(".")
             value = int(seconds) * 10**9 + int(nanoseconds) if nanoseconds else int(text)
             compared += 1
-            assert attribute_text(attribute, value) == text or text.endswith(".000000000")
+            assert attribute_text(attribute, value) == text
     assert compared

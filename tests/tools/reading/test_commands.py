@@ -279,7 +279,7 @@ class TestOutput:
             "dirs/rd_renamed\n├── in\n└── rd2\ndirs/three\n├── a\n├── b\n└── c\n\n1 directory, 4 files\n"
         )
         done = rich.on_paths("tree", "-d", "-L", "1", "dirs")
-        assert done.out.decode().endswith("└── three\n\n6 directories\n") or b"three" in done.out
+        assert done.out.decode() == "dirs\n├── big\n├── empty\n├── one\n├── rd_renamed\n└── three\n\n5 directories\n"
         whole = rich.on_paths("tree", "-a", ".").out.decode("utf-8", "surrogateescape")
         entries = manifest("rich-v2-merged")
         directories = sum(entry["mode"].startswith("4") for entry in entries.values())
