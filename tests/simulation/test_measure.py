@@ -6,7 +6,7 @@ from math import isfinite
 
 import pytest
 
-from scoutfs.simulation.measure import cold_election, failover, isolation_return, percentile, resignation
+from tests.simulation.measure import cold_election, failover, isolation_return, percentile, resignation
 
 SEEDS = range(20)
 ELECTION_TIMEOUT = 0.25

@@ -20,9 +20,9 @@ from scoutfs.simulation.cluster import Fencing, links_between
 from scoutfs.simulation.disk import address_of
 from scoutfs.simulation.faults import Kind
 from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.measure import isolation_return
 from scoutfs.simulation.member import Member
 from scoutfs.simulation.server import STRICT_SERVER_RULES, ServerRules
+from tests.simulation.measure import isolation_return
 from tests.simulation.scene import LONG, Scene
 
 Scenario = Callable[..., bool]

@@ -8,8 +8,8 @@ import pytest
 
 from scoutfs.quorum.actions import STRICT_RULES
 from scoutfs.quorum.campaign import Campaign
-from scoutfs.simulation.search import Bounds, search
 from tests.budget import budget, soak
+from tests.simulation.search import Bounds, search
 
 STEP = re.compile(
     r"(timer|server) of slot [0-2] (fires|fails)"

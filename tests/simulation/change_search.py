@@ -20,8 +20,8 @@ from scoutfs.format.quorum import Event, EventRecord, Mark, MemberFeature, Quoru
 from scoutfs.quorum.changes import Commit, Situation, Step, next_step
 from scoutfs.quorum.leaders import greatest_fence, greatest_term, later_leader, previous_leaders, rival
 from scoutfs.simulation.disk import address_of
-from scoutfs.simulation.search import Result, path_to, with_item
 from scoutfs.simulation.server import STRICT_SERVER_RULES, ServerRules
+from tests.simulation.search import Result, path_to, with_item
 
 Decide: TypeAlias = Callable[[Situation, int, MembersRequest], Step]
 
