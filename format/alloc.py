@@ -37,16 +37,6 @@ class AllocFlag(IntEnum):  # IntFlag operations are eight times slower
     LOW = 1
 
 
-class AllocOwner(IntEnum):
-    """Owner of the free blocks in an allocator report."""
-
-    NONE = 0
-    SERVER = 1
-    MOUNT = 2
-    SRCH = 3
-    LOG_MERGE = 4
-
-
 AllocRoot = Struct("total_len" / Int64ul, "flags" / Int32ul, "pad" / Padding(4), "root" / BtreeRoot)
 """40 bytes: root of a btree of free extents, and their total length in blocks."""
 

@@ -1,4 +1,4 @@
-"""Inodes and NFS file handles (spec 01 §3.12, §3.19)."""
+"""Inodes (spec 01 §3.12)."""
 
 from __future__ import annotations
 
@@ -6,10 +6,9 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any
 
-from construct import Container, Int32ul, Int64ul, Struct
+from construct import Int32ul, Int64ul, Struct
 
-from scoutfs.format.block import BlockError, build, parse
-from scoutfs.format.checksum import Buffer
+from scoutfs.format.block import build
 from scoutfs.format.timespec import Timespec
 
 FIRST_READDIR_POS = 2
@@ -48,31 +47,6 @@ InodeV1 = Struct(
 
 Inode = Struct(*InodeV1.subcons, "proj" / Int64ul)
 """168 bytes, the format of version 2."""
-
-
-class HandleType(IntEnum):
-    """Types of NFS file handles."""
-
-    INO = 0x81
-    INO_PARENT = 0x82
-
-
-NfsHandle = Struct("ino" / Int64ul, "parent_ino" / Int64ul)
-"""16 bytes; `parent_ino` is only valid in handles of type INO_PARENT."""
-
-
-def parse_inode(value: Buffer, fmt_vers: int, what: str) -> Container[Any]:
-    """Return the fields of `Inode`, with `proj` 0 for an item of 160 bytes.
-
-    Volumes of format version 2 may contain both sizes.  Raises BlockError naming `what` for any other size.
-    """
-    if len(value) == Inode.sizeof() and fmt_vers >= 2:
-        return parse(Inode, value, what)
-    if len(value) != InodeV1.sizeof():
-        raise BlockError(what, "length", len(value), inode_size(fmt_vers))
-    inode = parse(InodeV1, value, what)
-    inode.proj = 0
-    return inode
 
 
 def build_inode(fields: Mapping[str, Any], fmt_vers: int) -> bytes:

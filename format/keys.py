@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct as _struct
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from construct import Int8ul, Int64ul, Padding, Struct
 
@@ -127,17 +127,6 @@ class Key:
             raise FormatError(f"key {self}: field out of range") from error
 
     @classmethod
-    def from_text(cls, text: str) -> Key:
-        """Decode the text form `zone.first.type.second.third.fourth`, in decimal.  Raises FormatError."""
-        words = text.split(".")
-        if len(words) != 6 or not all(word.isascii() and word.isdigit() and len(word) <= 20 for word in words):
-            raise FormatError(f"'{text}' is not a key: expected six decimal numbers separated by dots")
-        numbers = [int(word) for word in words]
-        if any(number > maximum for number, maximum in zip(numbers, _MAXIMA, strict=True)):
-            raise FormatError(f"key {text}: field out of range")
-        return cls(*numbers)
-
-    @classmethod
     def from_sort_bytes(cls, data: Buffer) -> Key:
         """Decode the 27-byte sort form.  Raises FormatError for another length."""
         if len(data) != SORT_SIZE:
@@ -167,3 +156,8 @@ class Key:
 
 Key.ZEROS = Key()
 Key.ONES = Key(*_MAXIMA)
+
+
+def sort_form(key: Any) -> bytes:
+    """Return the sort form of a parsed `KeyStruct`."""
+    return Key(key.zone, key.first, key.type, key.second, key.third, key.fourth).sort_bytes

@@ -127,12 +127,13 @@ class Call:
         return False
 
     async def _permitted(self, ino: int, want: int) -> tuple[Inode, bool]:
-        return await self._read(ino, self._read_permitted, ino, want)
+        return await self.ask(ino, self._read_permitted, ino, want)
 
     async def _directories(self, ino: int) -> tuple[int, ...]:
-        return await self._read(ino, _directories_of, ino)
+        return await self.ask(ino, _directories_of, ino)
 
-    async def _read(self, ino: int, question: Callable[..., Any], *arguments: Any) -> Any:
+    async def ask(self, ino: int, question: Callable[..., Any], *arguments: Any) -> Any:
+        """Return `question(items, *arguments)` under the read lock of an inode."""
         async with self.client.locked(inode_request(ino // LOCK_GROUP, LockMode.READ)) as held:
             return await held.ask(question, *arguments)
 

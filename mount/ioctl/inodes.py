@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
 
@@ -16,7 +16,6 @@ from scoutfs.files.namespace.links import Link, links
 from scoutfs.files.store import inode_request
 from scoutfs.files.xattr.reading import list_xattrs
 from scoutfs.format.keys import Zone
-from scoutfs.format.payloads import LockMode
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.ioctl.framing import name_text
 from scoutfs.locks.ranges import LOCK_GROUP
@@ -32,7 +31,7 @@ async def hidden_xattrs(call: Call) -> Answer:
     """List the names of xattrs that listxattr(2) omits."""
     ino = call.number("ino")
     await call.inode(ino, Access.READ)
-    names = await _ask(call, ino, _hidden_names, ino)
+    names = await call.ask(ino, _hidden_names, ino)
     return await _in_parts(call, "names", [name_text(name) for name in names])
 
 
@@ -40,7 +39,7 @@ async def referring_entries(call: Call) -> Answer:
     """List the directory entries of an inode."""
     call.need_administrator()
     ino = call.number("ino")
-    found: list[Link] = await _ask(call, ino, _links, ino, call.number("dir_ino", 0), call.number("pos", 0))
+    found: list[Link] = await call.ask(ino, _links, ino, call.number("dir_ino", 0), call.number("pos", 0))
     rows = [
         {"dir_ino": link.dir_ino, "pos": link.pos, "type": d_type(link.type), "name": name_text(link.name)}
         for link in found
@@ -59,12 +58,12 @@ async def paths(call: Call) -> Answer:
     ino = call.number("ino")
     await call.inode(ino)
     rows = []
-    found: list[Link] = await _ask(call, ino, _links, ino, call.number("dir_ino", 0), call.number("pos", 0))
+    found: list[Link] = await call.ask(ino, _links, ino, call.number("dir_ino", 0), call.number("pos", 0))
     for link in found:
         names = [link.name]
         above, depth = link.dir_ino, 0
         while above != ROOT_INO:
-            parents: list[Link] = await _ask(call, above, _links, above, 0, 0)
+            parents: list[Link] = await call.ask(above, _links, above, 0, 0)
             depth += 1
             if not parents or depth > PARENTS_MAX:
                 raise TooManyLinks(f"the parents of directory {above} do not lead to the root")
@@ -80,7 +79,7 @@ async def extents(call: Call) -> Answer:
     if not (await call.inode(ino, Access.READ)).is_regular:
         raise WrongType(f"inode {ino} is not a regular file")
     while True:
-        found: list[Mapping] = await _ask(call, ino, _mappings, ino, call.client.total_data_blocks, first)
+        found: list[Mapping] = await call.ask(ino, _mappings, ino, call.client.total_data_blocks, first)
         if len(found) <= ROWS_AT_ONCE:
             return {"extents": found}
         last = found[-2]
@@ -92,12 +91,7 @@ async def allocated_inos(call: Call) -> Answer:
     """List the inodes that exist from `ino` on, up to the end of its lock."""
     call.need_administrator()
     ino = call.number("ino")
-    return {"inos": await _ask(call, ino, _allocated, ino)}
-
-
-async def _ask(call: Call, ino: int, question: Callable[..., Any], *arguments: Any) -> Any:
-    async with call.client.locked(inode_request(ino // LOCK_GROUP, LockMode.READ)) as held:
-        return await held.ask(question, *arguments)
+    return {"inos": await call.ask(ino, _allocated, ino)}
 
 
 async def _in_parts(call: Call, name: str, rows: Sequence[Any], count: int = 0) -> Answer:

@@ -39,7 +39,7 @@ from scoutfs.member.link import (
 from scoutfs.member.process import MemberOptions, ServerFactory, record_end, run_member, server_thread
 from scoutfs.member.supervisor import END_SIGNAL, START_SIGNAL, WantedSlot, supervise
 from scoutfs.quorum.slots import verify_slots
-from scoutfs.quorum.status import QuorumStatus, Role, format_status
+from scoutfs.quorum.status import QuorumStatus, Role
 from scoutfs.storage.volume import Volume
 
 __all__ = ["MemberHandle", "MemberOptions", "spawn_member"]
@@ -166,11 +166,6 @@ class MemberHandle:
     def is_leader(self) -> bool:
         """Value of `quorum/is_leader`."""
         return self.alive and self._status is not None and self._status.is_leader
-
-    def status_text(self) -> str:
-        """Return the current text of `quorum/status`, empty before the first snapshot."""
-        status = self.status
-        return "" if status is None else format_status(status, time.monotonic())
 
     # -- requests ----------------------------------------------------------------------------------------------------
 

@@ -14,9 +14,6 @@ from scoutfs.metadata.btree_writer import BtreeWriter, ItemExists, NoItem
 from scoutfs.metadata.extents import MappedExtent, NoExtent, carry_out, insertion, removal
 from scoutfs.metadata.writer import BlockAllocator, BlockWriter, NoSpace
 
-ZONES_MAX = 1024
-"""Maximum number of zones of a data device."""
-
 MOVE_RESERVE = 50
 """Metadata blocks that `move_extents` leaves in the allocator for other changes."""
 

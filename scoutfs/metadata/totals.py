@@ -26,9 +26,6 @@ class TreeKind(Enum):
     LOG = auto()
 
 
-NO_DIFFERENCE = bytes(_TOTL.size)
-"""Value of a delta of zero."""
-
 Versions = dict[bytes, list[tuple[TreeKind, int, bytes]]]
 """Deltas of all trees by key: kind of the tree, seq, and value of 16 bytes."""
 

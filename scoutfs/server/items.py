@@ -62,8 +62,3 @@ def stored_key(sort_form: bytes) -> dict[str, Any]:
     """Return the fields of a `scoutfs.format.keys.KeyStruct` for a key in sort form."""
     key = Key.from_sort_bytes(sort_form)
     return {name: getattr(key, name) for name in ("first", "second", "third", "fourth", "zone", "type")}
-
-
-def sort_form(key: Any) -> bytes:
-    """Return the sort form of a parsed `scoutfs.format.keys.KeyStruct`."""
-    return Key(key.zone, key.first, key.type, key.second, key.third, key.fourth).sort_bytes

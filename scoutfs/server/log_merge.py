@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 from typing import Any
 
-from scoutfs.format.keys import Zone
+from scoutfs.format.keys import Zone, sort_form
 from scoutfs.format.logs import (
     LogMergeComplete,
     LogMergeRange,
@@ -22,13 +22,12 @@ from scoutfs.format.logs import (
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, Root, after, before
 from scoutfs.metadata.btree_writer import ItemExists
 from scoutfs.server.client_space import Lists, give_metadata, take_back_lists
-from scoutfs.server.items import Refused, merge_key, parsed, range_key, sort_form, stored_key, zone_bounds
+from scoutfs.server.items import Refused, merge_key, parsed, range_key, stored_key, zone_bounds
 from scoutfs.server.log_trees import all_log_trees, is_finalized
 from scoutfs.server.volume import ServerVolume
 from scoutfs.server.watermarks import PARTS_MAX
 
 STATUS_KEY = merge_key(Zone.LOG_MERGE_STATUS)
-_NO_LIST = {"ref": {"blkno": 0, "seq": 0}, "total_nr": 0, "first_nr": 0, "flags": 0}
 
 
 def read_status(volume: ServerVolume) -> Any | None:

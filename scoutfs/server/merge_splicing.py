@@ -9,12 +9,12 @@ import errno
 from typing import Any
 
 from scoutfs.format.block import NO_REF
-from scoutfs.format.keys import Zone
+from scoutfs.format.keys import Zone, sort_form
 from scoutfs.format.logs import LogMergeComplete, LogMergeFreeing, MergeCompleteFlag
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Root
 from scoutfs.metadata.btree_freeing import free_blocks
 from scoutfs.server.client_space import Lists
-from scoutfs.server.items import Refused, log_trees_key, merge_key, parsed, sort_form, stored_key, zone_bounds
+from scoutfs.server.items import Refused, log_trees_key, merge_key, parsed, stored_key, zone_bounds
 from scoutfs.server.log_merge import (
     STATUS_KEY,
     inputs,

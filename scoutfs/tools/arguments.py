@@ -46,6 +46,10 @@ class BadValue(UsageError):
     """Invalid value of an option."""
 
 
+class Information(Exception):
+    """End of a command line at an option like --help: the text is printed instead of running the command."""
+
+
 class Refusal(ScoutfsError):
     """Error whose text goes to standard output, as in the original."""
 
@@ -81,6 +85,18 @@ def scan(argv: Sequence[str], options: Sequence[Option]) -> Iterator[tuple[Optio
         yield None, operand
 
 
+def scan_names(argv: Sequence[str], options: Sequence[Option], usage: str, help: str) -> Iterator[tuple[str, str]]:
+    """Yield like `scan`, but the names of the options, and "" for an operand.
+
+    Raises Information at the options --usage and --help, which every command has, and UsageError.
+    """
+    for option, value in scan(argv, (*options, Option("usage"), Option("help", "h"))):
+        name = option.name if option else ""
+        if name in ("usage", "help"):
+            raise Information(usage if name == "usage" else f"{usage}\n{help}")
+        yield name, value
+
+
 def parse_size(text: str) -> int:
     """Parse a size in bytes: a number in C notation with an optional suffix K, M, G, T or P (powers of 1024).
 
@@ -113,7 +129,11 @@ def run_command(command: str, program: str, body: Callable[[], int]) -> int:
     OSError: see `output_lost`, status 1
     """
     try:
-        status = body()
+        try:
+            status = body()
+        except Information as information:
+            print(information)
+            status = 0
         sys.stdout.flush()
         return status
     except OSError as error:

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from scoutfs.host.paths import absolute
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.quorum.control import NAME, control_directory, read_counters
 from scoutfs.tools.reading.arguments import Parser, add_json
@@ -37,8 +36,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("-n", "--nonzero", action="store_true", help="omit counters that are 0")
     add_json(parser)
     parser.add_argument("directory", metavar="DIRECTORY", nargs="?", default=".", help="the current one by default")
-    args = parser.parse(argv)
-    return run_command("counters", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

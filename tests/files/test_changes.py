@@ -43,9 +43,9 @@ from scoutfs.format.inode import Inode as InodeStruct
 from scoutfs.format.inode import build_inode
 from scoutfs.format.keys import FsType, InodeIndexType
 from scoutfs.format.payloads import LockMode
-from scoutfs.format.timespec import seconds_to_disk
 from scoutfs.format.xattr import Xattr, XattrHeader, split_xattr
 from tests.files.world import ROOT_INO, World
+from tests.format.plain_codecs import seconds_to_disk
 
 U64 = st.integers(0, 2**64 - 1)
 U32 = st.integers(0, 2**32 - 1)

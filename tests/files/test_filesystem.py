@@ -22,11 +22,11 @@ from scoutfs.format.inode import Inode as InodeStruct
 from scoutfs.format.inode import InodeV1
 from scoutfs.format.keys import FsType
 from scoutfs.format.parts import split_target
-from scoutfs.format.timespec import seconds_from_disk
 from scoutfs.storage.volume import Volume
 from tests import images, kernel_images
 from tests.files.manifests import walk
 from tests.files.table import Table
+from tests.format.plain_codecs import seconds_from_disk
 from tests.memory import PAGE, Image
 
 Opened = Callable[[str], Filesystem]

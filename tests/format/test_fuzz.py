@@ -18,7 +18,7 @@ from scoutfs.format.btree import read_items
 from scoutfs.format.btree_check import check_items
 from scoutfs.format.checksum import checksum
 from scoutfs.format.dirent import DirEntry
-from scoutfs.format.inode import build_inode, parse_inode
+from scoutfs.format.inode import build_inode
 from scoutfs.format.keys import Key
 from scoutfs.format.message import Message, MessageError
 from scoutfs.format.net import Greeting, Header, NetHeaderError
@@ -29,6 +29,7 @@ from scoutfs.format.superblock import SuperBlock
 from scoutfs.format.xattr import Xattr, join_xattr, split_xattr
 from tests import images
 from tests.format.blocks import Given, btree_block
+from tests.format.plain_codecs import parse_inode
 
 CASES = 10_000
 FSID = 0x0123456789ABCDEF

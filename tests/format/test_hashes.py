@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from scoutfs.format.hashes import bloom_bits, dirent_name_hash, hash32, hash64, leaf_bucket, xattr_name_hash
-from scoutfs.format.keys import Key
+from tests.format.plain_codecs import key_of
 from tests.images import DIRECTORY
 
 RECORDED = json.loads((DIRECTORY / "hashes.json").read_text())
@@ -78,7 +78,7 @@ def test_hashes_of_keys(vector: dict[str, Any]) -> None:
     ],
 )
 def test_buckets_of_the_specification(key: str, bucket: int) -> None:
-    assert leaf_bucket(Key.from_text(key).build()) == bucket
+    assert leaf_bucket(key_of(key).build()) == bucket
 
 
 @pytest.mark.parametrize(
@@ -90,4 +90,4 @@ def test_buckets_of_the_specification(key: str, bucket: int) -> None:
     ],
 )
 def test_bloom_bits_of_the_specification(key: str, bits: tuple[int, int, int]) -> None:
-    assert bloom_bits(Key.from_text(key).build()) == bits
+    assert bloom_bits(key_of(key).build()) == bits

@@ -27,16 +27,16 @@ from scoutfs.format.extent import (
     free_extent_keys,
 )
 from scoutfs.format.hashes import bloom_bits, dirent_name_hash, hash64, xattr_name_hash
-from scoutfs.format.inode import build_inode, parse_inode
+from scoutfs.format.inode import build_inode
 from scoutfs.format.keys import FsType, InodeIndexType, Key, SrchType, Zone
 from scoutfs.format.logs import LogTrees, bloom_has
 from scoutfs.format.parts import join_target
 from scoutfs.format.quorum import Event, MountedClient, QuorumBlock, address_from_struct
 from scoutfs.format.quota import QuotaRule
 from scoutfs.format.srch import SrchFile
-from scoutfs.format.timespec import seconds_from_disk
 from scoutfs.format.xattr import XattrTotl, indx_entry, indx_key, join_xattr, split_xattr
 from tests.format.kernel_volumes import DATA, LARGE, KernelVolume
+from tests.format.plain_codecs import parse_inode, seconds_from_disk
 from tests.kernel_images import unpack
 
 NAMES = ["fresh-v2", "rich-v1", "rich-v2-merged", "multi3-M2_killed"]

@@ -149,7 +149,6 @@ LAYOUTS: dict[str, tuple[Any, int, str]] = {
         48,
         "0 24 name_val, 24 8 limit, 32 1 prio, 33 1 op, 34 1 rule_flags, 35 3 name_source, 38 3 name_flags, 41 7 pad",
     ),
-    "nfs_handle": (inode.NfsHandle, 16, "0 8 ino, 8 8 parent_ino"),
     "key": (keys.KeyStruct, 32, "0 8 first, 8 8 second, 16 8 third, 24 1 fourth, 25 1 zone, 26 1 type, 27 5 pad"),
     "quorum_message": (
         message.QuorumMessage,

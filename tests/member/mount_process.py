@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from scoutfs.format.quorum import QuorumConfig, SlotAddress
 from scoutfs.member.handle import MemberHandle, MemberOptions, spawn_member
 from scoutfs.member.process import MonotonicClock, ServerSetup, server_thread
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.status import format_status
 from scoutfs.server.lifecycle import ServerInfo
 from scoutfs.storage.volume import Volume
 
@@ -138,7 +140,7 @@ def facts(handle: MemberHandle) -> dict[str, Any]:
         "leader": handle.is_leader,
         "term": status.term if status else None,
         "event": status.server_event if status else None,
-        "text": handle.status_text(),
+        "text": format_status(status, time.monotonic()) if status else "",
         "counters": {name: value for name, value in handle.counters.items() if value},
         "server": handle.server,
         "fences": [f"{view.rid:016x} {int(view.fenced)}{int(view.error)}" for view in handle.fences],

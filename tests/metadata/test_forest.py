@@ -18,6 +18,7 @@ from scoutfs.metadata.forest import Forest
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from tests.budget import examples
 from tests.format.blocks import Given
+from tests.format.plain_codecs import key_of
 from tests.metadata.building import Blocks
 
 DELETION = 1
@@ -170,7 +171,7 @@ def test_keys_that_share_a_lock() -> None:
     ):
         lock = lock_of(key)
         assert lock
-        assert lock.start == Key.from_text(start)
+        assert lock.start == key_of(start)
         assert lock.start <= key <= lock.end
         assert bloom_key(key, key) == lock.start.build()
         assert bloom_key(key, lock.end.increment()) is None

@@ -11,7 +11,7 @@ from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, NO_ROOT, Btree, Root
 from scoutfs.metadata.btree_freeing import free_blocks
 from scoutfs.metadata.merge import merge
 from scoutfs.metadata.snapshot import Roots, Snapshot
-from scoutfs.metadata.totals import NO_DIFFERENCE, is_delta
+from scoutfs.metadata.totals import is_delta
 from tests import kernel_images
 from tests.server.servers import Cluster, damage
 
@@ -50,7 +50,7 @@ def test_merging_all_log_trees_does_not_change_visible_items(name: str) -> None:
     c.commit()
     assert contents(c) == before
     merged = [(item.key, item.value) for item in server.fs_root.items()]
-    assert [item for item in merged if not (is_delta(item[0]) and item[1] == NO_DIFFERENCE)] == before
+    assert [item for item in merged if not (is_delta(item[0]) and not any(item[1]))] == before
     assert damage(c.images) == known == []
     c.commit()
     assert damage(c.images) == []

@@ -8,7 +8,7 @@ from typing import Any
 from scoutfs.client.background.pacing import ThreadPacing
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE
-from scoutfs.format.keys import Key
+from scoutfs.format.keys import Key, sort_form
 from scoutfs.format.logs import LogMergeComplete, LogMergeRequest, MergeCompleteFlag, MergeRequestFlag
 from scoutfs.metadata.allocator import ListAllocator
 from scoutfs.metadata.block_lists import ListHead
@@ -75,7 +75,7 @@ def _merged(device: Device, fsid: int, asked: Any, new_seq: Callable[[], int]) -
             writer.write_leaves_early()
         return writer.dirty_bytes < DIRTY_MAX and not allocator.is_low(_BLOCKS_OF_STEP)
 
-    first, last = _sort_form(asked.start), _sort_form(asked.end)
+    first, last = sort_form(asked.start), sort_form(asked.end)
     subtree = bool(asked.flags & MergeRequestFlag.SUBTREE)
     remain = merge(tree, inputs, first, last, subtree=subtree, may_go_on=has_room)
     avail, freed = allocator.prepare()
@@ -91,7 +91,3 @@ def _merged(device: Device, fsid: int, asked: Any, new_seq: Callable[[], int]) -
         names = ("first", "second", "third", "fourth", "zone", "type")
         done |= {"remain": {name: getattr(key, name) for name in names}, "flags": int(MergeCompleteFlag.REMAIN)}
     return done
-
-
-def _sort_form(key: Any) -> bytes:
-    return Key(key.zone, key.first, key.type, key.second, key.third, key.fourth).sort_bytes

@@ -49,8 +49,6 @@ class Background:
         self.orphan_scan_delay_ms = ORPHAN_SCAN_DEFAULT_MS
         self.compact_delay_ms = COMPACTION_INTERVAL * 1000
         self.deletions = Deletions(files)
-        self.scans = 0
-        """Number of completed orphan scans."""
         self._files, self._log = files, log
         self._failures = RepeatFilter(log)
         self._scope = trio.CancelScope()
@@ -167,7 +165,6 @@ class Background:
             await self.deletions.delete_orphans(await self._files.client.roots())
         except StaleBlockError:
             return False  # blocks of the old tree were reused: the next scan reads a newer one
-        self.scans += 1
         return False
 
     async def _delete_dropped(self) -> bool:

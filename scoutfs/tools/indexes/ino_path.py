@@ -8,7 +8,6 @@ from collections.abc import Generator, Sequence
 from contextlib import closing
 
 from scoutfs.ioctl.framing import name_bytes
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line, json_path
 from scoutfs.tools.reading.arguments import Parser, add_json, add_path_option, number, open_mount, open_volume
 from scoutfs.tools.reading.names import literal, quoting
@@ -29,8 +28,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("-z", "--zero", action="store_true", help="end paths with a zero byte instead of a newline")
     add_path_option(parser)
     parser.add_argument("ino", metavar="INO", type=number, help="inode number")
-    args = parser.parse(argv)
-    return run_command("ino-path", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

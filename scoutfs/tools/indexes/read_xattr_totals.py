@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.reading.arguments import Parser, add_json, add_path_option, open_volume
 
@@ -23,8 +22,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = Parser("scoutfs read-xattr-totals", description=_DESCRIPTION, examples=_EXAMPLES)
     add_json(parser)
     add_path_option(parser)
-    args = parser.parse(argv)
-    return run_command("read-xattr-totals", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.reading.arguments import Parser, add_json, add_path_option, open_volume, operand
 
@@ -24,8 +23,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     add_json(parser)
     add_path_option(parser)
     parser.add_argument("name", metavar="NAME", type=operand, help="full name of the attribute, including its tags")
-    args = parser.parse(argv)
-    return run_command("search-xattrs", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

@@ -8,7 +8,6 @@ import sys
 from collections.abc import Sequence
 
 from scoutfs.format.keys import InodeIndexType
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.reading.arguments import Parser, add_json, add_path_option, numbers, open_volume, operands_on_mount
 
 _DESCRIPTION = """\
@@ -39,8 +38,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("index", choices=_INDEXES, metavar="INDEX", help="meta_seq or data_seq")
     parser.add_argument("first", metavar="FIRST", type=position, help="first position")
     parser.add_argument("last", metavar="LAST", type=position, help="last position")
-    args = parser.parse(argv)
-    return run_command("walk-inodes", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

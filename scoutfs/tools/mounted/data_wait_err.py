@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.mounted.arguments import OPERATIONS, add_mount, add_version, mount_parser, number, open_mount, size
 
 _DESCRIPTION = """\
@@ -30,8 +29,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "-E", "--error", metavar="NUMBER", type=_error, required=True, help="error to return, as a negative errno"
     )
     add_mount(parser)
-    args = parser.parse(argv)
-    return run_command("data-wait-err", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

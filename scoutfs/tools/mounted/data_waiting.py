@@ -6,7 +6,6 @@ import argparse
 from collections.abc import Sequence
 
 from scoutfs.files.inode import BLOCK_SIZE
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.mounted.arguments import OPERATIONS, add_mount, mount_parser, number, open_mount
 from scoutfs.tools.reading.arguments import add_json
@@ -28,8 +27,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     add_json(parser)
     add_mount(parser)
-    args = parser.parse(argv)
-    return run_command("data-waiting", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser, number, open_mount
 from scoutfs.tools.reading.arguments import add_json
@@ -24,8 +23,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("-s", "--single", action="store_true", help="check only INO itself")
     add_json(parser)
     add_mount(parser)
-    args = parser.parse(argv)
-    return run_command("get-allocated-inos", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

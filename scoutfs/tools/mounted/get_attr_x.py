@@ -8,7 +8,6 @@ from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.ioctl.client import open_file
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line, json_time
 from scoutfs.tools.mounted.arguments import mount_parser
 from scoutfs.tools.mounted.attributes import ATTRIBUTES, TIMES
@@ -32,8 +31,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.add_argument(f"-{letter}", f"--{name.replace('_', '-')}", action="store_true", help=what)
     add_json(parser)
     parser.add_argument("file", metavar="FILE", help="a file or directory on the mount")
-    args = parser.parse(argv)
-    return run_command("get-attr-x", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

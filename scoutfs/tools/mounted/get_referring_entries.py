@@ -7,7 +7,6 @@ import sys
 from collections.abc import Sequence
 
 from scoutfs.ioctl.framing import name_bytes
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import entry_type, json_line, json_name
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser, number, open_mount
 from scoutfs.tools.reading.arguments import add_json
@@ -27,8 +26,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     add_json(parser)
     add_mount(parser)
     parser.add_argument("ino", metavar="INO", type=number, help="inode number")
-    args = parser.parse(argv)
-    return run_command("get-referring-entries", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from scoutfs.ioctl.client import open_file
 from scoutfs.ioctl.framing import name_bytes
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line, json_name
 from scoutfs.tools.mounted.arguments import mount_parser
 from scoutfs.tools.reading.arguments import add_json
@@ -24,8 +23,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = mount_parser("scoutfs list-hidden-xattrs", description=_DESCRIPTION, examples=_EXAMPLES)
     add_json(parser)
     parser.add_argument("file", metavar="FILE", help="a file or directory on the mount")
-    args = parser.parse(argv)
-    return run_command("list-hidden-xattrs", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.ioctl.client import open_file, socket_of
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.mounted.arguments import mount_parser, size
 
 _DESCRIPTION = """\
@@ -29,8 +28,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("-l", "--length", metavar="SIZE", type=size, required=True, help="length of the range in bytes")
     parser.add_argument("target", metavar="TO", help="target file, on the same mount")
     parser.add_argument("-t", "--to-offset", metavar="SIZE", type=size, required=True, help="start of the range in TO")
-    args = parser.parse(argv)
-    return run_command("move-blocks", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

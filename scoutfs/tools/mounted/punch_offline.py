@@ -6,7 +6,6 @@ import argparse
 from collections.abc import Sequence
 
 from scoutfs.ioctl.client import open_file
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.mounted.arguments import add_version, mount_parser, size
 
 _DESCRIPTION = """\
@@ -25,8 +24,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("-l", "--length", metavar="SIZE", type=size, required=True, help="length of the range in bytes")
     parser.add_argument("file", metavar="FILE", help="a file on the mount")
-    args = parser.parse(argv)
-    return run_command("punch-offline", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

@@ -10,7 +10,6 @@ from scoutfs.files.quota import rank
 from scoutfs.files.quota_rules import FORM, parse_rule, rule_text
 from scoutfs.format.quota import QuotaRuleFlag
 from scoutfs.ioctl.client import MountedVolume
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser, open_mount
 from scoutfs.tools.reading.arguments import add_json
@@ -68,15 +67,14 @@ def _change_rule(command: str, verb: str, argv: Sequence[str]) -> int:
     )
     parser.add_argument("-r", "--rule", metavar="RULE", required=True, help="quota rule")
     add_mount(parser)
-    args = parser.parse(argv)
 
-    def run() -> int:
+    def run(args: argparse.Namespace) -> int:
         rule = rule_text(parse_rule(args.rule))
         with open_mount(args) as volume:
             volume.ask(command.replace("-", "_"), rule=rule)
         return 0
 
-    return run_command(command, parser.prog, run)
+    return parser.run(argv, run)
 
 
 def _for_all_rules(
@@ -86,8 +84,7 @@ def _for_all_rules(
     add_json(parser)
     parser.add_argument("-U", "--unsorted", action="store_true", help="do not sort the rules")
     add_mount(parser)
-    args = parser.parse(argv)
-    return run_command(command, parser.prog, lambda: run(args))
+    return parser.run(argv, run)
 
 
 def _list(args: argparse.Namespace) -> int:

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.ioctl.client import open_file
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.mounted.arguments import add_range, add_version, mount_parser
 
 _DESCRIPTION = """\
@@ -24,8 +23,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     add_version(parser)
     add_range(parser, length="the whole file")
     parser.add_argument("file", metavar="FILE", help="a file on the mount")
-    args = parser.parse(argv)
-    return run_command("release", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser, open_mount, size
 from scoutfs.tools.sizes import size_text
 
@@ -26,8 +25,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("-m", "--meta-size", metavar="SIZE", type=size, help="new size for metadata; 0 keeps it")
     parser.add_argument("-d", "--data-size", metavar="SIZE", type=size, help="new size for data; 0 keeps it")
     add_mount(parser)
-    args = parser.parse(argv)
-    return run_command("resize-devices", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

@@ -6,7 +6,6 @@ import argparse
 from collections.abc import Sequence
 
 from scoutfs.ioctl.client import open_file
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.mounted.arguments import mount_parser, number, size, time
 from scoutfs.tools.mounted.attributes import ATTRIBUTES, READ_ONLY, TIMES
 
@@ -36,8 +35,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             what = "accepted and ignored, as in the original"
         parser.add_argument(f"-{letter}", f"--{name.replace('_', '-')}", metavar=metavar, type=kind, help=what)
     parser.add_argument("file", metavar="FILE", help="a file or directory on the mount")
-    args = parser.parse(argv)
-    return run_command("set-attr-x", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

@@ -6,7 +6,6 @@ import argparse
 from collections.abc import Sequence
 
 from scoutfs.ioctl.client import open_file
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.mounted.arguments import mount_parser, number, size, time
 
 _DESCRIPTION = """\
@@ -30,8 +29,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("-s", "--size", metavar="SIZE", type=size, default=0, help="size")
     parser.add_argument("-o", "--offline", action="store_true", help="mark the contents as offline")
     parser.add_argument("file", metavar="FILE", help="a file on the mount")
-    args = parser.parse(argv)
-    return run_command("setattr", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from scoutfs.errors import ScoutfsError
 from scoutfs.ioctl.client import open_file
 from scoutfs.ioctl.framing import PAYLOAD_MAX
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.mounted.arguments import add_range, add_version, mount_parser
 
 _DESCRIPTION = """\
@@ -29,8 +28,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     add_range(parser, length="the whole of ARCHIVE")
     parser.add_argument("archive", metavar="ARCHIVE", help="file with the contents")
     parser.add_argument("file", metavar="FILE", help="a file on the mount")
-    args = parser.parse(argv)
-    return run_command("stage", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

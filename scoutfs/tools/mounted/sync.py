@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.tools.arguments import run_command
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser, open_mount
 
 _DESCRIPTION = """\
@@ -20,8 +19,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
     parser = mount_parser("scoutfs sync", description=_DESCRIPTION, examples=_EXAMPLES)
     add_mount(parser, operand=True)
-    args = parser.parse(argv)
-    return run_command("sync", parser.prog, lambda: _run(args))
+    return parser.run(argv, _run)
 
 
 def _run(args: argparse.Namespace) -> int:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import sys
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -14,7 +13,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.superblock import FORMAT_VERSION_MAX
 from scoutfs.storage import Device, DeviceError, SystemIO
 from scoutfs.storage.volume import SUPER_OFFSET
-from scoutfs.tools.arguments import Option, Refusal, UsageError, scan
+from scoutfs.tools.arguments import Option, Refusal, UsageError, scan_names
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import (
     IsDead,
@@ -32,8 +31,6 @@ _COMMAND = "change-format-version"
 _OPTIONS = (
     Option("offline", "F"),
     Option("format-version", "V", takes_value=True),
-    Option("usage"),
-    Option("help", "h"),
 )
 
 _USAGE = f"usage: scoutfs {_COMMAND} {{-F|--offline}} [-V 1|2] META-DEVICE [DATA-DEVICE]"
@@ -58,7 +55,6 @@ class _Request:
     paths: list[str] = field(default_factory=list)
     fmt_vers: int = FORMAT_VERSION_MAX
     offline: bool = False
-    information: str = ""
 
 
 def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None, is_dead: IsDead | None = None) -> int:
@@ -74,18 +70,12 @@ def _upgrade(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
 def _parse(arguments: Sequence[str]) -> _Request:
     """Parse the command line; raises UsageError."""
     request = _Request()
-    for option, value in scan(arguments, _OPTIONS):
-        match option.name if option else "":
+    for name, value in scan_names(arguments, _OPTIONS, _USAGE, _HELP):
+        match name:
             case "offline":
                 request.offline = True
             case "format-version":
                 request.fmt_vers = parse_format_version(value)
-            case "usage":
-                request.information = _USAGE
-                return request
-            case "help":
-                request.information = f"{_USAGE}\n{_HELP}"
-                return request
             case _:
                 if len(request.paths) == 2:
                     raise UsageError("more than two device arguments given")
@@ -159,7 +149,3 @@ def _change(meta: Device, data: Device, wanted: int, is_dead: IsDead) -> None:
         f"  format version:       {wanted}",
         sep="\n",
     )
-
-
-if __name__ == "__main__":
-    sys.exit(main())

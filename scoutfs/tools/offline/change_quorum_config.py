@@ -12,7 +12,7 @@ from scoutfs.format.quorum import QuorumConfig, SlotAddress, config_to_struct
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.volume import SUPER_OFFSET
-from scoutfs.tools.arguments import Option, UsageError, scan
+from scoutfs.tools.arguments import Option, UsageError, scan_names
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import (
     IsDead,
@@ -32,8 +32,6 @@ _OPTIONS = (
     Option("quorum-slot", "Q", takes_value=True),
     Option("dry-run", "n"),
     Option("force"),
-    Option("usage"),
-    Option("help", "h"),
 )
 
 _USAGE = "usage: scoutfs change-quorum-config [-F|--offline] -Q NR,ADDRESS,PORT... META-DEVICE"
@@ -66,7 +64,6 @@ class _Request:
     offline: bool = False
     dry_run: bool = False
     force: bool = False
-    information: str = ""
 
 
 def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None, is_dead: IsDead | None = None) -> int:
@@ -77,8 +74,8 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None, is_de
 def _parse(arguments: Sequence[str]) -> _Request:
     """Parse the command line and check everything that does not need the device; raises UsageError."""
     request = _Request()
-    for option, value in scan(arguments, _OPTIONS):
-        match option.name if option else "":
+    for name, value in scan_names(arguments, _OPTIONS, _USAGE, _HELP):
+        match name:
             case "offline":
                 request.offline = True
             case "quorum-slot":
@@ -87,12 +84,6 @@ def _parse(arguments: Sequence[str]) -> _Request:
                 request.dry_run = True
             case "force":
                 request.force = True
-            case "usage":
-                request.information = _USAGE
-                return request
-            case "help":
-                request.information = f"{_USAGE}\n{_HELP}"
-                return request
             case _:
                 if request.paths:
                     raise UsageError("more than one metadata device argument given")
@@ -146,7 +137,3 @@ def _summary(device: Device, super_block: SuperBlock, dry_run: bool) -> str:
             slot_lines(config.slots),
         )
     )
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -22,7 +22,17 @@ from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO
 from scoutfs.storage.creation import DATA_BLOCKS_MIN, META_BLOCKS_MIN, NewVolume, single_device_split, write_volume
 from scoutfs.storage.signatures import probe
-from scoutfs.tools.arguments import BadValue, Option, UsageError, parse_number, parse_size, run_command, scan
+from scoutfs.tools.arguments import (
+    BadValue,
+    Information,
+    Option,
+    UsageError,
+    parse_number,
+    parse_size,
+    run_command,
+    scan,
+    version,
+)
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
 from scoutfs.tools.offline.contents import refuse_contents, running_mounts, wipe_signatures
 from scoutfs.tools.offline.fencing_method import AUTO, DAEMON, RESERVATIONS, choose_method
@@ -123,7 +133,6 @@ class _Request:
     fencing: str = AUTO
     quiet: bool = False
     json: bool = False
-    information: str = ""
 
     def note(self, text: str) -> None:
         """Print an informational message."""
@@ -143,11 +152,7 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
     arguments = list(sys.argv[1:] if argv is None else argv)
 
     def body() -> int:
-        request = _parse(arguments, command_name)
-        if request.information:
-            print(request.information)
-        else:
-            _make(request, io or SystemIO(), os.environ)
+        _make(_parse(arguments, command_name), io or SystemIO(), os.environ)
         return 0
 
     return run_command("mkfs", program, body)
@@ -160,8 +165,6 @@ def _parse(arguments: Sequence[str], program: str) -> _Request:
         arguments = ["--version"]
     for option, value in scan(arguments, _OPTIONS):
         _take(request, option.name if option else "", value, program)
-        if request.information:
-            return request
     request.slots = resolve_slots(request.slots)
     if not request.paths:
         raise UsageError("no metadata device argument given")
@@ -201,13 +204,11 @@ def _take(request: _Request, name: str, value: str, program: str) -> None:
         case "json":
             request.json = True
         case "version":
-            from scoutfs.tools.arguments import version
-
-            request.information = version()
+            raise Information(version())
         case "usage":
-            request.information = _USAGE.format(program=program)
+            raise Information(_USAGE.format(program=program))
         case "help":
-            request.information = (_USAGE + "\n" + _HELP).format(program=program)
+            raise Information((_USAGE + "\n" + _HELP).format(program=program))
         case _:
             if len(request.paths) == 2:
                 raise UsageError("more than two arguments given")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import sys
 import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -15,7 +14,7 @@ from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.identity import intact_super_block, metadata_fsid
 from scoutfs.storage.reservations import is_image, require_reservations
 from scoutfs.storage.volume import SUPER_OFFSET, is_earlier_metadata, outdated_text
-from scoutfs.tools.arguments import Option, UsageError, scan
+from scoutfs.tools.arguments import Option, UsageError, scan_names
 from scoutfs.tools.offline.contents import has_super_block, identify_for_writing, refuse_signatures
 from scoutfs.tools.offline.super_blocks import (
     IsDead,
@@ -32,8 +31,6 @@ _COMMAND = "prepare-empty-data-device"
 _OPTIONS = (
     Option("check", "c"),
     Option("force", "f"),
-    Option("usage"),
-    Option("help", "h"),
 )
 
 _USAGE = f"""\
@@ -68,7 +65,6 @@ class _Request:
     paths: list[str] = field(default_factory=list)
     check: bool = False
     force: bool = False
-    information: str = ""
 
 
 def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None, is_dead: IsDead | None = None) -> int:
@@ -88,18 +84,12 @@ def _prepare_or_check(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
 def _parse(arguments: Sequence[str]) -> _Request:
     """Parse the command line; raises UsageError."""
     request = _Request()
-    for option, value in scan(arguments, _OPTIONS):
-        match option.name if option else "":
+    for name, value in scan_names(arguments, _OPTIONS, _USAGE, _HELP):
+        match name:
             case "check":
                 request.check = True
             case "force":
                 request.force = True
-            case "usage":
-                request.information = _USAGE
-                return request
-            case "help":
-                request.information = f"{_USAGE}\n{_HELP}"
-                return request
             case _:
                 if len(request.paths) == 2:
                     raise UsageError("more than two device arguments given")
@@ -182,7 +172,3 @@ def _summary(meta: Device, data: Device, super_block: SuperBlock) -> str:
             f"  4KB data blocks:        {data_blocks} ({size_text(data_blocks * SMALL_BLOCK_SIZE, ' ')})",
         )
     )
-
-
-if __name__ == "__main__":
-    sys.exit(main())

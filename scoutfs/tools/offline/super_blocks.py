@@ -6,7 +6,7 @@ import errno
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
@@ -22,14 +22,7 @@ from scoutfs.tools.offline.contents import has_super_block
 IsDead = Callable[[int, int], bool]
 """Function that returns True if the mount with an fsid and a rid is known to be dead."""
 
-
-class Request(Protocol):
-    """Parsed command line; `information` is a help text to print instead of running the command, or empty."""
-
-    information: str
-
-
-_Request = TypeVar("_Request", bound=Request)
+_Request = TypeVar("_Request")
 
 
 def run_offline_command(
@@ -50,11 +43,7 @@ def run_offline_command(
     arguments = list(sys.argv[1:] if argv is None else argv)
 
     def body() -> int:
-        request = parse(arguments)
-        if request.information:
-            print(request.information)
-        else:
-            perform(request, io or SystemIO(), is_dead or is_dead_here)
+        perform(parse(arguments), io or SystemIO(), is_dead or is_dead_here)
         return 0
 
     return run_command(command, command, body)

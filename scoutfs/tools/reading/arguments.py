@@ -12,7 +12,7 @@ import errno
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 from scoutfs.errors import ScoutfsError
@@ -20,7 +20,7 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.ioctl.client import MountedFile, MountedVolume
 from scoutfs.metadata.damaged import Report
 from scoutfs.storage.identity import DataDeviceOnly
-from scoutfs.tools.arguments import CommandParser
+from scoutfs.tools.arguments import CommandParser, run_command
 from scoutfs.tools.reading.mounts import Mounted, commit, on_mount
 
 CACHE_BYTES = 32 << 20
@@ -66,6 +66,11 @@ class Parser(CommandParser):
         marked = [_NO_OPTION + word if self._is_number(word) else word for word in words[:end]]
         # parse_intermixed_args() parses the words twice and loses the `--` in between.
         return self.parse_intermixed_args(marked + [_NO_OPTION + word for word in words[end + 1 :]])
+
+    def run(self, argv: Sequence[str] | None, body: Callable[[argparse.Namespace], int]) -> int:
+        """Parse `argv` and pass it to `body`; return the exit status, with the messages of `run_command`."""
+        args = self.parse(argv)
+        return run_command(self.prog.removeprefix("scoutfs "), self.prog, lambda: body(args))
 
     def error(self, message: str) -> NoReturn:
         """Print the message and a hint at --help, and exit."""
