@@ -82,6 +82,20 @@ def test_packages_have_no_import_cycles(package: str) -> None:
     tuple(graphlib.TopologicalSorter(needs).static_order())  # raises CycleError with the modules of the cycle
 
 
+def test_modules_have_no_import_cycles() -> None:
+    """Imports in functions and for type checking count too."""
+    modules = {}
+    for path in _python_files("format", "scoutfs", "mount"):
+        parts = path.relative_to(ROOT).with_suffix("").parts
+        modules[".".join(("scoutfs", *parts[parts[0] == "scoutfs" :])).removesuffix(".__init__")] = path
+    needs = {
+        module: {name if name in modules else name.rpartition(".")[0] for name in _imports(path)} & modules.keys()
+        for module, path in modules.items()
+    }
+    assert "scoutfs.quorum.voter" in needs["scoutfs.quorum.election"]
+    tuple(graphlib.TopologicalSorter(needs).static_order())
+
+
 IMPURE = {"logging", "os", "random", "socket", "subprocess", "threading", "time", "trio"}
 
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 from scoutfs.format.members import MembersReply, MembersRequest, Outcome, Wish
 from scoutfs.format.message import MessageType
@@ -19,10 +19,8 @@ from scoutfs.quorum.changes import Commit, HandOver, Situation, Slots, next_step
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from scoutfs.simulation.invariants import Violation
-
-if TYPE_CHECKING:
-    from scoutfs.simulation.cluster import Cluster
-    from scoutfs.simulation.member import Member
+from scoutfs.simulation.member import Member
+from scoutfs.simulation.world import World
 
 TIMEOUT = 40.0
 """Seconds after which a command gives up."""
@@ -40,7 +38,7 @@ class Changes:
     running: number of commands that have not ended
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: World[Member]) -> None:
         self._cluster = cluster
         self.running = 0
         self._interrupted_at = -math.inf

@@ -11,12 +11,13 @@ from scoutfs.format.message import Message, MessageType
 from scoutfs.quorum.actions import STRICT_RULES, Rules
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
-from scoutfs.simulation.cluster import Cluster, ClusterConfig, Fencing, links_between
+from scoutfs.simulation.cluster import Cluster, links_between
+from scoutfs.simulation.config import STRICT_SERVER_RULES, ClusterConfig
 from scoutfs.simulation.console import CommandError, Console
 from scoutfs.simulation.disk import DiskPath, address_of
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.member import Member
-from scoutfs.simulation.server import STRICT_SERVER_RULES
+from scoutfs.simulation.world import Fencing
 
 _FILLERS = frozenset({"slot", "slots", "and"})
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s)")

@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.simulation.cluster import Cluster, ClusterConfig
+from scoutfs.simulation.cluster import Cluster
+from scoutfs.simulation.config import ClusterConfig
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.member import Member
 

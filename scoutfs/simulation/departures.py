@@ -12,16 +12,13 @@ They apply to an unmount that begins while a leader serves, and until the next f
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
 
 from scoutfs.quorum.roster import Roster
 from scoutfs.server.mounted_clients import RecordedMount
 from scoutfs.simulation.invariants import Violation
+from scoutfs.simulation.member import Member
 from scoutfs.simulation.service import Mount, Service
-
-if TYPE_CHECKING:
-    from scoutfs.simulation.cluster import Cluster
-    from scoutfs.simulation.member import Member
+from scoutfs.simulation.world import World
 
 UNMOUNT_LIMIT = 10.0
 """Seconds of L1."""
@@ -38,7 +35,7 @@ class Departures:
     writers: mounts without a slot
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: World[Member]) -> None:
         self._cluster = cluster
         self.writers = [Mount(rid) for rid in range(1, 1 + (cluster.config.writers or 0))]
         self._mounts: dict[Member, Mount] = {}

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Any
 
 from scoutfs.format.quorum import Event
 from scoutfs.quorum.leaders import Blocks
 from scoutfs.server.eviction import Eviction, Limits, MountState
-
-if TYPE_CHECKING:
-    from scoutfs.simulation.member import Member
-    from scoutfs.simulation.server import FenceResult
+from scoutfs.simulation.member_view import MemberView
+from scoutfs.simulation.world import FenceResult, World
 
 _STEP_INTERVAL = 0.25
 
@@ -24,8 +22,8 @@ class Evictor:
     serves: returns False once the server has begun to stop
     """
 
-    def __init__(self, member: Member, blocks: Blocks, serves: Callable[[], bool]) -> None:
-        self._member, self._serves = member, serves
+    def __init__(self, member: MemberView, cluster: World[Any], blocks: Blocks, serves: Callable[[], bool]) -> None:
+        self._member, self._cluster, self._serves = member, cluster, serves
         self._eviction = Eviction(member.rid, member.now)
         self._heard_at: dict[int, float] = {}
         self._requested: set[int] = set()
@@ -34,7 +32,7 @@ class Evictor:
 
     def step(self, _: None = None, __: None = None) -> None:
         """Decide now, and again after a quarter of a second."""
-        member, cluster = self._member, self._member.cluster
+        member, cluster = self._member, self._cluster
         if not self._serves():
             return
         cluster.schedule.at(cluster.now + _STEP_INTERVAL, self.step, None)
@@ -43,7 +41,7 @@ class Evictor:
         assert member.election is not None
         watch, now, path = member.election.watch, member.now, cluster.paths[member.slot]
         heard = {other.rid for other in cluster.members.values() if cluster.network.connects(member.slot, other.slot)}
-        watched = sorted(watch.roster.rids | cluster.departures.recorded_members | cluster.changes.mounted)
+        watched = sorted(watch.roster.rids | cluster.recorded_mounts)
         self._heard_at = {rid: now if rid in heard else self._heard_at.get(rid, now) for rid in watched}
         if self._predecessor in heard:
             self._predecessor = 0
@@ -61,9 +59,9 @@ class Evictor:
             cluster.fence(member, rid, partial(self._fence_ended, rid))
 
     def _fence_ended(self, rid: int, result: FenceResult) -> None:
-        if result is not result.FENCED:
+        if result is not FenceResult.FENCED:
             self._requested.discard(rid)
         elif self._serves():
-            self._member.cluster.invariants.fenced(rid)
+            self._cluster.invariants.fenced(rid)
             self._member.server.fenced.add(rid)
             self._member.has_fenced(rid)

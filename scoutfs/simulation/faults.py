@@ -9,9 +9,10 @@ from random import Random
 from types import MappingProxyType
 
 from scoutfs.quorum.led_server import ServerStatus
-from scoutfs.simulation.cluster import Cluster, Fencing, links_between
+from scoutfs.simulation.cluster import Cluster, links_between
 from scoutfs.simulation.disk import DiskPath, address_of
 from scoutfs.simulation.member import Member
+from scoutfs.simulation.world import Fencing
 
 
 class Kind(StrEnum):

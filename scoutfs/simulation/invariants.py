@@ -25,7 +25,6 @@ If the slots change, I9 and I10 apply within one configuration, and not to a mem
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock, QuorumConfig, SlotAddress
@@ -33,10 +32,9 @@ from scoutfs.quorum.actions import Action, Count, Publish, Report, StartServer, 
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from scoutfs.quorum.voter import ABSURD_TERM_STEP
-
-if TYPE_CHECKING:
-    from scoutfs.simulation.cluster import Cluster
-    from scoutfs.simulation.member import Member
+from scoutfs.simulation.disk import Disk
+from scoutfs.simulation.member_view import MemberView
+from scoutfs.simulation.schedule import Schedule
 
 _HARMLESS = (Count, Publish, Report)
 
@@ -57,14 +55,20 @@ class Violation(AssertionError):
 
 
 class Invariants:
-    """Checker of the invariants of one cluster."""
+    """Checker of the invariants of one cluster.
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    proofs: by slot, the earlier mounts that its host knows to be dead
+    alive: mounts whose processes run, by rid
+    """
+
+    def __init__(
+        self, schedule: Schedule, disk: Disk, proofs: Mapping[int, set[int]], alive: Mapping[int, MemberView]
+    ) -> None:
+        self._schedule, self._disk, self._proofs, self._alive = schedule, disk, proofs, alive
         self._granted: dict[tuple[int, int], int] = {}
-        self._leaders: dict[tuple[int, int], Member] = {}
+        self._leaders: dict[tuple[int, int], MemberView] = {}
         self._excused_terms: set[int] = set()
-        self._serving: dict[int, Member] = {}
+        self._serving: dict[int, MemberView] = {}
         self._shared_slots: set[int] = set()
         # by rid: the last term for which the mount itself wrote ELECT, not a later mount of its slot
         self._led: dict[int, int] = {}
@@ -80,13 +84,13 @@ class Invariants:
 
     # -- the agent ---------------------------------------------------------------------------------------------------
 
-    def started(self, member: Member) -> None:
+    def started(self, member: MemberView) -> None:
         """Note an agent that starts with the blocks it has read."""
         self._addresses[member.rid] = member.address
         if not member.rules.abstain_in_start_term:
             self._excused_terms.add(member.term)
 
-    def changed(self, member: Member) -> None:
+    def changed(self, member: MemberView) -> None:
         """Check a new term or role of an agent: I1, I9, I10, I14."""
         election = member.election
         assert election is not None
@@ -107,9 +111,8 @@ class Invariants:
                 self._elected(member)
         elif old_role is Role.LEADER and term == old_term and not member.rules.keep_vote_after_resigning:
             self._excused_terms.add(term)
-        self._cluster.role_changed(member)
 
-    def before_receiving(self, member: Member, message: Message) -> tuple[int, Role, int, int, float]:
+    def before_receiving(self, member: MemberView, message: Message) -> tuple[int, Role, int, int, float]:
         """Return the state that I11 and I15 compare, before a message of another term is handled."""
         election = member.election
         assert election is not None
@@ -119,7 +122,7 @@ class Invariants:
         return (status.term, status.role, status.vote_for, status.votes, status.timeout)
 
     def after_receiving(
-        self, member: Member, message: Message, before: tuple[int, Role, int, int, float], actions: list[Action]
+        self, member: MemberView, message: Message, before: tuple[int, Role, int, int, float], actions: list[Action]
     ) -> None:
         """Check I11 after a message of a greater term, and I15 after a stale one."""
         election = member.election
@@ -145,7 +148,7 @@ class Invariants:
         if any(not isinstance(action, _HARMLESS) for action in actions) and not election.finished:
             self._fail("I15", member, f"a stale {message.type.name} of term {message.term} made it act: {actions}")
 
-    def sending(self, member: Member, to: int, message: Message) -> None:
+    def sending(self, member: MemberView, to: int, message: Message) -> None:
         """Check a message that is about to be sent: I3, I4, I16."""
         if member.abandoned or not member.alive:
             self._fail("I16", member, f"sends {message.type.name} {message.term} after a forced unmount")
@@ -158,13 +161,13 @@ class Invariants:
         elif kind is MessageType.REQUEST_VOTE:
             self._voted(member, term, member.slot)
 
-    def _voted(self, member: Member, term: int, slot: int) -> None:
+    def _voted(self, member: MemberView, term: int, slot: int) -> None:
         voted_term, voted_slot = member.vote
         if voted_term == term and voted_slot != slot and term not in self._excused_terms:
             self._fail("I4", member, f"votes for slot {slot} and slot {voted_slot} in term {term}")
         member.vote = (term, slot)
 
-    def _elected(self, member: Member) -> None:
+    def _elected(self, member: MemberView) -> None:
         config, term = member.config, member.term
         if member.takes_over:
             self._excused_terms.add(term)
@@ -183,14 +186,14 @@ class Invariants:
 
     # -- the disk ----------------------------------------------------------------------------------------------------
 
-    def reading(self, member: Member) -> None:
+    def reading(self, member: MemberView) -> None:
         """Check a read of the blocks that is about to start: I16."""
         if member.abandoned:
             self._fail("I16", member, "reads blocks after a forced unmount")
         if member.election is not None and member.role is not Role.LEADER:
             self._running[member.rid] = self._running_now()
 
-    def writing(self, member: Member, action: WriteEvent, *, busy: bool) -> None:
+    def writing(self, member: MemberView, action: WriteEvent, *, busy: bool) -> None:
         """Check a block update that is about to start: I6, I7, I16, and one update at a time."""
         if member.abandoned or not member.alive:
             self._fail("I16", member, f"writes {action.event.name} {action.term} after a forced unmount")
@@ -204,7 +207,7 @@ class Invariants:
                 "I6", member, f"writes FENCE {action.term}, server of term {server.term} is {server.status.name}"
             )
         if action.event is Event.STOP:
-            if self._cluster.is_alive(action.rid):
+            if action.rid in self._alive:
                 self._fail("I7", member, f"writes STOP {action.term} for mount {action.rid:x}, which is alive")
             if server.status is not ServerStatus.DOWN:
                 self._fail("I7", member, f"writes STOP {action.term} while its server is {server.status.name}")
@@ -214,7 +217,7 @@ class Invariants:
             if action.term != elected and not (elect_failed or begins_late or self._is_shared(member)):
                 self._fail("I7", member, f"writes STOP {action.term}, which is not the term of its server")
 
-    def written(self, member: Member, old: QuorumBlock, new: QuorumBlock) -> None:
+    def written(self, member: MemberView, old: QuorumBlock, new: QuorumBlock) -> None:
         """Check an update that reaches the disk: I2, I5."""
         event = next(e for e, record in new.events.items() if record.write_nr == new.write_nr)
         record = new.event(event)
@@ -225,7 +228,7 @@ class Invariants:
         takes_slot = event is Event.BEGIN or (event is Event.STOP and record.rid != member.rid)
         # an END that is reported as failed may be on disk, so the slot may have a new host before it is repeated
         is_late = (takes_slot or (event is Event.END and member.rid in self._last_blocks)) and self._is_removed(member)
-        if is_late or (takes_slot and self._cluster.has_other_incarnation(member)):
+        if is_late or (takes_slot and self._has_other_incarnation(member)):
             self._shared_slots.add(member.slot)
         if self._is_shared(member):
             return
@@ -237,16 +240,16 @@ class Invariants:
             self._fail("I2", member, "its write number is not the greatest of its events")
         self._check_leader_is_kept(member, old.leader, new.leader)
 
-    def emptying(self, leader: Member, slot: int) -> None:
+    def emptying(self, leader: MemberView, slot: int) -> None:
         """Check an empty block that is about to reach the disk: C7."""
-        rid = (block := self._cluster.disk.blocks[slot]).event(Event.BEGIN).rid
+        rid = (block := self._disk.blocks[slot]).event(Event.BEGIN).rid
         self._last_blocks[rid] = block
-        if block.agent_may_run and self._cluster.is_alive(rid) and slot not in self._shared_slots:
+        if block.agent_may_run and rid in self._alive and slot not in self._shared_slots:
             self._fail("C7", leader, f"empties the block of slot {slot}, which mount {rid:x} still uses")
 
-    def committed(self, leader: Member, old: QuorumConfig) -> None:
+    def committed(self, leader: MemberView, old: QuorumConfig) -> None:
         """Check a configuration that has replaced `old` on the disk: C1, C3."""
-        disk = self._cluster.disk
+        disk = self._disk
         if disk.config.version != old.version + 1:
             self._fail("C1", leader, f"the version went from {old.version} to {disk.config.version}")
         before = max(self._greatest_fence, self._fenced_below({slot: disk.blocks[slot] for slot in old.slots}))
@@ -254,18 +257,18 @@ class Invariants:
         if self._greatest_fence < before:
             self._fail("C3", leader, f"the greatest FENCE went from {before} to {self._greatest_fence}")
 
-    def _check_leader_is_kept(self, member: Member, old: EventRecord | None, new: EventRecord | None) -> None:
+    def _check_leader_is_kept(self, member: MemberView, old: EventRecord | None, new: EventRecord | None) -> None:
         """Check I5: a block keeps naming a leader until that has stopped, is fenced, or is proved dead."""
         if old is None or old.rid == member.rid or not member.rules.remember_overwritten_leader:
             return
-        fenced_below = self._fenced_below(self._cluster.disk.blocks)
+        fenced_below = self._fenced_below(self._disk.blocks)
         fenced = old.rid in member.server.fenced or self._led[old.rid] < fenced_below
-        if not fenced and old.rid not in self._cluster.proofs[member.slot] and (new is None or new.rid != old.rid):
+        if not fenced and old.rid not in self._proofs[member.slot] and (new is None or new.rid != old.rid):
             self._fail(
                 "I5", member, f"its block no longer names leader {old.rid:x} of term {old.term}, which is not fenced"
             )
 
-    def left(self, member: Member, error: str | None) -> None:
+    def left(self, member: MemberView, error: str | None) -> None:
         """Check an agent that has ended: I8."""
         if error is not None or self._is_shared(member):
             return
@@ -281,7 +284,7 @@ class Invariants:
 
     # -- the server --------------------------------------------------------------------------------------------------
 
-    def starting_server(self, member: Member, action: StartServer) -> None:
+    def starting_server(self, member: MemberView, action: StartServer) -> None:
         """Check the start of a server: I5, I16."""
         if member.abandoned:
             self._fail("I16", member, "starts its server after a forced unmount")
@@ -289,13 +292,13 @@ class Invariants:
             self._fail("I5", member, f"starts a server while one is {member.server.status.name}")
         elect = self._own_block(member).event(Event.ELECT)
         term = action.term
-        if member.config is not self._cluster.disk.config:
+        if member.config is not self._disk.config:
             self._outdated.add((member.rid, term))
         names_it = elect.rid == member.rid or (action.confirm and member.rules.remember_overwritten_leader)
         if (elect.term != term or not names_it) and not self._is_shared(member):
             self._fail("I5", member, f"starts the server of term {term}, its block shows ELECT {elect.term}")
 
-    def server_up(self, member: Member, blocks: Mapping[int, QuorumBlock | None]) -> None:
+    def server_up(self, member: MemberView, blocks: Mapping[int, QuorumBlock | None]) -> None:
         """Check a server that becomes UP: I5, I6, I12, I13.
 
         blocks: result of its last read
@@ -318,7 +321,7 @@ class Invariants:
                 )
         self._serving[member.rid] = member
 
-    def fencing(self, member: Member, rid: int, address: SlotAddress) -> None:
+    def fencing(self, member: MemberView, rid: int, address: SlotAddress) -> None:
         """Check a fence request for a previous leader: C4, C5."""
         if address != self._addresses.get(rid, address):
             self._fail("C4", member, f"has {address} fenced for mount {rid:x} at {self._addresses[rid]}")
@@ -333,7 +336,7 @@ class Invariants:
         """Return True if a fence agent has reported a mount as fenced."""
         return rid in self._fenced
 
-    def server_ended(self, member: Member) -> None:
+    def server_ended(self, member: MemberView) -> None:
         """Note a server that is down, or whose process is gone."""
         self._serving.pop(member.rid, None)
 
@@ -343,7 +346,9 @@ class Invariants:
     def _fenced_below(blocks: Mapping[int, QuorumBlock | None]) -> int:
         return max((block.event(Event.FENCE).term for block in blocks.values() if block is not None), default=0)
 
-    def _to_be_fenced(self, member: Member, blocks: Mapping[int, QuorumBlock | None]) -> list[tuple[int, EventRecord]]:
+    def _to_be_fenced(
+        self, member: MemberView, blocks: Mapping[int, QuorumBlock | None]
+    ) -> list[tuple[int, EventRecord]]:
         """Return the leaders of steps 2 and 3 of spec 02 §5.5, derived independently of `previous_leaders`."""
         term = member.server.term
         fenced_below = self._fenced_below(blocks)
@@ -361,21 +366,24 @@ class Invariants:
         return found
 
     def _running_now(self) -> set[int]:
-        blocks = self._cluster.disk.used_blocks.values()
+        blocks = self._disk.used_blocks.values()
         return {block.event(Event.BEGIN).rid for block in blocks if block.agent_may_run}
 
     def _greatest_recorded(self) -> int:
-        return max(self._greatest_term, *(block.greatest_term for block in self._cluster.disk.blocks.values()))
+        return max(self._greatest_term, *(block.greatest_term for block in self._disk.blocks.values()))
 
-    def _own_block(self, member: Member) -> QuorumBlock:
-        return self._cluster.disk.blocks[member.slot]
+    def _own_block(self, member: MemberView) -> QuorumBlock:
+        return self._disk.blocks[member.slot]
 
-    def _is_removed(self, member: Member) -> bool:
-        return self._cluster.disk.config.slots.get(member.slot) != member.address
+    def _has_other_incarnation(self, member: MemberView) -> bool:
+        return any(other.slot == member.slot and other is not member for other in self._alive.values())
 
-    def _is_shared(self, member: Member) -> bool:
+    def _is_removed(self, member: MemberView) -> bool:
+        return self._disk.config.slots.get(member.slot) != member.address
+
+    def _is_shared(self, member: MemberView) -> bool:
         """Return True if the slot had several mounts, which violates assumption A1 on purpose."""
         return member.slot in self._shared_slots
 
-    def _fail(self, invariant: str, member: Member, text: str) -> None:
-        raise Violation(invariant, self._cluster.now, member.slot, text)
+    def _fail(self, invariant: str, member: MemberView, text: str) -> None:
+        raise Violation(invariant, self._schedule.now, member.slot, text)

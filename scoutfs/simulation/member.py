@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig
@@ -28,12 +28,11 @@ from scoutfs.quorum.leaders import Blocks
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.senders import SenderFilter
 from scoutfs.quorum.status import Role
+from scoutfs.simulation.config import ServerRules
 from scoutfs.simulation.disk import SUPER
 from scoutfs.simulation.network import Datagram
-from scoutfs.simulation.server import Server, ServerRules
-
-if TYPE_CHECKING:
-    from scoutfs.simulation.cluster import Cluster
+from scoutfs.simulation.server import Server
+from scoutfs.simulation.world import World
 
 SOCKET_QUEUE = 256
 """Maximum number of datagrams queued for a paused agent; later ones are lost."""
@@ -94,7 +93,7 @@ class Member:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: World[Member],
         slot: int,
         rid: int,
         *,
@@ -114,7 +113,7 @@ class Member:
         self.original = not any(rules)
         self.label = f"slot {slot}"
         self.election: Election | None = None
-        self.server = Server(self, server_rules)
+        self.server = Server(self, cluster, server_rules)
         self.alive = True
         self.leaving = self.has_left = False
         self.abandoned = False
@@ -399,6 +398,7 @@ class Member:
         assert election is not None
         if election.term != self.term or election.role is not self.role:
             self.cluster.invariants.changed(self)
+            self.cluster.role_changed(self)
         deadline = self._deadline(election)
         if deadline == _NEVER:
             return

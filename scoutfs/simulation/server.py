@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import Any
 
 from scoutfs.quorum.actions import StartServer
 from scoutfs.quorum.leaders import Blocks, Leader, later_leader, previous_leaders, rival, time_to_stop
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.simulation.config import ServerRules
 from scoutfs.simulation.disk import SUPER
 from scoutfs.simulation.evictor import Evictor
-
-if TYPE_CHECKING:
-    from scoutfs.simulation.member import Member
+from scoutfs.simulation.member_view import MemberView
+from scoutfs.simulation.world import FenceResult, World
 
 FENCE_WAIT = 15.0
 """Seconds that a new server waits for its fence requests."""
@@ -31,39 +30,11 @@ REPORT_DELAY = 0.0002
 """Seconds until the agent receives a new status."""
 
 
-class ServerRules(NamedTuple):
-    """Deviations of the server from the original; with all of them off it behaves like the original."""
-
-    yield_to_later_leader: bool = True
-    """Stop when a block shows a leader of a greater term, at the start and after fencing (remedy W2)."""
-    fence_error_is_failure: bool = True
-    """A failed fence request ends the start (remedy W3)."""
-    await_stop: bool = True
-    """Give a leader that may be alive time to record STOP before it is fenced."""
-    yield_to_rival: bool = True
-    """Stop when another slot was elected in the same term (spec 07 §5)."""
-    check_version_before_fencing: bool = True
-    """Read the super block if the blocks name a previous leader; stop if the slots have changed since the election."""
-    check_version: bool = True
-    """The same once more after all fencing (rule R1 of spec 07 §4)."""
-
-
-STRICT_SERVER_RULES = ServerRules()
-ORIGINAL_SERVER_RULES = ServerRules(*(False for _ in ServerRules._fields))
-
-
-class FenceResult(Enum):
-    """Result of a fence request."""
-
-    PENDING = "pending"
-    FENCED = "fenced"
-    ERROR = "error"
-
-
 class Server:
     """Server in the process of a member; it reports to its agent through `member.server_is`."""
 
     __slots__ = (
+        "_cluster",
         "_confirm",
         "_member",
         "_requests",
@@ -79,8 +50,8 @@ class Server:
         "term",
     )
 
-    def __init__(self, member: Member, rules: ServerRules) -> None:
-        self._member = member
+    def __init__(self, member: MemberView, cluster: World[Any], rules: ServerRules) -> None:
+        self._member, self._cluster = member, cluster
         self.rules = rules
         self.config = member.config
         self.status = ServerStatus.DOWN
@@ -102,7 +73,7 @@ class Server:
         self.fenced = set()
         self._stopping = False
         self._requests = {}
-        self._started = self._member.cluster.now
+        self._started = self._cluster.now
         self._confirm = action.confirm
         self._become(ServerStatus.STARTING)
         self._read()
@@ -129,18 +100,18 @@ class Server:
         """End with the process."""
         self._run += 1
         self.status = ServerStatus.DOWN
-        self._member.cluster.invariants.server_ended(self._member)
+        self._cluster.invariants.server_ended(self._member)
 
     # -- the start -------------------------------------------------------------------------------------------------
 
     def _read(self) -> None:
-        cluster = self._member.cluster
+        cluster = self._cluster
         cluster.schedule.at(cluster.read_time(self._member.slot), self._read_complete, self._run)
 
     def _read_complete(self, run: int, _: None) -> None:
         if self._is_over(run, self._read_complete, None):
             return
-        cluster = self._member.cluster
+        cluster = self._cluster
         self._seen = cluster.read_blocks(self._member.slot, {nr: cluster.disk.blocks[nr] for nr in self.config.slots})
         if None in self._seen.values():
             self._shut_down("cannot read the quorum blocks")
@@ -150,7 +121,7 @@ class Server:
 
     def _read_super(self, is_wanted: bool, then: Callable[[], None]) -> None:
         """Continue with `then` if the configuration is still that of the election."""
-        cluster = self._member.cluster
+        cluster = self._cluster
         if is_wanted and cluster.config.spares is not None:
             check = partial(self._check_version, cluster.disk.config.version)
             cluster.schedule.at(cluster.read_time(self._member.slot), check, self._run, then)
@@ -158,7 +129,7 @@ class Server:
             then()
 
     def _check_version(self, version: int, run: int, then: Callable[[], None]) -> None:
-        cluster = self._member.cluster
+        cluster = self._cluster
         if self._is_over(run, partial(self._check_version, version), then):
             return
         if cluster.paths[self._member.slot].fails_to_read(SUPER, cluster.random):
@@ -185,20 +156,20 @@ class Server:
         victims = self._previous_leaders(blocks)
         new = [leader for leader in victims if leader.rid not in self._requests]
         if self._gives_time_to_stop(new, blocks):
-            cluster = self._member.cluster
+            cluster = self._cluster
             cluster.schedule.at(cluster.now + _STOPPING_POLL, self._look_again, self._run)
             return
         for leader in new:
             self._request_fence(leader)
         if new:
-            cluster = self._member.cluster
+            cluster = self._cluster
             cluster.schedule.at(cluster.now + FENCE_WAIT, self._fence_timeout, self._run)
             return
         self._all_are_fenced()
 
     def _gives_time_to_stop(self, leaders: list[Leader], blocks: Blocks) -> bool:
         """Return True if one of the leaders may still record STOP."""
-        waited = self._member.cluster.now - self._started
+        waited = self._cluster.now - self._started
         return self.rules.await_stop and any(waited < time_to_stop(blocks, leader) for leader in leaders)
 
     def _look_again(self, run: int, _: None) -> None:
@@ -212,13 +183,13 @@ class Server:
         member = self._member
         self._requests[leader.rid] = FenceResult.PENDING
         text = f"fencing previous leader {leader.rid:x} of term {leader.term}, slot {leader.slot}"
-        member.cluster.tell(member, "server", text)
-        member.cluster.invariants.fencing(member, leader.rid, self.config.slots[leader.slot])
+        self._cluster.tell(member, "server", text)
+        self._cluster.invariants.fencing(member, leader.rid, self.config.slots[leader.slot])
         run = self._run
-        member.cluster.fence(member, leader.rid, lambda result: self._fence_ended(run, (leader.rid, result)))
+        self._cluster.fence(member, leader.rid, lambda result: self._fence_ended(run, (leader.rid, result)))
 
     def _fence_ended(self, run: int, answer: tuple[int, FenceResult]) -> None:
-        cluster = self._member.cluster
+        cluster = self._cluster
         if run != self._run:
             return
         if cluster.now < self._member.paused_until:
@@ -259,19 +230,19 @@ class Server:
             self._read_super(self.rules.check_version, self._recover)
 
     def _recover(self) -> None:
-        cluster = self._member.cluster
+        cluster = self._cluster
         cluster.schedule.at(cluster.now + cluster.random.uniform(*START_TIME), self._up, self._run)
 
     def _up(self, run: int, _: None) -> None:
         if self._is_over(run, self._up, None):
             return
         self.served = True
-        self._member.cluster.invariants.server_up(self._member, self._seen)
+        self._cluster.invariants.server_up(self._member, self._seen)
         self._become(ServerStatus.UP)
         for rid in sorted(self.fenced):
             self._member.has_fenced(rid)
-        if self._member.cluster.config.evicts and not self._member.original:
-            Evictor(self._member, self._seen, lambda: run == self._run).step()
+        if self._cluster.config.evicts and not self._member.original:
+            Evictor(self._member, self._cluster, self._seen, lambda: run == self._run).step()
 
     # -- the end ---------------------------------------------------------------------------------------------------
 
@@ -280,8 +251,8 @@ class Server:
         if run != self._run:
             return True
         member = self._member
-        if member.cluster.now < member.paused_until:
-            member.cluster.schedule.at(member.paused_until, callback, run, argument)  # type: ignore[arg-type]
+        if self._cluster.now < member.paused_until:
+            self._cluster.schedule.at(member.paused_until, callback, run, argument)  # type: ignore[arg-type]
             return True
         if self._stopping:
             self._shut_down("is stopped during its start")
@@ -289,7 +260,7 @@ class Server:
         return False
 
     def _shut_down(self, reason: str) -> None:
-        cluster = self._member.cluster
+        cluster = self._cluster
         cluster.tell(self._member, "server", f"server of term {self.term} {reason}")
         self._run += 1
         self._stopping = False
@@ -300,16 +271,16 @@ class Server:
     def _down(self, run: int, _: None) -> None:
         if self._is_over(run, self._down, None):
             return
-        self._member.cluster.invariants.server_ended(self._member)
+        self._cluster.invariants.server_ended(self._member)
         self._become(ServerStatus.DOWN)
 
     def _become(self, status: ServerStatus) -> None:
-        cluster = self._member.cluster
+        cluster = self._cluster
         self.status = status
         cluster.tell(self._member, "server", f"server of term {self.term} is {status.name}")
         cluster.schedule.at(cluster.now + REPORT_DELAY, self._report, self._member, status)
 
     @staticmethod
-    def _report(member: Member, status: ServerStatus) -> None:
+    def _report(member: MemberView, status: ServerStatus) -> None:
         if member.alive:
             member.server_is(status)

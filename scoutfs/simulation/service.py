@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag, Header
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.network.session import Request, ServerSession
 from scoutfs.server.clients import Clients
 from scoutfs.server.mounted_clients import RecordedMount
-
-if TYPE_CHECKING:
-    from scoutfs.simulation.member import Member
+from scoutfs.simulation.member import Member
 
 RENEWAL_INTERVAL = 1.0
 """Seconds between two messages of a mount that only renews its lease."""

@@ -19,8 +19,8 @@ from scoutfs.format.members import MembersRequest, Wish
 from scoutfs.format.quorum import Event, EventRecord, Mark, MemberFeature, QuorumBlock, QuorumConfig
 from scoutfs.quorum.changes import Commit, Situation, Step, next_step
 from scoutfs.quorum.leaders import greatest_fence, greatest_term, later_leader, previous_leaders, rival
+from scoutfs.simulation.config import STRICT_SERVER_RULES, ServerRules
 from scoutfs.simulation.disk import address_of
-from scoutfs.simulation.server import STRICT_SERVER_RULES, ServerRules
 from tests.simulation.search import Result, path_to, with_item
 
 Decide: TypeAlias = Callable[[Situation, int, MembersRequest], Step]

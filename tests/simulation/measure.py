@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from scoutfs.quorum.actions import STRICT_RULES, Rules
-from scoutfs.simulation.cluster import Cluster, ClusterConfig, links_between
+from scoutfs.simulation.cluster import Cluster, links_between
+from scoutfs.simulation.config import ClusterConfig
 from scoutfs.simulation.member import Member
 
 _LIMIT = 300.0

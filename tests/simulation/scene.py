@@ -9,7 +9,8 @@ from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.simulation.changes import TIMEOUT, Command
-from scoutfs.simulation.cluster import Cluster, ClusterConfig
+from scoutfs.simulation.cluster import Cluster
+from scoutfs.simulation.config import ClusterConfig
 from scoutfs.simulation.faults import Fault, Kind, inject
 from scoutfs.simulation.member import Member
 from scoutfs.simulation.timeline import Line

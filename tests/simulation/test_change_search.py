@@ -8,7 +8,7 @@ from scoutfs.format.members import MembersRequest
 from scoutfs.format.quorum import Event, QuorumConfig
 from scoutfs.quorum import changes
 from scoutfs.quorum.changes import Commit, HandOver, Situation, Step, next_step
-from scoutfs.simulation.server import STRICT_SERVER_RULES
+from scoutfs.simulation.config import STRICT_SERVER_RULES
 from tests.budget import budget, soak
 from tests.simulation.change_search import ChangeBounds, Decide, search_changes
 

@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, find, given, settings
 from hypothesis import strategies as st
 
 from scoutfs.quorum.actions import STRICT_RULES, Rules
-from scoutfs.simulation.cluster import ClusterConfig
+from scoutfs.simulation.config import ClusterConfig
 from scoutfs.simulation.faults import CHANGES, Fault, Kind
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.runs import SimulationFailure, run_faults

@@ -22,9 +22,10 @@ from scoutfs.format.quorum import Event
 from scoutfs.quorum.actions import STRICT_RULES
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
-from scoutfs.simulation.cluster import Fencing, links_between
+from scoutfs.simulation.cluster import links_between
 from scoutfs.simulation.faults import Kind
 from scoutfs.simulation.server import FENCE_WAIT
+from scoutfs.simulation.world import Fencing
 from tests.budget import budget, soak
 from tests.simulation.scene import Scene
 

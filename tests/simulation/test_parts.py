@@ -7,7 +7,8 @@ from random import Random
 import pytest
 
 from scoutfs.format.message import Message, MessageType
-from scoutfs.simulation.cluster import Cluster, ClusterConfig, links_between
+from scoutfs.simulation.cluster import Cluster, links_between
+from scoutfs.simulation.config import ClusterConfig
 from scoutfs.simulation.disk import DiskPath
 from scoutfs.simulation.faults import SCENARIOS, Fault, Kind, inject, random_faults
 from scoutfs.simulation.invariants import Violation

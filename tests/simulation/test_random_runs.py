@@ -7,7 +7,7 @@ from itertools import cycle
 import pytest
 
 from scoutfs.quorum.actions import STRICT_RULES, Rules
-from scoutfs.simulation.cluster import ClusterConfig
+from scoutfs.simulation.config import ClusterConfig
 from scoutfs.simulation.faults import SCENARIOS, Fault, Kind
 from scoutfs.simulation.runs import Run, SimulationFailure, configure, run_faults, run_seed
 from tests.budget import SEED, budget, soak

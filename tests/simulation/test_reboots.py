@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from scoutfs.simulation.cluster import Fencing
 from scoutfs.simulation.faults import Kind
 from scoutfs.simulation.invariants import Violation
+from scoutfs.simulation.world import Fencing
 from tests.simulation.scene import Scene
 
 pytestmark = pytest.mark.parametrize("seed", range(5))

@@ -16,12 +16,13 @@ from scoutfs.format.quorum import Event
 from scoutfs.quorum.actions import ORIGINAL_RULES, STRICT_RULES, Rules
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
-from scoutfs.simulation.cluster import Fencing, links_between
+from scoutfs.simulation.cluster import links_between
+from scoutfs.simulation.config import STRICT_SERVER_RULES, ServerRules
 from scoutfs.simulation.disk import address_of
 from scoutfs.simulation.faults import Kind
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.member import Member
-from scoutfs.simulation.server import STRICT_SERVER_RULES, ServerRules
+from scoutfs.simulation.world import Fencing
 from tests.simulation.measure import isolation_return
 from tests.simulation.scene import LONG, Scene
 

@@ -1,0 +1,57 @@
+"""Interface of a simulated mount, for the parts that it uses itself: its world, its server and the invariants."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from scoutfs.format.message import Message
+from scoutfs.format.quorum import QuorumConfig, SlotAddress
+from scoutfs.quorum.actions import Rules
+from scoutfs.quorum.election import Election
+from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.status import Role
+from scoutfs.simulation.config import ServerRules
+
+
+class ServerState(Protocol):
+    """State of a `scoutfs.simulation.server.Server`."""
+
+    rules: ServerRules
+    status: ServerStatus
+    term: int
+    served: bool
+    fenced: set[int]
+
+
+class MemberView(Protocol):
+    """State and inputs of a `scoutfs.simulation.member.Member`, which describes them."""
+
+    slot: int
+    rid: int
+    address: SlotAddress
+    config: QuorumConfig
+    rules: Rules
+    original: bool
+    election: Election | None
+    alive: bool
+    abandoned: bool
+    paused_until: float
+    # kept by the invariants
+    role: Role
+    term: int
+    vote: tuple[int, int]
+    durable_term: int
+    heard_term: int
+    timer_credit: bool
+    takes_over: bool
+
+    @property
+    def server(self) -> ServerState: ...
+    @property
+    def now(self) -> float: ...
+    @property
+    def participates(self) -> bool: ...
+    def deliver(self, message: Message | None) -> None: ...
+    def server_is(self, status: ServerStatus) -> None: ...
+    def has_fenced(self, rid: int) -> None: ...
+    def crash(self, reason: str) -> None: ...

@@ -1,0 +1,189 @@
+"""Surroundings of simulated mounts: virtual time, network, disk, fence agents, and the timeline."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from enum import Enum
+from random import Random
+from typing import Generic, TypeVar
+
+from scoutfs.format.quorum import QuorumBlock
+from scoutfs.quorum.leaders import Blocks
+from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.status import Role
+from scoutfs.simulation.config import ClusterConfig
+from scoutfs.simulation.disk import Disk, DiskPath
+from scoutfs.simulation.invariants import Invariants
+from scoutfs.simulation.member_view import MemberView
+from scoutfs.simulation.network import Network
+from scoutfs.simulation.schedule import Schedule
+
+FSID = 0x5C0077F5
+
+_Member = TypeVar("_Member", bound=MemberView)
+
+Tell = Callable[[float, int, str, str], None]
+"""Callback for events of the timeline: `tell(time, slot, kind, text)`, with the virtual time in seconds.
+
+Kinds are mount, log, write, send, beat, server, role, change and fault; `slot` is -1 for an event of no slot.
+"""
+
+
+class Fencing(Enum):
+    """Behaviour of the fence agent of a host."""
+
+    WORKS = "works"
+    FAILS = "reports errors"
+    ABSENT = "is not running"
+    LIES = "reports success without killing the mount"
+
+
+class FenceResult(Enum):
+    """Result of a fence request."""
+
+    PENDING = "pending"
+    FENCED = "fenced"
+    ERROR = "error"
+
+
+class World(Generic[_Member]):
+    """What the mounts of a cluster share.  Hosts that have a slot one after the other share its links and disk path.
+
+    tell: called for every event of the timeline; None is faster
+    """
+
+    def __init__(self, config: ClusterConfig, seed: int, tell: Tell | None = None) -> None:
+        self.config = config
+        self.slots = config.possible
+        self.random = Random(seed)
+        self.schedule = Schedule()
+        self.network = Network(self.schedule, self.random, self._deliver, config.network_delay)
+        self.disk = Disk(FSID, self.slots, config.present)
+        self.paths = {slot: DiskPath() for slot in self.slots}
+        self.fencing = dict.fromkeys(self.slots, Fencing.WORKS)
+        self.disk_busy_until = 0.0
+        self.members: dict[int, _Member] = {}
+        self.proofs: dict[int, set[int]] = {slot: set() for slot in self.slots}
+        """By slot: earlier mounts for which its host has proof that they are dead."""
+        self.tracing = tell is not None
+        self._tell = tell
+        self.alive: dict[int, _Member] = {}
+        self.elections = 0
+        self.invariants = Invariants(self.schedule, self.disk, self.proofs, self.alive)
+
+    def add(self, member: _Member) -> None:
+        """Add a member that starts; an existing mount of its slot loses its address."""
+        self.members[member.slot] = self.alive[member.rid] = member
+
+    def gone(self, member: MemberView) -> None:
+        """Remove a member whose process has ended."""
+        self.alive.pop(member.rid, None)
+        if self.members.get(member.slot) is member:
+            del self.members[member.slot]
+            self.role_changed(member)
+
+    def read_time(self, slot: int) -> float:
+        """Return the time at which a read of all blocks by the host of `slot` is complete, if it starts now."""
+        return self._busy_until(self.paths[slot].read_time(self.now, self.random))
+
+    def read_blocks(self, slot: int, early: Mapping[int, QuorumBlock]) -> Blocks:
+        """Return what the host of `slot` has read of blocks that were `early` at the start; each has its own time."""
+        blocks: dict[int, QuorumBlock | None] = {}
+        for nr, old in early.items():
+            if self.paths[slot].fails_to_read(nr, self.random):
+                blocks[nr] = None
+            else:
+                new = self.disk.blocks[nr]
+                blocks[nr] = old if old is new or self.random.random() < 0.5 else new
+        return blocks
+
+    def update_time(self, slot: int) -> float:
+        """Return the time at which an update by the host of `slot` is complete, if it starts now."""
+        return self._busy_until(self.paths[slot].update_time(self.now, self.random))
+
+    def fence(self, requester: MemberView, rid: int, reply: Callable[[FenceResult], None]) -> None:
+        """Ask the fence agent of the requester's host to kill the mount `rid`; `reply` gets the result."""
+        mode = self.fencing[requester.slot]
+        if mode is Fencing.ABSENT:
+            return
+        answer = self.now + self.random.uniform(*self.config.fence_time)
+        if mode is Fencing.FAILS:
+            self.schedule.at(answer, self._fence_reply, (requester, reply), FenceResult.ERROR)
+            return
+        kill = self.now + (answer - self.now) * self.random.random()
+        if mode is Fencing.WORKS:
+            self.schedule.at(kill, self._fence_kill, requester, rid)
+        self.schedule.at(answer, self._fence_reply, (requester, reply), FenceResult.FENCED)
+
+    # -- state -------------------------------------------------------------------------------------------------------
+
+    @property
+    def now(self) -> float:
+        """Virtual time in seconds."""
+        return self.schedule.now
+
+    @property
+    def leaders(self) -> list[_Member]:
+        """Members whose agents are leaders."""
+        return [member for member in self.members.values() if member.participates and member.role is Role.LEADER]
+
+    @property
+    def servers(self) -> list[_Member]:
+        """Members whose servers are UP."""
+        return [m for m in self.alive.values() if m.server.status is ServerStatus.UP]
+
+    @property
+    def serving_leader(self) -> _Member | None:
+        """The only leader, if its server is up in its term; else None."""
+        leaders = self.leaders
+        if len(leaders) != 1:
+            return None
+        leader = leaders[0]
+        served = leader.server.status is ServerStatus.UP and leader.server.term == leader.term
+        return leader if served else None
+
+    @property
+    def votes_needed(self) -> int:
+        """Votes that elect a leader among all configured slots."""
+        return self.disk.config.votes_needed
+
+    @property
+    def recorded_mounts(self) -> set[int]:
+        """Rids of the members that the volume records as mounted; none unless a subclass simulates clients."""
+        return set()
+
+    def tell(self, member: MemberView | None, kind: str, text: str) -> None:
+        """Add an event to the timeline; a mount whose slot was taken over is named by its rid."""
+        if self._tell is None:
+            return
+        if member is not None and self.members.get(member.slot) is not member:
+            text = f"(mount {member.rid:x}) {text}"
+        self._tell(self.now, -1 if member is None else member.slot, kind, text)
+
+    def role_changed(self, member: MemberView) -> None:
+        """Count and report a new role or term of a member."""
+        if member.alive and member.role is Role.LEADER:
+            self.elections += 1
+        if self.tracing and member.alive:
+            self.tell(member, "role", f"is {member.role.name.lower()} in term {member.term}")
+
+    # -- helpers -----------------------------------------------------------------------------------------------------
+
+    def _busy_until(self, done: float) -> float:
+        self.disk_busy_until = max(self.disk_busy_until, done)
+        return done
+
+    def _deliver(self, slot: int, message: object) -> None:
+        member = self.members.get(slot)
+        if member is not None:
+            member.deliver(message)  # type: ignore[arg-type]
+
+    def _fence_kill(self, requester: MemberView, rid: int) -> None:
+        victim = self.alive.get(rid)
+        if victim is not None and requester.alive:
+            victim.crash(f"is fenced by slot {requester.slot}")
+
+    def _fence_reply(self, request: tuple[MemberView, Callable[[FenceResult], None]], result: FenceResult) -> None:
+        requester, reply = request
+        if requester.alive:
+            reply(result)
