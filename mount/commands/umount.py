@@ -55,11 +55,11 @@ exit status: 0 unmounted, 1 wrong usage or not permitted, 2 system error, 8 inte
 were unmounted, and others were not
 """
 
-BUSY_PATIENCE = 1.0
+BUSY_TIMEOUT = 1.0
 """Seconds in which a busy directory may become free: the fence daemon opens files in it regularly."""
 
 _BUSY_PAUSE = 0.02
-_PATIENCE_TOGETHER = 2.0
+_TOGETHER_TIMEOUT = 2.0
 """Seconds in which mounts that one command unmounts may wait for each other without a message."""
 _JOIN_MAX = 0.5
 """Maximum seconds of one wait for a thread: a signal right before the system call does not interrupt it."""
@@ -268,7 +268,7 @@ def _leave(mounted: MountEntry, line: CommandLine, *, has_bind_mounts: bool) -> 
             _print(target, f"detached{still}")
         if bind_mounts:
             return
-        with _reasons_to_wait(target, _PATIENCE_TOGETHER if len(line.targets) > 1 else 0.0) as say:
+        with _reasons_to_wait(target, _TOGETHER_TIMEOUT if len(line.targets) > 1 else 0.0) as say:
             process.follow(say)
             process.await_end(None)
 
@@ -291,8 +291,8 @@ def _reasons_to_wait(target: str, delay: float) -> Iterator[Callable[[str], None
 
 
 def detach_patiently(target: str) -> None:
-    """Detach the directory; retry while it is busy, up to `BUSY_PATIENCE`.  Raises AttachError."""
-    deadline = time.monotonic() + BUSY_PATIENCE
+    """Detach the directory; retry while it is busy, up to `BUSY_TIMEOUT`.  Raises AttachError."""
+    deadline = time.monotonic() + BUSY_TIMEOUT
     while True:
         try:
             syscalls.detach(target)

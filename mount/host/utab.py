@@ -15,7 +15,7 @@ from pathlib import Path
 
 DIRECTORY = Path("/run/mount")
 
-_PATIENCE = 2.0
+_LOCK_TIMEOUT = 2.0
 """Timeout in seconds for the lock."""
 
 _ESCAPES = str.maketrans({" ": "\\040", "\t": "\\011", "\n": "\\012", "\\": "\\134"})
@@ -62,7 +62,7 @@ def _locked(directory: Path) -> Iterator[None]:
 
 def _lock(fd: int) -> None:
     """Take the lock.  Its holders release it quickly; raises BlockingIOError after the timeout."""
-    deadline = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + _LOCK_TIMEOUT
     while True:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -27,28 +27,28 @@ async def release(call: Call) -> Answer:
     ino, offset, length = await _file(call), call.number("offset"), call.number("length")
     data_version, end = call.number("data_version"), offset + length
     # dirty pages of a mapping change the data version when they are written back
-    await call.operating.cache.pages.drop(ino)
+    await call.runner.cache.pages.drop(ino)
     try:
-        while (offset := await call.operating.run(archive.release, ino, offset, end - offset, data_version)) < end:
+        while (offset := await call.runner.run(archive.release, ino, offset, end - offset, data_version)) < end:
             await trio.lowlevel.checkpoint()  # lets other tasks run
-        while length and not await call.operating.run(archive.release_behind_end, ino):
+        while length and not await call.runner.run(archive.release_behind_end, ino):
             await trio.lowlevel.checkpoint()
     finally:
-        call.operating.cache.changed(ino)
+        call.runner.cache.changed(ino)
     return {}
 
 
 async def stage(call: Call) -> Answer:
     """Write the payload, data from the archive; requests that wait for it continue immediately."""
     ino, offset, data_version = await _file(call), call.number("offset"), call.number("data_version")
-    operating, rest = call.operating, memoryview(call.payload)
+    runner, rest = call.runner, memoryview(call.payload)
     # the kernel may have cached zeros for a hole
     async with _changing(call, ino, start=offset, end=offset + len(rest)):
         while True:
             await call.client.wait_for_room()
-            done = await operating.run(archive.stage, ino, offset, rest, data_version, operating.preallocation())
+            done = await runner.run(archive.stage, ino, offset, rest, data_version, runner.preallocation())
             offset, rest = offset + done, rest[done:]
-            operating.cache.pages.wake_waiters(ino)
+            runner.cache.pages.wake_waiters(ino)
             if not rest:
                 break
     return {"staged": len(call.payload)}
@@ -62,8 +62,8 @@ async def punch_offline(call: Call) -> Answer:
         raise Refused("'flags' has to be 0")
     async with _changing(call, ino, start=offset, end=end):
         while True:
-            offset = await call.operating.run(archive.punch_offline, ino, offset, end - offset, data_version)
-            call.operating.cache.pages.wake_waiters(ino)
+            offset = await call.runner.run(archive.punch_offline, ino, offset, end - offset, data_version)
+            call.runner.cache.pages.wake_waiters(ino)
             if offset >= end:
                 break
             await trio.lowlevel.checkpoint()
@@ -73,8 +73,8 @@ async def punch_offline(call: Call) -> Answer:
 async def fallocate(call: Call) -> Answer:
     """Preallocate blocks of a file, as fallocate(2) does."""
     ino, offset, length = await _file(call), call.number("offset"), call.number("length")
-    await call.operating.preallocate(ino, offset, length, call.caller, keep_size=call.flag("keep_size"))
-    call.operating.cache.changed(ino)
+    await call.runner.preallocate(ino, offset, length, call.caller, keep_size=call.flag("keep_size"))
+    call.runner.cache.changed(ino)
     return {}
 
 
@@ -82,7 +82,7 @@ async def move(call: Call) -> Answer:
     """Move blocks from one file to another."""
     ino, from_ino, length = await _file(call), call.number("from_ino"), call.number("length")
     await call.inode(from_ino, Access.WRITE)
-    cache, staged, done = call.operating.cache, call.flag("stage"), 0
+    cache, staged, done = call.runner.cache, call.flag("stage"), 0
     wanted = Move(
         from_ino, call.number("from_offset"), length, ino, call.number("offset"), staged, call.number("data_version", 0)
     )
@@ -93,7 +93,7 @@ async def move(call: Call) -> Answer:
             part = wanted._replace(
                 from_offset=wanted.from_offset + done, to_offset=wanted.to_offset + done, length=length - done
             )
-            done += await call.operating.run(move_blocks, part)
+            done += await call.runner.run(move_blocks, part)
             for each in (from_ino, ino):
                 cache.moved(each)
                 cache.pages.wake_waiters(each)
@@ -107,7 +107,7 @@ async def waiting(call: Call) -> Answer:
     """List the requests that wait for staging, after a block of an inode."""
     found = [
         {"ino": ino, "block": block, "ops": int(ops)}
-        for ino, block, ops in call.operating.staging.waiters.behind(call.number("ino"), call.number("block"))
+        for ino, block, ops in call.runner.staging.waiters.behind(call.number("ino"), call.number("block"))
     ]
     while len(found) > WAITING_AT_ONCE:
         await call.more({"waiting": found[:WAITING_AT_ONCE]})
@@ -131,7 +131,7 @@ async def fail_waiting(call: Call) -> Answer:
     if not count:
         return {"waiters": 0}
     first, last = offset // BLOCK_SIZE, (offset + count - 1) // BLOCK_SIZE
-    return {"waiters": await call.operating.staging.fail(ino, first, last, Waits(ops), number)}
+    return {"waiters": await call.runner.staging.fail(ino, first, last, Waits(ops), number)}
 
 
 @asynccontextmanager
@@ -140,7 +140,7 @@ async def _changing(call: Call, *inos: int, start: int = 0, end: int = SIZE_MAX)
 
     This is done also if the change has failed halfway, or if the request is cancelled.
     """
-    cache = call.operating.cache
+    cache = call.runner.cache
     try:
         yield
         for ino in inos:

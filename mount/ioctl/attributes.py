@@ -33,9 +33,9 @@ async def change(call: Call) -> Answer:
     )
     if new.retention:
         # dirty pages of a mapping could not be written back after retention is set
-        await call.operating.cache.pages.drop(ino)
-    await call.operating.run(set_attr_x, ino, new, call.caller)
-    call.operating.cache.changed(ino)
+        await call.runner.cache.pages.drop(ino)
+    await call.runner.run(set_attr_x, ino, new, call.caller)
+    call.runner.cache.changed(ino)
     return {}
 
 

@@ -47,14 +47,14 @@ class Call:
 
     def __init__(
         self,
-        operating: OperationRunner,
+        runner: OperationRunner,
         cluster: Cluster,
         caller: Caller,
         fields: Mapping[str, Any],
         payload: bytes,
         more: Callable[[Answer], Awaitable[None]],
     ) -> None:
-        self.operating, self.client, self.cluster = operating, operating.client, cluster
+        self.runner, self.client, self.cluster = runner, runner.client, cluster
         self.caller, self.payload, self.more = caller, payload, more
         self._fields = fields
 

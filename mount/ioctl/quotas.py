@@ -16,14 +16,14 @@ RULES_AT_ONCE = 1000
 async def add(call: Call) -> Answer:
     """Add a rule."""
     call.need_administrator()
-    await call.operating.run(add_rule, parse_rule(call.text("rule")), call.caller)
+    await call.runner.run(add_rule, parse_rule(call.text("rule")), call.caller)
     return {}
 
 
 async def delete(call: Call) -> Answer:
     """Delete a rule."""
     call.need_administrator()
-    await call.operating.run(delete_rule, parse_rule(call.text("rule")), call.caller)
+    await call.runner.run(delete_rule, parse_rule(call.text("rule")), call.caller)
     return {}
 
 

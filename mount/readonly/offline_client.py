@@ -48,7 +48,7 @@ class OfflineClient:
     async def wait_usable(self) -> None:
         """Return immediately: the volume is open."""
 
-    async def farewell(self, hold_back: Callable[[str], None], /) -> None:
+    async def farewell(self, report_delay: Callable[[str], None], /) -> None:
         """Return immediately: no server knows this mount."""
 
     def end(self, reason: str) -> None:

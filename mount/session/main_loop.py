@@ -65,13 +65,13 @@ READAHEAD_KB = 4096
 ENDING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 """Signals that unmount; SIGHUP only in the foreground."""
 
-USE_PATIENCE = 3.0
+USE_TIMEOUT = 3.0
 """Seconds after which a waiting umount command is told that the mount is still in use."""
 
-WAIT_PATIENCE = 1.5
+WAIT_TIMEOUT = 1.5
 """Seconds after which a mount command that waits for the filesystem reports the reason, and interval of its checks."""
 
-UNREACHED_PATIENCE = 3.0
+UNREACHED_TIMEOUT = 3.0
 """Seconds after which the member reports an elected leader whose server refuses connections."""
 
 UNREACHED_INTERVAL = 0.4
@@ -80,18 +80,18 @@ UNREACHED_INTERVAL = 0.4
 HOLD_INTERVAL = 0.5
 """Interval in seconds of the attempts to hold the devices, while another mount does that without sharing it."""
 
-CONTROL_PATIENCE = 1.0
+CONTROL_TIMEOUT = 1.0
 """Seconds that a lookup of `.scoutfs` may delay the readiness of the mount."""
 
-ADMISSION_PATIENCE = 5.0
+ADMISSION_TIMEOUT = 5.0
 """Seconds for which a mount command without `wait` waits for a connected server to admit the mount."""
 
-ABORT_PATIENCE = 5.0
+ABORT_TIMEOUT = 5.0
 """Seconds in which a mount may leave cleanly after umount2(2) with MNT_FORCE has removed its last directory."""
 ABORT_CHECKS = 10
 """Number of checks in that time for a directory or a command that refers to the mount."""
 
-DETACH_PATIENCE = 5.0
+DETACH_TIMEOUT = 5.0
 """Timeout in seconds for detaching the directory of an abandoned mount."""
 
 
@@ -109,7 +109,7 @@ class Client(Connection, RootsSource, Protocol):
     async def run(self, *, task_status: trio.TaskStatus[None] = ...) -> None: ...
     async def statfs(self) -> Statfs: ...
     async def wait_usable(self) -> None: ...
-    async def farewell(self, hold_back: Callable[[str], None], /) -> None: ...
+    async def farewell(self, report_delay: Callable[[str], None], /) -> None: ...
     def leased(self, volume: Volume, /) -> Volume: ...
     def end(self, reason: str, /) -> None: ...
     def abandon(self) -> None: ...
@@ -322,7 +322,7 @@ class RunningMount:
                 nursery.start_soon(
                     self._writing.serve_programs, self._ioctl_socket, operations.errors, operations.inflight
                 )
-            with trio.move_on_after(CONTROL_PATIENCE):
+            with trio.move_on_after(CONTROL_TIMEOUT):
                 await self._control.cached.wait()
             failure = await self._become_ready(ready, wait, say)
             await self._ending.wait()
@@ -335,7 +335,7 @@ class RunningMount:
         while True:
             await trio.sleep(UNREACHED_INTERVAL)
             since = self._client.unreached_since
-            if since is not None and trio.current_time() - since >= UNREACHED_PATIENCE:
+            if since is not None and trio.current_time() - since >= UNREACHED_TIMEOUT:
                 member.report_unreachable_server()
 
     async def _change_membership(self) -> None:
@@ -367,10 +367,10 @@ class RunningMount:
     ) -> Outcome | None:
         """Report readiness; return an outcome if the mount does not become usable in time, or is refused."""
         if wait is None or await self._usable_within(wait, say):
-            if refusal := await self._refusal_within(wait or ADMISSION_PATIENCE):
+            if refusal := await self._refusal_within(wait or ADMISSION_TIMEOUT):
                 self._end_as(Departure.ASKED)
                 return Outcome(False, ExitCode.FAILURE, refusal)
-            with trio.move_on_after(CONTROL_PATIENCE):
+            with trio.move_on_after(CONTROL_TIMEOUT):
                 await self._control.close_unneeded()
             ready()
             return None
@@ -409,7 +409,7 @@ class RunningMount:
         """Report what the mount waits for, and again when more than the numbers in that text have changed."""
         reported = ""
         while True:
-            await trio.sleep(WAIT_PATIENCE)
+            await trio.sleep(WAIT_TIMEOUT)
             text = self._view.waiting_text().strip()
             if text and (reason := re.sub("[0-9]+", "", text)) != reported:
                 reported = reason
@@ -449,7 +449,7 @@ class RunningMount:
         # Several checks in a row: a command connects before it detaches, but the accept takes some turns of the loop.
         unused = 0
         while unused < ABORT_CHECKS:
-            await trio.sleep(ABORT_PATIENCE / ABORT_CHECKS)
+            await trio.sleep(ABORT_TIMEOUT / ABORT_CHECKS)
             unused = 0 if self._attached.may_be_shown() or self._watchers.connected.is_set() else unused + 1
         self._end_as(Departure.FORCED)
 
@@ -505,7 +505,7 @@ class RunningMount:
         """Leave the cluster; return True if that was clean."""
         self._view.leaving = True
         notify_service_manager("STOPPING=1")
-        with trio.move_on_after(DETACH_PATIENCE):
+        with trio.move_on_after(DETACH_TIMEOUT):
             await self._control.release()
         clean = False
         if not self._forced.is_set():
@@ -561,7 +561,7 @@ class RunningMount:
     async def _report_use(self) -> None:
         """Tell a waiting umount command that the kernel keeps the detached mount, if it does."""
         while not self._ending.is_set():
-            await trio.sleep(USE_PATIENCE)
+            await trio.sleep(USE_TIMEOUT)
             if not (self._ending.is_set() or self._attached.is_mounted()):
                 self._held_back("an open file, a bind mount or another mount namespace still uses the volume")
                 return
@@ -577,7 +577,7 @@ class RunningMount:
         self._client.abandon()
         self._log(logging.WARNING, "forcing unmount, data may be lost")
         if self._attached.is_mounted():
-            with trio.move_on_after(DETACH_PATIENCE):
+            with trio.move_on_after(DETACH_TIMEOUT):
                 await self._detach_lazily()
         self._on_detached()
 

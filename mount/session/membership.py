@@ -37,7 +37,7 @@ from scoutfs.storage.volume import Volume
 RETRY_INTERVAL = 0.1
 """Seconds between two attempts of a change."""
 
-PATIENCE = 1.5
+REPORT_TIMEOUT = 1.5
 """Seconds after which a command is told what it waits for."""
 
 SLOTS_INTERVAL = 1.0
@@ -129,7 +129,7 @@ class Membership:
         async def wait(reason: str) -> None:
             nonlocal last
             last = reason
-            if trio.current_time() > began + PATIENCE:
+            if trio.current_time() > began + REPORT_TIMEOUT:
                 await stream.send_all(line({"say": f"waiting: {reason}"}))
             await trio.sleep(RETRY_INTERVAL)
 
@@ -203,7 +203,7 @@ class Membership:
             if slot is not None:
                 await self._join(slot)
             # the new role takes a new connection
-            with trio.move_on_after(PATIENCE if was_connected else 0):
+            with trio.move_on_after(REPORT_TIMEOUT if was_connected else 0):
                 await trio.sleep(RETRY_INTERVAL)
                 await self._client.wait_usable()
         self._finds_slot = finds_slot

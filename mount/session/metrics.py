@@ -13,7 +13,7 @@ from scoutfs.mount.session.free_space import SpaceNow
 from scoutfs.mount.session.health import ClusterHealth
 from scoutfs.mount.session.latencies import RequestLatencies
 
-PATIENCE = 1.0
+ANSWER_TIMEOUT = 1.0
 """Maximum seconds for which a reader waits for the free space; then the last known numbers are shown."""
 
 
@@ -96,7 +96,7 @@ class MountMetrics:
         """Count the blocked requests, and refresh the free space and the health of the cluster."""
         # first: the request of the reader is blocked itself until the free space is known
         self._blocked = self._requests.inflight.blocked(trio.current_time())
-        with trio.move_on_after(PATIENCE):
+        with trio.move_on_after(ANSWER_TIMEOUT):
             self._space = await self._statfs()
             if self._health is not None:
                 await self._health.refresh()

@@ -24,7 +24,7 @@ from scoutfs.network.connection import Connected
 from scoutfs.quorum.key_rules import mismatch_text, refusal
 from scoutfs.storage.volume import Volume
 
-PATIENCE = 10.0
+CHANGE_TIMEOUT = 10.0
 """Seconds for which a change of keys waits for the member process, and then for the server and the quorum block."""
 
 _POLL = 0.02
@@ -81,7 +81,7 @@ class MountKeys:
     ) -> None:
         """Use the keys in the file at `path`.  Raises ScoutfsError, and changes nothing, if a mount would lose contact.
 
-        Returns when the other hosts can know the new keys, or after `PATIENCE`.
+        Returns when the other hosts can know the new keys, or after `CHANGE_TIMEOUT`.
 
         to_member: passes keys to the member process, or raises ScoutfsError
         is_connected: returns True while a server has accepted this mount
@@ -93,7 +93,7 @@ class MountKeys:
                 raise KeyRefused(f"{text}: one key must stay in each step, see 'scoutfs key --help'")
             await self._offload(_check, self._volume, ring)
             if to_member is not None:
-                with trio.move_on_after(PATIENCE) as waiting:
+                with trio.move_on_after(CHANGE_TIMEOUT) as waiting:
                     await to_member(ring)
                 if waiting.cancelled_caught:
                     raise ScoutfsError("the member process does not answer: repeat the remount")
@@ -105,7 +105,7 @@ class MountKeys:
             was_connected, old, self._stream = is_connected(), self._stream, None
             if old is not None:
                 await old.aclose()
-            with trio.move_on_after(PATIENCE):
+            with trio.move_on_after(CHANGE_TIMEOUT):
                 while was_connected and not (self._stream and is_connected()):
                     await trio.sleep(_POLL)
                 while to_member is not None and not await self._offload(self._is_recorded, ring):

@@ -153,29 +153,29 @@ class WritableVolume:
                 await trio.sleep(COMMIT_INTERVAL)
                 await self._client.sync()
 
-    async def leave(self, hold_back: Callable[[str], None]) -> None:
+    async def leave(self, report_delay: Callable[[str], None]) -> None:
         """Commit the last changes and send the farewell, after the last request of the kernel.
 
-        hold_back: receives the reason of a delay, and the remedy if commits fail
+        report_delay: receives the reason of a delay, and the remedy if commits fail
         """
         self.cache.forget_all()
 
         def explain(text: str) -> None:
             # failing commits are the only relevant reason
             if not self.failing:
-                hold_back(text)
+                report_delay(text)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._report_failures, hold_back)
+            nursery.start_soon(self._report_failures, report_delay)
             await self._client.leave(explain)
             nursery.cancel_scope.cancel()
 
-    async def _report_failures(self, hold_back: Callable[[str], None]) -> None:
+    async def _report_failures(self, report_delay: Callable[[str], None]) -> None:
         last = ""
         while True:
             if self.failing and self.failing != last:
                 last = self.failing
-                hold_back(f"{last}; 'umount -f' discards unwritten changes")
+                report_delay(f"{last}; 'umount -f' discards unwritten changes")
             await trio.sleep(POLL_INTERVAL)
 
     def _preallocation(self) -> Preallocation:

@@ -24,7 +24,7 @@ SOCKET_ATTRIBUTE = "scoutfs.ctl.socket"
 CONNECT_TIMEOUT = 10.0
 """Seconds until connecting to a mount times out."""
 
-PATIENCE = 3.0
+REPORT_TIMEOUT = 3.0
 """Seconds without a response after which the reason for the delay is reported."""
 
 _RECEIVE_SIZE = 1 << 18
@@ -110,7 +110,7 @@ class MountedVolume:
     def _receive(self) -> dict[str, Any]:
         while (message := self._decoder.next_message()) is None:
             try:
-                while self._control and not await_readable(self._socket.fileno(), PATIENCE):
+                while self._control and not await_readable(self._socket.fileno(), REPORT_TIMEOUT):
                     self._report_delay(self._control)
                 await_readable(self._socket.fileno())
                 data = self._socket.recv(_RECEIVE_SIZE)
@@ -188,7 +188,7 @@ def _explained(path: str) -> Iterator[None]:
             if text:
                 _print_error(f"scoutfs: {text.strip()}")
 
-    timer = threading.Timer(PATIENCE, explain)
+    timer = threading.Timer(REPORT_TIMEOUT, explain)
     timer.daemon = True
     timer.start()
     try:

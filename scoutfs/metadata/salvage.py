@@ -84,10 +84,10 @@ class Search:
         self._device, self._fsid, self._progress = device, fsid, progress
         self.is_exact = True
 
-    def leaves(self, extents: Iterable[Extent], *, patience: int | None = None) -> Iterator[FoundLeaf]:
+    def leaves(self, extents: Iterable[Extent], *, misses_max: int | None = None) -> Iterator[FoundLeaf]:
         """Yield the leaves in `extents`.  Holes of an image file are not read.
 
-        patience: number of blocks in a row that are not of the volume, after which the rest of an extent is skipped
+        misses_max: number of blocks in a row that are not of the volume, after which the rest of an extent is skipped
         """
         for extent in extents:
             read = misses = 0
@@ -100,7 +100,7 @@ class Search:
                     leaf, misses, self.is_exact = None, misses + 1, False
                 if leaf is not None:
                     yield leaf
-                if misses == patience:
+                if misses == misses_max:
                     break
             self.is_exact &= read == extent.length
 

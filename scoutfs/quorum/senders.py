@@ -25,7 +25,7 @@ VOTE_TRUST = 1.0
 REFRESH = 5.0
 """Age in seconds from which a block is read again, without delaying messages."""
 
-PATIENCE = 1.0
+RECORD_TIMEOUT = 1.0
 """Seconds for which a message waits for the record of its term."""
 
 RETRY_MIN, RETRY_MAX = 0.01, 1.0
@@ -159,7 +159,7 @@ class SenderFilter:
                     pause = min(max(RETRY_MIN, 2 * self._pauses.get(slot, 0.0)), RETRY_MAX)
                     self._pauses[slot], self._not_before[slot] = pause, now + pause
                 # a running member has recorded BEGIN before its first message
-                if self._records.get(slot, _Record()).term >= 0 and now < since + PATIENCE:
+                if self._records.get(slot, _Record()).term >= 0 and now < since + RECORD_TIMEOUT:
                     continue
                 checked.refused.append(message)
             del self._waiting[key]

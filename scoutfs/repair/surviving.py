@@ -158,7 +158,7 @@ class SurvivingItems:
                     return
         found: dict[int, tuple[int, int]] = {}
         free = self._evidence.used.gaps(META_START_BLKNO) if index else ()
-        for leaf in Search(self._meta, self._super.fsid, self._progress).leaves(free, patience=_NEVER_USED):
+        for leaf in Search(self._meta, self._super.fsid, self._progress).leaves(free, misses_max=_NEVER_USED):
             if not ranges.overlaps(Key.from_sort_bytes(leaf.first), Key.from_sort_bytes(leaf.last)):
                 continue
             blkno = leaf.ref.blkno

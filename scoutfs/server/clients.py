@@ -30,7 +30,7 @@ RECOVERY_TIME = 30.0
 SETTLING_TIME = 2.0
 """Seconds after a failover in which mounts without a quorum slot may still reconnect, though none is recorded."""
 
-LAST_MEMBER_PATIENCE = 4.0
+LAST_MEMBER_TIMEOUT = 4.0
 """Seconds for which the last member serves other mounts that may be leaving too; they need a server for that."""
 
 CLOSING_TIME = 3.0
@@ -308,7 +308,7 @@ class Clients:
             self._last_since = None
         if self._own_since is None and self.own_rid in self._farewells:
             self._own_since = now
-        self.is_closing = self._has_waited(now, LAST_MEMBER_PATIENCE)
+        self.is_closing = self._has_waited(now, LAST_MEMBER_TIMEOUT)
         if len(undecided) == members and others == 0 and not awaited:
             ready += undecided
         elif not self._hands_over():
@@ -407,7 +407,7 @@ class Clients:
     def _is_closed(self, now: float, committed: Collection[int]) -> bool:
         """Return True if the last member may leave other mounts without a server."""
         may_write = set(self.clients).difference(self._farewells, committed, self._unheard)
-        return self._has_waited(now, LAST_MEMBER_PATIENCE + (CLOSING_TIME if may_write else 0.0))
+        return self._has_waited(now, LAST_MEMBER_TIMEOUT + (CLOSING_TIME if may_write else 0.0))
 
     def _has_waited(self, now: float, seconds: float) -> bool:
         """Return True if the last member has waited that long; never with mounts of the original, which need it."""

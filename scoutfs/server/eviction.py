@@ -40,7 +40,7 @@ TEST_AGE_MAX = 2.0
 STEP_GAP_MAX = 2.5
 """Seconds between two steps above which the server itself was paused."""
 
-PATIENCE_SHARE = 3
+STORAGE_TIMEOUT_SHARE = 3
 """A test of the storage hangs, and a sick leader steps down, after this fraction of the evict timeout."""
 
 
@@ -137,8 +137,8 @@ class Eviction:
 
     def step(self, now: float, mounts: Mapping[int, MountState], limits: Limits, *, may_fence: bool) -> Decision:
         """Return the decision for the mounts, by rid, that are neither fenced nor known to be dead."""
-        patience = limits.evict_timeout / PATIENCE_SHARE
-        if self._failing_since is None and self._test_began is not None and now - self._test_began >= patience:
+        timeout = limits.evict_timeout / STORAGE_TIMEOUT_SHARE
+        if self._failing_since is None and self._test_began is not None and now - self._test_began >= timeout:
             self._failing_since = self._test_began
         blocked = [mount.is_blocked for mount in mounts.values() if mount.is_blocked is not None]
         is_cut = len(blocked) > 1 and all(blocked)
@@ -150,14 +150,14 @@ class Eviction:
         known = {} if was_paused else self._waits
         self._waits = {(rid, wait): known.get((rid, wait), now) for rid in mounts for wait in mounts[rid].waits}
         # a failure is forgotten only after a successful test
-        decision = Decision(tests_storage=self._failing_since is not None, step_down=now - self._reaching >= patience)
-        is_sick = self._failing_since is not None and now - self._failing_since >= patience
+        decision = Decision(tests_storage=self._failing_since is not None, step_down=now - self._reaching >= timeout)
+        is_sick = self._failing_since is not None and now - self._failing_since >= timeout
         for rid, mount in mounts.items():
             for rule, (start, length) in self._timeouts(rid, mount, limits).items():
                 deadline = max(start, self._doubted) + length
                 if now >= start + min(length, SUSPICION):
                     decision.tests_storage = True
-                if (is_sick or rid == self._own_rid) and now >= start + (length if rule is Rule.ABSENT else patience):
+                if (is_sick or rid == self._own_rid) and now >= start + (length if rule is Rule.ABSENT else timeout):
                     decision.step_down = True
                 if now < deadline:
                     decision.deadline = min(decision.deadline, deadline)

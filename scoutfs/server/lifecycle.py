@@ -339,7 +339,7 @@ class ServerRun:
                 server.log,
                 server.counters,
                 wait_confirmed=self._wait_confirmed if self._confirm else None,
-                patience=self._patience,
+                stop_timeout=self._stop_timeout,
             ),
         )
         try:
@@ -445,7 +445,7 @@ class ServerRun:
         raw = volume.stable.raw
         return Roots(*(Root.of(raw[name]) for name in Roots._fields))
 
-    def _patience(self, blocks: Blocks, leader: Leader) -> float:
+    def _stop_timeout(self, blocks: Blocks, leader: Leader) -> float:
         """Return the seconds that a previous leader gets to record its STOP."""
         server = self._server
         if not can_talk(server.keys.ring.ids, blocks[leader.slot].key_ids):

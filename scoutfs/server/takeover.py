@@ -73,7 +73,7 @@ async def fence_previous_leaders(
     counters: Counters,
     *,
     wait_confirmed: Callable[[], Awaitable[None]] | None = None,
-    patience: Callable[[Blocks, Leader], float] = time_to_stop,
+    stop_timeout: Callable[[Blocks, Leader], float] = time_to_stop,
 ) -> Blocks:
     """Return the quorum blocks after every earlier leader is fenced, if there is no later one.
 
@@ -82,7 +82,7 @@ async def fence_previous_leaders(
     wait_confirmed: needed if the quorum block of this slot still names an earlier leader; returns when the block names
         this leader.  The blocks are read again after that: only then they show every later leader that has missed this
         one.
-    patience: returns the seconds that an earlier leader gets to stop by itself
+    stop_timeout: returns the seconds that an earlier leader gets to stop by itself
 
     Raises ScoutfsError: EIO if a block cannot be read or a fence request fails, ETIMEDOUT if one is not answered,
     ESTALE if there is a later leader or a rival.
@@ -111,7 +111,7 @@ async def fence_previous_leaders(
         for leader in leaders:
             if requests.has(leader):
                 continue
-            if trio.current_time() < started + patience(blocks, leader) and not await fences.is_dead(leader.rid):
+            if trio.current_time() < started + stop_timeout(blocks, leader) and not await fences.is_dead(leader.rid):
                 interval = _STOP_POLL_INTERVAL
             else:
                 requests.start(leader)

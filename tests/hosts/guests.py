@@ -15,7 +15,7 @@ from typing import TypeVar
 NETWORKS = ("cluster", "path1", "path2", "control")
 """Bridges, in the order of the interfaces of a guest; see guest/usr/local/sbin/guest-network."""
 
-PATIENCE = 300.0
+STEP_TIMEOUT = 300.0
 """Seconds for any step; it leaves room for a busy machine."""
 
 _SHELL_PORT = 7000
@@ -24,7 +24,7 @@ _STATUS = "exit status "
 _Result = TypeVar("_Result")
 
 
-def eventually(what: str, condition: Callable[[], _Result | None], seconds: float = PATIENCE) -> _Result:
+def eventually(what: str, condition: Callable[[], _Result | None], seconds: float = STEP_TIMEOUT) -> _Result:
     """Poll until `condition` returns something true, and return that."""
     deadline = time.monotonic() + seconds
     while not (result := condition()):
@@ -119,7 +119,7 @@ class Guest:
     def attempt(self, script: str) -> tuple[int, str]:
         """Run a script, and return its exit status and output."""
         with self.start(script) as connection, connection.makefile(errors="replace") as lines:
-            connection.settimeout(PATIENCE)
+            connection.settimeout(STEP_TIMEOUT)
             output = ""
             for line in lines:
                 text, is_last, status = line.partition(_STATUS)

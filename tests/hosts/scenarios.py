@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.hosts.cluster import Cluster, Writer, empty_directory, on_all
-from tests.hosts.guests import PATIENCE, Guest, eventually, make_networks
+from tests.hosts.guests import STEP_TIMEOUT, Guest, eventually, make_networks
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -222,7 +222,7 @@ def test_fence_outlasts_the_last_mount(cluster: Cluster) -> None:
         cluster.has_keys_of(others)
         on_all(others, lambda host: host.run("umount /mnt"))
         lost.connect("cluster", "path1")
-        waiting_write.settimeout(PATIENCE)
+        waiting_write.settimeout(STEP_TIMEOUT)
         assert "Invalid exchange" in waiting_write.makefile().read()
     assert cluster.keys(others[0]) == [int(PLACEHOLDER, 16)]
     lost.run("umount /mnt")
@@ -338,7 +338,7 @@ def test_multipath_fences_a_path_with_another_key(cluster: Cluster) -> None:
         leader.run("touch /mnt/shared")
         cluster.has_keys_of([leader, other])
         lost.connect("path2")
-        waiting_write.settimeout(PATIENCE)
+        waiting_write.settimeout(STEP_TIMEOUT)
         assert "Invalid exchange" in waiting_write.makefile().read()
     log = leader.run("journalctl -q -b -t scoutfs -o cat")
     assert re.findall(rf"removed the key (\w+) .* {rid:016x}", log) == ["0xa2"]

@@ -15,7 +15,7 @@ from scoutfs.ioctl.framing import build
 
 
 def test_the_reason_for_a_delay_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "PATIENCE", 0.001)
+    monkeypatch.setattr(client, "REPORT_TIMEOUT", 0.001)
     reason = "waiting for a server for 3.0 s: no quorum slot has a leader"
     (tmp_path / "waiting").write_text(reason + "\n")
     said: queue.Queue[str] = queue.Queue()

@@ -29,7 +29,7 @@ class MemoryClient:
 
     `commits` counts syncs, `questions` counts queries under locks.
     `wanted` has the names of locks that tasks wait for.
-    `hold_back` blocks all lock requests until it is unset.
+    `report_delay` blocks all lock requests until it is unset.
     """
 
     fmt_vers = 2

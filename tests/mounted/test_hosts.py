@@ -90,7 +90,7 @@ def a_follower_comes_back(hosts: Hosts) -> None:
     term = leader.term
     follower = next(mount for mount in members if mount is not leader)
     hosts[members.index(follower)].cut()
-    wait_until(lambda: follower.role == "candidate", "the end of its patience")
+    wait_until(lambda: follower.role == "candidate", "the end of its heartbeat timeout")
     await_heartbeats(leader, "send", 30)
     others = [mount for mount in members if mount is not follower]
     assert all(answers(mount) for mount in others)

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from scoutfs.host.waiting import within
-from scoutfs.server.clients import LAST_MEMBER_PATIENCE
+from scoutfs.server.clients import LAST_MEMBER_TIMEOUT
 from tests.mounted.cluster import Cluster, Mount, Scenarios, answers, wait_until
 from tests.mounted.hosts import Hosts
 
@@ -72,11 +72,11 @@ MakeHosts = Callable[..., Hosts]
 
 
 def started(
-    make: MakeHosts, slots: int, clients: int = 0, option: str = SLOW, patience: float = LAST_MEMBER_PATIENCE
+    make: MakeHosts, slots: int, clients: int = 0, option: str = SLOW, timeout: float = LAST_MEMBER_TIMEOUT
 ) -> tuple[Hosts, Mount, list[Mount], list[Mount]]:
     """Return new hosts without fence daemons, and their leader, followers and clients, all of them usable."""
     hosts = make(slots, clients, options=[option], fence_daemons=False)
-    hosts.set_constants({"scoutfs.server.clients.LAST_MEMBER_PATIENCE": patience})
+    hosts.set_constants({"scoutfs.server.clients.LAST_MEMBER_TIMEOUT": timeout})
     leader, *others = (hosts.mounts[nr] for nr in hosts.start())
     return hosts, leader, others[: slots - 1], others[slots - 1 :]
 
@@ -128,7 +128,7 @@ def followers_first(make: MakeHosts) -> None:
 
 
 def all_together(make: MakeHosts) -> None:
-    hosts, leader, followers, clients = started(make, 3, 2, patience=600)
+    hosts, leader, followers, clients = started(make, 3, 2, timeout=600)
     mounts = (*followers, *clients, leader)
     leader.cluster.run("umount.scoutfs", *(str(mount.directory) for mount in mounts))
     assert all(mount.processes_gone() for mount in mounts)
@@ -149,7 +149,7 @@ def test_mounts_that_have_to_wait_before_they_leave(make_hosts: MakeHosts, scena
 
 
 def a_client_outlasts_the_last_member(make: MakeHosts) -> None:
-    hosts, leader, _, (client,) = started(make, 1, 1, patience=2)
+    hosts, leader, _, (client,) = started(make, 1, 1, timeout=2)
     (client.directory / "file").write_text("contents")
     rid = client.rid
     Umount(leader).leaves()
@@ -164,7 +164,7 @@ def a_client_outlasts_the_last_member(make: MakeHosts) -> None:
 
 
 def a_client_with_changes_waits_for_a_member(make: MakeHosts) -> None:
-    hosts, leader, _, (client,) = started(make, 1, 1, patience=2)
+    hosts, leader, _, (client,) = started(make, 1, 1, timeout=2)
     with hosts.clusters[1].read_only(hosts.volumes[1].device):
         (client.directory / "file").write_text("contents")
         Umount(leader).leaves()
@@ -179,7 +179,7 @@ def a_client_with_changes_waits_for_a_member(make: MakeHosts) -> None:
 
 def members_do_not_wait_for_a_dead_client(make: MakeHosts) -> None:
     """No server after the first one can recover the locks, so none opens a transaction."""
-    hosts, leader, followers, (client,) = started(make, 3, 1, patience=2)
+    hosts, leader, followers, (client,) = started(make, 3, 1, timeout=2)
     for mount in (client, *followers):
         (mount.directory / mount.rid).write_text("contents")
     hosts[3].power_off()
@@ -189,7 +189,7 @@ def members_do_not_wait_for_a_dead_client(make: MakeHosts) -> None:
 
 
 def an_interrupted_umount_goes_on_in_the_background(make: MakeHosts) -> None:
-    hosts, leader, _, (client,) = started(make, 1, 1, patience=600)
+    hosts, leader, _, (client,) = started(make, 1, 1, timeout=600)
     held = Umount(leader)
     assert "mount without a quorum slot" in held.held_back()
     held.process.send_signal(signal.SIGINT)
@@ -217,7 +217,7 @@ def the_leader_is_dead(make: MakeHosts) -> None:
 
 
 def it_is_asked_again_and_forced(make: MakeHosts) -> None:
-    _, leader, _, _ = started(make, 1, 1, patience=600)
+    _, leader, _, _ = started(make, 1, 1, timeout=600)
     held = Umount(leader)
     why = held.held_back()
     again = Umount(leader)
@@ -253,7 +253,7 @@ def test_a_client_that_writes_outlasts_the_last_member(make_hosts: MakeHosts):
 
 @pytest.mark.slow
 def test_a_writer_goes_on_with_the_next_member(make_hosts: MakeHosts):
-    hosts, leader, _, (client,) = started(partial(make_hosts, "hosts"), 1, 1, patience=1)
+    hosts, leader, _, (client,) = started(partial(make_hosts, "hosts"), 1, 1, timeout=1)
     acknowledged = hosts.directory / "acknowledged"
     writer = client.cluster.start(sys.executable, "-c", WRITER, str(client.directory / "file"), str(acknowledged))
     wait_until(lambda: acknowledged.stat().st_size, "the first write")

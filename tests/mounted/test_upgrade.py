@@ -25,7 +25,7 @@ EARLIER = "f437c7e"
 """Commit of a version without any extension of spec 07."""
 
 MEMBERS, CLIENT = (0, 1, 2), 3
-PATIENCE = 60.0
+STEP_TIMEOUT = 60.0
 
 WRITER = """
 import itertools, os, pathlib, sys
@@ -84,10 +84,10 @@ class Upgrade:
     def replace(self, nr: int, version: Path) -> None:
         """Unmount a host, and mount it with `version`; the others write during all that."""
         self._stop_writer(nr)
-        self.hosts.mounts[nr].umount(timeout=PATIENCE)
+        self.hosts.mounts[nr].umount(timeout=STEP_TIMEOUT)
         self._check_progress()
         self._use(nr, version)
-        self.hosts.mount(nr, f"wait={PATIENCE:.0f}")
+        self.hosts.mount(nr, f"wait={STEP_TIMEOUT:.0f}")
         libraries = "".join(Path(f"/proc/{pid}/maps").read_text() for pid in self.hosts.mounts[nr].pids.values())
         assert f"{version.parent}/lib" in libraries, "the mount runs another version"
         self._start_writer(nr)
@@ -111,7 +111,7 @@ class Upgrade:
         for nr in hosts.mounts:
             self._check_files(nr)
         for nr in (CLIENT, *MEMBERS):
-            hosts.mounts[nr].umount(timeout=PATIENCE)
+            hosts.mounts[nr].umount(timeout=STEP_TIMEOUT)
         assert hosts.fenced() == []
         assert not any("fencing" in hosts.log_file(nr).read_text() for nr in hosts.mounts)
         hosts.clusters[0].assert_all_have_left(hosts.volume)
@@ -132,7 +132,7 @@ class Upgrade:
     def _stop_writer(self, nr: int) -> None:
         dict(self._logs)[nr].with_suffix(".stop").touch()
         writer = self._writers.pop(nr)
-        _, errors = writer.communicate(timeout=PATIENCE)
+        _, errors = writer.communicate(timeout=STEP_TIMEOUT)
         assert writer.returncode == 0, errors
 
     def _check_progress(self) -> None:
@@ -142,7 +142,7 @@ class Upgrade:
             return [len(dict(self._logs)[nr].read_text().split()) for nr in self._writers]
 
         before = counts()
-        wait_until(lambda: all(now >= then + 3 for now, then in zip(counts(), before)), "progress of all", PATIENCE)
+        wait_until(lambda: all(now >= then + 3 for now, then in zip(counts(), before)), "progress of all", STEP_TIMEOUT)
 
     def _check_files(self, nr: int) -> None:
         """Check all acknowledged writes on a host; only the last ones of each writer while writers take the locks."""
@@ -157,7 +157,7 @@ class Upgrade:
                 if (directory / name).read_bytes() != name.encode() * 1000 or appended.count(name) != 1
             )
 
-        assert within(5 * PATIENCE, wrong) == ""
+        assert within(5 * STEP_TIMEOUT, wrong) == ""
 
 
 @pytest.mark.parametrize("leading", ["earlier", "present"])

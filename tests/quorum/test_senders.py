@@ -6,7 +6,7 @@ import pytest
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.senders import PATIENCE, REFRESH, RETRY_MAX, TRUST, SenderFilter
+from scoutfs.quorum.senders import RECORD_TIMEOUT, REFRESH, RETRY_MAX, TRUST, SenderFilter
 from tests.quorum.machine import OTHER, block_with
 
 HEARTBEAT, REQUEST, VOTE = MessageType.HEARTBEAT, MessageType.REQUEST_VOTE, MessageType.VOTE
@@ -118,4 +118,4 @@ def test_a_message_without_a_record_is_refused_in_the_end():
     senders = SenderFilter(blocks(MOUNTED), 0.0)
     assert not senders.admits(Message(5, REQUEST, 1), 1.0)
     assert read(senders, 1.0, MOUNTED) == ([], [])
-    assert read(senders, 1.0 + PATIENCE, MOUNTED) == ([], [Message(5, REQUEST, 1)])
+    assert read(senders, 1.0 + RECORD_TIMEOUT, MOUNTED) == ([], [Message(5, REQUEST, 1)])

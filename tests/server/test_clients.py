@@ -13,7 +13,7 @@ from scoutfs.quorum.roster import QUIET_TIME, Roster
 from scoutfs.server.clients import (
     CLIENTS_MAX,
     CLOSING_TIME,
-    LAST_MEMBER_PATIENCE,
+    LAST_MEMBER_TIMEOUT,
     RECOVERY_TIME,
     RID_MAX,
     SETTLING_TIME,
@@ -403,7 +403,7 @@ def test_the_last_member_does_not_wait_for_a_successor_whose_member_has_ended() 
     clients.roster = lambda: Roster(frozenset({1}), 3, True, frozenset({2, 3}))
     assert leave(clients, 1) == []
     assert clients.held_back(1000.0) == {1: "1 mount without a quorum slot must leave first"}
-    assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_PATIENCE, (), [2])] == [1]
+    assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_TIMEOUT, (), [2])] == [1]
 
 
 def test_a_mount_whose_member_has_ended_is_no_part_of_the_majority_that_stays() -> None:
@@ -434,7 +434,7 @@ def test_the_last_member_waits_briefly_for_our_clients_and_always_for_others(
     clients = handing_over(1)
     mounted(clients, 11, flags=flags)
     assert leave(clients, 2, 3, 1) == [2, 3]
-    closing = 1000.0 + LAST_MEMBER_PATIENCE
+    closing = 1000.0 + LAST_MEMBER_TIMEOUT
     assert clients.leaving(closing - 0.1, (), [11]) == []
     assert not clients.is_closing
     assert clients.leaving(closing + CLOSING_TIME - 0.1) == []
@@ -446,7 +446,7 @@ def test_the_last_member_leaves_when_all_have_committed_and_its_server_stays_clo
     clients = handing_over(1)
     mounted(clients, 11, 12, flags=HAND_OVER)
     assert leave(clients, 2, 3, 1) == [2, 3]
-    closing = 1000.0 + LAST_MEMBER_PATIENCE
+    closing = 1000.0 + LAST_MEMBER_TIMEOUT
     assert clients.leaving(closing, (), [11]) == []
     assert [farewell.rid for farewell in clients.leaving(closing, (), [11, 12])] == [1]
     assert clients.leaving(closing) == []
@@ -459,14 +459,14 @@ def test_the_last_member_does_not_wait_for_the_commits_of_silent_mounts() -> Non
     for client in clients.clients.values():
         client.extensions |= GreetingFlag.LEASES
     assert leave(clients, 3, 1) == [3]
-    assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_PATIENCE)] == [1]
+    assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_TIMEOUT)] == [1]
 
 
 def test_a_new_member_opens_a_closing_server_again() -> None:
     clients = handing_over(1)
     mounted(clients, 11, flags=HAND_OVER)
     assert leave(clients, 2, 3, 1) == [2, 3]
-    assert clients.leaving(1000.0 + LAST_MEMBER_PATIENCE) == []
+    assert clients.leaving(1000.0 + LAST_MEMBER_TIMEOUT) == []
     mounted(clients, 4, flags=QUORUM | HAND_OVER)
     assert clients.leaving(2000.0) == []
     assert not clients.is_closing

@@ -44,14 +44,14 @@ class Start:
         term: int,
         *,
         earlier: int = 0,
-        patience: Callable[[Blocks, Leader], float] = lambda blocks, leader: 0.0,
+        stop_timeout: Callable[[Blocks, Leader], float] = lambda blocks, leader: 0.0,
         fencer: FakeFencer | None = None,
     ) -> None:
         self.volume = FakeVolume(CONFIG)
         self.us = Leadership(0, A, term)
         self.wait_confirmed = self._wait_confirmed if earlier else None
         self.on_named: Callable[[], None] = lambda: None
-        self.patience, self.fencer = patience, fencer
+        self.stop_timeout, self.fencer = stop_timeout, fencer
         self.log, self.counters = RecordedLog(), Counters()
         self.fences: FenceRequests
         self.outcome: Blocks | ScoutfsError | None = None
@@ -86,7 +86,7 @@ class Start:
                 self.log,
                 self.counters,
                 wait_confirmed=self.wait_confirmed,
-                patience=self.patience,
+                stop_timeout=self.stop_timeout,
             )
         except ScoutfsError as error:
             self.outcome = error
@@ -224,7 +224,7 @@ async def test_a_fence_request_times_out_after_15_seconds(autojump_clock: MockCl
 
 async def test_a_leader_that_stops_by_itself_is_not_fenced(autojump_clock: MockClock) -> None:
     """Two simultaneous candidates can lead one after the other: the first is healthy, and learns of the second."""
-    start = Start(9, patience=time_to_stop)
+    start = Start(9, stop_timeout=time_to_stop)
     start.volume.elected(1, B, 5)
     async with start.started():
         await trio.sleep(0.3)
@@ -239,7 +239,7 @@ async def test_a_leader_that_stops_by_itself_is_not_fenced(autojump_clock: MockC
 async def test_a_leader_that_does_not_stop_is_fenced_later_if_it_has_noticed_its_successor(
     has_noticed: bool, seconds: float, autojump_clock: MockClock
 ) -> None:
-    start = Start(9, patience=time_to_stop)
+    start = Start(9, stop_timeout=time_to_stop)
     start.volume.elected(1, B, 5)
     async with start.started():
         await trio.sleep(1.1)
@@ -267,7 +267,7 @@ async def test_a_request_is_withdrawn_when_the_leader_has_stopped(autojump_clock
 
 async def test_a_leader_that_cannot_stop_is_fenced_immediately() -> None:
     """This holds for a dead mount, and for one whose slot has another mount; other leaders get time to stop."""
-    start = Start(9, patience=lambda blocks, leader: 400 * time_to_stop(blocks, leader), fencer=FakeFencer({B}))
+    start = Start(9, stop_timeout=lambda blocks, leader: 400 * time_to_stop(blocks, leader), fencer=FakeFencer({B}))
     start.volume.elected(1, B, 5)
     start.volume.record(2, Event.BEGIN, C, 6)
     start.volume.record(2, Event.ELECT, C, 7)

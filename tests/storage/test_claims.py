@@ -19,7 +19,7 @@ BY_A_TOOL = r"is in use by mkfs\.scoutfs or another tool that changes it on this
 
 
 @pytest.fixture(autouse=True)
-def _no_patience(monkeypatch):
+def _no_waiting(monkeypatch):
     """Do not wait between retries: no claim in these tests is short."""
     monkeypatch.setattr(claims, "_RETRY_DELAY", 0.001)
 

@@ -31,7 +31,7 @@ ORPHANS_MAX = 1024
 """Maximum number of inodes found by one orphan scan."""
 INODES_MAX = 32
 """Maximum number of inodes deleted in one transaction."""
-ANSWER_PATIENCE = 1.0
+ANSWER_TIMEOUT = 1.0
 """Seconds for which this mount keeps an inode lock while it waits for the open inodes of other mounts."""
 
 
@@ -183,7 +183,7 @@ class Deletions:
         """
         while True:
             await self._files.take(holder, inode_request(group))
-            with trio.move_on_after(ANSWER_PATIENCE):
+            with trio.move_on_after(ANSWER_TIMEOUT):
                 return await self._open_elsewhere(group)
             self._files.release(holder)
             await self._ask(group)

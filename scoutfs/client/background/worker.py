@@ -69,14 +69,14 @@ class Background:
         if self._ended is not None:
             await self._ended.wait()
 
-    async def finish_deletions(self, patience: float) -> None:
-        """Delete the unlinked inodes that no mount uses; give up after `patience` seconds without progress."""
+    async def finish_deletions(self, timeout: float) -> None:
+        """Delete the unlinked inodes that no mount uses; give up after `timeout` seconds without progress."""
 
         async def cancel_if_stalled() -> None:
             slices = None
             while slices != self.deletions.slices:
                 slices = self.deletions.slices
-                await trio.sleep(patience)
+                await trio.sleep(timeout)
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:

@@ -55,7 +55,7 @@ from scoutfs.storage.volume import Volume
 RETRY_DELAY = 0.1
 """Seconds between two attempts to connect to a server."""
 
-PATIENCE = 1.0
+SERVER_TIMEOUT = 1.0
 """Seconds without a server or a response before the client logs it, or looks for a later leader."""
 
 WATCH_INTERVAL = 1.0
@@ -225,10 +225,10 @@ class Client:
                 raise self._aborted(ScoutfsError("the mount was forcibly unmounted", errno.ENOLINK))
             await self._usable.wait()
 
-    async def farewell(self, hold_back: Callable[[str], None]) -> None:
+    async def farewell(self, report_delay: Callable[[str], None]) -> None:
         """Send a farewell and wait, without a time limit, until the server releases the mount or none is expected.
 
-        hold_back: called with the reason for a delay and what to do about it, again whenever the reason changes
+        report_delay: called with the reason for a delay and what to do about it, again whenever the reason changes
         """
         if self._requests.is_abandoned or self._session.server_term == 0:
             self._life.cancel()
@@ -237,7 +237,7 @@ class Client:
         self.renewals.end("the mount is leaving")  # the server reclaims it without waiting for its lease
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._say_farewell)
-            nursery.start_soon(self._explain, hold_back)
+            nursery.start_soon(self._explain, report_delay)
             await self._left.wait()
             nursery.cancel_scope.cancel()
         self._life.cancel()
@@ -340,9 +340,9 @@ class Client:
                 self._log(logging.WARNING, f"client saw farewell error: {error}; the server may have to time it out")
         self._left.set()
 
-    async def _explain(self, hold_back: Callable[[str], None]) -> None:
+    async def _explain(self, report_delay: Callable[[str], None]) -> None:
         last_text = ""
-        await trio.sleep(PATIENCE)
+        await trio.sleep(SERVER_TIMEOUT)
         while True:
             quorum = await self._read_quorum()
             text = str(quorum)
@@ -350,7 +350,7 @@ class Client:
                 text = held_back_text(quorum, self._rid, self._member, self._waiting_for)
             if text != last_text:
                 last_text = text
-                hold_back(text)
+                report_delay(text)
             await trio.sleep(EXPLAIN_INTERVAL)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -528,7 +528,7 @@ class Client:
             self._waiting_since = now
         self._waiting_for = reason
         self.tried.set()
-        if not self._logged_waiting and now - self._waiting_since >= PATIENCE:
+        if not self._logged_waiting and now - self._waiting_since >= SERVER_TIMEOUT:
             self._logged_waiting = True
             self._log(logging.INFO, f"waiting for a server: {reason}")
 
@@ -550,7 +550,7 @@ class Client:
                 self._wait_for(f"the server at {connection.peer} has not answered the greeting yet")
             else:
                 oldest = self._requests.oldest(connected)
-            if oldest is None or now - oldest < PATIENCE:
+            if oldest is None or now - oldest < SERVER_TIMEOUT:
                 later_since = None
                 continue
             quorum = await self._read_quorum()
@@ -560,7 +560,7 @@ class Client:
                 later_since = None
             elif later_since is None:
                 later_since = now
-            elif now - later_since >= PATIENCE:
+            elif now - later_since >= SERVER_TIMEOUT:
                 connection.close(f"slot {found.leader.slot} has a later leader, of term {found.leader.term}")
                 return
 

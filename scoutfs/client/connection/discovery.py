@@ -18,7 +18,7 @@ from scoutfs.quorum.leaders import Leader, fenced_rids, find_server, previous_le
 from scoutfs.quorum.roster import Roster, marked_as_fenced
 from scoutfs.storage.volume import Volume
 
-ELECTION_PATIENCE = 2.0
+ELECTION_TIMEOUT = 2.0
 """Seconds without a leader after which a mount that leaves does not expect the members to elect one."""
 
 
@@ -79,7 +79,7 @@ def is_deserted(quorum: Quorum | ScoutfsError, waited: float) -> bool:
     """
     if isinstance(quorum, ScoutfsError) or find(quorum) is not None:
         return False
-    return not quorum.mounted_slots(but_rid=0) or (waited >= ELECTION_PATIENCE and Roster.of(quorum.blocks).hands_over)
+    return not quorum.mounted_slots(but_rid=0) or (waited >= ELECTION_TIMEOUT and Roster.of(quorum.blocks).hands_over)
 
 
 def no_leader_text(quorum: Quorum | ScoutfsError) -> str:

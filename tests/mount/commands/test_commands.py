@@ -151,7 +151,7 @@ def test_unmounting_a_busy_directory_fails(monkeypatch: pytest.MonkeyPatch):
         raise syscalls.AttachError("in use", errno.EBUSY)
 
     monkeypatch.setattr(syscalls, "detach", detach)
-    monkeypatch.setattr(umount, "BUSY_PATIENCE", 0.1)
+    monkeypatch.setattr(umount, "BUSY_TIMEOUT", 0.1)
     with pytest.raises(syscalls.AttachError):
         umount.detach_patiently("/mnt")
     assert len(tried) > 1

@@ -49,7 +49,7 @@ def test_names_are_escaped(tmp_path):
 
 
 def test_the_wait_for_the_lock_has_a_timeout(tmp_path, monkeypatch):
-    monkeypatch.setattr(utab, "_PATIENCE", 0.05)
+    monkeypatch.setattr(utab, "_LOCK_TIMEOUT", 0.05)
     with (tmp_path / "utab.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with pytest.raises(BlockingIOError):

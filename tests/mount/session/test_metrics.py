@@ -17,7 +17,7 @@ from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.session.dispatch import RequestErrors
 from scoutfs.mount.session.free_space import SpaceNow
 from scoutfs.mount.session.latencies import BOUNDS, RequestLatencies
-from scoutfs.mount.session.metrics import PATIENCE, MountMetrics
+from scoutfs.mount.session.metrics import ANSWER_TIMEOUT, MountMetrics
 from tests.mount.session.test_dispatch import CALLER, make, refused
 
 SPACE = SpaceNow(1, 2, 3, 4, 5, 3)
@@ -78,5 +78,5 @@ async def test_a_device_that_hangs_does_not_block_the_reader(autojump_clock: tri
     metrics = MountMetrics(statfs, requests(), dict, None)
     begun = trio.current_time()
     await metrics.refresh()
-    assert trio.current_time() - begun == pytest.approx(PATIENCE)
+    assert trio.current_time() - begun == pytest.approx(ANSWER_TIMEOUT)
     assert json.loads(metrics.text())["space"] is None
