@@ -19,7 +19,7 @@ from scoutfs.format.block import Magic, Ref
 from scoutfs.format.btree_columns import Leaf, Parent
 from scoutfs.metadata.blocks import BlockReader, NotCached
 
-PATIENCE = 0.003
+READ_TIMEOUT = 0.003
 """Seconds for which the event loop waits for a block.  A request that has waited this long begins no further read."""
 BACKOFF = 0.1
 """Seconds without another attempt after a timeout: on a slow device, each attempt is wasted."""
@@ -47,12 +47,12 @@ class QuickReads:
                 return self._reader.btree_block(ref, level)
         except NotCached:
             begun = self._clock()
-            if begun < self._resume_at or self.waited >= PATIENCE or not self._in_flight.acquire(blocking=False):
+            if begun < self._resume_at or self.waited >= READ_TIMEOUT or not self._in_flight.acquire(blocking=False):
                 raise
         # the thread may outlive this call, so it must not use the shared cache
         own = BlockReader(self._reader.device, self._reader.fsid)
         trio.lowlevel.start_thread_soon(partial(own.btree_block, ref, level), self._deliver)
-        if not self._in_flight.acquire(timeout=PATIENCE):
+        if not self._in_flight.acquire(timeout=READ_TIMEOUT):
             self._resume_at = self._clock() + BACKOFF
             raise NotCached
         self._in_flight.release()

@@ -44,9 +44,9 @@ KNOWN_MAX, DROPPED_AT_ONCE = 110_000, 10_000
 
 More than the 100,000 names that find, du and rm read before they use the first one.
 """
-NAMES_PATIENCE = 1.0
+NAMES_TIMEOUT = 1.0
 """Timeout in seconds for expiring single dentries: that blocks on requests that hold the inode lock of a directory."""
-DEADLOCK_PATIENCE = 0.05
+DEADLOCK_TIMEOUT = 0.05
 """The same while a request waits for the lock that is about to be revoked: then it is probably the one that blocks."""
 
 LISTING_SIZE = 1 << 40
@@ -361,7 +361,7 @@ class KernelInodeCache:
         if group.names_lost_at - group.named_at < CONSUMED:
             # a LOOKUP that revalidates a dentry does not hold the inode lock, so its reply may come later
             self._repeat_later(_Repeated(names=names))
-        with trio.move_on_after(NAMES_PATIENCE):
+        with trio.move_on_after(NAMES_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._end_deadlock, start, nursery.cancel_scope)
                 await self._blocking_notifications.expire_dentries(names)
@@ -375,9 +375,9 @@ class KernelInodeCache:
         An example is a CREATE that needs the lock for writing while the mount holds it for reading.
         """
         waited = 0.0
-        while waited < DEADLOCK_PATIENCE:
-            await trio.sleep(DEADLOCK_PATIENCE / 10)
-            waited = waited + DEADLOCK_PATIENCE / 10 if self._client.is_wanted(start) else 0.0
+        while waited < DEADLOCK_TIMEOUT:
+            await trio.sleep(DEADLOCK_TIMEOUT / 10)
+            waited = waited + DEADLOCK_TIMEOUT / 10 if self._client.is_wanted(start) else 0.0
         expiring.cancel()
 
     def contended(self, start: bytes) -> None:
@@ -467,7 +467,7 @@ class KernelInodeCache:
                 self._follow_ups.remove(due)
                 repeated = due[1]
                 if repeated.names:
-                    with trio.move_on_after(NAMES_PATIENCE):
+                    with trio.move_on_after(NAMES_TIMEOUT):
                         await self._blocking_notifications.expire_dentries(repeated.names)
                 for ino in repeated.inos:
                     self._notifications.invalidate_attributes(ino)

@@ -28,7 +28,7 @@ from scoutfs.mount.host.scheduling import wait_for_progress
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState, outside, without
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 
-PATIENCE = 0.002
+INVALIDATION_TIMEOUT = 0.002
 """Seconds that an invalidation may take before pending requests are admitted under the revoked lock."""
 LONGEST_RESERVE = 0.5
 """Maximum delay in seconds before readers are admitted again: their pages come back each time."""
@@ -382,14 +382,14 @@ class PageCacheInvalidator:
         _, first, *_ = key_fields(lock.start)
         group = self._group(first)
         # dirty pages of a mapping come back as WRITE requests, which have to be admitted immediately
-        patience = 0.0 if any(found.has_writers for _, found in inodes) else PATIENCE
+        timeout = 0.0 if any(found.has_writers for _, found in inodes) else INVALIDATION_TIMEOUT
         written = lock.old_mode == LockMode.WRITE
-        group.admits_readers, reserve = True, PATIENCE
+        group.admits_readers, reserve = True, INVALIDATION_TIMEOUT
         while pages := [(found, ino, *piece) for ino, found in inodes for piece in found.take_pages(written=written)]:
             dropped = trio.Event()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._drop, [(ino, start, length) for _, ino, start, length in pages], dropped)
-                with trio.move_on_after(patience):
+                with trio.move_on_after(timeout):
                     await dropped.wait()
                 if written and not dropped.is_set():
                     group.revoked = lock

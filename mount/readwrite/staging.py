@@ -35,7 +35,7 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
 from scoutfs.mount.host.threads import BlockedThread, blocked_threads, is_in_page_fault, page_waiters, system_call
 from scoutfs.mount.kernel_cache.inode_state import FileState
-from scoutfs.mount.kernel_cache.inodes import NAMES_PATIENCE, KernelInodeCache
+from scoutfs.mount.kernel_cache.inodes import NAMES_TIMEOUT, KernelInodeCache
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waiter, Waits
 
 SCAN_INTERVAL = 0.25
@@ -172,7 +172,7 @@ class StagingWaits:
         file.lookers = {}
         self._watch_begun.set()
         names = await self._client.ask(inode_request(ino // LOCK_GROUP, LockMode.READ), _names, ino)
-        with trio.move_on_after(NAMES_PATIENCE):
+        with trio.move_on_after(NAMES_TIMEOUT):
             await self._cache.expire_dentries(names)
 
     def _obstacles(self) -> list[Waiter]:

@@ -18,14 +18,14 @@ EXPLAIN_INTERVAL = 2.0
 
 
 async def commit_for_the_last_time(
-    transactions: Transactions, client: Client, hold_back: Callable[[str], None]
+    transactions: Transactions, client: Client, report_delay: Callable[[str], None]
 ) -> None:
     """Return when all changes are committed, and the transactions have ended.  Raises as `Transactions.end` does.
 
-    hold_back: called with the reason for a delay, again whenever the reason changes
+    report_delay: called with the reason for a delay, again whenever the reason changes
     """
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_explain, client, hold_back)
+        nursery.start_soon(_explain, client, report_delay)
         nursery.start_soon(_skip_needless_wait, transactions, client, nursery.cancel_scope)
         await transactions.end()
         nursery.cancel_scope.cancel()
@@ -43,11 +43,11 @@ async def _skip_needless_wait(transactions: Transactions, client: Client, waitin
             waiting.cancel()
 
 
-async def _explain(client: Client, hold_back: Callable[[str], None]) -> None:
+async def _explain(client: Client, report_delay: Callable[[str], None]) -> None:
     last = ""
     while True:
         await trio.sleep(EXPLAIN_INTERVAL)
         text = client.waiting_for or "the last changes are being written"
         if text != last:
             last = text
-            hold_back(text)
+            report_delay(text)

@@ -98,8 +98,8 @@ class Worker(Protocol):
     async def stop(self) -> None:
         """Stop all tasks and wait until they have ended."""
 
-    async def finish_deletions(self, patience: float) -> None:
-        """Delete the unlinked inodes that no mount uses; give up after `patience` seconds without progress."""
+    async def finish_deletions(self, timeout: float) -> None:
+        """Delete the unlinked inodes that no mount uses; give up after `timeout` seconds without progress."""
 
 
 class VolumeClient:
@@ -417,13 +417,13 @@ class VolumeClient:
         if ino is None or self._cache.is_inode_dirty(ino):
             await self.transactions.sync()
 
-    async def finish_deletions(self, patience: float = SYNC_DELETION_TIMEOUT) -> None:
+    async def finish_deletions(self, timeout: float = SYNC_DELETION_TIMEOUT) -> None:
         """Delete the inodes that were unlinked so far, unless a mount uses them.  Nothing is committed.
 
-        patience: seconds without progress after which the rest is left to the background
+        timeout: seconds without progress after which the rest is left to the background
         """
         if self.worker is not None:
-            await self.worker.finish_deletions(patience)
+            await self.worker.finish_deletions(timeout)
 
     async def commit(self) -> None:
         """Sync, and always begin a new transaction: an old open one delays the index listings of all mounts."""
@@ -511,7 +511,7 @@ class VolumeClient:
             task_status.started()
             await trio.sleep_forever()  # a mount whose farewell is held back still releases its locks
 
-    async def leave(self, hold_back: Callable[[str], None]) -> None:
+    async def leave(self, report_delay: Callable[[str], None]) -> None:
         """Commit the last changes and send the farewell, see `Client.farewell`.  No changes are possible afterwards."""
         if self.worker is not None:
             await self.worker.stop()
@@ -519,9 +519,9 @@ class VolumeClient:
         # the kernel is detached by now, and its caches are gone
         self._locking.kernel = NoKernel()
         if self.client.server is not None or self.transactions.current is not None:
-            await commit_for_the_last_time(self.transactions, self.client, hold_back)
+            await commit_for_the_last_time(self.transactions, self.client, report_delay)
         self._writeback.stop(MountEnded("the mount is leaving"))
-        await self.client.farewell(hold_back)
+        await self.client.farewell(report_delay)
 
     # -- helpers ---------------------------------------------------------------------------------------------------
 

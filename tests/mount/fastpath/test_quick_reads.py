@@ -18,7 +18,7 @@ DEADLINE = 60.0
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quick_reads, "PATIENCE", DEADLINE)
+    monkeypatch.setattr(quick_reads, "READ_TIMEOUT", DEADLINE)
 
 
 def test_a_block_is_read_once_and_cached() -> None:
@@ -45,7 +45,7 @@ def test_a_read_that_hangs_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None
     slow, other = (device.add_btree(0, [Given(Key(16, 1), value)]) for value in (b"slow", b"other"))
     reads, read = QuickReads(device.reader(), lambda: now), device.read
     with monkeypatch.context() as patch:
-        patch.setattr(quick_reads, "PATIENCE", 0.001)
+        patch.setattr(quick_reads, "READ_TIMEOUT", 0.001)
         monkeypatch.setattr(device, "read", lambda *span: resumed.wait(DEADLINE) and read(*span))
         with pytest.raises(NotCached):
             reads.btree_block(slow, 0)

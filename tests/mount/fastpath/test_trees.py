@@ -40,7 +40,7 @@ async def toggle(client: VolumeClient, dir_ino: int, names: list[bytes], inos: d
 @soak
 @pytest.mark.parametrize("seed", range(SEED, SEED + budget(1, 20)))
 async def test_lookups_find_the_newest_entries(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quick_reads, "PATIENCE", 60.0)
+    monkeypatch.setattr(quick_reads, "READ_TIMEOUT", 60.0)
     chance, inos = random.Random(seed), dict[bytes, int]()
     names = [chance.randbytes(127).hex().encode() for _ in range(700)]
     async with cluster_on(MemoryIO(new_images())) as cluster:

@@ -93,7 +93,7 @@ async def test_notifications_for_unknown_inodes_are_repeated(world, nursery, aut
 
 async def test_notifications_for_recent_dentries_are_repeated(world, nursery, monkeypatch, autojump_clock):
     # threads send them, which the test clock does not wait for
-    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_PATIENCE", float("inf"))
+    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_TIMEOUT", float("inf"))
     nursery.start_soon(world.cache.run)
     world.cache.remember(INO)
     assert world.attributes(named=False) == KEPT
@@ -126,7 +126,7 @@ async def test_dentries_expire_one_by_one_unless_a_request_locks_their_directory
 async def test_all_dentries_expire_at_once_if_a_request_locks_their_directory_and_waits_for_the_lock(
     world, monkeypatch
 ):
-    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_PATIENCE", float("inf"))
+    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_TIMEOUT", float("inf"))
     assert world.names() == KEPT
     world.kernel.locked.add(DIRECTORY)
     world.client.wanted.add(inode_request(DIRECTORY // LOCK_GROUP).start)
