@@ -65,7 +65,6 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
             "sync": "write all changes of a mount to stable storage",
             "statfs": "print information about a mounted volume",
             "get-fiemap": "print the extents of a file",
-            "fallocate": "preallocate blocks for a range of a mounted file",
             "move-blocks": "move extents between mounted files without copying data",
             "get-attr-x": "print the attributes of a mounted file that stat(2) does not return",
             "set-attr-x": "change project, retention and other attributes of a mounted file",

@@ -70,14 +70,6 @@ async def punch_offline(call: Call) -> Answer:
     return {}
 
 
-async def fallocate(call: Call) -> Answer:
-    """Preallocate blocks of a file, as fallocate(2) does."""
-    ino, offset, length = await _file(call), call.number("offset"), call.number("length")
-    await call.runner.preallocate(ino, offset, length, call.caller, keep_size=call.flag("keep_size"))
-    call.runner.cache.changed(ino)
-    return {}
-
-
 async def move(call: Call) -> Answer:
     """Move blocks from one file to another."""
     ino, from_ino, length = await _file(call), call.number("from_ino"), call.number("length")

@@ -13,7 +13,6 @@ HANDLERS: Mapping[str, Handler] = MappingProxyType(
         "allocated_inos": inodes.allocated_inos,
         "data_wait_err": archive.fail_waiting,
         "data_waiting": archive.waiting,
-        "fallocate": archive.fallocate,
         "fiemap": inodes.extents,
         "get_attr_x": attributes.get,
         "ino_path": inodes.paths,

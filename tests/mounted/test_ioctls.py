@@ -19,7 +19,7 @@ import pytest
 from scoutfs.errors import ScoutfsError
 from scoutfs.ioctl.client import MountedVolume
 from tests.mounted.cluster import BIN, Cluster, Mount, Volume, cluster_in, wait_until
-from tests.mounted.test_writing import PROJECT, assert_undamaged
+from tests.mounted.test_writing import PROJECT, assert_undamaged, run
 from tests.mounted.warm import warm_server
 
 ORDER = "meta_seq,data_seq,data_version,online_blocks,offline_blocks,ctime,crtime,size,retention,project_id"
@@ -168,10 +168,10 @@ def test_changed_attributes_are_visible_immediately_on_all_mounts(mounts: list[M
 
 
 def test_requests_that_users_may_send(cluster: Cluster, volume: Volume, tmp_path: Path):
-    with tempfile.TemporaryDirectory() as run:
+    with tempfile.TemporaryDirectory() as run_directory:
         # the run directory of a host is accessible to all users, that of a test is not
-        os.chmod(run, 0o755)
-        cluster.environment["SCOUTFS_RUN_DIR"] = run
+        os.chmod(run_directory, 0o755)
+        cluster.environment["SCOUTFS_RUN_DIR"] = run_directory
         mount = cluster.mount(volume, 0, *FAST)
         (mount.directory / "secret").mkdir(mode=0o700)
         for name in ("secret/file", "file"):
@@ -325,7 +325,7 @@ def test_partial_changes_of_a_failed_request_are_invalidated(mounts: list[Mount]
         for number in range(40):
             os.pwrite(file.fileno(), b"x" * 4096, number * 8192)
     (directory / "to").touch()
-    scoutfs("fallocate", "-n", "-o", "200K", "-l", "4K", directory / "to")
+    run("fallocate", "-n", "-o", "200K", "-l", "4K", directory / "to")
     assert (directory / "to").stat().st_size == 0
     everything = ("-f", "0", "-l", (directory / "pieces").stat().st_size, directory / "to", "-t", "0")
     assert "can only be moved into a hole: extent 50+1 overlaps" in scoutfs(
@@ -441,14 +441,14 @@ def test_requests_see_uncommitted_changes_of_other_mounts(mounts: list[Mount]):
     assert (shown["ino"], shown["size"], shown["online_blocks"]) == (str(ino), "5000", "2")
     assert scoutfs("stat", "-s", "size", second.directory, "questions/file") == "5000\n"
     assert "No such file" in scoutfs("stat", second.directory, "questions/absent", status=1)
-    scoutfs("fallocate", "-n", "-o", "8K", "-l", "1M", there)
+    run("fallocate", "-n", "-o", "8K", "-l", "1M", there)
     extents = scoutfs("get-fiemap", "-L", directory / "file").splitlines()
     assert (extents[1:], extents[0].endswith("length: 2 flags: ...")) == (
         ["1: offset: 2 length: 256 flags: .UL", "extents: 2"],
         True,
     )
     assert (directory / "file").read_bytes() == b"x" * 5000
-    scoutfs("fallocate", "-l", "20K", there)
+    run("fallocate", "-l", "20K", there)
     assert (directory / "file").read_bytes() == b"x" * 5000 + bytes(20480 - 5000)
     for mount in mounts:
         scoutfs("sync", "-p", mount.directory)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs.files.caller import ROOT
-from scoutfs.files.data.writing import write
+from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.namespace.create import create
 from scoutfs.files.namespace.linking import link
 from scoutfs.format.net import Command
@@ -73,7 +73,7 @@ async def test_extents_in_several_replies_equal_those_in_one(tmp_path: Path, mon
     async with served(tmp_path / "s") as mount, mount.program() as program:
         world = mount.client.world
         ino = world.run(create, 1, b"file", 1100, 0o100644, ROOT).ino
-        assert await program.ask("fallocate", ino=ino, offset=0, length=5 * BLOCK + 1) == {"errno": 0}
+        world.run(preallocate, ino, 0, 5 * BLOCK + 1, ROOT)
         assert world.inode(ino).size == 5 * BLOCK + 1
         for number in range(8):
             world.run(write, ino, (10 + 2 * number) * BLOCK, b"x" * BLOCK, ROOT)
@@ -83,7 +83,7 @@ async def test_extents_in_several_replies_equal_those_in_one(tmp_path: Path, mon
         # FIEMAP_EXTENT_UNWRITTEN, and FIEMAP_EXTENT_LAST of the last one only
         assert [flags for *_, flags in found] == [0x800, *[0] * 7, 1]
         size = world.inode(ino).size
-        assert await program.ask("fallocate", ino=ino, offset=size, length=BLOCK, keep_size=True) == {"errno": 0}
+        world.run(preallocate, ino, size, BLOCK, ROOT, keep_size=True)
         assert (world.inode(ino).size, (await program.ask("fiemap", ino=1))["errno"]) == (size, errno.EINVAL)
         assert (await program.ask("stat", ino=ino))["inode"] == world.inode(ino)._asdict()
         world.check()
