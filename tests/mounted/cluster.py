@@ -184,6 +184,7 @@ class Cluster:
     network: path of the network namespace that `prefix` enters, if it does nothing else
     constants: new values of module constants by their full names, for what `run` starts in forks
     mount_command: `mount.scoutfs`, or a variant of it in `MODULES`
+    mount_type: type that each mount must get, empty for any
     owner: uid of images and directories
     namespace_of: process in whose mount namespace the mounts are
     """
@@ -198,7 +199,8 @@ class Cluster:
         }
         self.prefix: list[str] = []
         self.network = ""
-        self.constants: dict[str, float] = {}
+        self.constants: dict[str, object] = {}
+        self.mount_type = ""
         self.mount_command = "mount.scoutfs"
         self.owner = os.geteuid()
         self.namespace_of = "self"
@@ -304,6 +306,9 @@ class Cluster:
         assert done.returncode == 0, f"mount of {name} exited with {done.returncode}: {done.stderr}"
         mount = Mount(self.directory / name, self, done)
         mount.note_pids()
+        if self.mount_type:
+            types = [entry.type for entry in self.mount_table() if entry.target == str(mount.directory)]
+            assert types == [self.mount_type]
         return mount
 
     def members(self, volume: Volume, *more: str) -> list[Mount]:

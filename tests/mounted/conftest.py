@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs.mount.host import fuseblk
 from tests.mounted.cluster import Cluster, Scenarios, cluster_in
 from tests.mounted.hosts import Hosts, hosts_in
 
@@ -41,6 +42,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """A cluster whose volumes and mounts are removed after the test."""
     yield from cluster_in(tmp_path)
+
+
+@pytest.fixture(params=["fuse", "fuseblk"])
+def each_type(cluster: Cluster, request: pytest.FixtureRequest) -> None:
+    """Run a test once for each type of mount: they commit and unmount in different ways."""
+    cluster.mount_type = f"{request.param}.scoutfs"
+    if request.param == "fuse":
+        cluster.constants["scoutfs.mount.host.fuseblk.FIRST_RELEASE"] = (999, 0)
+    elif not fuseblk.is_supported():
+        pytest.skip("mounts have the type fuseblk only from Linux 6.18 on")
 
 
 @pytest.fixture

@@ -12,31 +12,25 @@ from contextlib import ExitStack
 
 import pytest
 
-from scoutfs.mount.host import fuseblk
 from tests.budget import SEED, budget, soak
 from tests.conformance.posix import PROJECT
 from tests.mounted.cluster import Cluster
 
 BUDGET = budget(["--rounds", "30", "--longest-pause", "0.1"], ["--seconds", "900", "--longest-pause", "12"])
 TIMEOUT = budget(280, 2400)
+CLUSTERS = [("fuse", 2), ("fuseblk", 3), *budget([], [("fuse", 3), ("fuseblk", 2)])]
 
 
 @soak
 @pytest.mark.timeout(TIMEOUT + 120)
-@pytest.mark.parametrize("count", [2, 3])
-@pytest.mark.parametrize("kind", ["fuse", "fuseblk"])
-def test_all_ways_to_read_agree_with_the_model(cluster: Cluster, kind: str, count: int):
-    if kind == "fuse":
-        cluster.constants["scoutfs.mount.host.fuseblk.KNOWS_SYNCFS"] = False
-    elif not fuseblk.is_supported():
-        pytest.skip("mounts have the type fuseblk only from Linux 6.18 on")
+@pytest.mark.parametrize(("each_type", "count"), CLUSTERS, indirect=["each_type"])
+def test_all_ways_to_read_agree_with_the_model(cluster: Cluster, each_type: None, count: int):
     volume = cluster.volume(1, loop=False)
     mounts = [cluster.mount(volume, 0, "wait=30")]
     mounts += [cluster.mount(volume, None, "wait=30", name=f"client{number}") for number in range(1, count)]
     directories = [str(mount.directory) for mount in mounts]
-    assert {entry.type for entry in cluster.mount_table() if entry.target in directories} == {f"{kind}.scoutfs"}
 
-    seed = 100 * SEED + 10 * count + len(kind)
+    seed = 100 * SEED + 10 * count + len(cluster.mount_type.partition(".")[0])
     command = [sys.executable, "-m", "tests.conformance.coherence", "--seed", str(seed), *BUDGET, *directories]
     done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, timeout=TIMEOUT)
     if done.returncode:
@@ -89,6 +83,7 @@ while b"." not in (data := os.pread(file, 1 << 16, offset)):
 
 
 @soak
+@pytest.mark.usefixtures("each_type")
 def test_followers_of_a_log_get_no_zeros(cluster: Cluster):
     """More followers than processors: they are preempted within their system calls."""
     log = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30").directory / "log"
@@ -106,6 +101,7 @@ def test_followers_of_a_log_get_no_zeros(cluster: Cluster):
         assert [follower.wait(60) for follower in followers] == [0] * len(followers)
 
 
+@pytest.mark.usefixtures("each_type")
 def test_a_new_size_reaches_the_kernel_after_the_mount_point_has_moved(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     (old := cluster.directory / "old").mkdir()

@@ -22,10 +22,13 @@ import pytest
 
 from scoutfs.host.waiting import within
 from scoutfs.locks.ranges import LOCK_GROUP
-from tests.mounted.cluster import BIN, Cluster, Mount, Volume, at_once, wait_until
+from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
+from tests.mounted.warm import warm_server
 
 FAST = ("quorum_heartbeat_timeout_ms=2000", "wait=30")
 PROJECT = Path(__file__).parents[2]
+
+on_each_type = pytest.mark.usefixtures("each_type")
 
 
 def run(*command: str | Path, **how: object) -> str:
@@ -59,7 +62,7 @@ def described(top: Path) -> dict[str, object]:
 
 def assert_undamaged(volume: Volume) -> None:
     devices = [volume.device] if volume.metadev is None else [volume.metadev, volume.device]
-    done = subprocess.run([BIN / "fsck.scoutfs", *devices], capture_output=True, text=True, timeout=120)
+    done = warm_server().run(["fsck.scoutfs", *devices], os.environ, {}, "", timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -78,6 +81,7 @@ def remounted(cluster: Cluster, volume: Volume, mount: Mount) -> Mount:
     return cluster.mount(volume, 0, *FAST)
 
 
+@on_each_type
 def test_file_trees_persist_over_a_remount(cluster: Cluster, volume: Volume):
     mount = cluster.mount(volume, 0, *FAST)
     top = mount.directory / "top"
@@ -165,6 +169,7 @@ def test_time_never_goes_back(cluster: Cluster, volume: Volume):
         assert (touched.st_mtime_ns, touched.st_ctime_ns) >= (written.st_mtime_ns, written.st_ctime_ns)
 
 
+@on_each_type
 def test_preallocated_blocks_exist_and_holes_stay_holes(cluster: Cluster, volume: Volume):
     mount = cluster.mount(volume, 0, *FAST)
     path, copy = mount.directory / "image", mount.directory / "copy"
@@ -221,6 +226,7 @@ def may_read(path: Path, user: int) -> bool:
     return subprocess.run(["cat", path.name], capture_output=True, timeout=20, **how).returncode == 0
 
 
+@on_each_type
 def test_synced_data_exists_after_the_mount_was_killed(cluster: Cluster, volume: Volume):
     mount = cluster.mount(volume, 0, *FAST)
     synced = mount.directory / "synced"
@@ -295,6 +301,7 @@ def test_two_mounts_share_a_file_of_the_maximum_size(cluster: Cluster):
     assert_undamaged(volume)
 
 
+@on_each_type
 def test_mappings_on_two_mounts_are_coherent(cluster: Cluster):
     volume = cluster.volume(1, loop=True)
     first = cluster.mount(volume, 0, *FAST)
@@ -340,6 +347,7 @@ for number in range(50):
 """
 
 
+@on_each_type
 def test_written_data_stays_after_the_file_is_mapped(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     mount = cluster.mount(volume, 0, *FAST)
@@ -351,6 +359,7 @@ def test_written_data_stays_after_the_file_is_mapped(cluster: Cluster):
     assert_undamaged(volume)
 
 
+@on_each_type
 def test_a_mapped_file_is_truncated_while_another_mount_wants_it(cluster: Cluster):
     """The kernel writes back none of its pages before the truncate is answered, and the revocation waits for them."""
     volume = cluster.volume(1, loop=True)
@@ -374,6 +383,7 @@ def test_a_mapped_file_is_truncated_while_another_mount_wants_it(cluster: Cluste
     assert_undamaged(volume)
 
 
+@on_each_type
 def test_repeated_writes_of_one_page_with_concurrent_syncs_and_reads(cluster: Cluster):
     """Like a database.  The kernel keeps the page locked while a write is blocked on a commit or the lock."""
     volume = cluster.volume(1, loop=False)
@@ -465,6 +475,7 @@ def test_many_concurrent_readers_do_not_block_writers(cluster: Cluster):
     assert within(60.0, everything) == "00000039"
 
 
+@on_each_type
 def test_requests_blocked_on_a_server_are_listed_and_end_with_their_caller(cluster: Cluster):
     mount = cluster.mount(cluster.volume(3, loop=False), 0, *FAST[:1])
     process = cluster.start(sys.executable, "-c", "import os,sys; os.mkdir(sys.argv[1])", str(mount.directory / "d"))

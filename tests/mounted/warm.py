@@ -61,7 +61,7 @@ class WarmServer:
         self,
         command: Sequence[str],
         environment: Mapping[str, str],
-        constants: Mapping[str, float],
+        constants: Mapping[str, object],
         network: str,
         timeout: float,
     ) -> subprocess.CompletedProcess[str]:
@@ -135,7 +135,7 @@ def _reaped() -> bool:
 def _be_the_command(
     command: list[str],
     environment: dict[str, str],
-    constants: dict[str, float],
+    constants: dict[str, object],
     network: str,
     directory: str,
     out: int,
@@ -157,7 +157,7 @@ def _be_the_command(
         for name, value in constants.items():
             module, _, constant = name.rpartition(".")
             getattr(importlib.import_module(module), constant)  # fails for a constant that has moved
-            setattr(importlib.import_module(module), constant, value)
+            setattr(importlib.import_module(module), constant, tuple(value) if isinstance(value, list) else value)
         sys.argv = command
         status = int(importlib.import_module(MODULES[command[0]]).main())
     except SystemExit as end:
