@@ -180,15 +180,15 @@ def _mount(line: CommandLine, options: MountOptions) -> int:
         gc.disable()
         from dataclasses import replace
 
-        from scoutfs.mount.session.preflight import MountRequest
+        from scoutfs.mount.commands.requirements import CannotMount, check_installation
 
         try:
-            from scoutfs.mount.session.setup import run_mount
-        except ImportError as error:
-            if not (error.name or "").startswith("pyfuse3"):
-                raise
-            readiness.failed(ExitCode.SYSTEM, _without_pyfuse3(error))
+            check_installation()
+        except CannotMount as error:
+            readiness.failed(ExitCode.SYSTEM, str(error))
             return ExitCode.SYSTEM
+        from scoutfs.mount.session.preflight import MountRequest
+        from scoutfs.mount.session.setup import run_mount
 
         gc.enable()
 
@@ -209,14 +209,6 @@ def _mount(line: CommandLine, options: MountOptions) -> int:
         except KeyboardInterrupt:
             return ExitCode.INTERRUPTED
     return run_in_background(PROGRAM, run)
-
-
-def _without_pyfuse3(error: ImportError) -> str:
-    """Return the message for a host on which pyfuse3 cannot be imported."""
-    if isinstance(error, ModuleNotFoundError):
-        needs = "which needs a C compiler, pkg-config and libfuse3-dev"
-        return f"pyfuse3 is not installed: run `{sys.executable} -m pip install pyfuse3`, {needs}"
-    return f"pyfuse3 cannot be used: {error}: install libfuse3, on Debian with `apt install fuse3`"
 
 
 if __name__ == "__main__":

@@ -159,17 +159,15 @@ def test_unmounting_a_busy_directory_fails(monkeypatch: pytest.MonkeyPatch):
 
 @pytest.mark.parametrize("where", ["foreground", ""])
 @pytest.mark.parametrize(
-    ("error", "text"),
+    ("binding", "text"),
     [
-        ("ModuleNotFoundError('No module', name='pyfuse3')", "pyfuse3 is not installed: run `"),
-        (
-            "ImportError('libfuse3.so.4: not found', name='pyfuse3')",
-            "pyfuse3 cannot be used: libfuse3.so.4: not found: ",
-        ),
+        ("raise ModuleNotFoundError('No module', name='pyfuse3')", "pyfuse3 is not installed: install the package"),
+        ("raise ImportError('libfuse3.so.4: not found')", "libfuse3.so.4: not found: install libfuse3"),
+        ("__version__ = '3.5.0'", "pyfuse3 3.5.0 lacks the patch of ScoutFS: install the package"),
     ],
 )
-def test_a_missing_binding_is_one_line(tmp_path, error, text, where):
-    (tmp_path / "pyfuse3.py").write_text(f"raise {error}\n")
+def test_a_missing_binding_is_one_line(tmp_path, binding, text, where):
+    (tmp_path / "pyfuse3.py").write_text(binding)
     code = (
         f"import sys; from scoutfs.mount.commands import mount; sys.exit(mount.main(['-o', '{where}', '/dev/x', '/']))"
     )
@@ -181,4 +179,4 @@ def test_a_missing_binding_is_one_line(tmp_path, error, text, where):
         timeout=60,
     )
     assert (done.returncode, len(done.stderr.splitlines())) == (2, 1)
-    assert done.stderr.startswith(f"mount.scoutfs: {text}")
+    assert done.stderr.startswith(f"mount.scoutfs: this installation cannot mount: {text}")

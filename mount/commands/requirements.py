@@ -1,0 +1,70 @@
+"""The check that an installation can mount: it has the patched binding and all compiled modules.
+
+Each mount runs it, and so do `make setup` and `make install` (docs/decisions/one-configuration.md).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from importlib.machinery import EXTENSION_SUFFIXES
+from pathlib import Path
+
+import scoutfs
+from scoutfs.errors import ScoutfsError
+
+BINDING_MARK = "+scoutfs"
+"""Part of the version that `scripts/install-binding` gives to the patched pyfuse3."""
+
+_BUILD = "install the package of ScoutFS, or run `make install` or `make setup` in its sources"
+
+
+class CannotMount(ScoutfsError):
+    """An installation that lacks something that mounts need."""
+
+    def __init__(self, problem: str, remedy: str = _BUILD) -> None:
+        super().__init__(f"this installation cannot mount: {problem}: {remedy}", errno.ENOPKG)
+
+
+def check_installation() -> None:
+    """Import the code of a mount; raises CannotMount."""
+    if sys.byteorder != "little":
+        raise CannotMount("the host is big-endian", "mount on another host, or read the volume with `scoutfs cp`")
+    try:
+        import pyfuse3
+    except ModuleNotFoundError:
+        raise CannotMount("pyfuse3 is not installed") from None
+    except ImportError as error:
+        raise CannotMount(str(error), "install libfuse3, on Debian with `apt install fuse3`") from None
+    if BINDING_MARK not in pyfuse3.__version__:
+        raise CannotMount(f"pyfuse3 {pyfuse3.__version__} lacks the patch of ScoutFS")
+    modules = dict(compiled_modules())
+    for name, source in modules.items():
+        if not any(source.with_suffix(suffix).exists() for suffix in EXTENSION_SUFFIXES):
+            raise CannotMount(f"{name} is not compiled")
+    try:
+        for name in ("scoutfs.mount.session.setup", *modules):
+            import_module(name)
+    except ImportError as error:
+        raise CannotMount(str(error)) from None
+
+
+def compiled_modules() -> Iterator[tuple[str, Path]]:
+    """Yield name and source of each module that a build compiles: .pyx files, and .py files with a .pxd file."""
+    top = Path(scoutfs.__file__).parent
+    for directory, below, files in os.walk(top, followlinks=True):
+        below[:] = sorted(name for name in below if name != "__pycache__")
+        for file in sorted(files):
+            if file.endswith(".pyx") or (file.endswith(".py") and f"{file[:-3]}.pxd" in files):
+                source = Path(directory, file)
+                yield ".".join(source.relative_to(top.parent).with_suffix("").parts), source
+
+
+if __name__ == "__main__":
+    try:
+        check_installation()
+    except CannotMount as refusal:
+        sys.exit(str(refusal))
