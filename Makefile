@@ -34,7 +34,7 @@ demo: $(ready) ## Mount a cluster of three on this host, kill its leader, and re
 	@scripts/demo
 
 test: $(ready) ## Run all tests (as root for those with real mounts); ARGS="-k quorum" picks some
-	@$(bin)/pytest -n auto --dist worksteal $(ARGS)
+	@$(bin)/pytest -n auto --dist loadfile --no-loadscope-reorder $(ARGS)
 
 soak: $(ready) ## Run all randomised tests with large budgets (several hours); SCOUTFS_SEED=2 varies them, ARGS picks some
 	@SCOUTFS_SOAK=1 $(bin)/pytest -n auto --dist worksteal -o faulthandler_timeout=0 -m "soak or hypothesis" $(ARGS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from collections import Counter
 
 import pytest
 from hypothesis import settings
@@ -47,8 +48,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run slow tests first, so that no worker runs a long test alone at the end.  Soak runs have no time limit."""
-    items.sort(key=lambda item: item.get_closest_marker("slow") is None)
+    """Run the files with slow tests first, then the others that wait for processes.  Soak runs have no time limit.
+
+    `make test` gives the next file to each worker that is free.  So the run ends with short tests that keep all
+    processors busy, and not with one worker that waits for timeouts.
+    """
+    slow = Counter(item.path for item in items if item.get_closest_marker("slow"))
+    items.sort(key=lambda item: (-slow[item.path], item.path.parent.name not in ("mounted", "member")))
     if SOAK:
         for item in items:
             item.add_marker(pytest.mark.timeout(0), append=False)
@@ -61,5 +67,5 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
-    """Return two workers more than processors: tests with real mounts mostly wait."""
-    return (os.cpu_count() or 1) + 2
+    """Return four workers more than processors: tests with real mounts mostly wait."""
+    return (os.cpu_count() or 1) + 4

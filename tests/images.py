@@ -8,6 +8,7 @@ import lzma
 from pathlib import Path
 from typing import Any
 
+from tests.kernel_images import made_once
 from tests.memory import PAGE, Image
 
 DIRECTORY = Path(__file__).parent / "data" / "volume"
@@ -41,14 +42,16 @@ def unpack_volume(name: str, directory: Path) -> tuple[Path, Path]:
 
 
 def read(name: str, role: str, offset: int, size: int) -> bytes:
-    """Return `size` bytes at `offset` of the recorded `role` device of volume `name`, without unpacking the rest."""
-    with lzma.open(DIRECTORY / manifest()[name][role]["file"]) as stored:
-        stored.seek(offset)
-        return stored.read(size).ljust(size, b"\0")
+    """Return `size` bytes at `offset` of the recorded `role` device of volume `name`."""
+    return _load(name, role).read(offset, size).ljust(size, b"\0")
 
 
 @functools.cache
 def _load(name: str, role: str) -> Image:
+    return made_once(f"{name}.{role}", lambda: _decompress(name, role))
+
+
+def _decompress(name: str, role: str) -> Image:
     entry = manifest()[name][role]
     image = Image(entry["device_bytes"])
     with lzma.open(DIRECTORY / entry["file"]) as stored:

@@ -10,15 +10,20 @@ import fcntl
 import io
 import lzma
 import os
+import pickle
 import shutil
 import tarfile
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
 import pytest
 
 from tests.memory import Image
 from tests.sparse import data_segments
+
+_Value = TypeVar("_Value")
 
 _HERE = Path(__file__).parent / "data" / "kernel" / "img"
 _SHARED = Path(__file__).parents[1].parent / "shared" / "vectors" / "kernel" / "img"
@@ -79,6 +84,16 @@ def shared_folder(parent: Path | None = None) -> Path:
         os.environ[_VARIABLE] = tempfile.mkdtemp(prefix="scoutfs-volumes-", dir=parent)
         atexit.register(shutil.rmtree, os.environ[_VARIABLE], ignore_errors=True)
     return Path(os.environ[_VARIABLE])
+
+
+def made_once(name: str, make: Callable[[], _Value]) -> _Value:
+    """Return the result of `make`, which only the first process of a test run calls; `name` identifies it."""
+    with (shared_folder() / f"{name}.pickle").open("a+b") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.seek(0)
+        if not (stored := file.read()):
+            file.write(stored := pickle.dumps(make()))
+    return pickle.loads(stored)
 
 
 def _unpacked(name: str) -> Path:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import functools
 import graphlib
 import importlib
 import re
@@ -104,6 +105,7 @@ def test_the_format_is_pure() -> None:
         assert not {_package(module) for module in _imports(path)} & IMPURE, path
 
 
+@functools.cache
 def _imports(path: Path) -> set[str]:
     """Return the full names of the modules and objects that a file imports."""
     found = set()

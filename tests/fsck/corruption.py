@@ -170,9 +170,7 @@ SMALL = "rich-v2-merged, smaller"
 def _images(name: str) -> tuple[Image, Image]:
     """Return the metadata device, and a data device without contents, which checks do not read."""
     if name == SMALL:
-        shrunk = Corruption("rich-v2-merged")
-        _shrink(shrunk)
-        return shrunk.meta, shrunk.data
+        return kernel_images.made_once("small", _small_images)
     meta = Image.of_file(Path(name, "meta")) if name.startswith("/") else kernel_images.load(name, "meta")
     parsed = SuperBlockStruct.parse(meta.read(SUPER, 4096))
     data = Image(parsed.total_data_blocks * 4096)
@@ -194,6 +192,12 @@ def _items(name: str, blkno: int, height: int) -> dict[Key, Stored]:
             continue
         found.update((item.key, Stored(blkno, item.value, item.seq, item.flags)) for item in items)
     return found
+
+
+def _small_images() -> tuple[Image, Image]:
+    shrunk = Corruption("rich-v2-merged")
+    _shrink(shrunk)
+    return shrunk.meta, shrunk.data
 
 
 def _shrink(c: Corruption) -> None:

@@ -138,7 +138,8 @@ def test_without_loop_devices_commits_are_frequent(cluster: Cluster):
         grep -c "sync(1) does not reach this mount" {directory}/.scoutfs/log
         echo contents >{directory}/file
         # a commit every ten seconds would be too late
-        timeout {2 * COMMIT_INTERVAL + 2:.0f} sh -c 'until scoutfs cat {volume.device} /file 2>/dev/null; do :; done'
+        timeout {2 * COMMIT_INTERVAL + 2:.0f} sh -c '
+            until scoutfs cat {volume.device} /file 2>/dev/null; do sleep 0.3; done'
         umount.scoutfs {directory}
     """
     done = cluster.run(*in_mount_namespace(cluster.directory, script))
