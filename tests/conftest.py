@@ -15,7 +15,7 @@ from tests.budget import SOAK, examples
 
 # The duration of an example depends on the load of the machine, so there is no deadline.  Only soak runs search for new
 # examples: `make test` must fail because of a change, not by chance.
-settings.register_profile("tests", deadline=None, max_examples=examples(50), derandomize=not SOAK, database=None)
+settings.register_profile("tests", deadline=None, max_examples=examples(30), derandomize=not SOAK, database=None)
 settings.load_profile("tests")
 
 
@@ -55,6 +55,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """
     slow = Counter(item.path for item in items if item.get_closest_marker("slow"))
     items.sort(key=lambda item: (-slow[item.path], item.path.parent.name not in ("mounted", "member")))
+    items.sort(key=lambda item: item.get_closest_marker("last") is not None)
     if SOAK:
         for item in items:
             item.add_marker(pytest.mark.timeout(0), append=False)

@@ -7,7 +7,6 @@ import json
 import os
 import queue
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -15,21 +14,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).parents[2]
+from tests.mounted.warm import warm_server
 
 
 class Mount:
     """Process with a member; `events` are the JSON objects that it has printed."""
 
     def __init__(self, given: dict[str, Any]) -> None:
-        self.process = subprocess.Popen(
-            [sys.executable, "-m", "tests.member.mount_process", json.dumps(given)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            cwd=ROOT,
-            process_group=0,
-        )
+        self.process = warm_server().start(["mount_process", json.dumps(given)], os.environ)
         self.slot = given["slot"]
         self.rid = given["rid"]
         self.events: list[dict[str, Any]] = []
@@ -89,7 +81,9 @@ class Mount:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait(timeout=10)
-        for stream in (self.process.stdin, self.process.stdout):
+        assert self.process.stderr is not None
+        print(self.process.stderr.read(), end="", file=sys.stderr)
+        for stream in (self.process.stdin, self.process.stdout, self.process.stderr):
             assert stream is not None
             with contextlib.suppress(OSError):
                 stream.close()

@@ -27,7 +27,7 @@ from scoutfs.host.waiting import within
 from scoutfs.ioctl.client import MountedVolume
 from scoutfs.mount.host import utab
 from scoutfs.storage.volume import Volume as StoredVolume
-from tests.mounted.warm import MODULES, warm_server
+from tests.mounted.warm import MODULES, Forked, warm_server
 
 BIN = Path(sys.executable).parent
 DEADLINE = 20.0
@@ -172,9 +172,9 @@ class Mount:
         """Run umount.scoutfs."""
         return self.cluster.run("umount.scoutfs", *options, str(self.directory), timeout=timeout, check=check)
 
-    def umount_started(self, *options: str) -> subprocess.Popen[str]:
+    def umount_started(self, *options: str) -> subprocess.Popen[str] | Forked:
         """Run umount.scoutfs without waiting for it."""
-        return self.cluster.start("umount.scoutfs", *options, str(self.directory))
+        return self.cluster.fork("umount.scoutfs", *options, str(self.directory))
 
 
 class Cluster:
@@ -205,7 +205,7 @@ class Cluster:
         self.owner = os.geteuid()
         self.namespace_of = "self"
         self._loops: list[str] = []
-        self._started: list[subprocess.Popen[str]] = []
+        self._started: list[subprocess.Popen[str] | Forked] = []
         self._network = f"127.{random.randrange(1, 255)}.{random.randrange(256)}"
         self._port = random.randrange(20000, 32000)
 
@@ -236,6 +236,13 @@ class Cluster:
         )
         self._started.append(process)
         return process
+
+    def fork(self, *command: str) -> subprocess.Popen[str] | Forked:
+        """Do the same as `start` for a command of `MODULES`, without the time for imports."""
+        if self.prefix and not self.network:
+            return self.start(*command)
+        self._started.append(warm_server().start(command, self.environment, self.network))
+        return self._started[-1]
 
     # -- devices -----------------------------------------------------------------------------------------------------
 

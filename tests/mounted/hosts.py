@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import secrets
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,6 +14,7 @@ from scoutfs.tools.cluster.hosts import SeparateHost, SeparateHosts
 from scoutfs.tools.cluster.local import make_volume, read_slots, separate_slots
 from scoutfs.tools.cluster.network import IsolatedNetwork
 from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
+from tests.mounted.warm import warm_server
 
 FAST = ("quorum_heartbeat_timeout_ms=2000", "tcp_keepalive_timeout_ms=4000")
 """Mount options with the shortest timeouts."""
@@ -39,6 +41,8 @@ class Hosts:
         network = IsolatedNetwork(f"scoutfs-{secrets.token_hex(4)}", members + clients, ipv6=ipv6)
         self.separate = SeparateHosts(directory / "hosts", network)
         self.clusters = [_commands_of(host) for host in self.separate.hosts]
+        for host in self.separate.hosts:
+            host.start_fence_daemon = partial(self._fork_fence_daemon, host)
         self.volumes: list[Volume] = []
         self.mounts: dict[int, Mount] = {}
         self._slots = separate_slots(network, members)
@@ -121,6 +125,12 @@ class Hosts:
         for cluster in self.clusters:
             cluster.clean_up()
         self.separate.remove()
+
+    def _fork_fence_daemon(self, host: SeparateHost) -> None:
+        """Do the same as `SeparateHost.start_fence_daemon`, without the time for imports."""
+        own = {"SCOUTFS_FENCED_CONFIG_FILE": str(self.separate.fence_config), "SCOUTFS_CLUSTER_HOST": str(host.nr)}
+        command = ["detached_fenced", str(host.directory / "fenced.log")]
+        warm_server().run(command, {**os.environ, **host.environment, **own}, {}, str(host.namespace), timeout=60)
 
 
 @contextlib.contextmanager

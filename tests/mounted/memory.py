@@ -5,18 +5,19 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from tests.mounted.warm import Forked, warm_server
+
 
 class MemoryMount:
     """A mounted filesystem; `tell` runs operations of other mounts, see `tests.mount.memory_mount`."""
 
-    def __init__(self, directory: Path, process: subprocess.Popen[str]) -> None:
+    def __init__(self, directory: Path, process: Forked) -> None:
         self.directory, self._process = directory, process
         self._control = -1
 
@@ -70,14 +71,7 @@ def memory_mount(directory: Path, blocks: int = 1 << 20, *words: str) -> Iterato
     For `words` see `tests.mount.memory_mount`.
     """
     directory.mkdir()
-    process = subprocess.Popen(
-        [sys.executable, "-m", "tests.mount.memory_mount", str(directory), str(blocks), *words],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        cwd=Path(__file__).parents[2],
-    )
+    process = warm_server().start(["memory_mount", str(directory), str(blocks), *words], os.environ)
     mount = MemoryMount(directory, process)
     try:
         mount.start()

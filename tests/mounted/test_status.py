@@ -107,7 +107,7 @@ def test_the_state_of_a_cluster(
     follower = next(member for member in members if member is not leader)
     follower.kill(signal.SIGSTOP, "mount")
     try:
-        status, view = look(cluster, follower.directory, "-t", "1")
+        status, view = look(cluster, follower.directory, "-t", "3")
         assert status == 1
         assert errors(view)[str(follower.directory)].startswith(f"{follower.directory}: no response for ")
     finally:

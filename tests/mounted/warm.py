@@ -23,6 +23,7 @@ import threading
 import traceback
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import IO
 
 MODULES = {
     "mount.scoutfs": "scoutfs.mount.commands.mount",
@@ -31,7 +32,10 @@ MODULES = {
     "fsck.scoutfs": "scoutfs.tools.fsck",
     "scoutfs": "scoutfs.cli",
     "host_view": "tests.mounted.host_view",
+    "detached_fenced": "tests.mounted.detached_fenced",
     "faulty_mount": "tests.mounted.faulty_mount",
+    "memory_mount": "tests.mount.memory_mount",
+    "mount_process": "tests.member.mount_process",
     "breakpoints": "tests.mounted.breakpoints",
 }
 """Commands and the modules that have their `main`."""
@@ -44,6 +48,51 @@ _IMPORTED_LATER = (
 )
 _REQUEST_MAX = 1 << 17
 _CLONE_NEWNET = 0x40000000
+
+
+class Forked:
+    """A running command, with the part of `subprocess.Popen` that tests use; a stream is None unless it is a pipe."""
+
+    def __init__(self, command: Sequence[str], reply: int) -> None:
+        self.args, self._reply = command, os.fdopen(reply, "rb", 0)
+        self.pid = int(self._reply.readline())
+        self.returncode: int | None = None
+        self.stdin: IO[str] | None = None
+        self.stdout: IO[str] | None = None
+        self.stderr: IO[str] | None = None
+
+    def poll(self, timeout: float | None = 0) -> int | None:
+        if self.returncode is None and select.select([self._reply], [], [], timeout)[0]:
+            with self._reply:
+                # a command that was killed has no status
+                self.returncode = int(self._reply.readline() or -signal.SIGKILL)
+        return self.returncode
+
+    def wait(self, timeout: float) -> int:
+        if (status := self.poll(timeout)) is None:
+            raise subprocess.TimeoutExpired(self.args, timeout)
+        return status
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+    def communicate(self, timeout: float) -> tuple[str, str]:
+        """Wait for the end, and return the rest of the output, which must fit into the pipes."""
+        if self.stdin:
+            self.stdin.close()
+        self.wait(timeout)
+        return _rest(self.stdout), _rest(self.stderr)
+
+
+def _rest(stream: IO[str] | None) -> str:
+    if stream is None or stream.closed:
+        return ""
+    with stream:
+        return stream.read()
 
 
 class WarmServer:
@@ -71,25 +120,49 @@ class WarmServer:
         network: path of the network namespace, empty for that of this process
         timeout: seconds; raises subprocess.TimeoutExpired
         """
-        request = json.dumps([command, dict(environment), dict(constants), network, os.getcwd()]).encode()
-        reading, writing = os.pipe()
-        with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors, os.fdopen(reading, "rb", 0) as reply:
+        with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors, open(os.devnull) as nothing:
+            streams = [file.fileno() for file in (nothing, out, errors)]
+            forked = self._fork(command, environment, constants, network, streams, own_group=False)
             try:
-                with self._lock:
-                    socket.send_fds(self._socket, [request], [out.fileno(), errors.fileno(), writing])
+                status = forked.wait(timeout)
             finally:
-                os.close(writing)
-            pid = int(reply.readline())
-            if not select.select([reply], [], [], timeout)[0]:
-                os.kill(pid, signal.SIGKILL)
-                raise subprocess.TimeoutExpired(command, timeout)
-            # a command that was killed has no status
-            status = int(reply.readline() or -signal.SIGKILL)
+                forked.kill()
             texts = []
             for file in (out, errors):
                 file.seek(0)
                 texts.append(file.read().decode())
         return subprocess.CompletedProcess(command, status, *texts)
+
+    def start(self, command: Sequence[str], environment: Mapping[str, str], network: str = "") -> Forked:
+        """Start a command of `MODULES` in a process group of its own, with pipes as its standard streams."""
+        (stdin, to_stdin), (from_stdout, stdout), (from_stderr, stderr) = os.pipe(), os.pipe(), os.pipe()
+        try:
+            forked = self._fork(command, environment, {}, network, [stdin, stdout, stderr], own_group=True)
+        finally:
+            for fd in (stdin, stdout, stderr):
+                os.close(fd)
+        forked.stdin = os.fdopen(to_stdin, "w")
+        forked.stdout, forked.stderr = os.fdopen(from_stdout), os.fdopen(from_stderr)
+        return forked
+
+    def _fork(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        constants: Mapping[str, object],
+        network: str,
+        streams: list[int],
+        *,
+        own_group: bool,
+    ) -> Forked:
+        request = json.dumps([command, dict(environment), dict(constants), network, os.getcwd(), own_group]).encode()
+        reading, writing = os.pipe()
+        try:
+            with self._lock:
+                socket.send_fds(self._socket, [request], [*streams, writing])
+        finally:
+            os.close(writing)
+        return Forked(command, reading)
 
     def close(self) -> None:
         """End the process."""
@@ -110,13 +183,13 @@ def _serve(requests: socket.socket) -> None:
         importlib.import_module(module)
     gc.freeze()
     while True:
-        data, fds, _, _ = socket.recv_fds(requests, _REQUEST_MAX, 3)
+        data, fds, _, _ = socket.recv_fds(requests, _REQUEST_MAX, 4)
         if not data:
             return
         if os.fork() == 0:
             requests.close()
             # by the child, so that its status cannot come first
-            os.write(fds[2], b"%d\n" % os.getpid())
+            os.write(fds[3], b"%d\n" % os.getpid())
             _be_the_command(*json.loads(data), *fds)
         for fd in fds:
             os.close(fd)
@@ -138,6 +211,8 @@ def _be_the_command(
     constants: dict[str, object],
     network: str,
     directory: str,
+    own_group: bool,
+    stdin: int,
     out: int,
     errors: int,
     reply: int,
@@ -145,10 +220,15 @@ def _be_the_command(
     """Never returns."""
     status = 1
     try:
-        os.dup2(out, 1)
-        os.dup2(errors, 2)
-        os.close(out)
-        os.close(errors)
+        for number, fd in enumerate((stdin, out, errors)):
+            os.dup2(fd, number)
+            os.close(fd)
+        # new objects: those of the server remember whether its own streams can seek
+        sys.stdin = os.fdopen(0, closefd=False)
+        sys.stdout = os.fdopen(1, "w", closefd=False)
+        sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)
+        if own_group:
+            os.setpgid(0, 0)
         os.chdir(directory)
         if network:
             _enter(network)
@@ -159,7 +239,7 @@ def _be_the_command(
             getattr(importlib.import_module(module), constant)  # fails for a constant that has moved
             setattr(importlib.import_module(module), constant, tuple(value) if isinstance(value, list) else value)
         sys.argv = command
-        status = int(importlib.import_module(MODULES[command[0]]).main())
+        status = int(importlib.import_module(MODULES[command[0]]).main() or 0)
     except SystemExit as end:
         status = end.code if isinstance(end.code, int) else int(end.code is not None)
     except BaseException:  # noqa: BLE001 (as the interpreter does)
