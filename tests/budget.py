@@ -6,17 +6,24 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import TypeVar
 
 import pytest
 
 _Value = TypeVar("_Value")
+_Test = TypeVar("_Test", bound=Callable[..., object])
 
 SOAK = os.environ.get("SCOUTFS_SOAK", "0") != "0"
 SEED = int(os.environ.get("SCOUTFS_SEED", "1"))
 
 soak = pytest.mark.soak
 """Mark for a test that `make soak` runs with a larger budget."""
+
+
+def only_soak(test: _Test) -> _Test:
+    """Mark a test that only `make soak` runs: a long variation of one in `make test`."""
+    return soak(pytest.mark.skipif(not SOAK, reason="only in make soak")(test))
 
 
 def budget(quick: _Value, long: _Value) -> _Value:

@@ -10,6 +10,7 @@ import trio
 from scoutfs.client.background import worker
 from scoutfs.server import client_recovery, get_log_trees
 from scoutfs.storage.device import DeviceError
+from tests.budget import budget, soak
 from tests.client.cut_checks import History, damage, nearest
 from tests.client.file_trees import State, Tree, found_tree
 from tests.client.memory_cluster import MemoryCluster, MemoryMount, cluster_on, new_images, snapshot
@@ -71,7 +72,8 @@ async def fenced(cluster: MemoryCluster) -> None:
         await trio.sleep(0.002)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@soak
+@pytest.mark.parametrize("seed", range(budget(3, 12)))
 async def test_other_mounts_continue_after_a_mount_was_killed(seed: int) -> None:
     rng = random.Random(seed)
     io = MemoryIO(new_images())

@@ -17,6 +17,7 @@ from scoutfs.files.errors import TruncatePending
 from scoutfs.files.namespace.linking import link
 from scoutfs.files.namespace.rename import Names
 from scoutfs.files.xattr.reading import find_xattr
+from tests.budget import budget, soak
 from tests.client.cluster import ROOT_INO, Cluster, Mount, mounted
 
 
@@ -137,7 +138,8 @@ async def prepared(cluster: Cluster, seed: int) -> Table:
     return table
 
 
-@pytest.mark.parametrize("seed", range(3))
+@soak
+@pytest.mark.parametrize("seed", range(budget(1, 3)))
 async def test_random_operations_during_server_crashes(seed: int, tmp_path: Path) -> None:
     async with mounted(tmp_path, 3) as cluster:
         table = await prepared(cluster, seed)

@@ -13,6 +13,7 @@ from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.storage.volume import VolumeError
 from tests import kernel_images
+from tests.budget import only_soak
 from tests.files.devices import Devices
 from tests.files.manifests import described, expected_fields, manifest, walk
 
@@ -137,6 +138,7 @@ def test_without_the_super_block_of_the_data_device_nothing_is_lost(killed: Devi
     assert not lost
 
 
+@only_soak
 def test_without_the_super_block_of_the_metadata_device_all_leaves_are_found(merged: Devices) -> None:
     expected = manifest(MERGED)
     with merged.without(SUPER_BLKNO, SMALL_BLOCK_SIZE), merged.open() as files:

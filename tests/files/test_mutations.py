@@ -11,7 +11,7 @@ from scoutfs.files.filesystem import Filesystem
 from tests.budget import SEED, budget, soak
 from tests.files.damage import DamagedVolume, look_around
 
-MUTATIONS = budget(500, 50_000)
+MUTATIONS = budget(250, 50_000)
 """Number of damaged blocks for each volume."""
 
 

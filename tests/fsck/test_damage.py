@@ -31,7 +31,7 @@ def test_damage_is_reported(name):
 
 
 @soak
-@pytest.mark.parametrize("name", ["multi3-M2_killed", "multi3-final", "rich-v1"])
+@pytest.mark.parametrize("name", ["multi3-M2_killed", "multi3-final", *budget([], ["rich-v1"])])
 def test_consequences_of_a_damaged_block_are_not_reported(name):
     c = Corruption(name)
     roots = [

@@ -13,6 +13,7 @@ from scoutfs.metadata.merge import merge
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.metadata.totals import is_delta
 from tests import kernel_images
+from tests.budget import budget, soak
 from tests.server.servers import Cluster, damage
 
 
@@ -23,8 +24,10 @@ def contents(c: Cluster) -> list[tuple[bytes, bytes]]:
     return list(Snapshot(c.server.writer.reader, Roots(*roots)).items())
 
 
+@soak
 @pytest.mark.parametrize(
-    "name", ["fresh-v2", "multi3-M1_busy3", "multi3-M3_reclaimed", "multi3-final", "rich-v1", "rich-v2-merged"]
+    "name",
+    ["fresh-v2", "multi3-M1_busy3", "multi3-M3_reclaimed", "multi3-final", *budget([], ["rich-v1"]), "rich-v2-merged"],
 )
 def test_merging_all_log_trees_does_not_change_visible_items(name: str) -> None:
     c = Cluster({"meta": kernel_images.load(name, "meta")})
@@ -59,8 +62,8 @@ def test_merging_all_log_trees_does_not_change_visible_items(name: str) -> None:
     assert len(before) > 1
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["multi3-final", "rich-v2-merged"])
+@soak
+@pytest.mark.parametrize("name", ["multi3-final", *budget([], ["rich-v2-merged"])])
 def test_trees_of_the_kernel_are_emptied_item_by_item(name: str) -> None:
     # No block that the kernel has allocated may be lost.
     c = Cluster({"meta": kernel_images.load(name, "meta")})

@@ -8,14 +8,18 @@ import secrets
 import threading
 from collections.abc import Collection, Iterator
 from concurrent.futures import Future
+from functools import partial
 from typing import Any
 
 from scoutfs.tools.cluster.local import separate_slots
+from tests.budget import budget
 from tests.mounted.cluster import wait_until
 from tests.mounted.hosts import Hosts
 from tests.mounted.journal import Appender
 
 _RECOVERY_TIMEOUT = 60.0
+_PAUSE = budget(0.1, 0.0)
+"""Seconds between two steps of a writer; without a pause it keeps a processor busy while the test waits."""
 
 
 def address(hosts: Hosts, nr: int) -> str:
@@ -77,7 +81,8 @@ class Writers:
         for name in ("new", "done"):
             (self._appenders[min(numbers)].shared / name).mkdir(parents=True)
         self._stop = threading.Event()
-        self._running = {nr: in_background(each.run, self._stop.is_set) for nr, each in self._appenders.items()}
+        pause = partial(self._stop.wait, _PAUSE)
+        self._running = {nr: in_background(each.run, pause) for nr, each in self._appenders.items()}
 
     def await_progress(self, *, of_doomed: bool = False) -> None:
         """Wait until each writer has begun and completed a further step."""

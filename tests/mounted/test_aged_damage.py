@@ -26,7 +26,7 @@ from tests.repair.trees import assert_right_or_named, files
 
 pytestmark = [soak, pytest.mark.timeout(600)]
 
-TRIALS = budget(3, 25)
+TRIALS = budget(2, 25)
 """Trials in each part of a test."""
 
 

@@ -103,7 +103,7 @@ def test_incremental_backups_follow_all_changes(cluster: Cluster) -> None:
     (mount.directory / "a").rename(mount.directory / "moved")
     back_up()
     rng = random.Random(SEED)
-    for _ in range(budget(4, 100)):
+    for _ in range(budget(2, 100)):
         for _ in range(rng.choice((3, 50))):
             within(20, lambda: change(mount.directory, rng) or "done")
         back_up()

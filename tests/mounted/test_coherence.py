@@ -16,7 +16,7 @@ from tests.budget import SEED, budget, soak
 from tests.conformance.posix import PROJECT
 from tests.mounted.cluster import Cluster
 
-BUDGET = budget(["--rounds", "30", "--longest-pause", "0.1"], ["--seconds", "900", "--longest-pause", "12"])
+BUDGET = budget(["--rounds", "15", "--longest-pause", "0.1"], ["--seconds", "900", "--longest-pause", "12"])
 TIMEOUT = budget(280, 2400)
 CLUSTERS = [("fuse", 2), ("fuseblk", 3), *budget([], [("fuse", 3), ("fuseblk", 2)])]
 
@@ -62,7 +62,7 @@ def test_readers_get_no_zeros_beside_an_appender_while_the_file_is_rewritten(clu
     with ThreadPoolExecutor(4) as threads:
         running = [threads.submit(append), *(threads.submit(read, reopens) for reopens in (False, True, True))]
         try:
-            for _ in range(budget(25, 1000)):
+            for _ in range(budget(12, 1000)):
                 there.write_bytes(b"c" * lengths.randint(1, 30_000))
                 # returns when the other mount has had the lock
                 here.stat()

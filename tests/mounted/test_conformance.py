@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.budget import budget, soak
 from tests.conformance import posix
 from tests.conformance.excluded import exclusions
 from tests.conformance.fsstress import stress
@@ -16,11 +17,12 @@ from tests.conformance.fsx import Exerciser
 from tests.mounted.cluster import Cluster
 from tests.mounted.memory import memory_mount
 
-OPERATIONS = 1500
+OPERATIONS = budget(600, 1500)
 STEP = 53
 """One in this many calls runs; a prime number, so that all calls, paths and callers are covered over time."""
 
 
+@soak
 def test_a_file_returns_the_written_data(cluster: Cluster):
     mount = cluster.mount(cluster.volume(1, loop=False), 0, "quorum_heartbeat_timeout_ms=2000", "wait=30")
     for seed, mapped in ((1, True), (2, False)):
@@ -29,12 +31,13 @@ def test_a_file_returns_the_written_data(cluster: Cluster):
     mount.umount()
 
 
+@soak
 def test_two_mounts_return_the_same_file_contents(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     first = cluster.mount(volume, 0, "quorum_heartbeat_timeout_ms=2000", "wait=30")
     second = cluster.mount(volume, None, "wait=30")
     # a mapping with a wrong end would kill this process
-    command = [sys.executable, "-m", "tests.conformance.fsx", "-N", "250", "--seed", "5"]
+    command = [sys.executable, "-m", "tests.conformance.fsx", "-N", budget("120", "250"), "--seed", "5"]
     files = [str(mount.directory / "file") for mount in (first, second)]
     done = subprocess.run([*command, *files], cwd=posix.PROJECT, capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stderr

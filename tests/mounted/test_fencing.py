@@ -10,6 +10,7 @@ from functools import partial
 
 import pytest
 
+from tests.budget import budget, soak
 from tests.mounted.cluster import Cluster, Mount, Scenarios, Volume, answers, wait_until, waits_for_answer
 from tests.mounted.fence_daemon import FenceDaemon
 from tests.mounted.hosts import Hosts
@@ -55,11 +56,13 @@ def await_reclaimed(server: Mount, rids: list[str]) -> None:
         assert f"successfully reclaimed resources for fenced rid {rid}" in log
 
 
+@soak
 @pytest.mark.slow
 def test_lost_mounts_are_fenced(
     make_hosts: Callable[..., Hosts], clusters: Callable[[str], Cluster], scenarios: Scenarios
 ):
-    shapes = {one_client: (1, 2), all_but_the_server: (3, 1), the_server: (3, 1), nobody_can_fence: (3, 0)}
+    shapes = {one_client: (1, 2), the_server: (3, 1), nobody_can_fence: (3, 0)}
+    shapes |= budget({}, {all_but_the_server: (3, 1)})
     jobs = {case.__name__: partial(case, clusters(case.__name__)) for case in (everything, a_client_of_this_host)}
     for case, counts in shapes.items():
         hosts = make_hosts(case.__name__, *counts, options=[LOCAL], fence_daemons=False)

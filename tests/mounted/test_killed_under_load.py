@@ -15,7 +15,7 @@ from tests.mounted.cluster import Cluster, Mount, wait_until
 from tests.mounted.journal import Program
 from tests.mounted.test_writing import FAST, assert_undamaged
 
-CRASHES = budget(4, 100)
+CRASHES = budget(3, 100)
 PROGRAMS = 3
 
 

@@ -7,15 +7,17 @@ import random
 import time
 from functools import partial
 
+from tests.budget import budget, soak
 from tests.mounted.cluster import Cluster, at_once
 
-SECONDS = 4.0
+SECONDS = budget(1.5, 4.0)
 # a busy machine may need longer for this many listings on each mount
 LISTINGS = 10
 DEADLINE = 60.0
 DIRECTORIES = ("a", "b")
 
 
+@soak
 def test_every_listing_has_exactly_the_existing_entries(cluster: Cluster):
     volume = cluster.volume(3, loop=False)
     mounts = [cluster.mount(volume, slot, "quorum_heartbeat_timeout_ms=2000") for slot in range(3)]

@@ -13,7 +13,7 @@ import pytest
 
 from scoutfs.fencing.registration import Process
 from scoutfs.member.supervisor import MEMBER_NAME
-from tests.budget import SOAK, budget, soak
+from tests.budget import budget, only_soak, soak
 from tests.mounted import breakpoints
 from tests.mounted.cluster import at_once, wait_until
 from tests.mounted.hosts import Hosts
@@ -69,7 +69,7 @@ def mount_from_cold(hosts: Hosts, written: list[Writers]) -> None:
     assert hosts.fenced() == fenced
 
 
-@pytest.mark.skipif(not SOAK, reason="only in make soak")
+@only_soak
 def test_a_cluster_grows_to_five_has_each_host_replaced_and_shrinks_to_one(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("hosts", 1, 9, options=OPTIONS)
     hosts.start()

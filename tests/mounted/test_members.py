@@ -12,6 +12,7 @@ from scoutfs.format.quorum import Event
 from scoutfs.quorum.blocks import update_block
 from scoutfs.storage.volume import Volume
 from scoutfs.tools.cluster.storage import StorageFault
+from tests.budget import soak
 from tests.keys.rings import NEW, OLD
 from tests.mounted.cluster import at_once, wait_until
 from tests.mounted.hosts import AUTO, Hosts
@@ -33,6 +34,7 @@ def refusal(hosts: Hosts, nr: int, *words: str) -> str:
     return done.stderr
 
 
+@soak
 def test_clients_become_members_and_members_clients(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("hosts", 1, 2)
     at_once(partial(hosts.mount, 0), partial(hosts.mount, 1, AUTO), partial(hosts.mount, 2))
@@ -64,6 +66,7 @@ def test_clients_become_members_and_members_clients(make_hosts: Callable[..., Ho
     hosts.clusters[0].run("fsck.scoutfs", "-n", *map(str, hosts.images))
 
 
+@soak
 def test_a_lost_host_is_replaced_and_a_lost_majority_taken_over(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("hosts", 3, 1)
     hosts.set_constants({"scoutfs.server.client_recovery.RECONNECT_TIMEOUT": 4.0})

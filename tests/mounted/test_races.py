@@ -16,7 +16,7 @@ import pytest
 from tests.budget import budget, soak
 from tests.mounted.cluster import Cluster, Mount, Volume, answers, at_once, wait_until
 
-SECONDS = budget(5.0, 30.0)
+SECONDS = budget(2.5, 30.0)
 """Duration of the test in seconds."""
 
 

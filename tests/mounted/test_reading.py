@@ -19,14 +19,17 @@ import pytest
 
 from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO
 from tests import kernel_images
-from tests.budget import soak
+from tests.budget import budget, soak
 from tests.files.devices import Devices
 from tests.files.manifests import LARGE_FILE, OFFLINE, SEGMENT_HASHED, expected_fields, manifest, without_most_alike
 from tests.files.test_damaged_volumes import KILLED, LEAF
 from tests.mounted.cluster import Cluster, cluster_in
 from tests.sparse import data_segments
 
-VOLUMES = [name for name in (*kernel_images.KEPT, *kernel_images.OTHERS) if name != "mkfs-v2"]
+VOLUMES = budget(
+    ["multi3-M2_killed", "rich-v2-merged", "crash1-D_merge"],
+    [name for name in (*kernel_images.KEPT, *kernel_images.OTHERS) if name != "mkfs-v2"],
+)
 READ_SIZE = 1 << 20
 
 
@@ -205,6 +208,7 @@ class Directory:
         self._libc.seekdir(self._stream, ctypes.c_long(offset))
 
 
+@soak
 def test_listings_from_any_offset_equal_those_of_the_kernel(mounted: Mounted):
     lines = kernel_images.recording(mounted.name, "readdir.jsonl", "recovered-readdir.jsonl").splitlines()
     assert lines

@@ -22,6 +22,7 @@ import pytest
 
 from scoutfs.host.waiting import within
 from scoutfs.locks.ranges import LOCK_GROUP
+from tests.budget import budget, soak
 from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
 from tests.mounted.warm import warm_server
 
@@ -301,6 +302,7 @@ def test_two_mounts_share_a_file_of_the_maximum_size(cluster: Cluster):
     assert_undamaged(volume)
 
 
+@soak
 @on_each_type
 def test_mappings_on_two_mounts_are_coherent(cluster: Cluster):
     volume = cluster.volume(1, loop=True)
@@ -311,7 +313,7 @@ def test_mappings_on_two_mounts_are_coherent(cluster: Cluster):
     with contextlib.ExitStack() as stack:
         files = [stack.enter_context(open(mount.directory / "file", "r+b")) for mount in (first, second)]
         maps = [stack.enter_context(mmap.mmap(file.fileno(), size)) for file in files]
-        for number in range(100):
+        for number in range(budget(20, 100)):
             writer, offset = order.randrange(2), order.randrange(size - 8)
             data = b"%08d" % number
             maps[writer][offset : offset + 8] = data

@@ -22,6 +22,7 @@ import trio
 import trio.testing
 
 from scoutfs.format.quorum import Event
+from tests.budget import budget, soak
 from tests.faults import NthFails
 from tests.quorum.members import Disk, Member, free_config, inline, running, until
 
@@ -118,8 +119,18 @@ def check(disk: Disk, member: Member) -> None:
         assert not any("Traceback" in text for text in errors)
 
 
-@pytest.mark.parametrize("leads", [True, False])
-@pytest.mark.parametrize("kind", ["EIO", "short", "nothing", "delayed"])
+@soak
+@pytest.mark.parametrize(
+    ("kind", "leads"),
+    [
+        ("EIO", True),
+        ("delayed", True),
+        ("EIO", False),
+        ("short", False),
+        ("nothing", False),
+        *budget([], [("short", True), ("nothing", True), ("delayed", False)]),
+    ],
+)
 def test_every_disk_operation_may_fail(tmp_path: Path, kind: str, leads: bool) -> None:
     ended = 0
     for n in range(1, RUNS_MAX):
@@ -157,9 +168,17 @@ class Delays:
         return await inline(function)
 
 
+@soak
 @pytest.mark.parametrize(
     ("kind", "leads"),
-    [("EBADF", True), ("EBADF", False), ("ECONNREFUSED", True), ("short", True), ("nothing", True), ("nothing", False)],
+    [
+        ("EBADF", True),
+        ("EBADF", False),
+        ("ECONNREFUSED", True),
+        ("short", True),
+        ("nothing", False),
+        *budget([], [("nothing", True)]),
+    ],
 )
 def test_every_socket_operation_may_fail(tmp_path: Path, kind: str, leads: bool) -> None:
     ended = 0

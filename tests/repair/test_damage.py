@@ -78,7 +78,7 @@ def files_before(name: str) -> dict[bytes, dict[str, Any]]:
 
 
 @soak
-@pytest.mark.parametrize("name", list(DAMAGE)[:: budget(4, 1)])
+@pytest.mark.parametrize("name", list(DAMAGE)[:: budget(8, 1)])
 def test_damage_is_repaired(name):
     damage = DAMAGE[name]
     c = Corruption(damage.volume)
@@ -111,7 +111,8 @@ def _inodes(found: dict[bytes, dict[str, Any]]) -> dict[int, str]:
     }
 
 
-@pytest.mark.parametrize("field", ["fs_root", "data_alloc", "logs_root", "uuid", "next_ino"])
+@soak
+@pytest.mark.parametrize("field", ["fs_root", "uuid", *budget([], ["data_alloc", "logs_root", "next_ino"])])
 def test_a_damaged_field_of_the_super_block(field):
     c = Corruption("crash1-D_merge")
     offsets = {"uuid": 56, "next_ino": 80, "data_alloc": 696, "fs_root": 848, "logs_root": 872}
@@ -153,7 +154,7 @@ def test_a_super_block_that_is_lost():
 
 
 @soak
-@pytest.mark.parametrize("name", budget(["rich-v1", "fresh-v2"], [*kernel_images.KEPT, *kernel_images.OTHERS]))
+@pytest.mark.parametrize("name", budget(["crash1-D_merge", "fresh-v2"], [*kernel_images.KEPT, *kernel_images.OTHERS]))
 def test_volumes_of_the_kernel_are_rebuilt(name):
     c = Corruption(name)
     before = files(c.meta, c.data)

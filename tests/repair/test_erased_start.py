@@ -14,7 +14,7 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.walk import walk
 from scoutfs.storage import Volume
 from tests import kernel_images
-from tests.budget import budget, soak
+from tests.budget import budget, only_soak, soak
 from tests.sparse import data_segments
 
 VOLUME = "multi3-final"
@@ -175,7 +175,7 @@ def test_a_new_super_block_has_the_generation_of_the_data(capsys):
         assert volume.super.generation == 7
 
 
-@soak
+@only_soak
 def test_the_starts_of_both_devices(original, capsys):
     for path in ("m", "d"):
         _erase(path, 0, 256 << 10)

@@ -12,6 +12,7 @@ from scoutfs.metadata.block_lists import BlockList, ListHead, ListNode
 from scoutfs.server import allocator as server_allocator
 from scoutfs.server import get_log_trees
 from scoutfs.server.volume import ServerVolume
+from tests.budget import budget, soak
 from tests.server.mounts import GIB, Server, new_images
 
 
@@ -29,7 +30,8 @@ def _use_up(volume: ServerVolume) -> None:
         tree.allocate(min(50, allocator.free_blocks - left))
 
 
-@pytest.mark.parametrize("pieces", [1000, 12000])
+@soak
+@pytest.mark.parametrize("pieces", budget([12000], [1000, 12000]))
 async def test_a_merge_starts_with_fragmented_free_data(pieces, autojump_clock):
     async with Server(new_images(128 << 20, GIB // 8)).running() as server:
         found = await server.volume.change(lambda volume: volume.data_alloc.allocate(1 << 30))

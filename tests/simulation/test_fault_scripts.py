@@ -65,7 +65,7 @@ def violates(faults: list[Fault], rules: Rules) -> bool:
 
 
 @soak
-@settings(max_examples=budget(150, 20_000), suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=budget(75, 20_000), suppress_health_check=[HealthCheck.too_slow])
 @given(SCRIPTS)
 def test_every_invariant_holds_under_every_script(faults: list[Fault]) -> None:
     run_script(faults)

@@ -29,7 +29,7 @@ from scoutfs.simulation.world import Fencing
 from tests.budget import budget, soak
 from tests.simulation.scene import Scene
 
-pytestmark = [soak, pytest.mark.parametrize("seed", range(budget(4, 8)))]
+pytestmark = [soak, pytest.mark.parametrize("seed", range(budget(2, 8)))]
 
 HEARTBEAT_TIMEOUT = 10.0
 FAILOVER = (HEARTBEAT_TIMEOUT - 0.1, HEARTBEAT_TIMEOUT + 0.9)

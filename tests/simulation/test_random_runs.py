@@ -14,7 +14,7 @@ from tests.budget import SEED, budget, soak
 
 SECONDS = budget(150.0, 300.0)
 MEMBERS = (3, 2, 5, 1, 4, 7, 3, 2, 5)
-SEEDS = budget(len(set(MEMBERS)), 500)
+SEEDS = budget(4, 500)
 """Runs of each scenario."""
 FAILURES_MAX = 3
 

@@ -31,7 +31,7 @@ def assert_is_readable(path: tuple[str, ...], violation: str) -> None:
     [
         pytest.param(Bounds(term=2, deaths=budget(1, 2), restarts=1, server_ends=0), id="members-die-and-one-returns"),
         pytest.param(Bounds(term=2, deaths=1, restarts=budget(0, 1), server_ends=1), id="one-dies-and-a-server-fails"),
-        pytest.param(Bounds(term=3, deaths=0, restarts=0, server_ends=0), id="three-terms"),
+        *budget([], [pytest.param(Bounds(term=3, deaths=0, restarts=0, server_ends=0), id="three-terms")]),
     ],
 )
 def test_no_interleaving_gives_two_leaders_of_a_term_or_takes_a_term_back(bounds: Bounds) -> None:

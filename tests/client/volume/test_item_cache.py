@@ -25,6 +25,7 @@ from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
 from scoutfs.locks.ranges import lock_of
 from scoutfs.metadata.btree import NO_ROOT, Root
 from scoutfs.metadata.snapshot import Batch, Roots
+from tests.budget import budget, soak
 from tests.format.blocks import Given
 from tests.metadata.building import Blocks
 
@@ -129,7 +130,8 @@ def erased(mount: Mount) -> list[bytes]:
     return list(mount.cache.dirty_items(mount.trees.log).erased.keys)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@soak
+@pytest.mark.parametrize("seed", range(budget(4, 12)))
 def test_mounts_that_take_turns_agree_with_a_dictionary(seed: int) -> None:
     rng = random.Random(seed)
     trees, table, seq = Trees(), dict[bytes, bytes](), 100
@@ -237,7 +239,8 @@ def test_thousands_of_changes_between_stored_items(seed: int) -> None:
 KEY = fs_key(GROUPS[0] << 10, FsType.XATTR, 1)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@soak
+@pytest.mark.parametrize("seed", range(budget(4, 10)))
 def test_long_runs_of_deletions_hide_nothing(seed: int) -> None:
     rng, mount = random.Random(seed), a_mount()
     keys = [fs_key(GROUPS[0] << 10, FsType.DATA_EXTENT, n) for n in range(400)]

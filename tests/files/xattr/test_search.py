@@ -20,6 +20,7 @@ from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.btree import NO_ROOT
 from scoutfs.metadata.forest import Forest
 from scoutfs.metadata.snapshot import Roots
+from tests.budget import budget, soak
 from tests.format.blocks import Given
 from tests.metadata.building import FSID, Blocks
 
@@ -97,7 +98,8 @@ def test_entries_of_removed_attributes_cancel_those_of_their_creation() -> None:
     assert search() == [2]
 
 
-@pytest.mark.parametrize("members_max", [1, 3, 50, 10**6])
+@soak
+@pytest.mark.parametrize("members_max", [*budget([], [1]), 3, 50, 10**6])
 def test_portions(members_max: int) -> None:
     """Random entries in files of several blocks, compared with a full count."""
     source = random.Random(members_max)
