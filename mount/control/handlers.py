@@ -5,18 +5,18 @@ from __future__ import annotations
 import errno
 import os
 import time
-from typing import Any
+from collections.abc import Awaitable, Callable
 
-import pyfuse3
-
+from scoutfs.files.attributes import NewAttributes
 from scoutfs.format.checksum import Buffer
+from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.control import tree as control
-from scoutfs.mount.fuse.attributes import control_attributes
+from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
 
 _FOREVER = 10 * 365 * 86400.0
 """Timeout in seconds of a dentry that never changes."""
 
-Listed = list[tuple[bytes, int, pyfuse3.EntryAttributes]]
+Listed = list[tuple[bytes, int, Entry]]
 
 
 class ControlFile:
@@ -42,14 +42,12 @@ class ControlFile:
                 contents = self._contents = newer
         return contents[offset : offset + size]
 
-    async def write(
-        self, offset: int, data: Buffer, *, pages: bool = False, flags: int | None = None, pid: int = 0
-    ) -> int:
+    async def write(self, offset: int, data: Buffer, request: Request) -> int:
         """Process the data of one write(2); the offset is ignored."""
         if self._node.write is None:
-            raise pyfuse3.FUSEError(errno.EACCES)
+            raise OSError(errno.EACCES, os.strerror(errno.EACCES))
         if len(data) > control.WRITE_MAX:
-            raise pyfuse3.FUSEError(errno.EINVAL)
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
         pending = self._node.write(bytes(data))
         if pending is not None:
             await pending
@@ -65,10 +63,10 @@ class ControlDirectory:
     def __init__(self, tree: control.ControlTree, entries: Listed) -> None:
         self._tree, self._entries = tree, entries
 
-    async def readdir(self, start: int, token: Any) -> None:
+    async def readdir(self, start: int, reply: DirectoryReply) -> None:
         """Add the entries from `start` on to the reply, until it is full."""
         for next_id, (name, ino, entry) in enumerate(self._entries[start:], start + 1):
-            if not pyfuse3.readdir_reply(token, name, entry, next_id):
+            if not reply.add(name, entry, next_id):
                 break
             if name not in (b".", b".."):
                 self._tree.remember(ino)
@@ -79,22 +77,27 @@ class ControlHandlers:
 
     owner: (uid, gid) of all nodes
     changed_at: mtime of the files, in ns
+    probed: returns the file whose size the caller of a lookup probes, if it does
     """
 
-    def __init__(self, tree: control.ControlTree, owner: tuple[int, int], changed_at: int) -> None:
-        self._tree, self._owner, self._changed_at = tree, owner, changed_at
+    def __init__(
+        self,
+        tree: control.ControlTree,
+        owner: tuple[int, int],
+        changed_at: int,
+        probed: Callable[[Request], Awaitable[Entry | None]],
+    ) -> None:
+        self._tree, self._owner, self._changed_at, self._probed = tree, owner, changed_at, probed
 
-    def root(self) -> pyfuse3.EntryAttributes:
-        """Look up the control directory itself.
-
-        The dentry never expires: the kernel drops expired ones, and another lookup blocks on creates in the root.
-        """
-        self._tree.remember(control.FIRST_INO)
-        entry = self.getattr(control.FIRST_INO)
-        entry.entry_timeout = _FOREVER
-        return entry
-
-    def lookup(self, parent: int, name: bytes) -> pyfuse3.EntryAttributes:
+    async def lookup(self, parent: int, name: bytes, request: Request) -> Entry:
+        if parent == ROOT_INO:
+            self._tree.remember(control.FIRST_INO)
+            root = self.getattr(control.FIRST_INO)
+            # the kernel drops expired dentries, and another lookup blocks on creates in the root
+            root.entry_timeout = _FOREVER
+            return root
+        if (file := await self._probed(request)) is not None:
+            return file
         if name in (b".", b".."):
             ino = parent if name == b"." else self._tree.parent(parent)
             self._tree.remember(ino)
@@ -105,26 +108,26 @@ class ControlHandlers:
     def forget(self, ino: int, count: int) -> None:
         self._tree.forget(ino, count)
 
-    def getattr(self, ino: int) -> pyfuse3.EntryAttributes:
+    def getattr(self, ino: int, request: Request | None = None) -> Entry:
         return self._entry(ino, self._tree.node(ino))
 
-    def setattr(self, ino: int, fields: Any) -> pyfuse3.EntryAttributes:
+    def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry:
         node = self._tree.node(ino)
-        if fields.update_mode or fields.update_uid or fields.update_gid:
-            raise pyfuse3.FUSEError(errno.EPERM)
+        if (new.mode, new.uid, new.gid) != (None, None, None):
+            raise OSError(errno.EPERM, os.strerror(errno.EPERM))
         # a shell truncates a file before it writes to it: that has no effect here
-        if fields.update_size and (isinstance(node, control.Directory) or node.write is None):
-            raise pyfuse3.FUSEError(errno.EACCES)
+        if size is not None and (isinstance(node, control.Directory) or node.write is None):
+            raise OSError(errno.EACCES, os.strerror(errno.EACCES))
         return self.getattr(ino)
 
-    def open(self, ino: int, flags: int) -> ControlFile:
+    def open(self, ino: int, flags: int, request: Request) -> tuple[ControlFile, OpenReply]:
         node = self._tree.node(ino)
         if not isinstance(node, control.File):
-            raise pyfuse3.FUSEError(errno.EISDIR)
+            raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
         # root ignores the mode, so the mode alone does not protect files without a writer
         if flags & os.O_ACCMODE != os.O_RDONLY and node.write is None:
-            raise pyfuse3.FUSEError(errno.EACCES)
-        return ControlFile(node)
+            raise OSError(errno.EACCES, os.strerror(errno.EACCES))
+        return ControlFile(node), OpenReply(direct_io=True, keep_cache=True)
 
     def opendir(self, ino: int) -> ControlDirectory:
         parent = self._tree.parent(ino)
@@ -132,18 +135,16 @@ class ControlHandlers:
         entries += [(name, child, self._entry(child, node)) for name, child, node in self._tree.entries(ino)]
         return ControlDirectory(self._tree, entries)
 
-    def _entry(self, ino: int, node: control.Node) -> pyfuse3.EntryAttributes:
+    def _entry(self, ino: int, node: control.Node) -> Entry:
+        """Return attributes that the kernel must not cache: they can change at any time."""
+        nlink, size, mtime = 1, 0, self._changed_at
         if isinstance(node, control.Directory):
-            subdirectories = sum(isinstance(child, control.Directory) for child in node.entries().values())
-            entry = control_attributes(ino, node.mode, 2 + subdirectories, 0)
-        else:
-            entry = control_attributes(ino, node.mode, 1, _size(node))
-        entry.st_uid, entry.st_gid = self._owner
-        entry.st_atime_ns = entry.st_mtime_ns = entry.st_ctime_ns = self._changed_at
-        if isinstance(node, control.Directory):
+            nlink = 2 + sum(isinstance(child, control.Directory) for child in node.entries().values())
             # the kernel caches a listing until the mtime changes
-            entry.st_mtime_ns = time.time_ns()
-        return entry
+            mtime = time.time_ns()
+        else:
+            size = _size(node)
+        return Entry(0, ino, node.mode, nlink, *self._owner, 0, size, 0, self._changed_at, mtime, self._changed_at)
 
 
 def _size(node: control.File) -> int:

@@ -18,7 +18,7 @@ cdef class Replies:
     cdef object entry(self, uint64_t dir_ino, bytes name, Held lock, uint64_t ino, InodeItem* inode, Held own)
     cdef object negative_entry(self, uint64_t dir_ino, bytes name, Held lock)
     cdef object attributes(self, CachedInode known, uint64_t ino, InodeItem* inode, double timeout)
-    cdef tuple opened(self, uint64_t ino, InodeItem* inode, int flags, object ctx)
+    cdef tuple opened(self, uint64_t ino, InodeItem* inode, int flags)
     cdef int close(self, object file) except -1
     cdef int forget(self, object ino, long long count) except -1
     cdef int lost_a_name(self, object ino) except -1

@@ -6,22 +6,18 @@ containers of `KernelInodeCache`, which that class never replaces.
 """
 
 cimport cython
-from cpython.bytes cimport PyBytes_FromStringAndSize
 from libc.stdint cimport INT64_MAX
-from libc.string cimport memset
-from posix.fcntl cimport O_ACCMODE, O_APPEND, O_DSYNC, O_RDONLY, O_RDWR, O_WRONLY
-from posix.stat cimport S_ISDIR, S_ISGID, S_ISREG, S_ISUID, struct_stat
+from posix.fcntl cimport O_ACCMODE, O_APPEND, O_RDONLY, O_RDWR, O_WRONLY
+from posix.stat cimport S_ISDIR, S_ISGID, S_ISREG, S_ISUID
 
 from scoutfs.format.layout cimport LOCK_BITS, Time
+from scoutfs.mount.fuse.protocol cimport Entry, OpenReply, fuse_attr
 from scoutfs.mount.kernel_cache.inode_state cimport FileState
-
-import pyfuse3
 
 from scoutfs.files.inode import Inode
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.fastpath.items import Unusual
-from scoutfs.mount.host.credentials import opener
 from scoutfs.mount.kernel_cache.inodes import CONTENDED, KEPT, KNOWN_MAX, NEVER
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 
@@ -69,43 +65,38 @@ cdef class Replies:
 
     cdef object negative_entry(self, uint64_t dir_ino, bytes name, Held lock):
         """Return the reply for a name that does not exist."""
-        reply = pyfuse3.EntryAttributes()
-        reply.entry_timeout = self._name_timeout(dir_ino, name, lock, False)
-        return reply
+        return Entry(self._name_timeout(dir_ino, name, lock, False))
 
     cdef object attributes(self, CachedInode known, uint64_t ino, InodeItem* inode, double timeout):
         """Return the attributes of an inode, which the kernel may cache for `timeout` seconds, and record them."""
-        cdef struct_stat stat
+        cdef Entry reply = Entry.__new__(Entry)
+        cdef fuse_attr* attr = &reply.out.attr
         known.unlinked = inode.nlink == 0
         known.set_ids = S_ISREG(inode.mode) and inode.mode & (S_ISUID | S_ISGID) != 0
-        memset(&stat, 0, sizeof(stat))
-        stat.st_ino, stat.st_mode, stat.st_nlink = ino, inode.mode, inode.nlink
-        stat.st_uid, stat.st_gid, stat.st_size, stat.st_blksize = inode.uid, inode.gid, inode.size, BLOCK
-        if S_ISREG(inode.mode):
-            stat.st_size = known.replied_size(inode.size)
-        stat.st_blocks = (inode.online_blocks + inode.offline_blocks) * SECTORS
-        stat.st_atim.tv_sec, stat.st_atim.tv_nsec = inode.atime.seconds, inode.atime.nanoseconds
-        stat.st_mtim.tv_sec, stat.st_mtim.tv_nsec = inode.mtime.seconds, inode.mtime.nanoseconds
-        stat.st_ctim.tv_sec, stat.st_ctim.tv_nsec = inode.ctime.seconds, inode.ctime.nanoseconds
-        return pyfuse3.attributes_from_stat(PyBytes_FromStringAndSize(<char*>&stat, sizeof(stat)), timeout)
+        attr.ino, attr.mode, attr.nlink, attr.uid, attr.gid = ino, inode.mode, inode.nlink, inode.uid, inode.gid
+        attr.size = known.replied_size(inode.size) if S_ISREG(inode.mode) else inode.size
+        attr.blocks = (inode.online_blocks + inode.offline_blocks) * SECTORS
+        attr.atime, attr.atimensec = inode.atime.seconds, inode.atime.nanoseconds
+        attr.mtime, attr.mtimensec = inode.mtime.seconds, inode.mtime.nanoseconds
+        attr.ctime, attr.ctimensec = inode.ctime.seconds, inode.ctime.nanoseconds
+        reply.attr_timeout = timeout
+        return reply
 
-    cdef tuple opened(self, uint64_t ino, InodeItem* inode, int flags, object ctx):
+    cdef tuple opened(self, uint64_t ino, InodeItem* inode, int flags):
         """Open a file that was just created, as `ReadWriteFiles._opened` does."""
         cdef int access = flags & O_ACCMODE
-        cdef bint appends = flags & O_APPEND != 0, syncs = flags & O_DSYNC != 0, changes = access != O_RDONLY
+        cdef bint appends = flags & O_APPEND != 0, changes = access != O_RDONLY
         cdef bint direct_io = appends or access == O_WRONLY, is_mapped = access == O_RDWR and not direct_io
         cdef CachedInode known = self._inodes[ino]
         cdef FileState state = FileState()
         known.proved, known._file = True, state
         state.opens, state.writers, state.changers = 1, is_mapped, changes
         file = ReadWriteOpenFile.__new__(ReadWriteOpenFile)
-        file.ino, file.pid, file._known, file._writer = ino, ctx.pid, None, opener(ctx, inode.mode)
+        file.ino, file._known, file._changes = ino, None, changes
         file._runner, file._buffers = self._files.runner, self._files._buffers
         file._prefetcher, file._preallocation = self._files._prefetcher, self._files._preallocation
-        file._appends, file._syncs, file._changes = appends, syncs, changes
         file.direct_io, file.may_be_mapped = direct_io, is_mapped
-        # handle, direct_io, keep_cache, nonseekable, noflush: keywords take three times as long
-        return file, pyfuse3.FileInfo(0, direct_io, True, False, not is_mapped)
+        return file, OpenReply(direct_io, True, not is_mapped)
 
     cdef int close(self, object file) except -1:
         """Close any open file, see `KernelInodeCache.closed`."""

@@ -14,12 +14,10 @@ from scoutfs.client.volume.item_map cimport IS_DELETION
 from scoutfs.format.layout cimport LOCK_BITS, NO_SEQ, EntryHeader, InodeItem, Time, key_of, sort_form
 from scoutfs.mount.fastpath.items cimport Change, Entry, Extent, Held, Items
 from scoutfs.mount.fastpath.replies cimport Replies, check_usual, inode_of
+from scoutfs.mount.fuse.protocol cimport Request
 from scoutfs.mount.kernel_cache.inode_state cimport CachedInode
 
 import errno
-from time import perf_counter
-
-import pyfuse3
 
 from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.files.store import ChangeKind
@@ -32,22 +30,15 @@ from scoutfs.format.keys import FsType, InodeIndexType, Zone
 from scoutfs.format.payloads import LockMode
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.control import tree
-from scoutfs.mount.fastpath import REQUESTS
 from scoutfs.mount.fastpath.items import GENERAL, Unusual
 from scoutfs.mount.kernel_cache.inodes import KEPT, NEVER
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
-from scoutfs.mount.session.latencies import BOUNDS
-
-if len(BOUNDS) > BOUNDS_MAX:
-    raise ImportError("there are more bounds of latencies than expected")
 
 cdef extern from "<fcntl.h>":
     int O_APPEND, O_DSYNC, O_DIRECT
 
 cdef enum:
-    BOUNDS_MAX = 32  # of latencies
     BLOCK = 4096
-    SMALL_WRITE = 131072  # maximum number of bytes that are written at once
     EXTENTS = 8  # maximum number of extents of a file that is deleted at once
     NANOSECONDS = 1000000000
     S_IFMT = 0o170000
@@ -78,9 +69,9 @@ cdef uint64_t CAPABILITY_HASH = xattr_name_hash(b"security.capability")
 
 @cython.final
 cdef class FastPath:
-    """Function that replies to frequent requests, as the binding calls it: see `immediate` in its patch.
+    """Handlers of frequent requests, for `Dispatcher.try_first`.
 
-    Returns None, with nothing changed, if the general code has to handle the request.
+    They return None, with nothing changed, if the general code has to handle the request.
 
     operations: the general handlers, `scoutfs.mount.session.dispatch.Operations`
     files: its handlers for files of the volume, `ReadWriteFiles`
@@ -90,9 +81,8 @@ cdef class FastPath:
 
     cdef Items _items
     cdef Replies _replies
-    cdef object _operations, _files, _client, _cache, _groups, _directories, _histograms
-    cdef dict _inodes, _cached_directories, _handlers, _open
-    cdef double[BOUNDS_MAX] _bounds
+    cdef object _operations, _files, _client, _cache, _groups, _directories
+    cdef dict _inodes, _cached_directories, _open
 
     def __init__(self, operations, files, now, clock):
         cache = files._cache
@@ -100,39 +90,10 @@ cdef class FastPath:
         self._items, self._replies = Items(files._client, now), Replies(files, clock)
         self._cache, self._inodes, self._groups = cache, cache._inodes, cache._groups
         self._directories, self._cached_directories = cache.directories, cache.directories._cached
-        self._histograms = operations.latencies._histograms
-        for bucket, bound in enumerate(BOUNDS):
-            self._bounds[bucket] = bound
-        self._handlers = {name: getattr(self, name) for name in REQUESTS}
-
-    def __call__(self, str name, *arguments):
-        cdef double begun = perf_counter()
-        try:
-            reply = self._handlers[name](*arguments)
-        except pyfuse3.FUSEError:
-            self._answered(name, begun)
-            raise
-        except Exception as error:
-            self._operations.errors.unexpected(name, error)
-            raise pyfuse3.FUSEError(errno.EIO) from error
-        if reply is not None:
-            self._answered(name, begun)
-        return reply
-
-    cdef int _answered(self, str name, double begun) except -1:
-        """Count a request as `RequestLatencies.answered` does."""
-        cdef double latency = perf_counter() - begun
-        cdef list histogram = self._histograms[name]
-        cdef Py_ssize_t bucket = 0, buckets = len(histogram) - 2
-        while bucket < buckets and self._bounds[bucket] < latency:
-            bucket += 1
-        histogram[bucket] += 1
-        histogram[buckets + 1] += latency
-        return 0
 
     # -- requests that change nothing ----------------------------------------------------------------------------------
 
-    def lookup(self, uint64_t dir_ino, bytes name, ctx):
+    def lookup(self, uint64_t dir_ino, bytes name, Request request):
         cdef Items items = self._items
         cdef InodeItem inode
         cdef Entry entry
@@ -158,7 +119,7 @@ cdef class FastPath:
         except GENERAL:
             return None
 
-    def getattr(self, uint64_t ino, ctx):
+    def getattr(self, uint64_t ino, Request request):
         cdef Items items = self._items
         cdef InodeItem inode
         cdef CachedInode known = self._inodes.get(ino)
@@ -179,7 +140,7 @@ cdef class FastPath:
         known.proved = known.kept = True
         return self._replies.attributes(known, ino, &inode, KEPT_FOR)
 
-    def getxattr(self, uint64_t ino, bytes name, ctx):
+    def getxattr(self, uint64_t ino, bytes name, Request request):
         """Report a missing attribute.  The kernel requests many that files do not have."""
         cdef Items items = self._items
         cdef InodeItem inode
@@ -192,16 +153,15 @@ cdef class FastPath:
                 return None
         except GENERAL:
             return None
-        self._operations._last_getxattr = ctx, False
-        raise pyfuse3.FUSEError(errno.ENODATA)
+        raise OSError(errno.ENODATA, "no such attribute")
 
-    def release(self, fh):
+    def release(self, fh, request):
         file = self._open.pop(fh, None)
         if file is not None:
             self._replies.close(file)
         return True
 
-    def forget(self, list inode_list):
+    def forget(self, list inode_list, request):
         for ino, count in inode_list:
             if <uint64_t>ino >= FIRST_CONTROL_INO:
                 self._operations._control.forget(ino, count)
@@ -211,38 +171,39 @@ cdef class FastPath:
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
-    def create(self, uint64_t dir_ino, bytes name, uint32_t mode, int flags, ctx):
+    def create(self, uint64_t dir_ino, bytes name, uint32_t mode, int flags, Request request):
         cdef InodeItem inode
         try:
-            ino, lock, own = self._create(dir_ino, name, S_IFREG | mode & PERMISSIONS, ctx, &inode)
+            ino, lock, own = self._create(dir_ino, name, S_IFREG | mode & PERMISSIONS, request, &inode)
         except GENERAL:
             return None
         attributes = self._replies.entry(dir_ino, name, lock, ino, &inode, own)
-        file, info = self._replies.opened(ino, &inode, flags, ctx)
-        info.fh = handle = self._operations._next_handle
-        self._operations._next_handle, self._open[handle] = handle + 1, file
-        return info, attributes
+        file, info = self._replies.opened(ino, &inode, flags)
+        return file, info, attributes
 
-    def mkdir(self, uint64_t dir_ino, bytes name, uint32_t mode, ctx):
+    def mkdir(self, uint64_t dir_ino, bytes name, uint32_t mode, Request request):
         cdef InodeItem inode
         try:
-            ino, lock, own = self._create(dir_ino, name, S_IFDIR | mode & PERMISSIONS, ctx, &inode)
+            ino, lock, own = self._create(dir_ino, name, S_IFDIR | mode & PERMISSIONS, request, &inode)
         except GENERAL:
             return None
         return self._replies.entry(dir_ino, name, lock, ino, &inode, own)
 
-    def unlink(self, uint64_t dir_ino, bytes name, ctx):
-        return self._remove(dir_ino, name, False, ctx)
+    def unlink(self, uint64_t dir_ino, bytes name, Request request):
+        return self._remove(dir_ino, name, False, request)
 
-    def rmdir(self, uint64_t dir_ino, bytes name, ctx):
-        return self._remove(dir_ino, name, True, ctx)
+    def rmdir(self, uint64_t dir_ino, bytes name, Request request):
+        return self._remove(dir_ino, name, True, request)
 
-    def rename(self, uint64_t dir_ino, bytes name, uint64_t new_dir, bytes new_name, flags, ctx):
+    def rename(self, names, flags, Request request):
         """Rename within a directory, to a name that is free."""
         cdef Items items = self._items
         cdef InodeItem directory, inode
         cdef Entry entry, target
         cdef Held lock, own
+        cdef uint64_t dir_ino, new_dir
+        cdef bytes name, new_name
+        dir_ino, name, new_dir, new_name = names
         if dir_ino != new_dir or _is_control(dir_ino, name) or _is_control(dir_ino, new_name) or flags & ~NOREPLACE:
             return None
         try:
@@ -253,7 +214,7 @@ cdef class FastPath:
             if not entry.ino or target.ino or context.transaction.low:
                 return None
             own = items.inode_lock(entry.ino, WRITE)
-            self._read_entry(&directory, entry.ino, &inode, ctx)
+            self._read_entry(&directory, entry.ino, &inode, request)
             target.ino, target.type = entry.ino, entry.type
             self._add_entry(dir_ino, new_name, &target, lock, own, &directory, False)
             self._remove_entry(dir_ino, name, &entry, lock, own, &directory)
@@ -300,23 +261,24 @@ cdef class FastPath:
         context.transaction.inodes -= 1
         return True
 
-    def setattr(self, uint64_t ino, attr, fields, fh, ctx):
+    def setattr(self, uint64_t ino, new, size, Request request):
         """Set mode, owner and times.  Only root may change the owner here."""
         cdef Items items = self._items
         cdef InodeItem inode
         cdef Held lock
-        cdef bint changes_mode = fields.update_mode, changes_owner = fields.update_uid or fields.update_gid
-        if ino >= FIRST_CONTROL_INO or fields.update_size or changes_owner and ctx.uid:
+        mode, uid, gid, atime, mtime = new
+        cdef bint changes_mode = mode is not None, changes_owner = uid is not None or gid is not None
+        if ino >= FIRST_CONTROL_INO or size is not None or changes_owner and request.uid:
             return None
-        if not (changes_mode or changes_owner or fields.update_atime or fields.update_mtime):
+        if not (changes_mode or changes_owner or atime is not None or mtime is not None):
             return None
         known = self._inodes.get(ino)
-        if known is None or fields.update_mtime and known.has_writers:
+        if known is None or mtime is not None and known.has_writers:
             return None
         try:
             items.begin_change()
             lock = items.inode_lock(ino, WRITE)
-            if not items.read_inode(ino, &inode) or inode.flags & RETENTION or ctx.uid and ctx.uid != inode.uid:
+            if not items.read_inode(ino, &inode) or inode.flags & RETENTION or request.uid and request.uid != inode.uid:
                 return None
             if (<CachedInode>known)._file is not None:
                 known.file.write_ended()
@@ -325,19 +287,19 @@ cdef class FastPath:
             if changes_mode:
                 if inode.mode & S_IFMT == S_IFLNK or items.has_xattr(ino, &inode, ACCESS_HASH):
                     return None
-                inode.mode = inode.mode & S_IFMT | attr.st_mode & PERMISSIONS
+                inode.mode = inode.mode & S_IFMT | mode & PERMISSIONS
             elif changes_owner and inode.mode & S_IFMT != S_IFDIR:
                 inode.mode &= ~S_ISUID
                 if inode.mode & S_IXGRP:
                     inode.mode &= ~S_ISGID
-            if fields.update_uid:
-                inode.uid = attr.st_uid
-            if fields.update_gid:
-                inode.gid = attr.st_gid
-            if fields.update_atime:
-                inode.atime = _time_of(attr.st_atime_ns)
-            if fields.update_mtime:
-                inode.mtime = _time_of(attr.st_mtime_ns)
+            if uid is not None:
+                inode.uid = uid
+            if gid is not None:
+                inode.gid = gid
+            if atime is not None:
+                inode.atime = _time_of(atime)
+            if mtime is not None:
+                inode.mtime = _time_of(mtime)
             inode.ctime = items.now
             inode.version += 1
             items.update_inode(lock, ino, &inode)
@@ -345,16 +307,16 @@ cdef class FastPath:
         except GENERAL:
             return None
         self._apply()
-        return self._replies.attributes(known, ino, &inode, self._cache.setattr_timeout(ino, ctx.pid))
+        return self._replies.attributes(known, ino, &inode, self._cache.setattr_timeout(ino, request.pid))
 
-    def write_with_flags(self, fh, uint64_t offset, bytes data, int flags, ctx):
+    def write(self, fh, uint64_t offset, data, Request request):
         """Write at the end of a file that has no holes, perhaps to preallocated blocks."""
         cdef Items items = self._items
         cdef InodeItem inode
         cdef Held lock
-        cdef uint64_t size = PyBytes_GET_SIZE(data), end = offset + size, ino
+        cdef uint64_t size = len(data), end = offset + size, ino
         cdef uint64_t old = (offset + BLOCK - 1) // BLOCK, new = (end + BLOCK - 1) // BLOCK - old  # numbers of blocks
-        if not size or size > SMALL_WRITE or flags & (O_APPEND | O_DSYNC | O_DIRECT):
+        if not size or type(data) is not bytes or request.pages or request.flags & (O_APPEND | O_DSYNC | O_DIRECT):
             return None
         file = self._open.get(fh)
         if type(file) is not ReadWriteOpenFile or not self._client.has_room() or self._cache.pages.past._newer:
@@ -389,7 +351,7 @@ cdef class FastPath:
         self._apply()
         known.expect_size(offset)
         pages.resizes += 1
-        known.size, pages.write_start, pages.write_end, pages.writer = end, offset, end, ctx.pid
+        known.size, pages.write_start, pages.write_end, pages.writer = end, offset, end, request.pid
         pages.extends, pages.resizer = file.direct_io, 0
         if not file.direct_io:
             pages.add_pages(offset // BLOCK * BLOCK, (old + new) * BLOCK)
@@ -397,7 +359,7 @@ cdef class FastPath:
 
     # -- parts of changes, see `scoutfs.files.namespace` ---------------------------------------------------------------
 
-    cdef tuple _create(self, uint64_t dir_ino, bytes name, uint32_t mode, ctx, InodeItem* inode):
+    cdef tuple _create(self, uint64_t dir_ino, bytes name, uint32_t mode, Request request, InodeItem* inode):
         """Create a regular file or a directory; return its number, the lock of the directory, and its own."""
         cdef Items items = self._items
         cdef InodeItem directory
@@ -418,14 +380,14 @@ cdef class FastPath:
         entry.ino, entry.type = number, DIRECTORY if is_directory else REGULAR
         own = items.inode_lock(entry.ino, WRITE)
         memset(inode, 0, sizeof(InodeItem))
-        inode.uid, inode.gid, inode.proj = ctx.uid, ctx.gid, directory.proj
+        inode.uid, inode.gid, inode.proj = request.uid, request.gid, directory.proj
         if directory.mode & S_ISGID:
             if is_directory:
                 mode |= S_ISGID
             elif mode & S_ISGID:
                 raise Unusual
             inode.gid = directory.gid
-        inode.mode = mode & ~<uint32_t>ctx.umask
+        inode.mode = mode & ~<uint32_t>request.umask
         inode.meta_seq = inode.data_seq = items.seq
         inode.next_readdir_pos, inode.version, inode.nlink = FIRST_POS, 1, 2 if is_directory else 1
         inode.atime = inode.ctime = inode.mtime = inode.crtime = items.now
@@ -441,7 +403,7 @@ cdef class FastPath:
         context.transaction.inodes += 1
         return number, lock, own
 
-    cdef object _remove(self, uint64_t dir_ino, bytes name, bint is_directory, ctx):
+    cdef object _remove(self, uint64_t dir_ino, bytes name, bint is_directory, Request request):
         """Remove an empty directory, or a name of another inode; return the reply."""
         cdef Items items = self._items
         cdef InodeItem directory, inode
@@ -457,7 +419,7 @@ cdef class FastPath:
             if not entry.ino:
                 return None
             own = items.inode_lock(entry.ino, WRITE)
-            self._read_entry(&directory, entry.ino, &inode, ctx)
+            self._read_entry(&directory, entry.ino, &inode, request)
             if (inode.mode & S_IFMT == S_IFDIR) != is_directory:
                 return None
             if is_directory:
@@ -484,9 +446,9 @@ cdef class FastPath:
             raise Unusual
         return 0
 
-    cdef int _read_entry(self, InodeItem* directory, uint64_t ino, InodeItem* inode, ctx) except -1:
+    cdef int _read_entry(self, InodeItem* directory, uint64_t ino, InodeItem* inode, request) except -1:
         """Read an inode that is to lose a name in a directory, if the caller may do that."""
-        cdef uint32_t uid = ctx.uid
+        cdef uint32_t uid = request.uid
         if not self._items.read_inode(ino, inode) or inode.flags & RETENTION:
             raise Unusual
         if directory.mode & S_ISVTX and uid and uid != inode.uid and uid != directory.uid:

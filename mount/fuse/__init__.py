@@ -1,1 +1,1 @@
-"""The FUSE protocol beyond the binding: notifications, FUSE_INIT flags, attributes, interfaces of handlers."""
+"""The FUSE protocol: requests, replies and their dispatch, notifications, and the interfaces of handlers."""

@@ -18,8 +18,8 @@ ZEROS = memoryview(bytes(LARGEST_KEPT))
 class ReplyBuffers:
     """Buffers for replies to the kernel, which are reused.
 
-    The binding writes a reply as soon as its handler returns, before any other task runs.  So a buffer that a handler
-    hands out in its last step is free again when the next handler takes one.
+    The dispatcher writes a reply as soon as its handler returns, before any other task runs.  So a buffer that a
+    handler hands out in its last step is free again when the next handler takes one.
 
     A handler holds `few` while it has a buffer.  This bounds the memory, however many requests are pending.
     """

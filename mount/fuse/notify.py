@@ -1,6 +1,6 @@
 """Notifications: messages that a FUSE server sends to the kernel without a request (spec 05 §10.1, §10.3).
 
-The binding has only some of them.  Those that never block may be sent from the event loop.
+Those that never block may be sent from the event loop.
 """
 
 from __future__ import annotations
@@ -9,23 +9,20 @@ import errno
 import os
 import struct
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import cached_property
 from itertools import islice
 from typing import TypeVarTuple, Unpack
 
 import trio
 
-try:
-    from scoutfs.mount.fuse import sending as _compiled
-except ImportError:
-    _compiled = None  # type: ignore[assignment]
+from scoutfs.mount.fuse.protocol import node_of, send_each
 
 _HEADER = struct.Struct("<IiQ")
 _INVAL_INODE = struct.Struct("<Qqq")
 _INVAL_ENTRY = struct.Struct("<QII")
+_STORE = struct.Struct("<QQI4x")
 _PRUNE = struct.Struct("<IIQ")
-_CODE_INVAL_INODE, _CODE_INVAL_ENTRY, _CODE_INC_EPOCH, _CODE_PRUNE = 2, 3, 8, 9
+_CODE_INVAL_INODE, _CODE_INVAL_ENTRY, _CODE_STORE, _CODE_INC_EPOCH, _CODE_PRUNE = 2, 3, 4, 8, 9
 _EXPIRE_ONLY = 1
 _PRUNED_AT_ONCE, _EXPIRED_AT_ONCE = 500, 1000
 _NO_INO = 2**64 - 1
@@ -43,7 +40,7 @@ class Notifications:
     fd: None sends nothing, as if the kernel had nothing cached
     drop_unused: makes the kernel evict all unused inodes of the mount
     probe_size: returns the size that the kernel uses for a file, see `scoutfs.mount.host.syscalls.probe_size`
-    revalidate: makes the kernel look up the cached path of an inode again
+    revalidate: makes the kernel look up the cached path of a node id again
     """
 
     def __init__(
@@ -78,23 +75,26 @@ class Notifications:
         """
         if self._fd is None:
             return
-        send = send_each if _compiled is None else _compiled.send_each
         messages = (_expiry(dir_ino, name) for dir_ino, name in names)
         while some := b"".join(islice(messages, _EXPIRED_AT_ONCE)):
-            send(self._fd, some)
+            send_each(self._fd, some)
 
     def invalidate_attributes(self, ino: int) -> bool:
         """Invalidate the attributes and ACLs of an inode.  Does not block.
 
         Returns False if the kernel does not know the inode, or does not know it yet.
         """
-        return self._send(_CODE_INVAL_INODE, _INVAL_INODE.pack(ino, -1, 0)) != errno.ENOENT
+        return self._send(_CODE_INVAL_INODE, _INVAL_INODE.pack(node_of(ino), -1, 0)) != errno.ENOENT
 
     def invalidate_pages(self, ino: int, start: int, length: int) -> None:
         """Invalidate pages of a file; dirty ones are written back first.  Blocks on pending requests."""
         if start + length > _OFFSET_MAX:
             length = 0  # up to the end
-        self._send(_CODE_INVAL_INODE, _INVAL_INODE.pack(ino, start, length))
+        self._send(_CODE_INVAL_INODE, _INVAL_INODE.pack(node_of(ino), start, length))
+
+    def store(self, ino: int, offset: int, data: bytes) -> None:
+        """Put bytes into the pages of a file, which extends its size.  Blocks on pending requests."""
+        self._send(_CODE_STORE, _STORE.pack(node_of(ino), offset, len(data)) + data)
 
     def evict_unused_inodes(self) -> None:
         """Evict all unused inodes of the mount with their pages; dirty ones are written back first."""
@@ -103,11 +103,11 @@ class Notifications:
     def drop_directories(self, inos: Iterable[int]) -> None:
         """Drop the dentries of removed directories, and the negative dentries in them.  Blocks on cluster locks."""
         for ino in inos:
-            self._revalidate(ino)
+            self._revalidate(node_of(ino))
 
     def prune_inodes(self, inos: Iterable[int]) -> None:
         """Evict unused inodes.  Call this in a thread of its own."""
-        numbers = list(inos)
+        numbers = list(map(node_of, inos))
         for at in range(0, len(numbers), _PRUNED_AT_ONCE):
             some = numbers[at : at + _PRUNED_AT_ONCE]
             self._send(_CODE_PRUNE, _PRUNE.pack(len(some), 0, 0) + struct.pack(f"<{len(some)}Q", *some))
@@ -128,21 +128,8 @@ class Notifications:
 
 def _expiry(dir_ino: int, name: bytes) -> bytes:
     """Return the message that expires a dentry."""
-    payload = _INVAL_ENTRY.pack(dir_ino, len(name), _EXPIRE_ONLY) + name + b"\0"
+    payload = _INVAL_ENTRY.pack(node_of(dir_ino), len(name), _EXPIRE_ONLY) + name + b"\0"
     return _HEADER.pack(_HEADER.size + len(payload), _CODE_INVAL_ENTRY, 0) + payload
-
-
-def send_each(fd: int, messages: bytes) -> None:
-    """Write each of the concatenated messages, which start with their size; errors are ignored.
-
-    The compiled function does the same without the interpreter's lock.
-    """
-    at = 0
-    while at < len(messages):
-        size, *_ = _HEADER.unpack_from(messages, at)
-        with suppress(OSError):
-            os.write(fd, messages[at : at + size])
-        at += size
 
 
 class BlockingNotifications:

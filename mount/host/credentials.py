@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import os
 import socket
-import stat
 import struct
 from array import array
 from contextlib import suppress
-from types import SimpleNamespace
-from typing import Any
 
 import trio
 
 from scoutfs.files.caller import ALL_CAPABILITIES, ROOT, Caller, Capability
+from scoutfs.mount.fuse.protocol import Request
 
 _BITS = {
     Capability.CHOWN: 1 << 0,
@@ -24,6 +22,7 @@ _BITS = {
 """Bits in CapEff, see capabilities(7)."""
 
 NO_CAPABILITIES = Capability(0)
+_WITHOUT_FSETID = ALL_CAPABILITIES & ~Capability.FSETID
 
 _PEER = struct.Struct("3i")
 _SO_PEERGROUPS = 59
@@ -31,51 +30,60 @@ _GROUPS_MAX = 256
 """Maximum number of groups that Python can read from a socket; a peer with more is refused (ERANGE)."""
 
 
-def creator(ctx: Any) -> Caller:
+class _SetIdGroups:
+    """Groups of whose files a caller may set or keep S_ISGID.  Few operations ask, and only then is /proc read."""
+
+    __slots__ = ("_request",)
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+
+    def __contains__(self, gid: object) -> bool:
+        if gid == self._request.gid:
+            return True
+        return isinstance(gid, int) and known_caller(self._request).may_set_group_id(gid)
+
+
+def creator(request: Request) -> Caller:
     """Return the credentials for creating a file.  The superuser is assumed to have all capabilities."""
-    if ctx.uid == 0:
-        return ROOT if ctx.gid == 0 else Caller(0, ctx.gid, frozenset({ctx.gid}), ALL_CAPABILITIES)
-    return known_caller(ctx)
+    if request.uid == 0:
+        return ROOT if request.gid == 0 else Caller(0, request.gid, frozenset({request.gid}), ALL_CAPABILITIES)
+    return Caller(request.uid, request.gid, _SetIdGroups(request), NO_CAPABILITIES)
 
 
-def opener(ctx: Any, mode: int) -> Caller:
-    """Return the credentials for opening a file for writing.  Groups and capabilities matter only for set-id files."""
-    if ctx.uid == 0:
-        return ROOT
-    if mode & (stat.S_ISUID | stat.S_ISGID):
-        return known_caller(ctx)
-    return Caller(ctx.uid, ctx.gid, frozenset({ctx.gid}), NO_CAPABILITIES)
+def writer(request: Request) -> Caller:
+    """Return the credentials for a write or a truncation, with CAP_FSETID as the kernel reports it."""
+    return Caller(0, 0, _SetIdGroups(request), _WITHOUT_FSETID) if request.kills_set_ids else ROOT
 
 
-def changer(ctx: Any) -> Caller:
+def changer(request: Request) -> Caller:
     """Return the credentials for a change that the kernel has permitted: only CAP_FSETID is still to be checked."""
-    if ctx.uid == 0:
+    if request.uid == 0:
         return ROOT
-    known = known_caller(ctx)
-    may_set_ids = known.capabilities & Capability.FSETID
-    capabilities = (ALL_CAPABILITIES & ~Capability.FSETID) | may_set_ids
+    known = known_caller(request)
+    capabilities = _WITHOUT_FSETID | known.capabilities
     return ROOT._replace(groups=known.groups, capabilities=capabilities, mapped_groups=known.mapped_groups)
 
 
-def known_caller(ctx: Any) -> Caller:
+def known_caller(request: Request) -> Caller:
     """Return the credentials of a request, with groups and capabilities from /proc.
 
-    If the thread cannot be seen, only the superuser has capabilities.
+    If the thread cannot be seen, only the superuser has capabilities, unless the kernel has denied one.
     """
-    groups, capabilities, mapped = _status(ctx.pid, ctx.uid)
+    groups, capabilities, mapped = _status(request.pid, request.uid)
     if capabilities is None:
-        capabilities = ALL_CAPABILITIES if ctx.uid == 0 else NO_CAPABILITIES
-    return Caller(ctx.uid, ctx.gid, groups | {ctx.gid}, capabilities, mapped)
+        capabilities = ALL_CAPABILITIES if request.uid == 0 and not request.kills_set_ids else NO_CAPABILITIES
+    return Caller(request.uid, request.gid, groups | {request.gid}, capabilities, mapped)
 
 
-def may_override(ctx: Any, capability: Capability) -> bool:
+def may_override(request: Request, capability: Capability) -> bool:
     """Return True if the kernel may have permitted an owner's operation because of a capability.
 
     True for a thread that cannot be seen.  A capability in another user namespace counts for the owners that are mapped
     there: the kernel has checked that.
     """
     try:
-        with open(f"/proc/{ctx.pid}/status", "rb") as file:
+        with open(f"/proc/{request.pid}/status", "rb") as file:
             effective = next(line.split()[1] for line in file if line.startswith(b"CapEff"))
         return bool(int(effective, 16) & _BITS[capability])
     except (OSError, StopIteration, ValueError, IndexError):
@@ -106,7 +114,7 @@ def peer_of(sock: socket.socket | trio.socket.SocketType) -> tuple[Caller, int]:
     """
     pid, uid, gid = _PEER.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
     if uid == 0:
-        return known_caller(SimpleNamespace(pid=pid, uid=uid, gid=gid)), pid
+        return known_caller(Request(pid=pid, uid=uid, gid=gid)), pid
     groups = array("I", sock.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_MAX * 4))
     capabilities = ALL_CAPABILITIES if uid == os.geteuid() else NO_CAPABILITIES
     return Caller(uid, gid, frozenset(groups) | {gid}, capabilities), pid

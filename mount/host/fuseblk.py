@@ -13,7 +13,6 @@ import stat
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.threads import start_thread
-from scoutfs.mount.fuse.binding import KNOWS_SYNCFS
 from scoutfs.mount.host import loop_devices, syscalls
 from scoutfs.mount.options import MountOptions
 
@@ -31,7 +30,7 @@ def attach(source: str, directory: str, options: MountOptions, *, root_mode: int
     Raises ScoutfsError with the reason if that is not possible here.
     """
     if not is_supported():
-        raise ScoutfsError(f"this needs Linux {'.'.join(map(str, FIRST_RELEASE))} and the patched pyfuse3")
+        raise ScoutfsError(f"this needs Linux {'.'.join(map(str, FIRST_RELEASE))}")
     if os.geteuid() != 0:
         raise ScoutfsError("this needs root")
     fuse = syscalls.open_fuse()
@@ -49,9 +48,9 @@ def attach(source: str, directory: str, options: MountOptions, *, root_mode: int
 
 
 def is_supported(release: str | None = None) -> bool:
-    """Return True if the binding and the kernel pass on sync(2); `release` is that of the kernel, as in uname(2)."""
+    """Return True if the kernel passes on sync(2); `release` is that of the kernel, as in uname(2)."""
     found = re.match(r"(\d+)\.(\d+)", os.uname().release if release is None else release)
-    return KNOWS_SYNCFS and found is not None and (int(found[1]), int(found[2])) >= FIRST_RELEASE
+    return found is not None and (int(found[1]), int(found[2])) >= FIRST_RELEASE
 
 
 def _mount_as(source: str, device: int, directory: str, flags: int, data: str) -> None:

@@ -1,27 +1,9 @@
-"""Interruption of blocked requests by signals of the calling thread.
-
-The kernel sends FUSE_INTERRUPT, but the binding ignores it: once a request was read, even a killed caller waits for the
-reply.  So a handler that blocks polls the pending signals of its caller.
-"""
+"""Pending signals of threads, as /proc shows them."""
 
 from __future__ import annotations
 
-import errno
-import os
 import signal
-from collections.abc import Awaitable, Callable
 from enum import Enum
-from typing import TypeVar
-
-import trio
-
-from scoutfs.errors import ScoutfsError
-
-FIRST_LOOK = 0.05
-"""Seconds until the first poll; the pause doubles after each."""
-LONGEST_PAUSE = 0.4
-
-_Result = TypeVar("_Result")
 
 # a stopped job continues to wait when it is resumed
 _NO_INTERRUPTS = sum(
@@ -30,49 +12,12 @@ _NO_INTERRUPTS = sum(
 )
 
 
-async def interruptible(
-    pid: int, operation: Callable[[], Awaitable[_Result]], pending: Callable[[int], bool] | None = None
-) -> _Result:
-    """Return the result of `operation`, or raise OSError (EINTR) as soon as the thread `pid` has a signal to act on.
-
-    `pending` returns True if it has one.  A pid that this process cannot see (0, or in another namespace) cannot be
-    interrupted.
-    """
-    pending = pending or has_pending_signal
-    results: list[_Result] = []
-    errors: list[OSError | ScoutfsError] = []
-
-    async def watch(scope: trio.CancelScope) -> None:
-        pause = FIRST_LOOK
-        while not pending(pid):
-            await trio.sleep(pause)
-            pause = min(pause * 2, LONGEST_PAUSE)
-        errors.append(OSError(errno.EINTR, os.strerror(errno.EINTR)))
-        scope.cancel()
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(watch, nursery.cancel_scope)
-        try:
-            results.append(await operation())
-        except (OSError, ScoutfsError) as error:
-            errors.append(error)
-        nursery.cancel_scope.cancel()
-    if results:
-        return results[0]
-    raise errors[0]
-
-
 class PendingSignal(Enum):
     """Pending signal of a thread: none to act on, one with a handler, or one that ends the thread."""
 
     NONE = "none"
     CAUGHT = "caught"
     FATAL = "fatal"
-
-
-def has_pending_signal(pid: int) -> bool:
-    """Return True if the thread `pid` has a pending signal that it neither blocks nor ignores."""
-    return pending_signal(pid) is not PendingSignal.NONE
 
 
 def pending_signal(pid: int) -> PendingSignal:

@@ -6,7 +6,11 @@ import errno
 import logging
 import os
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import NoReturn
+
+from scoutfs.files.attributes import NewAttributes
+from scoutfs.files.namespace.rename import Names
+from scoutfs.mount.fuse.protocol import Request
 
 
 class RefusingChanges:
@@ -15,40 +19,40 @@ class RefusingChanges:
     def __init__(self, log: Callable[[int, str], None]) -> None:
         self._log_once: Callable[[int, str], None] | None = log
 
-    async def setattr(self, ino: int, attr: Any, fields: Any, ctx: Any) -> NoReturn:
+    async def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> NoReturn:
         self._refuse()
 
-    async def mknod(self, dir_ino: int, name: bytes, mode: int, device: int, ctx: Any) -> NoReturn:
+    async def mknod(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> NoReturn:
         self._refuse()
 
-    async def mkdir(self, dir_ino: int, name: bytes, mode: int, ctx: Any) -> NoReturn:
+    async def mkdir(self, dir_ino: int, name: bytes, mode: int, request: Request) -> NoReturn:
         self._refuse()
 
-    async def symlink(self, dir_ino: int, name: bytes, target: bytes, ctx: Any) -> NoReturn:
+    async def symlink(self, dir_ino: int, name: bytes, target: bytes, request: Request) -> NoReturn:
         self._refuse()
 
-    async def link(self, ino: int, dir_ino: int, name: bytes, ctx: Any) -> NoReturn:
+    async def link(self, ino: int, dir_ino: int, name: bytes, request: Request) -> NoReturn:
         self._refuse()
 
-    async def unlink(self, dir_ino: int, name: bytes, ctx: Any) -> NoReturn:
+    async def unlink(self, dir_ino: int, name: bytes, request: Request) -> NoReturn:
         self._refuse()
 
-    async def rmdir(self, dir_ino: int, name: bytes, ctx: Any) -> NoReturn:
+    async def rmdir(self, dir_ino: int, name: bytes, request: Request) -> NoReturn:
         self._refuse()
 
-    async def rename(self, names: Any, flags: int, ctx: Any) -> NoReturn:
+    async def rename(self, names: Names, flags: int, request: Request) -> NoReturn:
         self._refuse()
 
-    async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, *, create: bool, replace: bool) -> NoReturn:
+    async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, request: Request) -> NoReturn:
         self._refuse()
 
-    async def removexattr(self, ino: int, name: bytes, ctx: Any) -> NoReturn:
+    async def removexattr(self, ino: int, name: bytes, request: Request) -> NoReturn:
         self._refuse()
 
-    async def create(self, dir_ino: int, name: bytes, mode: int, flags: int, ctx: Any) -> NoReturn:
+    async def create(self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request) -> NoReturn:
         self._refuse()
 
-    async def fallocate(self, ino: int, mode: int, offset: int, length: int, ctx: Any) -> NoReturn:
+    async def fallocate(self, ino: int, mode: int, offset: int, length: int, request: Request) -> NoReturn:
         self._refuse()
 
     async def finish_deletions(self) -> None:

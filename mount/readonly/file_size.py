@@ -12,10 +12,10 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 
-import pyfuse3
 import trio
+
+from scoutfs.mount.fuse.notify import Notifications
 
 LastByte = Callable[[int, int], Awaitable[bytes | None]]
 """Function of inode number and size that returns the last byte; None if it is unreadable or the size has changed."""
@@ -27,10 +27,10 @@ class KernelFileSize:
     in_flight: largest size that may reach the kernel, or remain there, in spite of a short READ
     """
 
-    __slots__ = ("_ino", "_largest", "_last_byte", "_padded", "_replied", "in_flight")
+    __slots__ = ("_ino", "_largest", "_last_byte", "_notifications", "_padded", "_replied", "in_flight")
 
-    def __init__(self, ino: int, size: int, last_byte: LastByte) -> None:
-        self._ino, self._last_byte = ino, last_byte
+    def __init__(self, ino: int, size: int, last_byte: LastByte, notifications: Notifications) -> None:
+        self._ino, self._last_byte, self._notifications = ino, last_byte, notifications
         self.in_flight = self._largest = size
         self._replied: int | None = size
         """Size in the last attributes; None once they are invalidated."""
@@ -48,7 +48,7 @@ class KernelFileSize:
         stale = {end: token for end, token in self._padded.items() if end < size}
         if not stale:
             return
-        await trio.to_thread.run_sync(_invalidate, self._ino, False, abandon_on_cancel=True)
+        await trio.to_thread.run_sync(self._notifications.invalidate_pages, self._ino, 0, 0, abandon_on_cancel=True)
         self._padded = {end: token for end, token in self._padded.items() if stale.get(end) is not token}
         self._replied = None
         # the kernel ignores pending attributes after an invalidation, but takes the size from stored data
@@ -56,8 +56,7 @@ class KernelFileSize:
         if byte is not None and all(end >= size for end in self._padded):
             self._may_have(size)
             self._padded[size] = object()
-            with suppress(OSError):
-                await trio.to_thread.run_sync(pyfuse3.notify_store, self._ino, size - 1, byte, abandon_on_cancel=True)
+            await trio.to_thread.run_sync(self._notifications.store, self._ino, size - 1, byte, abandon_on_cancel=True)
 
     def before_pages(self, size: int, offset: int, length: int, in_flight: int) -> None:
         """Prepare the kernel for the reply to a READ of pages, which must follow without a checkpoint.
@@ -73,7 +72,7 @@ class KernelFileSize:
         # the next read(2) requests the attributes then; the kernel ignores the end of this READ
         if self._replied not in (None, size) and (fails or not is_short or size > self._largest):
             self._replied = None
-            _invalidate(self._ino, True)
+            self._notifications.invalidate_attributes(self._ino)
             self._may_have(self._largest)
         if fails:
             self.in_flight = size
@@ -84,9 +83,3 @@ class KernelFileSize:
 
     def _may_have(self, size: int) -> None:
         self.in_flight, self._largest = max(self.in_flight, size), max(self._largest, size)
-
-
-def _invalidate(ino: int, only_attributes: bool) -> None:
-    # the kernel may have evicted the inode
-    with suppress(OSError):
-        pyfuse3.invalidate_inode(ino, only_attributes)

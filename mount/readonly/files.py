@@ -9,9 +9,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing, suppress
 from functools import partial
 from itertools import islice
-from typing import Any
-
-import pyfuse3
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extent_map import read_pieces
@@ -24,10 +21,12 @@ from scoutfs.format.dirent import FIRST_POS, LAST_POS
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.mount.control import tree
-from scoutfs.mount.fuse.attributes import attributes_of, dirent_attributes, negative_dentry
+from scoutfs.mount.fuse.attributes import attributes_of, negative_dentry
 from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.handlers import Report
+from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.prefetch import Prefetcher
+from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
 from scoutfs.mount.fuse.root import RootDirectory, root_directory
 from scoutfs.mount.readonly.erofs import RefusingChanges
 from scoutfs.mount.readonly.file_size import KernelFileSize
@@ -51,20 +50,19 @@ class ReadOnlyFiles(RefusingChanges):
     acl: access control lists are enabled
     """
 
-    gate = None
-
     def __init__(
         self,
         reader: VolumeReader,
         root: RootDirectory,
         log: Callable[[int, str], None],
         report: Report,
+        notifications: Notifications,
         *,
         acl: bool,
     ) -> None:
         super().__init__(log)
         self._reader, self._root, self._log, self._report, self._acl = reader, root, log, report, acl
-        self._buffers = ReplyBuffers()
+        self._notifications, self._buffers = notifications, ReplyBuffers()
         self._prefetcher = Prefetcher(self._buffers, partial(read_pieces, reader.files.volume.data))
         self._versions: dict[int, tuple[int, int, int]] = {}
         self._sizes: dict[int, KernelFileSize] = {}
@@ -74,13 +72,13 @@ class ReadOnlyFiles(RefusingChanges):
         """False: the kernel must not cache listings, because no notification would end that."""
         return False
 
-    async def lookup_probed(self, ctx: Any) -> pyfuse3.EntryAttributes | None:
+    async def lookup_probed(self, request: Request) -> Entry | None:
         """Return None: there are no probes."""
         return None
 
-    async def lookup(self, parent: int, name: bytes, ctx: Any) -> pyfuse3.EntryAttributes:
+    async def lookup(self, parent: int, name: bytes, request: Request) -> Entry:
         try:
-            inode = await self._reader.ask(ctx.pid, self._reader.files.lookup, parent, name)
+            inode = await self._reader.ask(self._reader.files.lookup, parent, name)
         except NotFound:
             return negative_dentry(self._reader.timeout)
         return await self._entry(inode)
@@ -90,65 +88,65 @@ class ReadOnlyFiles(RefusingChanges):
         self._versions.pop(ino, None)
         self._sizes.pop(ino, None)
 
-    async def getattr(self, ino: int, ctx: Any) -> pyfuse3.EntryAttributes:
+    async def getattr(self, ino: int, request: Request) -> Entry:
         if ino == ROOT_INO:
-            return await self._entry((await self._last_known_root(ctx.pid)).inode)
-        return await self._entry(await self._inode(ino, ctx.pid))
+            return await self._entry((await self._last_known_root()).inode)
+        return await self._entry(await self._inode(ino))
 
-    async def readlink(self, ino: int, ctx: Any) -> bytes:
-        return await self._reader.ask(ctx.pid, self._reader.files.readlink, ino)
+    async def readlink(self, ino: int, request: Request) -> bytes:
+        return await self._reader.ask(self._reader.files.readlink, ino)
 
-    async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
+    async def getxattr(self, ino: int, name: bytes, request: Request) -> bytes:
         if not name.startswith(_XATTR_PREFIXES) and not (self._acl and name in _ACL_NAMES):
             raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
         if ino == ROOT_INO and name == ACCESS_NAME:
-            acl = (await self._last_known_root(ctx.pid)).acl
+            acl = (await self._last_known_root()).acl
             if acl is None:
                 raise NoAttribute("the root directory has no access control list")
             return acl
-        return await self._reader.ask(ctx.pid, self._reader.files.getxattr, ino, name)
+        return await self._reader.ask(self._reader.files.getxattr, ino, name)
 
-    async def listxattr(self, ino: int, ctx: Any) -> list[bytes]:
-        return await self._reader.ask(ctx.pid, self._reader.files.listxattr, ino)
+    async def listxattr(self, ino: int, request: Request) -> list[bytes]:
+        return await self._reader.ask(self._reader.files.listxattr, ino)
 
-    async def open(self, ino: int, flags: int, ctx: Any) -> tuple[OpenFile, pyfuse3.FileInfo]:
-        """Open a file for reading; the caller sets the handle in the returned FileInfo."""
+    async def open(self, ino: int, flags: int, request: Request) -> tuple[OpenFile, OpenReply]:
+        """Open a file for reading."""
         self.refuse_writing(flags)
-        inode = await self._inode(ino, ctx.pid)
+        inode = await self._inode(ino)
         if not inode.is_regular:
             raise OSError(errno.EISDIR if inode.is_directory else errno.ENXIO, "not a regular file")
         if (kernel_size := self._sizes.get(ino)) is not None:
             await kernel_size.drop_padding(inode.size)
-        file = OpenFile(self._reader, self._buffers, self._prefetcher, ino, kernel_size, ctx.pid, self._log)
-        return file, pyfuse3.FileInfo(keep_cache=self._is_unchanged(inode))
+        file = OpenFile(self._reader, self._buffers, self._prefetcher, ino, kernel_size, self._log)
+        return file, OpenReply(keep_cache=self._is_unchanged(inode))
 
-    async def find_data(self, ino: int, offset: int, ctx: Any) -> int | None:
-        return await self._reader.ask(ctx.pid, self._reader.files.find_data, ino, offset)
+    async def find_data(self, ino: int, offset: int, request: Request) -> int | None:
+        return await self._reader.ask(self._reader.files.find_data, ino, offset)
 
-    async def find_hole(self, ino: int, offset: int, ctx: Any) -> int | None:
-        return await self._reader.ask(ctx.pid, self._reader.files.find_hole, ino, offset)
+    async def find_hole(self, ino: int, offset: int, request: Request) -> int | None:
+        return await self._reader.ask(self._reader.files.find_hole, ino, offset)
 
-    async def opendir(self, ino: int, ctx: Any) -> OpenDirectory:
-        inode = await self._inode(ino, ctx.pid)
+    async def opendir(self, ino: int, request: Request) -> OpenDirectory:
+        inode = await self._inode(ino)
         if not inode.is_directory:
             raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-        return OpenDirectory(self._reader, ino, ctx.pid, self._report, self._before_attributes)
+        return OpenDirectory(self._reader, ino, self._report, self._before_attributes)
 
-    async def _last_known_root(self, pid: int) -> RootDirectory:
+    async def _last_known_root(self) -> RootDirectory:
         try:
-            self._root = await self._reader.ask_soon(pid, root_directory, self._reader.files) or self._root
+            self._root = await self._reader.ask_soon(root_directory, self._reader.files) or self._root
         except ScoutfsError as error:
             self._report("reading the root directory", error)
         return self._root
 
-    async def _inode(self, ino: int, pid: int) -> Inode:
+    async def _inode(self, ino: int) -> Inode:
         try:
-            return await self._reader.ask(pid, self._reader.files.inode, ino)
+            return await self._reader.ask(self._reader.files.inode, ino)
         except NotFound as error:
             # the kernel has a stale dentry: ESTALE makes it look up the path again
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE)) from error
 
-    async def _entry(self, inode: Inode) -> pyfuse3.EntryAttributes:
+    async def _entry(self, inode: Inode) -> Entry:
         if inode.ino >= tree.FIRST_INO:
             raise DamagedItem(
                 f"inode number {inode.ino} is out of range: such numbers belong to the control files of the mount"
@@ -160,10 +158,10 @@ class ReadOnlyFiles(RefusingChanges):
         if inode.ino in self._sizes:
             await self._sizes[inode.ino].before_attributes(inode.size)
         elif inode.is_regular and not self._reader.unchanging:
-            self._sizes[inode.ino] = KernelFileSize(inode.ino, inode.size, self._last_byte)
+            self._sizes[inode.ino] = KernelFileSize(inode.ino, inode.size, self._last_byte, self._notifications)
 
     async def _last_byte(self, ino: int, size: int) -> bytes | None:
-        file = OpenFile(self._reader, self._buffers, self._prefetcher, ino, None, 0, self._log)
+        file = OpenFile(self._reader, self._buffers, self._prefetcher, ino, None, self._log)
         with closing(file), suppress(ScoutfsError, OSError):
             # as readahead, which does not wait for offline data
             rest = bytes(await file.read(size - 1, 2 * BLOCK_SIZE, pages=True))
@@ -201,33 +199,32 @@ class OpenDirectory:
         self,
         reader: VolumeReader,
         ino: int,
-        pid: int,
         report: Report,
         before_attributes: Callable[[Inode], Awaitable[None]],
     ) -> None:
         self._before_attributes = before_attributes
-        self._reader, self.ino, self.pid, self._report = reader, ino, pid, report
+        self._reader, self.ino, self._report = reader, ino, report
         self._chunk = _Chunk(0, [], 0)
         self._generation = -1
 
-    async def readdir(self, start: int, token: Any) -> None:
+    async def readdir(self, start: int, reply: DirectoryReply) -> None:
         """Add the entries from position `start` on to the reply, until it is full.
 
         This increments their lookup counts.
         """
-        generation = await self._reader.fresh(self.pid)
+        generation = await self._reader.fresh()
         if start == 0 or generation != self._generation:
             self._chunk, self._generation = _Chunk(0, [], 0), generation
         timeout = self._reader.timeout
         while True:
             if not self._chunk.start <= start < self._chunk.end:
                 count = MOST_LISTED if start else FIRST_LISTED
-                self._chunk = await self._reader.ask(self.pid, self._read, start, count)
+                self._chunk = await self._reader.ask(self._read, start, count)
             for entry, inode in self._chunk.from_position(start):
                 if inode is not None:
                     await self._before_attributes(inode)
                 next_pos = min(entry.next_pos, POSITION_END)
-                if not pyfuse3.readdir_reply(token, entry.name, _attributes(entry, inode, timeout), next_pos):
+                if not reply.add(entry.name, _attributes(entry, inode, timeout), next_pos):
                     return
                 start = entry.next_pos
             if self._chunk.end == _NO_END:
@@ -260,9 +257,9 @@ class OpenDirectory:
 _NO_END = LAST_POS + 2
 
 
-def _attributes(entry: DirectoryEntry, inode: Inode | None, timeout: float) -> pyfuse3.EntryAttributes:
+def _attributes(entry: DirectoryEntry, inode: Inode | None, timeout: float) -> Entry:
     """Return the attributes of an entry's inode, or number and type from the entry if stat(2) cannot show the inode."""
     if inode is not None and inode.ino < tree.FIRST_INO:
         with suppress(OSError):
             return attributes_of(inode, timeout)
-    return dirent_attributes(entry.ino, entry.d_type)
+    return Entry(0, entry.ino, entry.d_type << 12)

@@ -17,11 +17,9 @@ from scoutfs.files.items import Items
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
+from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.readonly.file_size import KernelFileSize
 from scoutfs.mount.readonly.volume_reader import VolumeReader
-
-_NO_THREAD = 0
-"""Caller of the queries of a read.  The session interrupts reads: it can tell a page fault, which must not fail."""
 
 
 class _Version(NamedTuple):
@@ -35,7 +33,6 @@ class _Version(NamedTuple):
 class OpenFile:
     """An open regular file with its size and known extents in memory.
 
-    pid: thread that opened it
     kernel_size: None if no mount is expected to change the file
     """
 
@@ -46,10 +43,9 @@ class OpenFile:
         prefetcher: Prefetcher,
         ino: int,
         kernel_size: KernelFileSize | None,
-        pid: int,
         log: Callable[[int, str], None],
     ) -> None:
-        self._reader, self._buffers, self.pid, self._log = reader, buffers, pid, log
+        self._reader, self._buffers, self._log = reader, buffers, log
         self.ino, self._prefetcher, self._kernel_size = ino, prefetcher, kernel_size
         self._version = _Version(-1, 0, KnownExtents())
 
@@ -65,7 +61,7 @@ class OpenFile:
         in_flight = kernel_size.in_flight if kernel_size else 0
         first, skipped = divmod(offset, BLOCK_SIZE)
         while True:
-            generation = await reader.fresh(_NO_THREAD)
+            generation = await reader.fresh()
             try:
                 version, known, pieces, length = await self._locate(generation, offset, size)
                 buffer = None
@@ -82,7 +78,7 @@ class OpenFile:
                 if reader.unchanging or (pages and size > BLOCK_SIZE):
                     raise
                 self._log(logging.WARNING, f"{error}; read blocked until another mount stages them")
-                await reader.wait_for_change(_NO_THREAD, generation)
+                await reader.wait_for_change(generation)
                 continue
             if kernel_size is not None:
                 if length < size and version.generation != reader.generation:
@@ -94,9 +90,7 @@ class OpenFile:
             self._buffers.hand_out(buffer)
             return buffer[skipped : skipped + length]
 
-    async def write(
-        self, offset: int, data: Buffer, *, pages: bool = False, flags: int | None = None, pid: int = 0
-    ) -> int:
+    async def write(self, offset: int, data: Buffer, request: Request) -> int:
         """Raise OSError (EBADF): the file is open for reading."""
         raise OSError(errno.EBADF, os.strerror(errno.EBADF))
 
@@ -111,7 +105,7 @@ class OpenFile:
         reader, version = self._reader, self._version
         if version.generation < generation:
             try:
-                inode = await reader.ask(_NO_THREAD, reader.files.inode, self.ino)
+                inode = await reader.ask(reader.files.inode, self.ino)
             except NotFound as error:
                 raise OSError(errno.ESTALE, os.strerror(errno.ESTALE)) from error
             self._version = version = _Version(generation, inode.size, KnownExtents())
@@ -121,7 +115,7 @@ class OpenFile:
         first, last = offset // BLOCK_SIZE, (stop - 1) // BLOCK_SIZE
         known = version.extents.find(first, last)
         if known is None:
-            current, known = await reader.ask(_NO_THREAD, self._read_map, first, last, version.extents.ahead(first))
+            current, known = await reader.ask(self._read_map, first, last, version.extents.ahead(first))
             if current != version.size:
                 # the map is from later roots: blocks that a truncation has freed would look like a hole
                 self._version = _Version(generation, current, KnownExtents())

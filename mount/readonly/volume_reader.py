@@ -8,8 +8,7 @@ mount without one.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
-from functools import partial
+from collections.abc import Callable
 from typing import Any, Protocol, TypeVar
 
 import trio
@@ -18,7 +17,6 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.log import Log
 from scoutfs.metadata.blocks import NotCached
 from scoutfs.metadata.snapshot import Roots
-from scoutfs.mount.host.signals import interruptible
 from scoutfs.storage.volume import Volume
 
 LOOK_INTERVAL = 1.0
@@ -56,19 +54,10 @@ class RootsSource(Protocol):
 class VolumeReader:
     """The files of `volume` with the roots of `source`.  To be used in one event loop.
 
-    `interrupted` returns True if a thread has a signal to act on; its blocked queries end with OSError (EINTR).
     With `tolerant`, damaged blocks are logged and skipped, see `Filesystem`.
     """
 
-    def __init__(
-        self,
-        volume: Volume,
-        source: RootsSource,
-        log: Log,
-        interrupted: Callable[[int], bool],
-        *,
-        tolerant: bool = False,
-    ) -> None:
+    def __init__(self, volume: Volume, source: RootsSource, log: Log, *, tolerant: bool = False) -> None:
         self.files = Filesystem(
             volume,
             get_roots=self._roots_for_forest,
@@ -79,7 +68,7 @@ class VolumeReader:
         """Number of changes of the roots: data that was read in an earlier generation may be stale."""
         self.data_threads = trio.CapacityLimiter(DATA_THREADS)
         """Threads for file data, separate because a data device that hangs must not use up those for metadata."""
-        self._source, self._log, self._interrupted = source, log, interrupted
+        self._source, self._log = source, log
         self._unchanging = source.unchanging
         self._roots: Roots | None = None
         self._given: Roots | None = None
@@ -89,7 +78,6 @@ class VolumeReader:
         self._answered = 0
         """Value of `_fetches` for the latest request that was answered."""
         self._inline = False
-        self._asker = 0
         self._turn = trio.CapacityLimiter(1)
         self._polling = trio.Semaphore(1)
 
@@ -103,16 +91,14 @@ class VolumeReader:
         """Timeout in seconds for replies to the kernel."""
         return UNCHANGING_TIMEOUT if self._unchanging else LOOK_INTERVAL
 
-    async def ask(self, pid: int, question: Callable[..., _Result], *arguments: Any) -> _Result:
+    async def ask(self, question: Callable[..., _Result], *arguments: Any) -> _Result:
         """Return the result of `question`, a query of `self.files`, or raise its exception.
 
-        `pid` is the calling thread.
-
-        `question` may be called twice, and in another thread.  Also raises OSError (EINTR).  If the caller is
-        cancelled, the thread continues, and the next query waits for its end.
+        `question` may be called twice, and in another thread.  If the caller is cancelled, the thread continues, and
+        the next query waits for its end.
         """
         if trio.current_time() >= self._poll_at:
-            await self._renew(pid)
+            await self._fetch_if_due()
         if self._turn.available_tokens:
             self._use_latest_roots()
             self._inline = True
@@ -123,35 +109,26 @@ class VolumeReader:
                 pass
             finally:
                 self._inline = False
-            return await self._ask_in_thread(pid, question, *arguments)
-        # the running query may be blocked on a server
-        return await interruptible(pid, partial(self._ask_in_thread, pid, question, *arguments), self._interrupted)
-
-    async def _ask_in_thread(self, pid: int, question: Callable[..., _Result], *arguments: Any) -> _Result:
-        """Wait until no other query runs, then run `question` in a thread.
-
-        The thread keeps its turn until it ends, even if the caller is cancelled.
-        """
 
         def run() -> _Result:
             self._use_latest_roots()
-            self._asker = pid
             return question(*arguments)
 
+        # the thread keeps its turn until it ends
         return await trio.to_thread.run_sync(run, limiter=self._turn, abandon_on_cancel=True)
 
-    async def ask_soon(self, pid: int, question: Callable[..., _Result], *arguments: Any) -> _Result | None:
+    async def ask_soon(self, question: Callable[..., _Result], *arguments: Any) -> _Result | None:
         """Return the result of `ask`, or None if there is no server or it is slow."""
         if not self._source.connected and trio.current_time() >= self._poll_at:
             return None
         with trio.move_on_after(SOON):
-            return await self.ask(pid, question, *arguments)
+            return await self.ask(question, *arguments)
         return None
 
-    async def fresh(self, pid: int) -> int:
+    async def fresh(self) -> int:
         """Poll the roots if that is due; return the generation."""
         if trio.current_time() >= self._poll_at:
-            await self._renew(pid)
+            await self._fetch_if_due()
         return self.generation
 
     async def latest(self) -> int:
@@ -162,26 +139,19 @@ class VolumeReader:
                 await self._fetch()
         return self.generation
 
-    async def wait_for_change(self, pid: int, generation: int) -> None:
-        """Wait until the generation is no longer `generation`.  Raises OSError (EINTR)."""
-
-        async def look() -> None:
-            while self.generation == generation:
-                await trio.sleep_until(self._poll_at)
-                await self._fetch_if_due()
-
-        await interruptible(pid, look, self._interrupted)
+    async def wait_for_change(self, generation: int) -> None:
+        """Wait until the generation is no longer `generation`."""
+        while self.generation == generation:
+            await trio.sleep_until(self._poll_at)
+            await self._fetch_if_due()
 
     def _log_damage(self, text: str, lost: bool) -> None:
         self._log(logging.ERROR if lost else logging.WARNING, text)
 
     # -- roots ---------------------------------------------------------------------------------------------------------
 
-    async def _renew(self, pid: int) -> None:
-        """Fetch the roots; concurrent callers share one request."""
-        await interruptible(pid, self._fetch_if_due, self._interrupted)
-
     async def _fetch_if_due(self) -> None:
+        """Fetch the roots; concurrent callers share one request."""
         async with self._polling:
             if trio.current_time() >= self._poll_at:
                 await self._fetch()
@@ -219,8 +189,7 @@ class VolumeReader:
         if self._roots is None or self._given is self._roots:
             if self._inline:
                 raise NotCached
-            ask: Callable[[], Awaitable[Roots]] = partial(interruptible, self._asker, self._fetch, self._interrupted)
-            self._given = trio.from_thread.run(ask)
+            self._given = trio.from_thread.run(self._fetch)
         else:
             self._given = self._roots
         return self._given

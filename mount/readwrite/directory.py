@@ -11,7 +11,6 @@ from contextlib import suppress
 from itertools import groupby
 from typing import Any, NamedTuple, TypeVar
 
-import pyfuse3
 import trio
 
 from scoutfs.client.volume.item_cache import RootsNeeded
@@ -24,9 +23,9 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.metadata.blocks import StaleBlockError
 from scoutfs.mount.control import tree
-from scoutfs.mount.fuse.attributes import attributes_of, dirent_attributes
-from scoutfs.mount.fuse.binding import KNOWS_NAMES
+from scoutfs.mount.fuse.attributes import attributes_of
 from scoutfs.mount.fuse.handlers import Report
+from scoutfs.mount.fuse.protocol import DirectoryReply, Entry
 from scoutfs.mount.kernel_cache.directories import d_type_of, decode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.entries import EntryReader, Part
@@ -48,7 +47,7 @@ class _Attributes(NamedTuple):
 
     inode: Inode
     generation: int
-    entry: pyfuse3.EntryAttributes
+    entry: Entry
 
 
 class Lister:
@@ -62,20 +61,20 @@ class Lister:
         self._reader = EntryReader(client, cache.directories)
         self._room = FIRST_LISTED  # estimated number of entries that fit into a reply
 
-    async def hand_out(self, dir_ino: int, start: int, token: Any) -> None:
+    async def hand_out(self, dir_ino: int, start: int, reply: DirectoryReply) -> None:
         """Fill a reply with the entries from position `start` on; the kernel then caches their inodes."""
         room, is_cached = self._room, dir_ino in self._cache.directories
         part = await self._ask(is_cached, dir_ino, self._reader.read, dir_ino, start, room, trio.current_time())
         for error in part.damaged:
             self._report(f"listing directory {dir_ino}", error)
         attributes: Mapping[int, _Attributes] = {}
-        if part.outdated and (not KNOWS_NAMES or self._cache.keeps_dentries(dir_ino, part.generation)):
-            attributes = await self._attributes(part, all=not KNOWS_NAMES or not self._cache.is_listed_alone(dir_ino))
+        if part.outdated and self._cache.keeps_dentries(dir_ino, part.generation):
+            attributes = await self._attributes(part, all=not self._cache.is_listed_alone(dir_ino))
         # the kernel invalidates the access time
         self._cache.directories.outdate(dir_ino)
         # no checkpoint from here on: otherwise a lock could be revoked before the kernel gets the reply
         timeout = self._cache.listed(dir_ino, part.generation)
-        fitted = self._fill(token, dir_ino, timeout, part, attributes)
+        fitted = self._fill(reply, dir_ino, timeout, part, attributes)
         if fitted < len(part.encoded):
             self._room = fitted + 2
         elif fitted >= room:
@@ -93,20 +92,22 @@ class Lister:
         async with self._client.locked(request) as held:
             return await held.ask(question, *arguments)
 
-    def _fill(self, token: Any, dir_ino: int, timeout: float, part: Part, attributes: Mapping[int, _Attributes]) -> int:
+    def _fill(
+        self, reply: DirectoryReply, dir_ino: int, timeout: float, part: Part, attributes: Mapping[int, _Attributes]
+    ) -> int:
         """Add entries to the reply until it is full; return their number."""
         at, encoded = 0, part.encoded
         for index, ino in enumerate(part.inos if attributes else ()):
             seen = attributes.get(ino)
             if seen is None:
                 continue
-            at = _add_names(token, encoded, at, index)
-            if at < index or not self._add(token, dir_ino, timeout, encoded[index], seen):
+            at = reply.add_names(encoded, at, index)
+            if at < index or not self._add(reply, dir_ino, timeout, encoded[index], seen):
                 return at
             at += 1
-        return _add_names(token, encoded, at, len(encoded))
+        return reply.add_names(encoded, at, len(encoded))
 
-    def _add(self, token: Any, dir_ino: int, timeout: float, encoded: bytes, seen: _Attributes) -> bool:
+    def _add(self, reply: DirectoryReply, dir_ino: int, timeout: float, encoded: bytes, seen: _Attributes) -> bool:
         """Add an entry with attributes to the reply; return False if there is no room for it."""
         ino, next_pos, _, name = decode(encoded)
         cache, entry = self._cache, seen.entry
@@ -115,7 +116,7 @@ class Lister:
         entry.entry_timeout = timeout
         entry.st_size, attr_timeout = cache.remember_entry(seen.inode, seen.generation)
         entry.attr_timeout = attr_timeout
-        fits: bool = pyfuse3.readdir_reply(token, name, entry, next_pos)
+        fits = reply.add(name, entry, next_pos)
         if fits:
             cache.introduced(dir_ino, ino, keeps=attr_timeout > 0 and timeout > 0)
         else:
@@ -154,25 +155,12 @@ class Lister:
 class OpenDirectory:
     """Open directory.  Cookies are readdir positions (spec 06 §3.3), so concurrent changes repeat or skip no entry."""
 
-    def __init__(self, lister: Lister, ino: int, pid: int) -> None:
-        self._lister, self.ino, self.pid = lister, ino, pid
+    def __init__(self, lister: Lister, ino: int) -> None:
+        self._lister, self.ino = lister, ino
 
-    async def readdir(self, start: int, token: Any) -> None:
+    async def readdir(self, start: int, reply: DirectoryReply) -> None:
         """Fill a reply with the present entries from position `start` on."""
-        await self._lister.hand_out(self.ino, start, token)
-
-
-def _add_names(token: Any, encoded: list[bytes], start: int, end: int) -> int:
-    """Add the entries from index `start` to `end` without attributes; return the index of the first without room."""
-    if KNOWS_NAMES:
-        added: int = pyfuse3.readdir_reply_names(token, encoded, start, end)
-        return added
-    while start < end:
-        ino, next_pos, d_type, name = decode(encoded[start])
-        if not pyfuse3.readdir_reply(token, name, dirent_attributes(ino, d_type), next_pos):
-            break
-        start += 1
-    return start
+        await self._lister.hand_out(self.ino, start, reply)
 
 
 def _read_all(

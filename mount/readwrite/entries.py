@@ -15,7 +15,6 @@ from scoutfs.files.namespace.links import parent
 from scoutfs.format.dirent import FIRST_POS, DirentType
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.control import tree
-from scoutfs.mount.fuse.binding import KNOWS_NAMES
 from scoutfs.mount.kernel_cache.directories import UNLIMITED, CachedDirectory, DirectoryCache, encode
 from scoutfs.mount.kernel_cache.inodes import KEPT
 
@@ -98,10 +97,10 @@ class EntryReader:
             # there may be entries that the cache has no room for
             return None
         encoded = cached.encoded[low:high]
-        if KNOWS_NAMES and not cached.outdated:
+        if not cached.outdated:
             return Part(cached.generation, [], encoded, set(), ())
         inos = cached.inos[low:high].tolist()
-        outdated = cached.outdated.intersection(inos) if KNOWS_NAMES else set(inos)
+        outdated = cached.outdated.intersection(inos)
         return Part(cached.generation, inos, encoded, outdated, ())
 
     def _begin(self, dir_ino: int, end: int) -> None:

@@ -6,9 +6,7 @@ import errno
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
 
-import pyfuse3
 import trio
 
 from scoutfs.client.volume.volume_client import VolumeClient
@@ -28,6 +26,7 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.control import tree
 from scoutfs.mount.fuse.attributes import attributes_of, negative_dentry
 from scoutfs.mount.fuse.handlers import Report
+from scoutfs.mount.fuse.protocol import Entry, Request
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.kernel_cache.file_size import ATTEMPTS
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
@@ -63,12 +62,11 @@ class FileLookup:
         *,
         acl: bool,
     ) -> None:
-        self.gate = client.gate
         self._client, self._cache, self._report, self._acl = client, cache, report, acl
         self._staging, self._root, self._root_acl = staging, root.inode, root.acl
         self._lister = Lister(client, cache, report)
 
-    async def lookup(self, parent_ino: int, name: bytes, ctx: Any) -> pyfuse3.EntryAttributes:
+    async def lookup(self, parent_ino: int, name: bytes, request: Request) -> Entry:
         client, gone = self._client, 0
         while True:
             ino = await client.ask(read_lock(parent_ino), _entry_ino, parent_ino, name)
@@ -78,7 +76,7 @@ class FileLookup:
             inode = await client.ask(read_lock(ino), read_inode, ino, client.fmt_vers)
             if inode is not None:
                 self._cache.entries_used(parent_ino)
-                self._staging.looked_up(ino, ctx.pid)
+                self._staging.looked_up(ino, request.pid)
                 timeout = self._cache.name_timeout(parent_ino, name, generation, is_directory=inode.is_directory)
                 return self._entry(inode, parent_ino, timeout)
             if ino == gone:
@@ -90,27 +88,27 @@ class FileLookup:
     def forget(self, ino: int, count: int) -> None:
         self._cache.forget(ino, count)
 
-    async def lookup_probed(self, ctx: Any) -> pyfuse3.EntryAttributes | None:
+    async def lookup_probed(self, request: Request) -> Entry | None:
         """Return the file whose size the caller probes (`kernel_cache.file_size`); None for all other callers."""
-        inode = await self._cache.sizes.probed(ctx.pid)
+        inode = await self._cache.sizes.probed(request.pid)
         if inode is None:
             return None
         self._cache.remember(inode.ino)
         self._cache.directories.outdate(inode.ino)
         return attributes_of(inode, 0)
 
-    async def getattr(self, ino: int, ctx: Any) -> pyfuse3.EntryAttributes:
+    async def getattr(self, ino: int, request: Request) -> Entry:
         if ino == ROOT_INO:
-            return await self._root_attributes(ctx)
-        if self._cache.sizes.is_probe(ctx.pid):
-            return self._probed(await self._cache.sizes.probed(ctx.pid))
+            return await self._root_attributes(request)
+        if self._cache.sizes.is_probe(request.pid):
+            return self._probed(await self._cache.sizes.probed(request.pid))
         inode = await self.inode(ino)
         found = self._cache.known(ino)
         if found.is_open:
             file = found.contents()
-            if ctx.pid and ctx.pid == file.writer:
+            if request.pid and request.pid == file.writer:
                 file.write_ended()
-            file.add_reader(ctx.pid)
+            file.add_reader(request.pid)
             if found.is_extending and self._cache.sizes.is_expected(inode):
                 inode, _ = await self._probe(ino)
             inode = await self.with_confirmed_size(inode)
@@ -118,17 +116,17 @@ class FileLookup:
                 self._cache.uncached(ino)
         return self._attributes(inode)
 
-    async def readlink(self, ino: int, ctx: Any) -> bytes:
+    async def readlink(self, ino: int, request: Request) -> bytes:
         # the kernel invalidates the access time
         self._cache.directories.outdate(ino)
         async with self._client.locked(read_lock(ino)) as held:
             return await held.ask(read_target, _existing(ino, await held.ask(read_inode, ino, self._client.fmt_vers)))
 
-    async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
+    async def getxattr(self, ino: int, name: bytes, request: Request) -> bytes:
         self._check_attribute(name)
         if ino == ROOT_INO and name == ACCESS_NAME:
-            value = await self._root_access_list(ctx)
-        elif self._cache.sizes.is_probe(ctx.pid):
+            value = await self._root_access_list(request)
+        elif self._cache.sizes.is_probe(request.pid):
             # its chown(2) changes nothing, so there are no capabilities to drop
             value = None
         else:
@@ -137,13 +135,13 @@ class FileLookup:
             raise NoAttribute(f"inode {ino} has no attribute {name!r}")
         return value
 
-    async def listxattr(self, ino: int, ctx: Any) -> list[bytes]:
+    async def listxattr(self, ino: int, request: Request) -> list[bytes]:
         return await self._client.ask(read_lock(ino), _visible_names, ino)
 
-    async def find_data(self, ino: int, offset: int, ctx: Any) -> int | None:
+    async def find_data(self, ino: int, offset: int, request: Request) -> int | None:
         return await self._find(find_data, ino, offset, offset)
 
-    async def find_hole(self, ino: int, offset: int, ctx: Any) -> int | None:
+    async def find_hole(self, ino: int, offset: int, request: Request) -> int | None:
         return await self._find(find_hole, ino, offset, None)
 
     @property
@@ -151,12 +149,12 @@ class FileLookup:
         """True if the kernel may cache directory listings: they can be invalidated."""
         return self._cache.may_keep_listings
 
-    async def opendir(self, ino: int, ctx: Any) -> OpenDirectory:
+    async def opendir(self, ino: int, request: Request) -> OpenDirectory:
         if not self._client.generation(ino):
             # Blocks here, where the caller can be interrupted.  A blocked readdir holds the kernel's lock of the
             # directory, on which other callers block uninterruptibly.
             await self.inode(ino)
-        return OpenDirectory(self._lister, ino, ctx.pid)
+        return OpenDirectory(self._lister, ino)
 
     async def inode(self, ino: int) -> Inode:
         """Return an inode that the kernel knows.  Raises OSError (ESTALE) if it is gone."""
@@ -195,7 +193,7 @@ class FileLookup:
     # Replies.  Nothing may be awaited between the end of the lock and the reply: the inode is known to the kernel from
     # then on, and must be registered before another mount can delete it.
 
-    def _entry(self, inode: Inode, dir_ino: int, name_timeout: float) -> pyfuse3.EntryAttributes:
+    def _entry(self, inode: Inode, dir_ino: int, name_timeout: float) -> Entry:
         """Return the reply that introduces an inode to the kernel, which then holds a reference to it."""
         ino = inode.ino
         if ino >= tree.FIRST_INO:
@@ -208,7 +206,7 @@ class FileLookup:
         self._cache.introduced(dir_ino, ino, keeps=timeout > 0 and name_timeout > 0)
         return entry
 
-    def _attributes(self, inode: Inode) -> pyfuse3.EntryAttributes:
+    def _attributes(self, inode: Inode) -> Entry:
         """Return the attributes of an inode that the kernel knows."""
         entry = attributes_of(inode, 0)
         entry.st_size = self._cache.known(inode.ino).replied(inode)
@@ -216,29 +214,29 @@ class FileLookup:
         return entry
 
     @staticmethod
-    def _probed(inode: Inode | None) -> pyfuse3.EntryAttributes:
+    def _probed(inode: Inode | None) -> Entry:
         """Return the reply to a probe of the size.  Raises OSError (EAGAIN) if there is no inode for it."""
         if inode is None:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         return attributes_of(inode, 0)
 
-    async def _root_attributes(self, ctx: Any) -> pyfuse3.EntryAttributes:
-        with self._root_timeout(ctx):
+    async def _root_attributes(self, request: Request) -> Entry:
+        with self._root_timeout(request):
             self._root = await self.inode(ROOT_INO)
             return self._attributes(self._root)
         return attributes_of(self._root, 0)
 
-    async def _root_access_list(self, ctx: Any) -> bytes | None:
-        with self._root_timeout(ctx):
+    async def _root_access_list(self, request: Request) -> bytes | None:
+        with self._root_timeout(request):
             self._root_acl = await self._client.ask(read_lock(ROOT_INO), find_xattr, ROOT_INO, ACCESS_NAME)
             return self._root_acl
         self._cache.uncached(ROOT_INO)
         return self._root_acl
 
     @contextmanager
-    def _root_timeout(self, ctx: Any) -> Iterator[None]:
+    def _root_timeout(self, request: Request) -> Iterator[None]:
         """Leave a `with` that reads the root directory if that fails or takes long."""
-        with trio.move_on_after(0 if self._client.is_paused or self._cache.sizes.is_probe(ctx.pid) else SOON):
+        with trio.move_on_after(0 if self._client.is_paused or self._cache.sizes.is_probe(request.pid) else SOON):
             try:
                 yield
             except ScoutfsError as error:

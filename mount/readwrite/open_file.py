@@ -26,11 +26,11 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.format.keys import FsType
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
-from scoutfs.mount.fuse.binding import KNOWS_PAGES
 from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
+from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.host.credentials import writer
 from scoutfs.mount.host.scheduling import wait_for_progress
-from scoutfs.mount.host.signals import PendingSignal, interruptible, pending_signal
 from scoutfs.mount.kernel_cache.page_reads import PageRead, Refused
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
@@ -46,7 +46,6 @@ class ReadWriteOpenFile:
 
     flags: flags of open(2)
     pid: thread that opened the file
-    writer: credentials of that thread
 
     With `direct_io` the kernel passes each read(2) and write(2) on unchanged, and caches pages only for mappings.  This
     is used for
@@ -60,7 +59,7 @@ class ReadWriteOpenFile:
     """
 
     __slots__ = (
-        *("ino", "pid", "direct_io", "may_be_mapped", "_appends", "_syncs", "_changes", "_writer"),
+        *("ino", "direct_io", "may_be_mapped", "_changes"),
         *("_runner", "_buffers", "_prefetcher", "_preallocation", "_known", "_inode", "_extents"),
     )
 
@@ -72,19 +71,15 @@ class ReadWriteOpenFile:
         inode: Inode,
         flags: int,
         pid: int,
-        writer: Caller,
         preallocation: Callable[[], Preallocation],
     ) -> None:
-        self.ino, self.pid = inode.ino, pid
+        self.ino = inode.ino
         self._runner, self._buffers, self._prefetcher, self._preallocation = runner, buffers, prefetcher, preallocation
         access = flags & os.O_ACCMODE
-        self._appends = bool(flags & os.O_APPEND)
-        self._syncs = bool(flags & os.O_DSYNC)
+        appends = bool(flags & os.O_APPEND)
         found = runner.cache.known(self.ino)
         file = found.contents()
-        self.direct_io = self._appends or file.is_unreachable or (access == os.O_WRONLY and not found.has_writers)
-        # with an unpatched pyfuse3, the kernel itself drops set-id bits and capabilities for writes to cached pages
-        self._writer = writer if self.direct_io or KNOWS_PAGES else None
+        self.direct_io = appends or file.is_unreachable or (access == os.O_WRONLY and not found.has_writers)
         self.may_be_mapped = access == os.O_RDWR and not self.direct_io
         self._changes = access != os.O_RDONLY
         runner.cache.opened(self.ino, writes=self.may_be_mapped, changes=self._changes)
@@ -118,45 +113,44 @@ class ReadWriteOpenFile:
         attempt = partial(self._read_pages, offset, size, pid) if pages else partial(self._read_direct, offset, size)
         return await self._runner.staging.once_staged(Waits.READ, locks, attempt)
 
-    async def write(
-        self, offset: int, data: Buffer, *, pages: bool = False, flags: int | None = None, pid: int = 0
-    ) -> int:
+    async def write(self, offset: int, data: Buffer, request: Request) -> int:
         """Write bytes, at the end of the file in append mode; return how many, fewer only after a failure.
 
-        offset: position in bytes
-        pages: the bytes are dirty pages of a mapping.  Errors are raised then even after a part was written, since the
-            kernel ignores the number; O_DSYNC does not apply, a program syncs a mapping itself.
-        flags: current flags of the file; None for those it was opened with
-        pid: thread of the caller
+        For dirty pages of a mapping, errors are raised even after a part was written: the kernel ignores the number.
         """
         if not data:
             return 0
-        done = await self._write_request(offset, data, pages=pages, flags=flags, pid=pid)
-        if not pages:
-            self._runner.cache.known(self.ino).contents().writer = pid
+        done = await self._write_request(offset, data, request)
+        if not request.pages:
+            self._runner.cache.known(self.ino).contents().writer = request.pid
         return done
 
-    async def _write_request(self, offset: int, data: Buffer, *, pages: bool, flags: int | None, pid: int) -> int:
-        appends, syncs, direct = (False, False, False) if pages else self._modes(flags)
+    async def _write_request(self, offset: int, data: Buffer, request: Request) -> int:
+        pages, flags, pid, caller = request.pages, request.flags, request.pid, writer(request)
+        appends, syncs = bool(flags & os.O_APPEND), bool(flags & os.O_DSYNC)
+        # the kernel does not invalidate pages that were read during an asynchronous write
+        direct = not pages and (self.direct_io or bool(flags & os.O_DIRECT))
         try:
             if not syncs:
                 with suppress(trio.WouldBlock, NotPermitted, OfflineError, TruncatePending):
-                    return self._try_write(offset, data, pages=pages, appends=appends, direct=direct)
-            self._runner.client.gate.check()
+                    return self._try_write(offset, data, caller, pages=pages, appends=appends, direct=direct)
             locks = KernelLocks(pid, None if direct else _whole_blocks(offset, len(data)), inode=not pages)
-            attempt = partial(self._write_online, offset, data, pages=pages, appends=appends, direct=direct)
+            attempt = partial(self._write_online, offset, data, caller, pages=pages, appends=appends, direct=direct)
             done = await self._runner.staging.once_staged(Waits.WRITE, locks, attempt)
-        except BaseException as error:
-            if flags is not None and flags & os.O_DIRECT and not isinstance(error, trio.WouldBlock):
+        except BaseException:
+            if flags & os.O_DIRECT:
                 self._runner.cache.known(self.ino).contents().failed_writer = pid
             raise
-        if syncs:
-            # A caller that gets EINTR now writes the same bytes again: only a fatal signal is worth that.
-            with trio.CancelScope(shield=True):
-                await interruptible(pid or self.pid, self._runner.client.sync, _is_ending)
-        return done
+        if not syncs:
+            return done
+        # A caller that gets EINTR now writes the same bytes again: only a fatal signal is worth that.
+        request.scope, request.ignores_caught_signals = trio.CancelScope(shield=True), True
+        with request.scope:
+            await self._runner.client.sync()
+            return done
+        raise OSError(errno.EINTR, os.strerror(errno.EINTR))
 
-    def _try_write(self, offset: int, data: Buffer, *, pages: bool, appends: bool, direct: bool) -> int:
+    def _try_write(self, offset: int, data: Buffer, caller: Caller, *, pages: bool, appends: bool, direct: bool) -> int:
         """Write without blocking, as `write` does.  Raises WouldBlock with nothing changed."""
         runner = self._runner
         cache, client = runner.cache, runner.client
@@ -173,7 +167,7 @@ class ReadWriteOpenFile:
         stale = None if direct else cache.pages.past
         at = None if appends else offset
         old_size, found = client.try_run(
-            _write_all, stale, self.ino, at, data, self._writer, self._preallocation(), pages=pages
+            _write_all, stale, self.ino, at, data, caller, self._preallocation(), pages=pages
         )
         if not pages:
             cache.sizes.written(self.ino, old_size, offset, found, len(data), direct=direct)
@@ -182,32 +176,24 @@ class ReadWriteOpenFile:
             file.add_pages(offset // BLOCK_SIZE * BLOCK_SIZE, -(-end // BLOCK_SIZE) * BLOCK_SIZE)
         return len(data)
 
-    def _modes(self, flags: int | None) -> tuple[bool, bool, bool]:
-        """Return True for a write to the end of the file, for one to be synced, and for one past the page cache.
-
-        fcntl(2) and pwritev2(2) may have changed the flags since the file was opened.
-        """
-        if flags is None:
-            return self._appends, self._syncs, self.direct_io
-        # the kernel does not invalidate pages that were read during an asynchronous write
-        return bool(flags & os.O_APPEND), bool(flags & os.O_DSYNC), self.direct_io or bool(flags & os.O_DIRECT)
-
-    async def _write_online(self, offset: int, data: Buffer, *, pages: bool, appends: bool, direct: bool) -> int:
+    async def _write_online(
+        self, offset: int, data: Buffer, caller: Caller, *, pages: bool, appends: bool, direct: bool
+    ) -> int:
         file = self._runner.cache.known(self.ino).contents()
         file.writes += not pages
         try:
             if direct:
-                return await self._write_direct(offset, data, appends=appends)
-            return await self._write_pages(offset, data, pages=pages, appends=appends)
+                return await self._write_direct(offset, data, caller, appends=appends)
+            return await self._write_pages(offset, data, caller, pages=pages, appends=appends)
         finally:
             file.writes -= not pages
 
-    async def _write_direct(self, offset: int, data: Buffer, *, appends: bool) -> int:
+    async def _write_direct(self, offset: int, data: Buffer, caller: Caller, *, appends: bool) -> int:
         cache, this = self._runner.cache, object()
         if appends and cache.known(self.ino).contents().page_reads:
             await self._shrink_before_append(offset)
         try:
-            done = await self._write(self._runner.client, offset, data, past=this, appends=appends)
+            done = await self._write(self._runner.client, offset, data, caller, past=this, appends=appends)
         except BaseException:
             # nothing was written, though a failed attempt may have recorded the range
             cache.pages.past.dropped(self.ino, this)
@@ -233,13 +219,16 @@ class ReadWriteOpenFile:
                 if not sizes.is_confirmed(inode):
                     await sizes.confirm(held, inode)
 
-    async def _write_pages(self, offset: int, data: Buffer, *, pages: bool, appends: bool) -> int:
+    async def _write_pages(self, offset: int, data: Buffer, caller: Caller, *, pages: bool, appends: bool) -> int:
         cache = self._runner.cache
         start, end = _whole_blocks(offset, len(data))
         cache.known(self.ino).add_pages(start, end)
         try:
             done = await cache.pages.write(
-                self.ino, start, end, lambda through: self._write(through, offset, data, pages=pages, appends=appends)
+                self.ino,
+                start,
+                end,
+                lambda through: self._write(through, offset, data, caller, pages=pages, appends=appends),
             )
         except NotPermitted:
             # invalidate the pages: only this mount would see the rejected data
@@ -266,6 +255,7 @@ class ReadWriteOpenFile:
         through: Executor,
         offset: int,
         data: Buffer,
+        caller: Caller,
         *,
         past: object = None,
         pages: bool = False,
@@ -284,7 +274,7 @@ class ReadWriteOpenFile:
                     self.ino,
                     at,
                     rest,
-                    self._writer,
+                    caller,
                     self._preallocation(),
                     past=past,
                     pages=pages,
@@ -376,17 +366,13 @@ class ReadWriteOpenFile:
         return extents.pieces(first, last), stop - offset, FileView(version, extents, self._inode.size)
 
 
-def _is_ending(pid: int) -> bool:
-    return pending_signal(pid) is PendingSignal.FATAL
-
-
 def _write_all(
     batch: WriteBatch,
     past_pages: StaleRanges | None,
     ino: int,
     offset: int | None,
     data: Buffer,
-    writer: Caller | None,
+    caller: Caller,
     preallocation: Preallocation,
     *,
     pages: bool,
@@ -394,9 +380,9 @@ def _write_all(
     """Write all data as `write` does, or raise WouldBlock; return the earlier size and the offset of the data."""
     if past_pages is None:
         old_size = batch.inode(ino).size
-        found, length, _ = write(batch, ino, offset, data, writer, preallocation)
+        found, length, _ = write(batch, ino, offset, data, caller, preallocation)
     else:
-        old_size, found, length = _write_some(batch, past_pages, ino, offset, data, writer, preallocation, pages=pages)
+        old_size, found, length = _write_some(batch, past_pages, ino, offset, data, caller, preallocation, pages=pages)
     if length < len(data):
         # the rest needs another transaction, or there is no space for it
         raise trio.WouldBlock
@@ -409,7 +395,7 @@ def _write_some(
     ino: int,
     offset: int | None,
     data: Buffer,
-    writer: Caller | None,
+    caller: Caller,
     preallocation: Preallocation,
     *,
     past: object = None,
@@ -427,7 +413,7 @@ def _write_some(
     old_size = batch.inode(ino).size
     if pages and offset is not None:
         return old_size, offset, _write_stored(batch, past_pages, ino, offset, data, preallocation)
-    offset, length, _ = write(batch, ino, offset, data, writer, preallocation)
+    offset, length, _ = write(batch, ino, offset, data, caller, preallocation)
     if past is None:
         past_pages.in_pages(ino, offset, offset + length)
     else:

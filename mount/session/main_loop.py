@@ -32,12 +32,10 @@ from scoutfs.mount.control import tree as control
 from scoutfs.mount.control.tree import ControlTree, control_directory
 from scoutfs.mount.fuse.attributes import Statfs
 from scoutfs.mount.fuse.handlers import Files
-from scoutfs.mount.fuse.init_flags import negotiate_init
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.host.daemonize import ExitCode, not_ignored, notify_service_manager
-from scoutfs.mount.host.signals import has_pending_signal
 from scoutfs.mount.readonly.files import ReadOnlyFiles
 from scoutfs.mount.readonly.volume_reader import RootsSource, VolumeReader
 from scoutfs.mount.session.control_dentry import ControlDentry
@@ -53,11 +51,8 @@ from scoutfs.mount.session.writable import WritableVolume
 from scoutfs.storage.reservations import MountKey
 from scoutfs.storage.volume import Volume
 
-MAX_TASKS = 10_000
-"""Maximum number of pending FUSE requests.
-
-It is high, so that blocked requests do not lock out others, mainly `.scoutfs`.
-"""
+MAX_TASKS = 1 << 20
+"""Maximum number of pending FUSE requests.  It is out of reach: at the limit, not even an interrupt would be read."""
 
 READAHEAD_KB = 4096
 """Readahead of the kernel in KiB: four requests of the maximum size."""
@@ -237,7 +232,6 @@ class RunningMount:
         )
         self._departure: Departure | None = None
         self._ending, self._forced, self._session_over = trio.Event(), trio.Event(), trio.Event()
-        self._serves_kernel = trio.Event()
         self._control = ControlDentry(attached.open_control, attached.is_mounted, client)
         self._keeping_key = trio.CancelScope()
         self._aborted = False
@@ -256,9 +250,10 @@ class RunningMount:
         else:
             # a mount of a live volume must not hide damage
             tolerant = view.options.given.norecovery
-            reader = VolumeReader(client.leased(view.volume), client, self._log, self._is_unwanted, tolerant=tolerant)
-            files = ReadOnlyFiles(reader, root, self._log, errors.damaged, acl=acl)
+            reader = VolumeReader(client.leased(view.volume), client, self._log, tolerant=tolerant)
+            files = ReadOnlyFiles(reader, root, self._log, errors.damaged, Notifications(attached.fuse), acl=acl)
         self.operations = Operations(
+            attached.fuse,
             files,
             ControlTree(control_directory(view)),
             self._free_space.statfs,
@@ -266,6 +261,7 @@ class RunningMount:
             self._log,
             root_ctime=root.inode.ctime,
             acl=acl,
+            keeps_pages=writing is not None,
             owner=(os.geteuid(), os.getegid()),
             connection_lost=self._connection_lost,
             waiting_for=lambda: view.waiting_text().strip() if writing is None else writing.waiting_for,
@@ -273,16 +269,12 @@ class RunningMount:
             before_unmount=self._before_unmount,
         )
         if writing is not None:
-            self.operations.immediate = writing.fast_path(self.operations)
+            self.operations.raw_handler.try_first(writing.fast_path(self.operations))
         view.metrics = MountMetrics(self._free_space.statfs, self.operations, view.counters, writing, view.health)
         view.errors_text = errors.text
         if writing is not None:
             view.failing_text = lambda: writing.failing
         view.requests_text = lambda: self.operations.inflight.text(trio.current_time())
-
-    def _is_unwanted(self, pid: int) -> bool:
-        """Return True if the thread `pid` no longer wants the reply that it waits for."""
-        return self._connection_lost() or has_pending_signal(pid)
 
     async def run(
         self, ready: Callable[[], None], wait: float | None, say: Callable[[str], None] | None = None
@@ -425,14 +417,13 @@ class RunningMount:
 
     async def _serve_kernel(self) -> None:
         """Answer the kernel until the session is over."""
-        is_connected = await negotiate_init(self._attached.fuse, keeps_pages=self._writing is not None)
-        self._enlarge_readahead()
-        self._serves_kernel.set()
         await pyfuse3.main(max_tasks=MAX_TASKS)
         # An aborted connection had pending requests, or is still mounted.  Without pending requests, only the missing
         # request for the end of a fuseblk mount tells an abort from a normal unmount.
         aborted = self._aborted or self._attached.is_mounted()
-        aborted |= is_connected and self._attached.is_fuseblk and not self.operations.is_unmounted
+        aborted |= (
+            self.operations.initialized.is_set() and self._attached.is_fuseblk and not self.operations.is_unmounted
+        )
         self._session_over.set()
         if not self._view.leaving:
             self._end_as(Departure.UNMOUNTED)
@@ -454,7 +445,8 @@ class RunningMount:
         self._end_as(Departure.FORCED)
 
     async def _keep_control_cached(self) -> None:
-        await self._serves_kernel.wait()
+        await self.operations.initialized.wait()
+        self._enlarge_readahead()
         # the probe for INC_EPOCH would expire the dentry again
         _ = self.operations.files.keeps_listings
         await self._control.run()

@@ -11,7 +11,6 @@ import trio
 
 from scoutfs.mount.session.free_space import SpaceNow
 from scoutfs.mount.session.health import ClusterHealth
-from scoutfs.mount.session.latencies import RequestLatencies
 
 ANSWER_TIMEOUT = 1.0
 """Maximum seconds for which a reader waits for the free space; then the last known numbers are shown."""
@@ -56,7 +55,7 @@ class Requests(Protocol):
     @property
     def inflight(self) -> Inflight: ...
     @property
-    def latencies(self) -> RequestLatencies: ...
+    def latencies(self) -> Callable[[], dict[str, Any]]: ...
 
 
 class Writing(Protocol):
@@ -108,7 +107,7 @@ class MountMetrics:
             "space": None if self._space is None else asdict(self._space),
             "blocked_requests": {"count": len(blocked), "longest_secs": round(max(blocked, default=0.0), 3)},
             "errors": {"damage": requests.errors.damage_count, "internal": requests.errors.unexpected_count},
-            "requests": requests.latencies.fields(),
+            "requests": requests.latencies(),
             "counters": {name: value for name, value in self._counters().items() if value},
         }
         if self._health is not None:

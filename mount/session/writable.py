@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any
 
 import trio
 
 from scoutfs.client.background.worker import Background
 from scoutfs.client.connection.client import Client
 from scoutfs.client.volume.inodes import InoPools
-from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.client.volume.volume_client import KERNEL_CLOCK, VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.log import Log
 from scoutfs.mount.control.tree import RunningOptions
-from scoutfs.mount.fastpath import fast_path
+from scoutfs.mount.fastpath.requests import FastPath
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.root import RootDirectory
@@ -29,9 +31,6 @@ from scoutfs.mount.readwrite.files import ReadWriteFiles
 from scoutfs.mount.session.free_space import OwnSpace
 from scoutfs.mount.session.metrics import Commits
 from scoutfs.storage.volume import Volume
-
-if TYPE_CHECKING:
-    from scoutfs.mount.fastpath.requests import FastPath
 
 COMMIT_INTERVAL = 2.0
 """Seconds between commits if sync(2) does not reach the mount, so that little is lost."""
@@ -111,12 +110,11 @@ class WritableVolume:
         )
         return self._files
 
-    def fast_path(self, operations: Any) -> FastPath | None:
+    def fast_path(self, operations: Any) -> FastPath:
         """Return compiled handlers for `operations`, see `scoutfs.mount.fastpath`; `files` must have been called."""
         assert self._files is not None
-        found = fast_path(operations, self._files, self._log)
-        if found is not None:
-            self._client.delete_at_once = found.delete_inode
+        found = FastPath(operations, self._files, partial(time.clock_gettime_ns, KERNEL_CLOCK), time.monotonic)
+        self._client.delete_at_once = found.delete_inode
         return found
 
     async def serve_programs(self, sock: socket.socket, reports: Reports, in_progress: InflightRequests) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import stat
-from collections.abc import Collection, Sequence
+from collections.abc import Container, Sequence
 from enum import IntFlag
 from typing import NamedTuple
 
@@ -28,7 +28,7 @@ class Access(IntFlag):
 
 
 def may_access(
-    inode: Inode, want: int, uid: int, groups: Collection[int], acl: Sequence[AclEntry] | None = None
+    inode: Inode, want: int, uid: int, groups: Container[int], acl: Sequence[AclEntry] | None = None
 ) -> bool:
     """Return True if a user has all permissions in `want`.
 
@@ -44,13 +44,13 @@ def may_access(
     return _acl_allows(acl, inode, want, uid, groups)
 
 
-def _mode_permissions(inode: Inode, uid: int, groups: Collection[int]) -> int:
+def _mode_permissions(inode: Inode, uid: int, groups: Container[int]) -> int:
     if uid == inode.uid:
         return inode.mode >> 6 & 7
     return (inode.mode >> 3 if inode.gid in groups else inode.mode) & 7
 
 
-def _acl_allows(acl: Sequence[AclEntry], inode: Inode, want: int, uid: int, groups: Collection[int]) -> bool:
+def _acl_allows(acl: Sequence[AclEntry], inode: Inode, want: int, uid: int, groups: Container[int]) -> bool:
     """Return True if the list grants `want`.
 
     The first matching class decides; of several matching groups, one must grant all of `want`.

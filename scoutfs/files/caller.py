@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from enum import IntFlag
 from typing import NamedTuple
 
@@ -29,7 +30,7 @@ class Caller(NamedTuple):
 
     uid: int
     gid: int
-    groups: frozenset[int]
+    groups: Container[int]
     capabilities: Capability
     mapped_groups: tuple[range, ...] = ()
 

@@ -10,7 +10,6 @@ from typing import Any
 
 import trio
 
-from scoutfs.client.volume.mutex import BlockingGate
 from scoutfs.files.change import OperationContext, run_operation
 from scoutfs.files.data.extent_map import Piece
 from scoutfs.files.errors import NoSpace
@@ -41,7 +40,6 @@ class MemoryClient:
         self.total_meta_blocks, self.total_data_blocks = 2000, self.world.space.total_blocks
         self.dirty_data = Data(self.world)
         self.waiting_for = ""
-        self.gate = BlockingGate()
         self.commits = 0
         self.kept: set[int] = set()
         self.deleted: list[int] = []
@@ -84,7 +82,6 @@ class MemoryClient:
     @asynccontextmanager
     async def locked(self, request):
         """Hold a lock."""
-        self.gate.check()
         await self._available(request)
         group = _group(request)
         self.users[group] = self.users.get(group, 0) + 1
@@ -132,7 +129,6 @@ class MemoryClient:
         try:
             return self.try_run(operation, *arguments, **keywords)
         except trio.WouldBlock:
-            self.gate.check()
             return await self._run(operation, arguments, keywords, wait=True)
 
     async def _run(self, operation, arguments, keywords, *, wait: bool):

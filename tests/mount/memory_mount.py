@@ -27,7 +27,6 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.host.mount_table import mounted_at
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.control.tree import ControlTree, control_directory
-from scoutfs.mount.fuse.init_flags import negotiate_init
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.host import syscalls
@@ -71,6 +70,7 @@ async def serve(fuse: int) -> None:
 
     errors = RequestErrors(log)
     operations = Operations(
+        fuse,
         ReadWriteFiles(client, cache, root, errors.damaged, log, acl=True),
         ControlTree(control_directory(view)),
         client.statfs,
@@ -87,7 +87,6 @@ async def serve(fuse: int) -> None:
         nursery.start_soon(operations.inflight.watch)
         nursery.start_soon(obey, client, cache)
         print("mounted", flush=True)
-        await negotiate_init(fuse, keeps_pages=True)
         await pyfuse3.main(max_tasks=10_000)
         nursery.cancel_scope.cancel()
     for ino in list(client.kept):

@@ -16,7 +16,6 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import pyfuse3
 import pytest
 
 from tests.mounted.cluster import wait_until
@@ -24,7 +23,6 @@ from tests.mounted.memory import MemoryMount, memory_mount
 
 NULL, READ = 0, 1
 
-needs_patch = pytest.mark.skipif(not hasattr(pyfuse3, "UnopenedDirectory"), reason="pyfuse3 is not patched")
 # without INC_EPOCH each name is looked up again, and these tests would block forever
 needs_kept_names = pytest.mark.skipif(
     [int(part) for part in re.findall(r"\d+", platform.release())[:2]] < [6, 16],
@@ -218,7 +216,6 @@ def test_pages_stay_cached_after_a_write(mount: MemoryMount):
         mount.tell("release")
 
 
-@needs_patch
 @needs_kept_names
 def test_a_listing_stays_cached_while_the_lock_is_held(mount: MemoryMount):
     # created through another mount, so that the kernel knows them only from the listing, which has several replies
@@ -253,7 +250,6 @@ def test_a_listing_is_current_even_if_the_mtime_is_unchanged(mount: MemoryMount)
         assert sorted(os.listdir(directory)) == names
 
 
-@needs_patch
 def test_seek_data_and_seek_hole_stay_within_the_file(mount: MemoryMount):
     path, _ = make(mount, "file", "x" * 5000)
     with open(path, "rb") as file:

@@ -16,7 +16,7 @@ from scoutfs.mount.session.writable import COMMIT_INTERVAL
 from tests.mounted.cluster import Cluster, Mount, Scenarios, in_mount_namespace, wait_until
 
 needs_fuseblk = pytest.mark.skipif(
-    not fuseblk.is_supported(), reason="the kernel passes on sync(2) only from Linux 6.18 on, with the patched pyfuse3"
+    not fuseblk.is_supported(), reason="the kernel passes on sync(2) only from Linux 6.18 on"
 )
 
 COMMANDS = ("sync -f", "umount -i", "fusermount3 -u")

@@ -15,24 +15,6 @@ from scoutfs.metadata.blocks import BlockReader, NotCached
 Result = TypeVar("Result")
 
 
-class BlockingGate:
-    """Permission to block for the request that a mount handles now.
-
-    A request is tried once with the gate closed.  Code that would block then raises WouldBlock before anything is
-    changed, and the request is run again as one that may take long (`scoutfs.mount.session.dispatch`).
-    """
-
-    __slots__ = ("is_open",)
-
-    def __init__(self) -> None:
-        self.is_open = True
-
-    def check(self) -> None:
-        """Raise WouldBlock if the gate is closed."""
-        if not self.is_open:
-            raise trio.WouldBlock
-
-
 class MetadataMutex:
     """Mutex for the metadata of a mount.
 

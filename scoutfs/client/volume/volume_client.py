@@ -31,7 +31,7 @@ from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
 from scoutfs.client.volume.last_commit import commit_for_the_last_time
 from scoutfs.client.volume.lock_client import Downgrade, FreeLocks, Holder
 from scoutfs.client.volume.locking import Locking
-from scoutfs.client.volume.mutex import BlockingGate, MetadataMutex
+from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.quotas import MountQuotas, TotalsNeeded
 from scoutfs.client.volume.roots import RootsRefresher
 from scoutfs.client.volume.transaction import RESERVE
@@ -145,7 +145,6 @@ class VolumeClient:
         self._allocating = trio.Lock()
         self._likely_locks: dict[Callable[..., Any] | None, tuple[LockRequest, ...]] = {}
         self._leaving = False
-        self.gate = BlockingGate()
         self._context: OperationContext | None = None
         """Context of non-blocking operations in the open transaction."""
         self._unchecked_runs = self._check_at = 0
@@ -214,7 +213,6 @@ class VolumeClient:
     @asynccontextmanager
     async def locked(self, request: LockRequest) -> AsyncIterator[HeldLock]:
         """Hold a lock for the time of an `async with`; the task must hold no other lock."""
-        self.gate.check()
         holder = Holder()
         try:
             await self.take(holder, request)
@@ -256,7 +254,6 @@ class VolumeClient:
         try:
             return self.try_run(operation, *a, **k)
         except trio.WouldBlock:
-            self.gate.check()
             return await self.run_under(Holder(), None, lambda batch: operation(batch, *a, **k), operation)
 
     def try_run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
@@ -360,7 +357,6 @@ class VolumeClient:
         if names.old_dir == names.new_dir:
             await self.run(rename, names, flags, None, asker=asker)
             return
-        self.gate.check()
         holder = Holder()
         try:
             await self.take(holder, RENAME_LOCK)
@@ -386,7 +382,6 @@ class VolumeClient:
     async def new_ino(self, *, directory: bool) -> int:
         """Return an inode number that was never in use.  Raises ScoutfsError (ENOSPC) if none is left."""
         while (ino := self.ino_pools.take(directory=directory)) is None:
-            self.gate.check()
             async with self._allocating:
                 if (ino := self.ino_pools.take(directory=directory)) is not None:
                     return ino
@@ -404,7 +399,6 @@ class VolumeClient:
     async def wait_for_room(self) -> None:
         """Wait until there is room for more dirty file data.  Raises ScoutfsError if the mount is abandoned."""
         if not self._writeback.has_room():
-            self.gate.check()
             await self._writeback.wait_for_room()
 
     async def sync(self, ino: int | None = None) -> None:

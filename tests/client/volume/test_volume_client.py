@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 import threading
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
@@ -57,14 +58,9 @@ async def test_operations_that_need_not_wait_do_not_suspend(tmp_path: Path) -> N
 
         def mode(files: VolumeClient) -> int:
             """Return the mode without blocking.  Raises WouldBlock."""
-            files.gate.is_open = False
-            try:
+            with mock.patch.object(files, "locked", side_effect=trio.WouldBlock), pytest.raises(StopIteration) as end:
                 files.ask(lock, read_inode, ino, 2).send(None)
-            except StopIteration as end:
-                return end.value.mode & 0o777
-            finally:
-                files.gate.is_open = True
-            raise AssertionError("the question has suspended")
+            return end.value.value.mode & 0o777
 
         assert one.try_run(set_attributes, ino, private, ROOT).mode & 0o777 == mode(one) == 0o600
         for needs_a_lock in (

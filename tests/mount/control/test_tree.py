@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from scoutfs.fencing.requests import FenceView
 from scoutfs.mount.control.handlers import ControlFile
 from scoutfs.mount.control.tree import FIRST_INO, ControlTree, Directory, File, control_directory
+from scoutfs.mount.fuse.protocol import Request
 from scoutfs.quorum.status import Exchange, QuorumStatus, Role
 from tests.mount.fakes import FakeMember, FakeMount
 
@@ -228,17 +229,17 @@ async def test_zone_blocks():
     mount = FakeMount()
     file = ControlFile(control_directory(mount).entries()["volume_options"].entries()["data_alloc_zone_blocks"])
     assert await file.read(0, 4096) == b""
-    assert await file.write(0, b"4194304\n") == 8
+    assert await file.write(0, b"4194304\n", Request()) == 8
     assert await file.read(0, 4096) == b"4194304"
     # another mount changes it
     mount.volume_options.committed = 2097152
     assert await file.read(0, 4096) == b"2097152"
     for data in (b"1", b"1048575", b"x", b"4194304 "):
         with pytest.raises(OSError) as caught:
-            await file.write(0, data)
+            await file.write(0, data, Request())
         assert caught.value.errno == errno.EINVAL
     assert "allowed is a number from 1048576" in mount.logged[0][1]
-    await file.write(0, b"\n")
+    await file.write(0, b"\n", Request())
     assert await file.read(0, 4096) == b""
 
 

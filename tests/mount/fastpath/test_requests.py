@@ -12,7 +12,6 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
 
-import pyfuse3
 import pytest
 import trio
 
@@ -28,7 +27,6 @@ from scoutfs.files.namespace.directory import DirectoryEntry, list_directory
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME
 from scoutfs.format.dirent import FIRST_POS
 from scoutfs.format.extent import ExtentFlag
-from scoutfs.mount import fastpath
 from scoutfs.mount.control.tree import ControlTree, control_directory
 from scoutfs.mount.fastpath.requests import FastPath
 from scoutfs.mount.fuse.notify import Notifications
@@ -39,13 +37,12 @@ from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.files import ReadWriteFiles
 from scoutfs.mount.readwrite.lookup import read_lock
 from scoutfs.mount.session.dispatch import Operations, RequestErrors
-from scoutfs.mount.session.latencies import BOUNDS, RequestLatencies
 from tests.budget import SEED, budget, soak
 from tests.client.memory_cluster import MemoryMount, cluster_on, new_images
 from tests.client.volume.test_changed_items import contents
 from tests.memory import MemoryIO
 from tests.mount.fakes import FakeMount
-from tests.mount.mounted_in_memory import refused
+from tests.mount.requests import Failed, Requests, refused
 
 CALLERS = [SimpleNamespace(pid=0, uid=uid, gid=uid, umask=0o022) for uid in (0, 0, 0, 1000, 1001)]
 NAMES = [
@@ -63,10 +60,11 @@ NAMES = [
 ATTRIBUTES = (b"security.capability", b"user.a", ACCESS_NAME, DEFAULT_NAME)
 LIST = bytes.fromhex("02000000 01000700ffffffff 04000500ffffffff 20000500ffffffff")
 """Access control list with the permissions of mode 755, as the kernel passes it."""
-STATS = [name for name in dir(pyfuse3.EntryAttributes) if name.startswith("st_")] + ["attr_timeout", "entry_timeout"]
 SHARED = ("_runner", "_buffers", "_prefetcher", "_preallocation")
 """Attributes that open files share."""
 FIELDS = ("mode", "uid", "gid", "atime", "mtime", "size")
+FAST = ("lookup", "getattr", "getxattr", "release", "forget", "create", "mkdir", "unlink", "rmdir", "rename")
+FAST += ("setattr", "write")
 STEPS = 400
 START = 1_700_000_000_000_000_000
 
@@ -91,20 +89,29 @@ class Side:
         self.files = ReadWriteFiles(
             self.client, self.cache, RootDirectory(None), self.errors.damaged, view.log, acl=True
         )
-        handlers = Operations(
-            self.files, ControlTree(control_directory(view)), None, self.errors, view.log, root_ctime=0
+        tree = ControlTree(control_directory(view))
+        self.operations = Requests(
+            lambda fd: Operations(fd, self.files, tree, None, self.errors, view.log, root_ctime=0)
         )
+        self.handled = Counter[str]()
+        """Numbers of the requests that the fast path has handled."""
         if fast:
-            handlers.immediate = FastPath(handlers, self.files, lambda: Clock.now, trio.current_time)
+            self._fast = FastPath(self.operations, self.files, lambda: Clock.now, trio.current_time)
+            self.operations.dispatcher.try_first(SimpleNamespace(**{name: self._counted(name) for name in FAST}))
             self.client.delete_at_once = self._delete_at_once
-        self.operations = Binding(handlers)
-        self.handled = self.operations.handled
         self.deletions = Deletions(self.client)
 
+    def _counted(self, name: str) -> Callable[..., Any]:
+        def handle(*arguments: Any) -> Any:
+            self.handled[name] += 1
+            reply = getattr(self._fast, name)(*arguments)
+            self.handled[name] -= reply is None
+            return reply
+
+        return handle
+
     def _delete_at_once(self, ino: int) -> bool:
-        immediate = self.operations._handlers.immediate
-        assert immediate is not None
-        is_deleted = immediate.delete_inode(ino)
+        is_deleted = self._fast.delete_inode(ino)
         self.handled["deletion"] += is_deleted
         return is_deleted
 
@@ -156,30 +163,6 @@ class Numbers:
         """Begin the next request."""
         for directory in self._next:
             self._next[directory] += 1
-
-
-class Binding:
-    """Handlers as the binding calls them; `handled` counts the requests that the fast path has handled."""
-
-    def __init__(self, handlers: Operations) -> None:
-        self._handlers = handlers
-        self.handled = Counter[str]()
-
-    def __getattr__(self, name: str) -> Any:
-        handler, immediate = getattr(self._handlers, name), self._handlers.immediate
-        if immediate is None or name not in fastpath.REQUESTS:
-            return handler
-
-        async def request(*arguments: Any) -> Any:
-            self.handled[name] += 1
-            # the fast path needs no caller for a write
-            reply = immediate(name, *arguments)
-            if reply is None:
-                self.handled[name] -= 1
-                return await handler(*arguments)
-            return reply
-
-        return request
 
 
 class Clock:
@@ -299,13 +282,11 @@ class Player:
 
     def setattr(self, caller: Any, name: bytes) -> Call:
         ino, chosen = self.ino(), self.random.sample(FIELDS, self.random.choice((1, 1, 2)))
-        fields = SimpleNamespace(**{f"update_{field}": field in chosen for field in FIELDS})
-        attributes = pyfuse3.EntryAttributes()
-        attributes.st_mode = stat.S_IFREG | self.random.choice((0o644, 0o4711, 0o2755, 0o2644))
-        attributes.st_uid, attributes.st_gid = self.random.choice((0, 1000)), self.random.choice((0, 1000))
-        attributes.st_atime_ns, attributes.st_mtime_ns = START - 10**18, self.random.choice((-1, 10**9 + 5))
-        attributes.st_size = self.random.choice((0, 5000))
-        return lambda side: side.operations.setattr(ino, attributes, fields, None, caller)
+        choice = self.random.choice
+        values = (choice((0o644, 0o4711, 0o2755, 0o2644)), choice((0, 1000)), choice((0, 1000)))
+        values += (START - 10**18, choice((-1, 10**9 + 5)), choice((0, 5000)))
+        new = {field: value for field, value in zip(FIELDS, values) if field in chosen}
+        return lambda side: side.operations.setattr(ino, caller, **new)
 
     def write(self, caller: Any, name: bytes) -> Call | None:
         if not self.handles:
@@ -315,14 +296,14 @@ class Player:
             offset = self.sides[1].size(handle)
         data = self.random.randbytes(self.random.choice((1, 100, 4096, 5000, 8192, 20_000)))
         flags = self.random.choice((os.O_RDWR, os.O_RDWR, os.O_WRONLY, os.O_APPEND | os.O_WRONLY))
-        return lambda side: side.operations.write_with_flags(handle, offset, data, flags, CALLERS[0])
+        return lambda side: side.operations.write(handle, offset, data, flags, CALLERS[0])
 
     def append(self, caller: Any, name: bytes) -> Call | None:
         if not self.handles:
             return None
         handle, size = self.random.choice(self.handles[-3:]), self.random.choice((1, 512, 4096, 4096, 4096, 10_000))
         offset, data = self.sides[1].size(handle), self.random.randbytes(size)
-        return lambda side: side.operations.write_with_flags(handle, offset, data, os.O_RDWR, CALLERS[0])
+        return lambda side: side.operations.write(handle, offset, data, os.O_RDWR, CALLERS[0])
 
     def move_blocks(self, caller: Any, name: bytes) -> Call | None:
         """Let the last blocks of a file count as moved from another one in this transaction."""
@@ -434,20 +415,10 @@ async def _reply(call: Call, side: Side) -> Any:
     """Return the reply in a form that can be compared."""
     try:
         reply = await call(side)
-    except pyfuse3.FUSEError as error:
+    except Failed as error:
         return errno.errorcode[error.errno]
     parts = reply if isinstance(reply, tuple) else (reply,)
-    shown = tuple(_shown(part) for part in parts)
-    # the binding ignores what requests without a result return
-    return None if shown in ((None,), (True,)) else shown
-
-
-def _shown(part: Any) -> Any:
-    if isinstance(part, pyfuse3.EntryAttributes):
-        return {name: getattr(part, name) for name in STATS}
-    if isinstance(part, pyfuse3.FileInfo):
-        return {name: getattr(part, name) for name in ("fh", "direct_io", "keep_cache", "noflush")}
-    return part
+    return tuple(vars(part) if isinstance(part, SimpleNamespace) else part for part in parts)
 
 
 def _differences(first: Any, second: Any) -> Any:
@@ -488,25 +459,24 @@ async def test_each_frequent_request_takes_the_fast_path() -> None:
     async with cluster_on(MemoryIO(new_images())) as cluster:
         side = Side(await cluster.mount(1, works=False), fast=True)
         handle, caller = side.operations, CALLERS[0]
-        fields = SimpleNamespace(**{f"update_{field}": field == "mode" for field in FIELDS})
         for name in (b"takes the locks", b"is fast"):
             side.handled.clear()
             await handle.mkdir(1, name, 0o755, caller)
             info, entry = await handle.create(1, name + b"!", stat.S_IFREG | 0o644, os.O_CREAT | os.O_WRONLY, caller)
             side.client.ino_pools.step()
-            await handle.write_with_flags(info.fh, 0, b"contents", os.O_WRONLY, CALLERS[0])
+            await handle.write(info.fh, 0, b"contents", os.O_WRONLY, CALLERS[0])
             await handle.release(info.fh)
             await handle.lookup(1, name + b"!", caller)
             await handle.getattr(entry.st_ino, caller)
-            with pytest.raises(pyfuse3.FUSEError):
+            with pytest.raises(Failed):
                 await handle.getxattr(entry.st_ino, b"security.capability", caller)
-            await handle.setattr(entry.st_ino, entry, fields, None, caller)
+            await handle.setattr(entry.st_ino, caller, mode=0o600)
             await handle.rename(1, name + b"!", 1, b"other", 0, caller)
             await handle.unlink(1, b"other", caller)
             await handle.rmdir(1, name, caller)
             await handle.forget([(entry.st_ino, side.cache._inodes[entry.st_ino].lookups)])
             assert await side.deletions.delete(entry.st_ino)
-        assert side.handled == Counter((*fastpath.REQUESTS, "deletion"))
+        assert side.handled == Counter((*FAST, "deletion"))
 
 
 def _put(batch: WriteBatch, ino: int, extent: DataExtent | None = None, **fields: int) -> None:
@@ -522,7 +492,7 @@ async def test_an_append_to_invalid_preallocated_blocks_writes_nothing(blkno: in
             flags = os.O_CREAT | os.O_WRONLY
             info, entry = await side.operations.create(1, b"file", stat.S_IFREG | 0o644, flags, CALLERS[0])
             await side.client.run(_put, entry.st_ino, DataExtent(0, 8, blkno, ExtentFlag.UNWRITTEN))
-            await refused(errno.EIO, side.operations.write_with_flags(info.fh, 0, bytes(8192), os.O_WRONLY, CALLERS[0]))
+            await refused(errno.EIO, side.operations.write(info.fh, 0, bytes(8192), os.O_WRONLY, CALLERS[0]))
             assert side.client.dirty_data.count == 0
 
 
@@ -533,16 +503,3 @@ async def test_the_link_count_of_a_directory_does_not_wrap() -> None:
             side.client.ino_pools.step()
             await side.client.run(_put, 1, nlink=(1 << 32) - 1)
             await refused(errno.EIO, side.operations.mkdir(1, b"one too many", 0o755, CALLERS[0]))
-
-
-async def test_latencies_are_counted_like_those_of_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    latencies = [0.0, *BOUNDS, *(1.001 * bound for bound in BOUNDS)]
-    other = RequestLatencies()
-    async with cluster_on(MemoryIO(new_images())) as cluster:
-        handlers = Side(await cluster.mount(1, works=False), fast=True).operations._handlers
-        for latency in latencies:
-            monkeypatch.setattr("scoutfs.mount.fastpath.requests.perf_counter", iter((0.0, latency)).__next__)
-            assert handlers.immediate("release", 0)
-            monkeypatch.setattr("scoutfs.mount.session.latencies.perf_counter", lambda latency=latency: latency)
-            other.answered("release", 0.0)
-        assert handlers.latencies.fields() == other.fields()

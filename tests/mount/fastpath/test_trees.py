@@ -7,7 +7,6 @@ import random
 import stat
 import struct
 
-import pyfuse3
 import pytest
 
 from scoutfs.client.volume.item_cache import RootsNeeded
@@ -25,6 +24,7 @@ from tests.budget import SEED, budget, soak
 from tests.client.memory_cluster import cluster_on, new_images
 from tests.memory import MemoryIO
 from tests.mount.fastpath.test_requests import CALLERS, Side
+from tests.mount.requests import Failed
 
 
 async def toggle(client: VolumeClient, dir_ino: int, names: list[bytes], inos: dict[bytes, int]) -> None:
@@ -76,7 +76,7 @@ async def test_rmdir_finds_the_last_entry_behind_deleted_ones(count: int) -> Non
         await toggle(second.files, ino, names, inos)
         side = Side(second, fast=True)
         for _ in ("takes the locks", "is tried on the fast path"):
-            with pytest.raises(pyfuse3.FUSEError) as raised:
+            with pytest.raises(Failed) as raised:
                 await side.operations.rmdir(1, b"directory", CALLERS[0])
             assert raised.value.errno == errno.ENOTEMPTY
 

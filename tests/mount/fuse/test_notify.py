@@ -14,12 +14,7 @@ EXPIRE_ONLY = 1
 """FUSE_EXPIRE_ONLY in <linux/fuse.h>."""
 
 
-@pytest.mark.parametrize("is_compiled", [True, False])
-def test_each_dentry_is_expired_by_a_message_of_its_own(is_compiled: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not is_compiled:
-        monkeypatch.setattr(notify, "_compiled", None)
-    elif notify._compiled is None:
-        pytest.skip("the compiled module is missing")
+def test_each_dentry_is_expired_by_a_message_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(notify, "_EXPIRED_AT_ONCE", 3)
     names = [(1, b"a"), (2**63, b"x" * 255), *((ino, b"%d" % ino) for ino in range(20, 25))]
     kernel, mount = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

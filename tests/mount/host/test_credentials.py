@@ -6,11 +6,11 @@ import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import SimpleNamespace
 
 import pytest
 
 from scoutfs.files.caller import ALL_CAPABILITIES, ROOT, Capability
+from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.host.credentials import creator, known_caller, may_override, may_write
 
 root_only = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -32,14 +32,15 @@ def process(*arguments: str, **how) -> Iterator[int]:
             child.stdin.close()
 
 
-def ctx(pid: int, uid: int, gid: int) -> SimpleNamespace:
-    return SimpleNamespace(pid=pid, uid=uid, gid=gid, umask=0)
+def request(pid: int, uid: int, gid: int) -> Request:
+    return Request(pid=pid, uid=uid, gid=gid)
 
 
 @root_only
 def test_groups_and_capabilities_of_a_user():
     with process(user=1234, group=77, extra_groups=[5, 6]) as pid:
-        caller = creator(ctx(pid, 1234, 77))
+        caller = known_caller(request(pid, 1234, 77))
+        assert [creator(request(pid, 1234, 77)).may_set_group_id(gid) for gid in (77, 5, 4)] == [True, True, False]
     assert (caller.uid, caller.gid, caller.groups) == (1234, 77, {5, 6, 77})
     assert caller.capabilities == Capability(0)
 
@@ -47,9 +48,9 @@ def test_groups_and_capabilities_of_a_user():
 @root_only
 def test_a_superuser_without_capabilities():
     with process("setpriv", "--bounding-set=-sys_admin,-fsetid", "--inh-caps=-sys_admin,-fsetid") as pid:
-        assert known_caller(ctx(pid, 0, 0)).capabilities == Capability.CHOWN | Capability.FOWNER
+        assert known_caller(request(pid, 0, 0)).capabilities == Capability.CHOWN | Capability.FOWNER
     with process() as pid:
-        assert known_caller(ctx(pid, 0, 0)).capabilities == ALL_CAPABILITIES
+        assert known_caller(request(pid, 0, 0)).capabilities == ALL_CAPABILITIES
 
 
 @root_only
@@ -57,8 +58,8 @@ def test_capabilities_in_another_user_namespace_do_not_count():
     with process("unshare", "--user", "--map-root-user") as pid:
         with open(f"/proc/{pid}/status") as status:
             assert "CapEff:\t0000000000000000" not in status.read()
-        assert known_caller(ctx(pid, 1234, 77)).capabilities == Capability(0)
-        caller = known_caller(ctx(pid, 0, 77))
+        assert known_caller(request(pid, 1234, 77)).capabilities == Capability(0)
+        caller = known_caller(request(pid, 0, 77))
     assert caller.capabilities == Capability(0)
     # except CAP_FSETID for the only group that is mapped, see capable_wrt_inode_uidgid() of Linux
     assert caller.may_set_group_id(0)
@@ -68,24 +69,24 @@ def test_capabilities_in_another_user_namespace_do_not_count():
 @root_only
 def test_may_override_trusts_the_kernel_about_capabilities():
     with process(user=1234, group=77) as pid:
-        assert not may_override(ctx(pid, 1234, 77), Capability.FOWNER)
+        assert not may_override(request(pid, 1234, 77), Capability.FOWNER)
     with process("setpriv", "--reuid=1234", "--inh-caps=+chown", "--ambient-caps=+chown") as pid:
-        assert may_override(ctx(pid, 1234, 0), Capability.CHOWN)
-        assert not may_override(ctx(pid, 1234, 0), Capability.FOWNER)
+        assert may_override(request(pid, 1234, 0), Capability.CHOWN)
+        assert not may_override(request(pid, 1234, 0), Capability.FOWNER)
     with process("unshare", "--user", "--map-root-user") as pid:
-        assert may_override(ctx(pid, 1234, 77), Capability.FOWNER), "for owners that are known there"
-    assert may_override(ctx(0, 1234, 77), Capability.FOWNER), "pid 0: the caller is in another PID namespace"
+        assert may_override(request(pid, 1234, 77), Capability.FOWNER), "for owners that are known there"
+    assert may_override(request(0, 1234, 77), Capability.FOWNER), "pid 0: the caller is in another PID namespace"
 
 
 def test_a_thread_outside_the_pid_namespace():
-    assert known_caller(ctx(0, 0, 0)) == ROOT
-    assert known_caller(ctx(0, 1234, 7)).capabilities == Capability(0)
-    assert known_caller(ctx(0, 1234, 7)).groups == {7}
+    assert known_caller(request(0, 0, 0)) == ROOT
+    assert known_caller(request(0, 1234, 7)).capabilities == Capability(0)
+    assert known_caller(request(0, 1234, 7)).groups == {7}
 
 
 def test_files_of_the_superuser_have_its_group():
-    assert creator(ctx(0, 0, 0)) == ROOT
-    caller = creator(ctx(0, 0, 12))
+    assert creator(request(0, 0, 0)) == ROOT
+    caller = creator(request(0, 0, 12))
     assert (caller.uid, caller.gid, caller.capabilities) == (0, 12, ALL_CAPABILITIES)
 
 

@@ -20,14 +20,11 @@ from scoutfs.mount.options import parse_options
         ("odd", False),
     ],
 )
-def test_kernels_that_pass_on_sync(monkeypatch, release: str, supported: bool):
-    monkeypatch.setattr(fuseblk, "KNOWS_SYNCFS", True)
+def test_kernels_that_pass_on_sync(release: str, supported: bool):
     assert fuseblk.is_supported(release) is supported
-    monkeypatch.setattr(fuseblk, "KNOWS_SYNCFS", False)
-    assert not fuseblk.is_supported(release)
 
 
 def test_the_reason_for_a_refusal(monkeypatch, tmp_path):
-    monkeypatch.setattr(fuseblk, "KNOWS_SYNCFS", False)
-    with pytest.raises(ScoutfsError, match=r"this needs Linux 6\.18 and the patched pyfuse3"):
+    monkeypatch.setattr(fuseblk, "FIRST_RELEASE", (99, 18))
+    with pytest.raises(ScoutfsError, match=r"this needs Linux 99\.18"):
         fuseblk.attach("/dev/x", str(tmp_path), parse_options(""), root_mode=0o40755, fsid=1)

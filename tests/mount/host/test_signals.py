@@ -1,8 +1,7 @@
-"""Blocked requests that signals of their caller interrupt."""
+"""Pending signals of threads."""
 
 from __future__ import annotations
 
-import errno
 import os
 import signal
 import subprocess
@@ -10,43 +9,12 @@ import time
 from pathlib import Path
 
 import pytest
-import trio
 
-from scoutfs.errors import ScoutfsError
-from scoutfs.mount.host.signals import has_pending_signal, interruptible
+from scoutfs.mount.host.signals import PendingSignal, pending_signal
 
 
-async def test_the_result_is_returned(autojump_clock):
-    async def operation():
-        await trio.sleep(100)
-        return 42
-
-    assert await interruptible(1, operation, lambda pid: False) == 42
-
-
-async def test_an_error_is_raised():
-    async def operation():
-        raise ScoutfsError("gone", errno.ENOLINK)
-
-    with pytest.raises(ScoutfsError, match="gone"):
-        await interruptible(1, operation, lambda pid: False)
-
-
-async def test_a_signal_ends_the_wait_soon(autojump_clock):
-    async def pending_after_a_minute() -> None:
-        with pytest.raises(InterruptedError) as caught:
-            await interruptible(17, trio.sleep_forever, lambda pid: pid == 17 and trio.current_time() > 60)
-        assert caught.value.errno == errno.EINTR
-
-    start = trio.current_time()
-    await pending_after_a_minute()
-    assert trio.current_time() - max(start, 60) < 0.5
-
-
-async def test_an_outer_cancellation_is_not_an_interrupt(autojump_clock):
-    with trio.move_on_after(5) as scope:
-        await interruptible(17, trio.sleep_forever, lambda pid: False)
-    assert scope.cancelled_caught
+def has_pending_signal(pid: int) -> bool:
+    return pending_signal(pid) is not PendingSignal.NONE
 
 
 @pytest.mark.parametrize("pid", [0, -1, 2**22 + 1])

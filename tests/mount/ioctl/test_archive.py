@@ -18,6 +18,7 @@ from scoutfs.files.data.writing import write
 from scoutfs.files.namespace.create import create
 from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.prefetch import Prefetcher
+from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from tests.mount.ioctl.programs import Program, Served, connects_as, served
 
@@ -45,7 +46,7 @@ def opened(mount: Served, ino: int, flags: int = os.O_RDONLY) -> ReadWriteOpenFi
     inode = mount.client.world.inode(ino)
     buffers = ReplyBuffers()
     prefetcher = Prefetcher(buffers, mount.client.dirty_data.read_into)
-    return ReadWriteOpenFile(mount.runner, buffers, prefetcher, inode, flags, 0, ROOT, Preallocation)
+    return ReadWriteOpenFile(mount.runner, buffers, prefetcher, inode, flags, 0, Preallocation)
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -105,7 +106,7 @@ async def test_waiting_readers_get_the_error_that_the_archive_sends(tmp_path: Pa
             failed[what] = caught.value.errno
 
         nursery.start_soon(fails, "read", lambda: opened(mount, ino).read(5 * BLOCK, 10))
-        nursery.start_soon(fails, "write", lambda: opened(mount, ino, os.O_WRONLY).write(0, b"x"))
+        nursery.start_soon(fails, "write", lambda: opened(mount, ino, os.O_WRONLY).write(0, b"x", Request()))
         nursery.start_soon(fails, "truncate", lambda: mount.runner.truncate(ino, 7 * BLOCK, ROOT, 0))
         await until(lambda: sum(bin(one.ops).count("1") for one in mount.runner.staging.waiters.behind(0, -1)) == 3)
         everything = {"ino": ino, "data_version": 1, "offset": 0, "count": len(CONTENTS)}

@@ -6,27 +6,22 @@ import errno
 import os
 import threading
 from collections.abc import Callable, Collection
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import trio
+import trio.testing
 
-pyfuse3 = pytest.importorskip("pyfuse3")
-
-import trio  # noqa: E402
-import trio.testing  # noqa: E402
-
-from scoutfs.files.attributes import NewAttributes, set_attributes  # noqa: E402
-from scoutfs.files.caller import ROOT  # noqa: E402
-from scoutfs.files.data.truncate import set_size  # noqa: E402
-from scoutfs.format.payloads import LockMode  # noqa: E402
-from scoutfs.mount.control.tree import FIRST_INO  # noqa: E402
-from scoutfs.mount.fuse.notify import Notifications  # noqa: E402
-from scoutfs.mount.kernel_cache import file_size, page_reads, pages  # noqa: E402
-from scoutfs.mount.readwrite import open_file  # noqa: E402
-from tests.mount.mounted_in_memory import CALLER, Mounted, refused  # noqa: E402
-
-FIELDS = {f"update_{name}": False for name in ("size", "mode", "uid", "gid", "atime", "mtime")}
+from scoutfs.files.attributes import NewAttributes, set_attributes
+from scoutfs.files.caller import ROOT
+from scoutfs.files.data.truncate import set_size
+from scoutfs.format.payloads import LockMode
+from scoutfs.mount.control.tree import FIRST_INO
+from scoutfs.mount.fuse.notify import Notifications
+from scoutfs.mount.kernel_cache import file_size, page_reads, pages
+from scoutfs.mount.readwrite import open_file
+from tests.mount.mounted_in_memory import CALLER, Mounted
+from tests.mount.requests import Failed, caller, refused
 
 
 class Kernel(Notifications):
@@ -47,20 +42,19 @@ class Kernel(Notifications):
 
     def _probe(self, name: bytes, locks_inode: bool, end: Callable[[], None]) -> int:
         self.probes.append(locks_inode)
-        caller, operations = SimpleNamespace(pid=threading.get_native_id()), self.mounted.operations
+        who, operations = caller(pid=threading.get_native_id()), self.mounted.operations
         try:
             version = self.version
-            entry = trio.from_thread.run(operations.lookup, FIRST_INO, name, caller)
+            entry = trio.from_thread.run(operations.lookup, FIRST_INO, name, who)
             if self.ignored:
                 self.ignored -= 1
             elif version == self.version:
                 self.size, self.mode = entry.st_size, entry.st_mode
             if locks_inode:
                 with self.inode_lock:
-                    fields = SimpleNamespace(**FIELDS)
-                    entry = trio.from_thread.run(operations.setattr, self.ino, None, fields, None, caller)
+                    entry = trio.from_thread.run(operations.setattr, self.ino, who)
                     self.size, self.mode = entry.st_size, entry.st_mode
-        except (pyfuse3.FUSEError, trio.Cancelled, trio.RunFinishedError):
+        except (Failed, trio.Cancelled, trio.RunFinishedError):
             pass
         blocked, self.blocks_next_probe = self.blocks_next_probe, None
         if blocked is not None:
@@ -76,7 +70,7 @@ class Kernel(Notifications):
 
     async def fstat(self, pid: int = 0) -> int:
         version = self.version
-        size = int((await self.mounted.operations.getattr(self.ino, SimpleNamespace(pid=pid, uid=0, gid=0))).st_size)
+        size = int((await self.mounted.operations.getattr(self.ino, caller(pid=pid))).st_size)
         if version == self.version:
             self.size = size
         return size
@@ -90,13 +84,13 @@ class Kernel(Notifications):
         self.mounted.client.grant(self.ino)
 
     async def read(self, offset: int = 0, size: int = 4096, pid: int = 0) -> int:
-        return len(await self.mounted.operations.read_pages(self.handle, offset, size, SimpleNamespace(pid=pid)))
+        return len(await self.mounted.operations.read_pages(self.handle, offset, size, caller(pid=pid)))
 
     async def append(self, offset: int, pid: int = 0) -> None:
         """Append three bytes; `offset` is the size that the kernel had."""
         flags, operations = os.O_WRONLY | os.O_APPEND, self.mounted.operations
         self.appender = self.appender or (await operations.open(self.ino, flags, CALLER)).fh
-        await operations.write_with_flags(self.appender, offset, b"log", flags, SimpleNamespace(pid=pid))
+        await operations.write(self.appender, offset, b"log", flags, caller(pid=pid))
 
 
 @pytest.fixture
@@ -141,11 +135,10 @@ async def test_the_kernel_has_a_new_size_before_the_reply(kernel: Kernel, reques
 
 
 async def _chmod_or_link(kernel: Kernel, request: str, pid: int = 0) -> Any:
-    operations, caller = kernel.mounted.operations, SimpleNamespace(**{**vars(CALLER), "pid": pid})
+    operations, who = kernel.mounted.operations, caller(pid=pid)
     if request == "link":
-        return await operations.link(kernel.ino, 1, b"link", caller)
-    fields = SimpleNamespace(**{**FIELDS, "update_mode": True})
-    return await operations.setattr(kernel.ino, SimpleNamespace(st_mode=0o600), fields, None, caller)
+        return await operations.link(kernel.ino, 1, b"link", who)
+    return await operations.setattr(kernel.ino, who, mode=0o600)
 
 
 @pytest.mark.parametrize("request_", ["chmod", "link"])
@@ -202,10 +195,9 @@ async def test_a_caller_that_holds_the_inode_lock_gets_attributes_after_an_appen
 async def test_a_read_is_answered_if_an_own_extension_is_blocked_on_its_page(kernel: Kernel, request_: str):
     operations = kernel.mounted.operations
     if request_ == "truncate":
-        fields = SimpleNamespace(**{**FIELDS, "update_size": True})
-        await operations.setattr(kernel.ino, SimpleNamespace(st_size=11_000), fields, None, CALLER)
+        await operations.setattr(kernel.ino, CALLER, size=11_000)
     else:
-        await kernel.mounted.operations.files.fallocate(kernel.ino, 0, 10_000, 1000, CALLER)
+        await kernel.mounted.operations.fallocate(kernel.ino, 0, 10_000, 1000, CALLER)
     kernel.ignored = 1000
     assert (await kernel.read(8192), kernel.size) == (2808, 10_000)
 
@@ -217,15 +209,13 @@ async def test_a_read_is_interrupted_if_a_blocked_truncate_would_clear_data_of_a
         monkeypatch.setattr(module, "is_blocked", lambda pid: pid == 7, raising=False)
     monkeypatch.setattr(file_size, "wait_for_progress", lambda pids: trio.lowlevel.checkpoint())
     await kernel.change_elsewhere(10_500)
-    fields, caller = SimpleNamespace(**{**FIELDS, "update_size": True}), SimpleNamespace(pid=7, uid=0, gid=0)
-    await kernel.mounted.operations.setattr(kernel.ino, SimpleNamespace(st_size=11_000), fields, None, caller)
+    await kernel.mounted.operations.setattr(kernel.ino, caller(pid=7), size=11_000)
     kernel.ignored = 1000
     await refused(errno.EINTR, kernel.read(8192))
 
 
 async def test_a_read_after_a_truncate_waits_until_the_kernel_has_processed_it(kernel: Kernel):
-    fields = SimpleNamespace(**{**FIELDS, "update_size": True})
-    await kernel.mounted.operations.setattr(kernel.ino, SimpleNamespace(st_size=10), fields, None, CALLER)
+    await kernel.mounted.operations.setattr(kernel.ino, CALLER, size=10)
     assert (await kernel.read(), kernel.size) == (10, 10)
 
 
@@ -239,8 +229,7 @@ async def test_fstat_during_an_own_change_has_no_older_size_than_the_one_before_
     await kernel.change_elsewhere(size_before)
     # the kernel has not processed the reply, and reports its own size until then
     if change == "truncate":
-        fields = SimpleNamespace(**{**FIELDS, "update_size": True})
-        await operations.setattr(kernel.ino, SimpleNamespace(st_size=30_000), fields, None, CALLER)
+        await operations.setattr(kernel.ino, CALLER, size=30_000)
     else:
         await operations.write(handle, 29_999, b"x")
     await operations.getattr(kernel.ino, CALLER)

@@ -1,4 +1,4 @@
-"""Request handlers for files of a volume that a kernel mount wrote, called as the binding calls them."""
+"""Request handlers for files of a volume that a kernel mount wrote, called through the dispatcher."""
 
 from __future__ import annotations
 
@@ -9,25 +9,22 @@ import stat
 from types import SimpleNamespace
 
 import pytest
+import trio
 
-pyfuse3 = pytest.importorskip("pyfuse3")
-
-import trio  # noqa: E402
-
-from scoutfs.files.inode import Inode  # noqa: E402
-from scoutfs.files.namespace import directory as directories  # noqa: E402
-from scoutfs.metadata.btree import Root  # noqa: E402
-from scoutfs.metadata.forest import super_roots  # noqa: E402
-from scoutfs.mount.control.tree import FIRST_INO, ControlTree, control_directory  # noqa: E402
-from scoutfs.mount.fuse.attributes import attributes_of  # noqa: E402
-from scoutfs.mount.readonly.volume_reader import LOOK_INTERVAL, UNCHANGING_TIMEOUT  # noqa: E402
-from scoutfs.mount.session.dispatch import Operations  # noqa: E402
-from scoutfs.storage.volume import Volume  # noqa: E402
-from tests import kernel_images  # noqa: E402
-from tests.files.manifests import manifest  # noqa: E402
-from tests.memory import MemoryIO  # noqa: E402
-from tests.mount.fakes import FakeMount  # noqa: E402
-from tests.mount.read_only import read_only_operations  # noqa: E402
+from scoutfs.files.inode import Inode
+from scoutfs.files.namespace import directory as directories
+from scoutfs.metadata.btree import Root
+from scoutfs.metadata.forest import super_roots
+from scoutfs.mount.control.tree import FIRST_INO, ControlTree, control_directory
+from scoutfs.mount.fuse.attributes import attributes_of
+from scoutfs.mount.readonly.volume_reader import LOOK_INTERVAL, UNCHANGING_TIMEOUT
+from scoutfs.storage.volume import Volume
+from tests import kernel_images
+from tests.files.manifests import manifest
+from tests.memory import MemoryIO
+from tests.mount.fakes import FakeMount
+from tests.mount.read_only import read_only_operations
+from tests.mount.requests import SHORT_ENTRY, Requests, refused
 
 NAME = "rich-v2-merged"
 CALLER = SimpleNamespace(pid=0, uid=0, gid=0, umask=0)
@@ -59,17 +56,11 @@ async def no_statfs():
     raise AssertionError("must not be called")
 
 
-async def found(operations: Operations, path: str) -> int:
+async def found(operations: Requests, path: str) -> int:
     ino = 1
     for name in path.split("/"):
         ino = (await operations.lookup(ino, name.encode(), CALLER)).st_ino
     return ino
-
-
-async def refused(number: int, call) -> None:
-    with pytest.raises(pyfuse3.FUSEError) as caught:
-        await call
-    assert caught.value.errno == number, os.strerror(caught.value.errno)
 
 
 @pytest.mark.parametrize(("unchanging", "timeout"), [(True, UNCHANGING_TIMEOUT), (False, LOOK_INTERVAL)])
@@ -92,29 +83,19 @@ async def test_too_long_names_and_missing_inodes(volume):
 
 
 @pytest.mark.parametrize("room", [1, 3, 31, 10_000])
-async def test_a_listing_in_several_replies_equals_that_of_the_kernel(volume, room, monkeypatch):
+async def test_a_listing_in_several_replies_equals_that_of_the_kernel(volume, room):
     operations = make(volume).operations
     lines = map(json.loads, kernel_images.recording(NAME, "readdir.jsonl").splitlines())
     largest = max(lines, key=lambda line: len(line["ents"]))
     expected = [(ino, next_id, type) for ino, next_id, type, _ in largest["ents"]]
-    listed, taken = [], [0]
-
-    def reply(token, name, entry, next_id):
-        if taken[0] == room:
-            return False
-        taken[0] += 1
-        listed.append((entry.st_ino, next_id, entry.st_mode >> 12))
-        if name not in (b".", b".."):
-            assert entry.attr_timeout == UNCHANGING_TIMEOUT
-        return True
-
-    monkeypatch.setattr(pyfuse3, "readdir_reply", reply)
-    handle = await operations.opendir(await found(operations, largest["dir"].removeprefix("./")), CALLER)
+    ino, listed = await found(operations, largest["dir"].removeprefix("./")), []
+    handle = await operations.opendir(ino, CALLER)
     # a complete listing with small replies would take long
     while len(listed) < min(len(expected), 200 * room):
-        taken[0] = 0
-        await operations.readdir(handle, listed[-1][1] if listed else 0, None)
-        assert taken[0]
+        entries = await operations.readdir(ino, listed[-1][1] if listed else 0, room * SHORT_ENTRY + 248, handle)
+        assert entries
+        assert all(entry.attr_timeout == UNCHANGING_TIMEOUT for entry in entries if entry.name not in (b".", b".."))
+        listed += [(entry.ino, entry.next_pos, entry.d_type) for entry in entries]
     assert listed == expected[: len(listed)]
 
 
@@ -123,21 +104,16 @@ async def test_invalid_entries_do_not_hide_the_others(volume, monkeypatch):
     world = make(volume)
     files = world.operations.files._reader.files
     directory = await found(world.operations, "dirs/three")
-    real_inode, listed = files.inode, []
+    real_inode = files.inode
 
     def list_directory(items, ino, pos):
         for entry in directories.list_directory(items, ino, pos):
             yield entry._replace(name=b"a/a") if entry.name == b"a" else entry
 
-    def reply(token, name, entry, next_id):
-        listed.append((name, entry.attr_timeout))
-        return True
-
     monkeypatch.setattr("scoutfs.mount.readonly.files.list_directory", list_directory)
     monkeypatch.setattr(files, "inode", lambda ino: real_inode(ino)._replace(size=1 << 63))
-    monkeypatch.setattr(pyfuse3, "readdir_reply", reply)
     handle = await world.operations.opendir(directory, CALLER)
-    await world.operations.readdir(handle, 0, None)
+    listed = [(entry.name, entry.attr_timeout) for entry in await world.operations.readdir(directory, 0, fh=handle)]
     assert listed == [(b".", 0), (b"..", 0), (b"b", 0), (b"c", 0)]
     assert "entry b'a/a' of directory" in world.operations.errors.text()
 
@@ -204,11 +180,9 @@ async def test_names_of_xattrs(volume):
 
 async def test_without_acl_support_acls_are_not_xattrs(volume):
     operations = make(volume, acl=False).operations
-    assert not operations.enable_acl
     ino = await found(operations, "xattrs/acl")
     assert b"system.posix_acl_access" in await operations.listxattr(ino, CALLER)
     await refused(errno.EOPNOTSUPP, operations.getxattr(ino, b"system.posix_acl_access", CALLER))
-    assert make(volume).operations.enable_acl
 
 
 async def test_damage_is_reported_once_for_each_block(volume):
@@ -226,17 +200,23 @@ async def test_damage_is_reported_once_for_each_block(volume):
 ORDINARY = Inode(5, 10, 1, 1, 1, 1, 0, 2, 0, 1, 1, 0, 0, 0o100644, 0, 0, 1, -1, 2, 3, 0)
 
 
-def test_attributes_out_of_the_range_of_stat():
-    entry = attributes_of(ORDINARY, 1.0)
+async def looked_up(volume: Volume, inode: Inode):
+    operations = make(volume).operations
+    operations.files._reader.files.lookup = lambda parent, name: inode
+    return await operations.lookup(1, b"a", CALLER)
+
+
+async def test_attributes_out_of_the_range_of_stat(volume):
+    entry = await looked_up(volume, ORDINARY)
     assert (entry.st_atime_ns, entry.st_ctime_ns, entry.st_mtime_ns) == (1, -1, 2)
     for wrong in ({"size": 1 << 63}, {"atime": 1 << 100}, {"offline_blocks": 1 << 63}):
         with pytest.raises(OSError, match=os.strerror(errno.EOVERFLOW)):
             attributes_of(ORDINARY._replace(**wrong), 1.0)
 
 
-def test_devices_are_numbered_as_in_user_space():
+async def test_devices_are_numbered_as_in_user_space(volume):
     inode = ORDINARY._replace(mode=stat.S_IFBLK | 0o600, rdev=259 << 20 | 70000)
-    entry = attributes_of(inode, 1.0)
+    entry = await looked_up(volume, inode)
     assert (os.major(entry.st_rdev), os.minor(entry.st_rdev)) == (259, 70000)
 
 

@@ -44,11 +44,10 @@ class World:
         self.roots = super_roots(self.volume)
         self.source = Source(self.roots, unchanging=unchanging)
         self.log = RecordedLog()
-        self.interrupted: set[int] = set()
-        self.reader = VolumeReader(self.volume, self.source, self.log, lambda pid: pid in self.interrupted)
+        self.reader = VolumeReader(self.volume, self.source, self.log)
 
-    async def root(self, pid: int = 7):
-        return await self.reader.ask(pid, self.reader.files.inode, 1)
+    async def root(self):
+        return await self.reader.ask(self.reader.files.inode, 1)
 
 
 async def test_cached_data_is_returned_without_a_thread(monkeypatch):
@@ -135,27 +134,17 @@ async def test_waiting_for_a_server_can_be_interrupted(ready):
     world = World()
     if ready:
         world.source.answer = stale(world.roots)
-        await world.reader.fresh(7)
+        await world.reader.fresh()
         world.reader._due = trio.current_time() + 1000
     world.source.answer = None
-    caught: list[OSError] = []
-
-    async def ask() -> None:
-        try:
-            await world.root(7)
-        except OSError as error:
-            caught.append(error)
-
     with trio.fail_after(5):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(ask)
+            nursery.start_soon(world.root)
             while not world.source.asked > ready:
                 await trio.sleep(0.01)
-            assert caught == []
-            world.interrupted.add(7)
-    assert caught[0].errno == errno.EINTR
-    world.source.answer = world.roots
-    assert (await world.root(8)).ino == 1
+            nursery.cancel_scope.cancel()
+        world.source.answer = world.roots
+        assert (await world.root()).ino == 1
 
 
 async def test_the_thread_of_a_cancelled_query_continues():
@@ -174,7 +163,7 @@ async def test_the_thread_of_a_cancelled_query_continues():
         running[0] -= 1
 
     async def ask() -> None:
-        await world.reader.ask(7, slow)
+        await world.reader.ask(slow)
 
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
@@ -182,10 +171,7 @@ async def test_the_thread_of_a_cancelled_query_continues():
             while not began.is_set():
                 await trio.sleep(0.01)
             nursery.cancel_scope.cancel()
-        assert await world.reader.ask_soon(7, slow) is None
-        world.interrupted.add(8)
-        with pytest.raises(OSError, match="Interrupted"):
-            await world.reader.ask(8, slow)
+        assert await world.reader.ask_soon(slow) is None
         go_on.set()
         assert (await world.root()).ino == 1
 
@@ -194,31 +180,28 @@ async def test_ask_soon_returns_none_without_a_fast_answer(autojump_clock):
     world = World()
     world.source.answer = None
     start = trio.current_time()
-    assert await world.reader.ask_soon(7, world.reader.files.inode, 1) is None
+    assert await world.reader.ask_soon(world.reader.files.inode, 1) is None
     assert trio.current_time() - start == pytest.approx(SOON)
     world.source.connected = False
-    assert await world.reader.ask_soon(7, world.reader.files.inode, 1) is None
+    assert await world.reader.ask_soon(world.reader.files.inode, 1) is None
     assert trio.current_time() - start == pytest.approx(SOON)
     world.source.connected, world.source.answer = True, world.roots
     # fills the cache, because this clock does not wait for threads
     await world.root()
-    assert (await world.reader.ask_soon(7, world.reader.files.inode, 1)).ino == 1
+    assert (await world.reader.ask_soon(world.reader.files.inode, 1)).ino == 1
     world.source.connected = False
-    assert (await world.reader.ask_soon(7, world.reader.files.inode, 1)).ino == 1, "its roots are good for a while"
+    assert (await world.reader.ask_soon(world.reader.files.inode, 1)).ino == 1, "its roots are good for a while"
 
 
 async def test_waiting_for_a_change(autojump_clock):
     world = World()
     await world.root()
     with trio.move_on_after(10 * LOOK_INTERVAL) as scope:
-        await world.reader.wait_for_change(7, 0)
+        await world.reader.wait_for_change(0)
     assert scope.cancelled_caught
     world.source.answer = Roots(Root())
-    await world.reader.wait_for_change(7, 0)
+    await world.reader.wait_for_change(0)
     assert world.reader.generation == 1
-    world.interrupted.add(7)
-    with pytest.raises(OSError, match="Interrupted"):
-        await world.reader.wait_for_change(7, 1)
 
 
 async def test_latest_roots_come_from_a_later_request_that_is_shared(autojump_clock):

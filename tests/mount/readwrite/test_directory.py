@@ -6,32 +6,26 @@ import errno
 import random
 from collections import Counter
 from collections.abc import Iterator
-from types import SimpleNamespace
 
 import pytest
+import trio
 
-pyfuse3 = pytest.importorskip("pyfuse3")
-
-import trio  # noqa: E402
-
-from scoutfs.client.volume.item_cache import RootsNeeded  # noqa: E402
-from scoutfs.files.attributes import NewAttributes, set_attributes  # noqa: E402
-from scoutfs.files.caller import ROOT  # noqa: E402
-from scoutfs.files.items import fs_key, fs_range  # noqa: E402
-from scoutfs.files.namespace.create import create  # noqa: E402
-from scoutfs.files.namespace.linking import unlink  # noqa: E402
-from scoutfs.files.store import inode_request  # noqa: E402
-from scoutfs.format.keys import FsType  # noqa: E402
-from scoutfs.locks.ranges import LOCK_GROUP  # noqa: E402
-from scoutfs.metadata.blocks import StaleBlockError  # noqa: E402
-from scoutfs.mount.control import tree  # noqa: E402
-from scoutfs.mount.kernel_cache import directories  # noqa: E402
-from scoutfs.mount.kernel_cache.directories import decode  # noqa: E402
-from scoutfs.mount.kernel_cache.inodes import CONTENDED, KEPT  # noqa: E402
-from scoutfs.mount.readwrite import directory, entries  # noqa: E402
-from scoutfs.mount.session import dispatch  # noqa: E402
-from tests.mount.kernel_world import Kernel  # noqa: E402
-from tests.mount.mounted_in_memory import CALLER, REGULAR, Mounted, refused  # noqa: E402
+from scoutfs.client.volume.item_cache import RootsNeeded
+from scoutfs.files.attributes import NewAttributes, set_attributes
+from scoutfs.files.caller import ROOT
+from scoutfs.files.items import fs_key, fs_range
+from scoutfs.files.namespace.create import create
+from scoutfs.files.namespace.linking import unlink
+from scoutfs.files.store import inode_request
+from scoutfs.format.keys import FsType
+from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.metadata.blocks import StaleBlockError
+from scoutfs.mount.control import tree
+from scoutfs.mount.kernel_cache import directories
+from scoutfs.mount.kernel_cache.inodes import CONTENDED, KEPT
+from tests.mount.kernel_world import Kernel
+from tests.mount.mounted_in_memory import CALLER, REGULAR, Mounted
+from tests.mount.requests import SHORT_ENTRY, refused
 
 
 @pytest.fixture
@@ -48,50 +42,37 @@ class Listing:
     The timeout of an entry without attributes is None.
     """
 
-    def __init__(self, mounted: Mounted, monkeypatch: pytest.MonkeyPatch, room: int) -> None:
-        self.operations = mounted.operations
+    def __init__(self, mounted: Mounted, room: int) -> None:
+        self.operations, self._size = mounted.operations, room * SHORT_ENTRY
         self.answers: list[list[tuple[bytes, int, float | None]]] = []
         self.modes: dict[int, int] = {}
         self.remembered: Counter[int] = Counter()
         self._next = 0
 
-        def reply(token, name, entry, next_id):
-            assert next_id < 2**63, "offsets are signed"
-            if len(self.answers[-1]) == room:
-                return False
-            self.answers[-1].append((name, entry.st_ino, entry.attr_timeout))
-            self.modes[entry.st_ino] = entry.st_mode
-            if name not in (b".", b"..") and entry.attr_timeout:
-                self.remembered[entry.st_ino] += 1
-            self._next = next_id
-            return True
-
-        def reply_names(token, entries, start, end):
-            fitting = min(end, start + room - len(self.answers[-1]))
-            for entry in entries[start:fitting]:
-                ino, self._next, _, name = decode(entry)
-                assert self._next < 2**63, "offsets are signed"
-                self.answers[-1].append((name, ino, None))
-            return fitting
-
-        monkeypatch.setattr(pyfuse3, "readdir_reply", reply)
-        monkeypatch.setattr(pyfuse3, "readdir_reply_names", reply_names, raising=False)
+    async def more(self, ino: int) -> list[tuple[bytes, int, float | None]]:
+        """Return name, inode number and attribute timeout of the entries in the next reply."""
+        self.answers.append([])
+        for entry in await self.operations.readdir(ino, self._next, self._size):
+            assert entry.next_pos > 0, "offsets are signed"
+            self._next = entry.next_pos
+            self.answers[-1].append((entry.name, entry.ino, entry.attr_timeout if entry.node else None))
+            if entry.node:
+                self.modes[entry.st_ino] = entry.st_mode
+                self.remembered[entry.st_ino] += entry.name not in (b".", b"..") and entry.attr_timeout > 0
+        return self.answers[-1]
 
     async def all(self, ino: int) -> list[tuple[bytes, int, float | None]]:
-        """Return name, inode number and attribute timeout of all entries."""
-        directory = SimpleNamespace(inode=ino, ctx=CALLER)
-        self._next, self.answers = 0, [[]]
-        await self.operations.readdir(directory, 0, None)
-        while self.answers[-1]:
-            self.answers.append([])
-            await self.operations.readdir(directory, self._next, None)
+        """Return all entries."""
+        self._next, self.answers = 0, []
+        while await self.more(ino):
+            pass
         return [entry for answer in self.answers for entry in answer]
 
 
 @pytest.mark.parametrize("room", [1, 24, 1000])
-async def test_a_directory_is_listed_in_as_few_replies_as_possible(mounted, monkeypatch, room):
+async def test_a_directory_is_listed_in_as_few_replies_as_possible(mounted, room):
     files = [(b"f%d" % number, (await mounted.new(b"f%d" % number))[0]) for number in range(100)]
-    listing = Listing(mounted, monkeypatch, room)
+    listing = Listing(mounted, room)
     # the second listing fills the cache, and the third one relies on the attributes that the kernel has then
     for timeout in (KEPT, KEPT, None, None):
         assert (await listing.all(1))[2:] == [(*file, timeout) for file in files]
@@ -100,10 +81,10 @@ async def test_a_directory_is_listed_in_as_few_replies_as_possible(mounted, monk
     assert len(listing.answers) == -(-102 // room) + 1
 
 
-async def test_attributes_are_repeated_only_if_the_kernel_lacks_them(mounted, monkeypatch, autojump_clock):
+async def test_attributes_are_repeated_only_if_the_kernel_lacks_them(mounted, autojump_clock):
     names = [b"f%d" % number for number in range(5)]
     numbers = [(await mounted.operations.mknod(1, name, REGULAR, 0, CALLER)).st_ino for name in names]
-    listing = Listing(mounted, monkeypatch, 100)
+    listing = Listing(mounted, 100)
 
     async def repeated() -> list[int]:
         return [ino for _, ino, timeout in (await listing.all(1))[2:] if timeout is not None]
@@ -124,11 +105,11 @@ async def test_attributes_are_repeated_only_if_the_kernel_lacks_them(mounted, mo
     assert await repeated() == []
 
 
-async def test_a_directory_in_use_by_another_mount_is_listed_with_its_own_lock_only(mounted, monkeypatch):
+async def test_a_directory_in_use_by_another_mount_is_listed_with_its_own_lock_only(mounted):
     near, far = mounted.world.new_ino(), LOCK_GROUP * 5
     for name, ino in ((b"near", near), (b"far", far)):
         await mounted.client.run(create, 1, name, ino, REGULAR, ROOT)
-    listing = Listing(mounted, monkeypatch, 100)
+    listing = Listing(mounted, 100)
     await mounted.client.lose(far)
     mounted.cache.contended(inode_request(0).start)
     with trio.fail_after(1):
@@ -144,21 +125,11 @@ async def test_a_directory_in_use_by_another_mount_is_listed_with_its_own_lock_o
     assert (await listing.all(1))[3][2] is not None
 
 
-async def test_with_the_released_binding_all_entries_have_attributes(mounted, monkeypatch):
-    for module in (directory, entries):
-        monkeypatch.setattr(module, "KNOWS_NAMES", False)
-    ino, _ = await mounted.new()
-    listing = Listing(mounted, monkeypatch, 100)
-    monkeypatch.delattr(pyfuse3, "readdir_reply_names")
-    for _ in range(4):
-        assert (await listing.all(1))[2:] == [(b"file", ino, KEPT)]
-
-
-async def test_a_moved_directory_is_listed_with_its_new_parent(mounted, monkeypatch):
+async def test_a_moved_directory_is_listed_with_its_new_parent(mounted):
     first, second, moved = [
         (await mounted.operations.mkdir(1, name, 0o755, CALLER)).st_ino for name in (b"first", b"second", b"moved")
     ]
-    listing = Listing(mounted, monkeypatch, 100)
+    listing = Listing(mounted, 100)
     for parent in (first, second, first, 1):
         await mounted.operations.rename(1, b"moved", parent, b"moved", 0, CALLER)
         for _ in range(3):
@@ -170,7 +141,7 @@ async def test_the_cache_of_directories_is_limited(mounted, monkeypatch):
     monkeypatch.setattr(directories, "ENTRIES_MAX", 100)
     inos = [(await mounted.operations.mkdir(1, b"d%d" % number, 0o755, CALLER)).st_ino for number in range(3)]
     names: dict[int, list[bytes]] = {ino: [] for ino in inos}
-    listing = Listing(mounted, monkeypatch, 30)
+    listing = Listing(mounted, 30)
     for number in range(300):
         ino = inos[number % 3 if number < 150 else 0]
         name = b"f%d" % number
@@ -189,7 +160,7 @@ async def test_a_listing_continues_behind_the_cached_entries(mounted, monkeypatc
     names = [b"f%d" % number for number in range(150)]
     for name in names:
         await mounted.operations.mknod(1, name, REGULAR, 0, CALLER)
-    listing = Listing(mounted, monkeypatch, 30)
+    listing = Listing(mounted, 30)
     for first, end in ((0, 0), (60, 100), (20, 40)):
         for name in names[first:end]:
             await mounted.operations.unlink(1, name, CALLER)
@@ -198,89 +169,73 @@ async def test_a_listing_continues_behind_the_cached_entries(mounted, monkeypatc
             assert [name for name, *_ in (await listing.all(1))[2:]] == names
 
 
-async def test_a_listing_ends_though_each_entry_is_renamed(mounted, monkeypatch):
+async def test_a_listing_ends_though_each_entry_is_renamed(mounted):
     names = [b"f%d" % number for number in range(10)]
     for name in names:
         await mounted.new(name)
-    listing, found = Listing(mounted, monkeypatch, 3), []
-    listing.answers.append([])
-    directory = SimpleNamespace(inode=1, ctx=CALLER)
-    await mounted.operations.readdir(directory, 0, None)
-    while listing.answers[-1]:
-        for name, *_ in listing.answers[-1]:
+    listing, found = Listing(mounted, 3), []
+    while entries := await listing.more(1):
+        for name, *_ in entries:
             if name in names:
                 found.append(name)
                 await mounted.operations.rename(1, name, 1, b"temporary", 0, CALLER)
                 await mounted.operations.rename(1, b"temporary", 1, name, 0, CALLER)
         assert len(found) <= len(names)
-        listing.answers.append([])
-        await mounted.operations.readdir(directory, listing._next, None)
     assert found == names
     assert sorted(name for name, *_ in (await listing.all(1))[2:]) == names
 
 
-async def test_the_kernel_opens_directories_itself_if_listings_can_be_invalidated(mounted, monkeypatch):
-    monkeypatch.setattr(dispatch, "KNOWS_UNOPENED", True)
+async def test_the_kernel_opens_directories_itself_if_listings_can_be_invalidated(mounted):
     for ino in (1, tree.FIRST_INO):
         await refused(errno.ENOSYS, mounted.operations.opendir(ino, CALLER))
-    names = [name for name, *_ in await Listing(mounted, monkeypatch, 100).all(tree.FIRST_INO)]
+    names = [name for name, *_ in await Listing(mounted, 100).all(tree.FIRST_INO)]
     assert b"connection" in names
     await mounted.new()
     for ino, commits in ((1, 1), (tree.FIRST_INO, 1)):
-        await mounted.operations.fsyncdir(SimpleNamespace(inode=ino, ctx=CALLER), False)
+        await mounted.operations.fsyncdir(ino)
         assert mounted.client.commits == commits
     mounted.cache._notifications.supports_epochs = False
     assert isinstance(await mounted.operations.opendir(1, CALLER), int)
 
 
-async def test_an_entry_that_does_not_fit_is_in_the_next_reply(mounted, monkeypatch):
+async def test_an_entry_that_does_not_fit_is_in_the_next_reply(mounted):
     await mounted.new(b"a name too long")
     await mounted.new(b"short")
-    handed = []
-
-    def reply(token, name, entry, next_id):
-        if len(name) > 10:
-            return False
-        handed.append(name)
-        return True
-
-    monkeypatch.setattr(pyfuse3, "readdir_reply", reply)
-    await mounted.operations.readdir(SimpleNamespace(inode=1, ctx=CALLER), 2, None)
-    assert handed == []
+    assert await mounted.operations.readdir(1, 2, SHORT_ENTRY) == []
 
 
-async def test_a_damaged_inode_does_not_hide_its_name(monkeypatch):
+async def test_a_damaged_inode_does_not_hide_its_name():
     mounted = Mounted(Kernel())
     (whole, _), (damaged, _) = await mounted.new(b"whole"), await mounted.new(b"damaged")
     mounted.world.store.table[fs_key(damaged, FsType.INODE)] = b"short"
-    found = await Listing(mounted, monkeypatch, 100).all(1)
+    found = await Listing(mounted, 100).all(1)
     assert found[2:] == [(b"whole", whole, KEPT), (b"damaged", damaged, None)]
     assert f"item 16.{damaged}.4.0.0.0: inode: length is 5" in mounted.operations.errors.text()
 
 
-async def test_an_inode_that_stat_cannot_show_does_not_hide_its_name(mounted, monkeypatch):
+async def test_an_inode_that_stat_cannot_show_does_not_hide_its_name(mounted):
     (whole, _), (damaged, _) = await mounted.new(b"whole"), await mounted.new(b"damaged")
     value = mounted.world.store.table[fs_key(damaged, FsType.INODE)]
     mounted.world.store.table[fs_key(damaged, FsType.INODE)] = b"\xff" * 8 + value[8:]
-    found = await Listing(mounted, monkeypatch, 100).all(1)
+    found = await Listing(mounted, 100).all(1)
     assert found[2:] == [(b"whole", whole, KEPT), (b"damaged", damaged, None)]
     mounted.world.store.table[fs_key(damaged, FsType.INODE)] = value
 
 
 @pytest.mark.parametrize("name", [b"a/b", b"a\0b", b".", b".."])
-async def test_an_invalid_name_does_not_hide_other_entries(monkeypatch, name):
+async def test_an_invalid_name_does_not_hide_other_entries(name):
     mounted = Mounted(Kernel())
     table = mounted.world.store.table
     await mounted.new(b"damaged")
     for key in [key for key, value in table.items() if value.endswith(b"damaged")]:
         table[key] = table[key].removesuffix(b"damaged") + name
     whole, _ = await mounted.new(b"whole")
-    found = await Listing(mounted, monkeypatch, 100).all(1)
+    found = await Listing(mounted, 100).all(1)
     assert found[2:] == [(b"whole", whole, KEPT)]
     assert f"entry {name!r} of directory 1: the name is invalid" in mounted.operations.errors.text()
 
 
-async def test_an_entry_at_an_invalid_position_does_not_hide_others(monkeypatch):
+async def test_an_entry_at_an_invalid_position_does_not_hide_others():
     mounted = Mounted(Kernel())
     store = mounted.world.store
     whole, _ = await mounted.new(b"whole")
@@ -288,7 +243,7 @@ async def test_an_entry_at_an_invalid_position_does_not_hide_others(monkeypatch)
     (old,) = [key for key, value in store.unlocked(*fs_range(1, FsType.READDIR)) if value.endswith(b"damaged")]
     store.table[fs_key(1, FsType.READDIR, 2**63)] = store.table.pop(old)
     store.keys[:] = sorted(store.table)
-    found = await Listing(mounted, monkeypatch, 100).all(1)
+    found = await Listing(mounted, 100).all(1)
     assert found[2:] == [(b"whole", whole, KEPT)]
     assert "entry b'damaged' of directory 1: its position 9223372036854775808 is out of range" in (
         mounted.operations.errors.text()
@@ -306,13 +261,13 @@ async def test_inodes_below_stale_roots_are_not_reported_as_damaged(mounted, mon
     items.batches = batches
     monkeypatch.setattr(mounted.world, "reader", lambda: items)
     # a reader under a lock gets the error, and retries
-    await refused(error.errno, Listing(mounted, monkeypatch, 100).all(1))
+    await refused(error.errno, Listing(mounted, 100).all(1))
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_listings_are_current_after_any_sequence_of_changes(mounted, monkeypatch, autojump_clock, seed):
+async def test_listings_are_current_after_any_sequence_of_changes(mounted, autojump_clock, seed):
     choose = random.Random(seed)
-    listing = Listing(mounted, monkeypatch, choose.choice((3, 24, 100)))
+    listing = Listing(mounted, choose.choice((3, 24, 100)))
     names: dict[bytes, int] = {}
     for number in range(150):
         kind = choose.choice(("create", "unlink", "chmod", "elsewhere", "wait", "list", "list", "list", "list"))

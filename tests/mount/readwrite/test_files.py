@@ -1,4 +1,4 @@
-"""Requests that change files, called as the binding calls them, on a volume in memory."""
+"""Requests that change files, called through the dispatcher, on a volume in memory."""
 
 from __future__ import annotations
 
@@ -11,29 +11,26 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 
 import pytest
+import trio
 
-pyfuse3 = pytest.importorskip("pyfuse3")
-
-import trio  # noqa: E402
-
-from scoutfs.files.acl import remove_attribute, set_attribute  # noqa: E402
-from scoutfs.files.attributes import NewAttributes, set_attributes  # noqa: E402
-from scoutfs.files.caller import ROOT  # noqa: E402
-from scoutfs.files.data.truncate import finish_truncate, set_size  # noqa: E402
-from scoutfs.files.data.writing import RUNS_MAX, write  # noqa: E402
-from scoutfs.files.namespace.create import create  # noqa: E402
-from scoutfs.files.namespace.deletion import delete_some  # noqa: E402
-from scoutfs.files.namespace.linking import unlink  # noqa: E402
-from scoutfs.files.namespace.rename import Names, rename  # noqa: E402
-from scoutfs.files.quota_rules import parse_rule  # noqa: E402
-from scoutfs.format.acl import AclEntry, AclTag, build_acl  # noqa: E402
-from scoutfs.format.inode import InodeFlag  # noqa: E402
-from scoutfs.mount.control.tree import FIRST_INO  # noqa: E402
-from scoutfs.mount.fuse.binding import KNOWS_NOFLUSH, KNOWS_PAGES  # noqa: E402
-from scoutfs.mount.fuse.notify import Notifications  # noqa: E402
-from scoutfs.mount.kernel_cache.inodes import KEPT  # noqa: E402
-from tests.files.world import BLOCK, Space  # noqa: E402
-from tests.mount.mounted_in_memory import CALLER, REGULAR, Mounted, refused  # noqa: E402
+from scoutfs.files.acl import remove_attribute, set_attribute
+from scoutfs.files.attributes import NewAttributes, set_attributes
+from scoutfs.files.caller import ROOT
+from scoutfs.files.data.truncate import finish_truncate, set_size
+from scoutfs.files.data.writing import RUNS_MAX, write
+from scoutfs.files.namespace.create import create
+from scoutfs.files.namespace.deletion import delete_some
+from scoutfs.files.namespace.linking import unlink
+from scoutfs.files.namespace.rename import Names, rename
+from scoutfs.files.quota_rules import parse_rule
+from scoutfs.format.acl import AclEntry, AclTag, build_acl
+from scoutfs.format.inode import InodeFlag
+from scoutfs.mount.control.tree import FIRST_INO
+from scoutfs.mount.fuse.notify import Notifications
+from scoutfs.mount.kernel_cache.inodes import KEPT
+from tests.files.world import BLOCK, Space
+from tests.mount.mounted_in_memory import CALLER, REGULAR, Mounted
+from tests.mount.requests import refused
 
 USER = SimpleNamespace(pid=0, uid=1234, gid=77, umask=0o022)
 
@@ -82,7 +79,7 @@ async def test_create_leaves_permission_checks_of_existing_files_to_the_kernel(m
 
 async def test_the_owner_of_a_replaced_file_cannot_remove_the_new_one(mounted, monkeypatch):
     """The kernel has checked the permissions of the previous file with this name."""
-    monkeypatch.setattr("scoutfs.mount.readwrite.files.may_override", lambda ctx, capability: False)
+    monkeypatch.setattr("scoutfs.mount.readwrite.files.may_override", lambda request, capability: False)
     top = mounted.other_mount(create, 1, b"tmp", mounted.world.new_ino(), stat.S_IFDIR | 0o1777, ROOT).ino
     for name in (b"theirs", b"other"):
         mounted.other_mount(create, top, name, mounted.world.new_ino(), stat.S_IFREG | 0o666, ROOT)
@@ -98,14 +95,12 @@ async def test_the_owner_of_a_replaced_file_cannot_remove_the_new_one(mounted, m
 
 
 async def test_a_previous_owner_cannot_change_the_mode(mounted, monkeypatch):
-    monkeypatch.setattr("scoutfs.mount.readwrite.files.may_override", lambda ctx, capability: False)
+    monkeypatch.setattr("scoutfs.mount.readwrite.files.may_override", lambda request, capability: False)
     ino, _ = await mounted.new()
     mounted.other_mount(set_attributes, ino, NewAttributes(mode=0o6755), ROOT)
-    names = ("mode", "uid", "gid", "size", "atime", "mtime")
-    fields = SimpleNamespace(**{f"update_{name}": name == "mode" for name in names})
-    await refused(errno.EPERM, mounted.operations.setattr(ino, SimpleNamespace(st_mode=0o666), fields, None, USER))
+    await refused(errno.EPERM, mounted.operations.setattr(ino, USER, mode=0o666))
     # the kernel requests this before a write to a set-id program
-    await mounted.operations.setattr(ino, SimpleNamespace(st_mode=0o755), fields, None, USER)
+    await mounted.operations.setattr(ino, USER, mode=0o755)
     assert mounted.world.inode(ino).mode == stat.S_IFREG | 0o755
 
 
@@ -135,10 +130,9 @@ async def test_a_write_removes_the_capabilities_of_a_program(mounted, flags):
     await refused(errno.ENODATA, mounted.operations.getxattr(ino, b"security.capability", CALLER))
 
 
-@pytest.mark.skipif(not KNOWS_PAGES, reason="pyfuse3 as released leaves that to the kernel")
 async def test_stores_through_a_mapping_keep_set_id_bits(mounted):
     """The kernel does not know yet that another mount has set the set-id bits."""
-    ino, handle = await mounted.new(flags=os.O_RDWR, ctx=USER)
+    ino, handle = await mounted.new(flags=os.O_RDWR, who=USER)
     mounted.other_mount(set_attributes, ino, NewAttributes(mode=0o6755), ROOT)
     await mounted.operations.write_pages(handle, 0, bytes(BLOCK))
     assert mounted.world.inode(ino).mode == REGULAR | 0o6755
@@ -200,7 +194,6 @@ async def test_which_files_use_the_page_cache(mounted, flags, direct, kept):
     assert (info.direct_io, info.keep_cache) == (direct, kept)
 
 
-@pytest.mark.skipif(not KNOWS_NOFLUSH, reason="pyfuse3 is not patched")
 async def test_only_files_that_may_be_mapped_are_flushed_at_close(mounted):
     """With Linux 6.1, a FLUSH request blocks behind writes in progress, and no signal interrupts it."""
     ino, handle = await mounted.new(flags=os.O_WRONLY)
@@ -221,20 +214,20 @@ async def test_flags_of_an_open_file_may_change(mounted):
     """fcntl(2) changes them for all writes, pwritev2(2) for one."""
     ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_APPEND)
     operations = mounted.operations
-    await operations.write_with_flags(handle, 0, b"begins", os.O_WRONLY | os.O_APPEND, CALLER)
-    await operations.write_with_flags(handle, 1, b"E", os.O_WRONLY, CALLER)
-    await operations.write_with_flags(handle, 0, b", ends", os.O_WRONLY | os.O_APPEND, CALLER)
+    await operations.write(handle, 0, b"begins", os.O_WRONLY | os.O_APPEND, CALLER)
+    await operations.write(handle, 1, b"E", os.O_WRONLY, CALLER)
+    await operations.write(handle, 0, b", ends", os.O_WRONLY | os.O_APPEND, CALLER)
     assert mounted.world.contents(ino) == b"bEgins, ends"
     commits = mounted.client.commits
-    await operations.write_with_flags(handle, 0, b".", os.O_WRONLY | os.O_APPEND | os.O_DSYNC, CALLER)
+    await operations.write(handle, 0, b".", os.O_WRONLY | os.O_APPEND | os.O_DSYNC, CALLER)
     assert mounted.client.commits == commits + 1
 
 
 async def test_an_append_through_the_page_cache_overwrites_nothing(mounted):
     """fcntl(2) has set O_APPEND, and the kernel has a stale size."""
     ino, handle = await mounted.new(flags=os.O_RDWR)
-    await mounted.operations.write_with_flags(handle, 0, b"begins", os.O_RDWR, CALLER)
-    await mounted.operations.write_with_flags(handle, 1, b"E", os.O_RDWR | os.O_APPEND, CALLER)
+    await mounted.operations.write(handle, 0, b"begins", os.O_RDWR, CALLER)
+    await mounted.operations.write(handle, 1, b"E", os.O_RDWR | os.O_APPEND, CALLER)
     assert mounted.world.contents(ino) == b"beginsE"
 
 
@@ -344,14 +337,15 @@ def killed() -> Iterator[int]:
 
 async def test_dirty_pages_are_written_even_if_the_process_is_killed(mounted, killed, nursery, autojump_clock):
     """The kernel writes the pages back when the last descriptor is closed, and does not retry."""
-    ino, handle = await mounted.new(ctx=SimpleNamespace(pid=killed, uid=0, gid=0, umask=0))
+    ino, handle = await mounted.new(who=SimpleNamespace(pid=killed, uid=0, gid=0, umask=0))
     nursery.start_soon(mounted.operations.inflight.watch)
     mounted.other_mount(set_size, ino, 6, ROOT)
     mounted.client.held_back = True
-    await refused(errno.EINTR, mounted.operations.write(handle, 0, b"waited for"))
     with trio.fail_after(100):
         async with trio.open_nursery() as writing:
             writing.start_soon(mounted.operations.write_pages, handle, 0, b"stored")
+            await trio.sleep(1)
+            await mounted.operations.interrupt(mounted.operations.unique)
             await trio.sleep(10)
             mounted.client.release_all()
     assert mounted.world.contents(ino) == b"stored"
@@ -393,32 +387,36 @@ async def test_attributes_are_set_together_with_the_size(has_epochs: bool):
     mounted = Mounted(kernel)
     ino, handle = await mounted.new()
     await mounted.operations.write(handle, 0, b"x" * 10_000)
-    names = ("mode", "uid", "gid", "size", "atime", "mtime", "ctime")
-    fields = SimpleNamespace(**{f"update_{name}": name != "ctime" for name in names})
-    attr = SimpleNamespace(st_mode=0o600, st_uid=5, st_gid=6, st_size=5000, st_atime_ns=7, st_mtime_ns=8)
-    entry = await mounted.operations.setattr(ino, attr, fields, handle, CALLER)
+    entry = await mounted.operations.setattr(ino, CALLER, mode=0o600, uid=5, gid=6, size=5000, atime=7, mtime=8)
     assert (entry.st_mode, entry.st_uid, entry.st_gid, entry.st_size) == (stat.S_IFREG | 0o600, 5, 6, 5000)
     assert (entry.st_atime_ns, entry.st_blocks, entry.attr_timeout) == (7, 16, KEPT if has_epochs else 0)
 
 
-@pytest.mark.parametrize(("flags", "caller", "kept"), [(os.O_WRONLY, USER, 0), (os.O_WRONLY, CALLER, 0o6000)])
-async def test_a_write_by_an_unprivileged_user_removes_set_id_bits(mounted, flags, caller, kept):
-    mode = stat.S_IFREG | 0o6755
-    info, entry = await mounted.operations.create(1, b"program", mode, flags | os.O_CREAT, CALLER)
-    assert entry.st_mode == mode
-    info = await mounted.operations.open(entry.st_ino, flags, caller)
-    assert info.direct_io or KNOWS_PAGES, "where the kernel keeps pages it does that itself"
-    await mounted.operations.write(info.fh, 0, b"other")
-    assert mounted.world.inode(entry.st_ino).mode == stat.S_IFREG | 0o755 | kept
+@pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_RDWR])
+@pytest.mark.parametrize(("opener", "writer", "kept"), [(CALLER, USER, 0), (USER, CALLER, 0o6000)])
+async def test_the_writer_decides_if_set_id_bits_stay(mounted, flags, opener, writer, kept):
+    ino = (await mounted.operations.mknod(1, b"program", stat.S_IFREG | 0o6755, 0, CALLER)).st_ino
+    info = await mounted.operations.open(ino, flags, opener)
+    await mounted.operations.write(info.fh, 0, b"other", who=writer)
+    assert mounted.world.inode(ino).mode == stat.S_IFREG | 0o755 | kept
+
+
+async def test_frequent_requests_of_users_do_not_read_proc(mounted, monkeypatch):
+    monkeypatch.delattr("scoutfs.mount.host.credentials._status")
+    ino, handle = await mounted.new(who=USER)
+    await mounted.operations.write(handle, 0, b"contents")
+    await mounted.operations.open(ino, os.O_WRONLY | os.O_TRUNC, USER)
+    await mounted.operations.setattr(ino, USER, size=5)
+    await mounted.operations.setattr(ino, USER, mode=0o600, mtime=5)
+    await mounted.operations.mkdir(1, b"directory", 0o755, USER)
+    await mounted.operations.unlink(1, b"file", USER)
 
 
 async def test_chown_without_changes_sets_the_ctime(mounted):
     ino, _ = await mounted.new()
     before = mounted.world.inode(ino)
     mounted.world.tick()
-    fields = SimpleNamespace(**{f"update_{name}": False for name in ("mode", "uid", "gid", "size", "atime", "mtime")})
-    attr = SimpleNamespace(st_mode=0, st_uid=0, st_gid=0, st_size=0, st_atime_ns=0, st_mtime_ns=0)
-    entry = await mounted.operations.setattr(ino, attr, fields, None, CALLER)
+    entry = await mounted.operations.setattr(ino, CALLER)
     assert (entry.st_mode, entry.st_mtime_ns) == (before.mode, before.mtime)
     assert entry.st_ctime_ns > before.ctime
 
@@ -468,7 +466,7 @@ async def test_the_control_directory_cannot_be_changed(mounted):
     directory = (await mounted.operations.mkdir(1, b"d", 0o755, CALLER)).st_ino
     # elsewhere it is a name like any other
     assert (await mounted.operations.mkdir(directory, b".scoutfs", 0o755, CALLER)).st_ino < FIRST_INO
-    await mounted.operations.fsync(handle, False)
+    await mounted.operations.fsync(handle)
     assert mounted.client.commits == 1
 
 
@@ -515,21 +513,15 @@ async def test_with_noacl_the_umask_applies_in_every_directory():
 
 
 async def test_xattr_create_and_replace_are_checked_under_the_lock(mounted):
-    """For XATTR_CREATE and XATTR_REPLACE, the binding reads the attribute first, with the same context."""
     ino, _ = await mounted.new()
-
-    def request():
-        return SimpleNamespace(pid=0, uid=0, gid=0, umask=0)
-
-    create, replace = request(), request()
-    await refused(errno.ENODATA, mounted.operations.getxattr(ino, b"user.a", create))
+    setxattr = mounted.operations.setxattr
     mounted.other_mount(set_attribute, ino, b"user.a", b"theirs", ROOT)
-    await refused(errno.EEXIST, mounted.operations.setxattr(ino, b"user.a", b"ours", create))
-    assert await mounted.operations.getxattr(ino, b"user.a", replace) == b"theirs"
+    await refused(errno.EEXIST, setxattr(ino, b"user.a", b"ours", CALLER, os.XATTR_CREATE))
+    await setxattr(ino, b"user.a", b"ours", CALLER, os.XATTR_REPLACE)
     mounted.other_mount(remove_attribute, ino, b"user.a", ROOT)
-    await refused(errno.ENODATA, mounted.operations.setxattr(ino, b"user.a", b"ours", replace))
-    await mounted.operations.setxattr(ino, b"user.a", b"1", request())
-    await mounted.operations.setxattr(ino, b"user.a", b"2", request())
+    await refused(errno.ENODATA, setxattr(ino, b"user.a", b"ours", CALLER, os.XATTR_REPLACE))
+    await setxattr(ino, b"user.a", b"1", CALLER, os.XATTR_CREATE)
+    await setxattr(ino, b"user.a", b"2", CALLER)
 
 
 async def test_a_blocked_root_directory_does_not_block_control_files(mounted, autojump_clock):

@@ -6,16 +6,14 @@ import errno
 import os
 
 import pytest
+import trio
 
-pyfuse3 = pytest.importorskip("pyfuse3")
-
-import trio  # noqa: E402
-
-from scoutfs.files.errors import NoSpace  # noqa: E402
-from scoutfs.mount.fuse.notify import Notifications  # noqa: E402
-from tests.files.world import BLOCK  # noqa: E402
-from tests.mount.kernel_world import Kernel  # noqa: E402
-from tests.mount.mounted_in_memory import CALLER, Mounted, refused  # noqa: E402
+from scoutfs.files.errors import NoSpace
+from scoutfs.mount.fuse.notify import Notifications
+from tests.files.world import BLOCK
+from tests.mount.kernel_world import Kernel
+from tests.mount.mounted_in_memory import CALLER, Mounted
+from tests.mount.requests import refused
 
 
 class MappedPage(Notifications):
@@ -158,11 +156,11 @@ async def test_direct_writes_through_a_file_that_may_be_mapped_invalidate_cached
     flags = os.O_RDWR | os.O_DIRECT
     ino, writes = await mounted.new(flags=flags)
     reads = (await mounted.operations.open(ino, os.O_RDONLY, CALLER)).fh
-    await mounted.operations.write_with_flags(writes, 0, bytes(2 * BLOCK), flags, CALLER)
+    await mounted.operations.write(writes, 0, bytes(2 * BLOCK), flags, CALLER)
     assert kernel.told == []
     await mounted.operations.read(reads, 0, 2 * BLOCK)
-    await mounted.operations.write_with_flags(writes, BLOCK, b"x" * BLOCK, flags, CALLER)
+    await mounted.operations.write(writes, BLOCK, b"x" * BLOCK, flags, CALLER)
     assert kernel.told == [("pages", ino, BLOCK, BLOCK)]
     # without O_DIRECT the kernel keeps the pages locked until the reply
-    await mounted.operations.write_with_flags(writes, BLOCK, b"x" * BLOCK, os.O_RDWR, CALLER)
+    await mounted.operations.write(writes, BLOCK, b"x" * BLOCK, os.O_RDWR, CALLER)
     assert len(kernel.told) == 1

@@ -1,32 +1,27 @@
-"""Request handlers, called as the binding calls them: replies, and errors, which are always FUSEError."""
+"""Request handlers, called through the dispatcher: replies and errors."""
 
 from __future__ import annotations
 
 import errno
-import inspect
 import os
 import stat
 from dataclasses import dataclass
 from types import SimpleNamespace
 
 import pytest
+import trio
 
-pyfuse3 = pytest.importorskip("pyfuse3")
-
-import trio  # noqa: E402
-
-from scoutfs.errors import ScoutfsError  # noqa: E402
-from scoutfs.metadata.forest import super_roots  # noqa: E402
-from scoutfs.mount.control.tree import FIRST_INO, ControlTree, control_directory  # noqa: E402
-from scoutfs.mount.session.dispatch import Operations  # noqa: E402
-from scoutfs.storage.volume import Volume  # noqa: E402
-from tests import images  # noqa: E402
-from tests.memory import MemoryIO  # noqa: E402
-from tests.mount.fakes import FakeMember, FakeMount  # noqa: E402
-from tests.mount.read_only import read_only_operations  # noqa: E402
+from scoutfs.errors import ScoutfsError
+from scoutfs.metadata.forest import super_roots
+from scoutfs.mount.control.tree import FIRST_INO, ControlTree, control_directory
+from scoutfs.storage.volume import Volume
+from tests import images
+from tests.memory import MemoryIO
+from tests.mount.fakes import FakeMember, FakeMount
+from tests.mount.read_only import read_only_operations
+from tests.mount.requests import SHORT_ENTRY, Requests, refused
 
 CALLER = SimpleNamespace(pid=0, uid=0, gid=0, umask=0)
-NO_CHANGES = SimpleNamespace(update_mode=False, update_uid=False, update_gid=False, update_size=False)
 
 
 @dataclass
@@ -64,20 +59,14 @@ def make(statfs=answer, **how):
     return mount, operations
 
 
-async def refused(number: int, call) -> None:
-    with pytest.raises(pyfuse3.FUSEError) as caught:
-        await call
-    assert caught.value.errno == number, os.strerror(caught.value.errno)
-
-
-async def control_ino(operations: Operations, *names: bytes) -> int:
+async def control_ino(operations: Requests, *names: bytes) -> int:
     ino = (await operations.lookup(1, b".scoutfs", CALLER)).st_ino
     for name in names:
         ino = (await operations.lookup(ino, name, CALLER)).st_ino
     return ino
 
 
-async def contents(operations: Operations, *names: bytes) -> bytes:
+async def contents(operations: Requests, *names: bytes) -> bytes:
     info = await operations.open(await control_ino(operations, *names), os.O_RDONLY, CALLER)
     assert info.direct_io
     data = b""
@@ -96,45 +85,32 @@ async def test_root_shows_the_attributes_of_its_inode():
     assert entry.st_blksize == 4096
 
 
-async def test_the_control_directory_is_found_but_not_listed(monkeypatch):
+async def test_the_control_directory_is_found_but_not_listed():
     _, operations = make()
     entry = await operations.lookup(1, b".scoutfs", CALLER)
     assert entry.st_ino == FIRST_INO
     assert entry.entry_timeout > 86400, "the kernel drops a dentry that has expired"
     assert stat.S_ISDIR(entry.st_mode)
     assert (entry.st_uid, entry.st_gid) == (0, 0)
-    listed = await listing(operations, 1, monkeypatch)
+    listed = await listing(operations, 1)
     assert [name for name, *_ in listed] == [b".", b".."]
 
 
-async def listing(operations, ino, monkeypatch, room: int = 10_000):
-    """List a directory through a reply buffer that takes `room` entries at a time."""
+async def listing(operations, ino, size: int = 1 << 16):
+    """List a directory in replies of `size` bytes."""
     listed = []
-    taken = [0]
-
-    def reply(token, name, entry, next_id):
-        if taken[0] == room:
-            return False
-        taken[0] += 1
-        listed.append((name, entry.st_ino, next_id))
-        return True
-
-    monkeypatch.setattr(pyfuse3, "readdir_reply", reply)
     handle = await operations.opendir(ino, CALLER)
-    while True:
-        taken[0] = 0
-        await operations.readdir(handle, listed[-1][2] if listed else 0, None)
-        if not taken[0]:
-            break
+    while entries := await operations.readdir(ino, listed[-1][2] if listed else 0, size, handle):
+        listed += [(entry.name, entry.st_ino, entry.next_pos) for entry in entries]
     await operations.releasedir(handle)
     return listed
 
 
 @pytest.mark.parametrize("room", [1, 3, 10_000])
-async def test_a_listing_in_parts_is_complete(monkeypatch, room):
+async def test_a_listing_in_parts_is_complete(room):
     mount, operations = make()
     expected = [b".", b"..", *sorted(os.fsencode(name) for name in control_directory(mount).entries())]
-    listed = await listing(operations, await control_ino(operations), monkeypatch, room)
+    listed = await listing(operations, await control_ino(operations), room * SHORT_ENTRY + 32)
     assert [name for name, *_ in listed] == expected
     for name, ino, _ in listed[2:]:
         assert (await operations.lookup(FIRST_INO, name, CALLER)).st_ino == ino
@@ -192,9 +168,7 @@ async def test_a_read_from_the_start_returns_new_contents():
 async def test_writing_an_option():
     mount, operations = make()
     ino = await control_ino(operations, b"mount_options", b"quorum_heartbeat_timeout_ms")
-    assert await operations.setattr(
-        ino, None, SimpleNamespace(**{**vars(NO_CHANGES), "update_size": True}), None, CALLER
-    )
+    assert await operations.setattr(ino, CALLER, size=0)
     info = await operations.open(ino, os.O_WRONLY | os.O_TRUNC, CALLER)
     assert await operations.write(info.fh, 0, b"2000\n") == 5
     assert mount.changes == [("quorum_heartbeat_timeout_ms", 2000)]
@@ -213,10 +187,7 @@ async def test_read_only_control_files_cannot_be_opened_for_writing():
 async def test_changing_modes_below_scoutfs_is_refused():
     _, operations = make()
     ino = await control_ino(operations, b"mount_options", b"lock_idle_count")
-    await refused(
-        errno.EPERM,
-        operations.setattr(ino, None, SimpleNamespace(**{**vars(NO_CHANGES), "update_mode": True}), None, CALLER),
-    )
+    await refused(errno.EPERM, operations.setattr(ino, CALLER, mode=0o600))
 
 
 CREATIONS = {
@@ -244,14 +215,13 @@ async def test_renames_and_links_are_refused():
     await refused(errno.EROFS, operations.rename(1, b"a", 1, b"b", 0, CALLER))
     await refused(errno.EPERM, operations.rename(1, b".scoutfs", 1, b"b", 0, CALLER))
     await refused(errno.EPERM, operations.link(FIRST_INO + 1, 1, b"b", CALLER))
-    await refused(errno.EROFS, operations.setattr(1, None, NO_CHANGES, None, CALLER))
+    await refused(errno.EROFS, operations.setattr(1, CALLER))
 
 
 async def test_no_extended_attributes():
     _, operations = make()
     assert await operations.listxattr(1, CALLER) == []
     await refused(errno.ENODATA, operations.getxattr(1, b"user.x", CALLER))
-    assert await operations.access(1, os.R_OK, CALLER)
 
 
 async def test_statfs_counts_as_the_original_except_for_the_available_blocks():
@@ -262,7 +232,7 @@ async def test_statfs_counts_as_the_original_except_for_the_available_blocks():
     assert data.f_blocks == 131072 * 16 + 2097152
     assert (data.f_bfree, data.f_bavail) == (100 * 16 + 5, 4)
     assert data.f_files == 131072 * 32
-    assert data.f_ffree == data.f_favail == 131072 * 32 - 7
+    assert data.f_ffree == 131072 * 32 - 7
 
 
 async def test_statfs_ends_when_the_connection_is_lost(autojump_clock):
@@ -311,25 +281,7 @@ async def test_an_unexpected_exception_becomes_eio_and_is_logged_once():
 async def test_a_closed_handle_returns_an_error():
     _, operations = make()
     await refused(errno.EIO, operations.read(4711, 0, 10))
-    await refused(errno.EIO, operations.readdir(4711, 0, None))
-
-
-async def test_reading_a_directory_handle_as_a_file():
-    _, operations = make()
-    handle = await operations.opendir(1, CALLER)
-    await refused(errno.EISDIR, operations.read(handle, 0, 10))
-
-
-def test_every_handler_is_guarded():
-    handlers = {
-        name
-        for name, handler in vars(pyfuse3.Operations).items()
-        if inspect.iscoroutinefunction(handler) and not name.startswith("_")
-    }
-    # handlers of the base class return ENOSYS and need no guard; all others have one
-    ours = {name for name in handlers if name in vars(Operations)}
-    assert handlers - ours <= {"poll"}
-    assert all(hasattr(vars(Operations)[name], "__wrapped__") for name in ours)
+    await refused(errno.EIO, operations.readdir(1, 0, fh=4711))
 
 
 async def test_forgetting_never_fails():

@@ -5,9 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 import pytest
-
-pytest.importorskip("pyfuse3")
-
 import trio
 
 from scoutfs.metadata.free_space import Statfs

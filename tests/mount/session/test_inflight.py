@@ -7,8 +7,9 @@ import logging
 import pytest
 import trio
 
+from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.host.signals import PendingSignal
-from scoutfs.mount.session.inflight import CALLER_INTERVAL, CAUGHT_AFTER, LOG_AFTER, InflightRequests, shown
+from scoutfs.mount.session.inflight import CALLER_INTERVAL, CAUGHT_AFTER, LOG_AFTER, InflightRequests
 
 
 class Callers:
@@ -29,8 +30,8 @@ class Callers:
         )
 
 
-async def wait(progress: InflightRequests, pid: int, ended: list[int]) -> None:
-    with pytest.raises(InterruptedError), progress.request("mkdir", (7, b"name", object()), pid):
+async def wait(progress: InflightRequests, pid: int, ended: list[int], name: str = "mkdir") -> None:
+    with pytest.raises(InterruptedError), progress.request(name, (7, b"name", object()), pid):
         await trio.sleep_forever()
     ended.append(pid)
 
@@ -60,12 +61,12 @@ async def test_a_request_that_is_blocked_for_long_is_logged_once(nursery, autoju
     assert callers.logged == [(logging.WARNING, text)]
 
 
-async def test_a_fatal_signal_cancels_the_request(nursery, autojump_clock):
+async def test_a_fatal_signal_cancels_a_read_without_an_interrupt(nursery, autojump_clock):
     callers, ended = Callers(), []
     progress = callers.progress()
     nursery.start_soon(progress.watch)
     for pid in (1, 2, 3):
-        nursery.start_soon(wait, progress, pid, ended)
+        nursery.start_soon(wait, progress, pid, ended, "read")
     await trio.sleep(5)
     assert ended == []
     callers.pending[2] = PendingSignal.FATAL
@@ -74,12 +75,12 @@ async def test_a_fatal_signal_cancels_the_request(nursery, autojump_clock):
     assert "thread 2:" not in progress.text(trio.current_time())
 
 
-async def test_a_signal_with_a_handler_cancels_only_slow_requests(nursery, autojump_clock):
+async def test_a_signal_with_a_handler_cancels_only_slow_reads(nursery, autojump_clock):
     callers, ended = Callers(), []
     callers.pending[1] = PendingSignal.CAUGHT
     progress = callers.progress()
     nursery.start_soon(progress.watch)
-    nursery.start_soon(wait, progress, 1, ended)
+    nursery.start_soon(wait, progress, 1, ended, "read")
     await trio.sleep(CAUGHT_AFTER - 0.1)
     assert ended == []
     await trio.sleep(CALLER_INTERVAL + 0.2)
@@ -112,6 +113,6 @@ async def test_completed_requests_are_neither_listed_nor_cancelled(nursery, auto
 
 
 def test_written_data_is_not_shown():
-    assert shown("write", (5, 4096, b"secret")) == "write(5, 4096, 6 bytes)"
-    assert shown("setxattr", (5, b"user.name", b"secret", object())) == "setxattr(5, b'user.name', 6 bytes)"
-    assert shown("rename", (5, b"old", 6, b"new", 0, object())) == "rename(5, b'old', 6, b'new', 0)"
+    assert str(Request("write", (5, 4096, b"secret"))) == "write(5, 4096, 6 bytes)"
+    assert str(Request("setxattr", (5, b"user.name", b"secret", object()))) == "setxattr(5, b'user.name', 6 bytes)"
+    assert str(Request("rename", ((5, b"old", 6, b"new"), 0))) == "rename(5, b'old', 6, b'new', 0)"

@@ -8,40 +8,23 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-
-pytest.importorskip("pyfuse3")
-
 import trio
 
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.session.dispatch import RequestErrors
 from scoutfs.mount.session.free_space import SpaceNow
-from scoutfs.mount.session.latencies import BOUNDS, RequestLatencies
 from scoutfs.mount.session.metrics import ANSWER_TIMEOUT, MountMetrics
-from tests.mount.session.test_dispatch import CALLER, make, refused
+from tests.mount.requests import refused
+from tests.mount.session.test_dispatch import CALLER, make
 
 SPACE = SpaceNow(1, 2, 3, 4, 5, 3)
-
-
-@pytest.mark.parametrize(("bucket", "bound"), tuple(enumerate(BOUNDS)))
-def test_a_request_is_counted_in_the_bucket_of_its_latency(
-    bucket: int, bound: float, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    latencies = RequestLatencies()
-    monkeypatch.setattr("scoutfs.mount.session.latencies.perf_counter", lambda: 0.0)
-    latencies.answered("read", -bound)
-    latencies.answered("read", -bound * 1.001)
-    seen = latencies.fields()["kinds"]["read"]
-    assert seen["counts"][bucket : bucket + 2] == [1, 1]
-    assert (sum(seen["counts"]), len(seen["counts"])) == (2, len(BOUNDS) + 1)
-    assert seen["total_secs"] == pytest.approx(bound * 2.001, abs=1e-6)
 
 
 async def test_answers_and_errors_are_counted() -> None:
     _, operations = make()
     await operations.getattr(1, CALLER)
     await refused(errno.EINVAL, operations.readlink(FIRST_INO, CALLER))
-    kinds = operations.latencies.fields()["kinds"]
+    kinds = operations.latencies()["kinds"]
     assert {name: sum(seen["counts"]) for name, seen in kinds.items()} == {"getattr": 1, "readlink": 1}
 
 
@@ -53,7 +36,7 @@ class Inflight:
 def requests() -> Any:
     errors = RequestErrors(lambda *line: None)
     errors.unexpected("read(1)", ValueError())
-    return SimpleNamespace(errors=errors, inflight=Inflight(), latencies=RequestLatencies())
+    return SimpleNamespace(errors=errors, inflight=Inflight(), latencies=lambda: {"kinds": {}})
 
 
 async def test_a_mount_without_writing(autojump_clock: trio.testing.MockClock) -> None:

@@ -1,0 +1,22 @@
+"""Types of the compiled module `dispatcher.pyx`."""
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import trio
+
+class Dispatcher:
+    buffer: Any
+    handles: dict[int, Any]
+    def __init__(
+        self,
+        fd: int,
+        max_write: int,
+        handlers: Callable[[str], tuple[Any, Any]],
+        control: tuple[int, bytes],
+        inflight: Any,
+        errors: Any,
+    ) -> None: ...
+    def __call__(self, size: int, scope: trio.CancelScope) -> bool | Awaitable[None]: ...
+    def try_first(self, handlers: object) -> None: ...
+    def latencies(self) -> dict[str, Any]: ...

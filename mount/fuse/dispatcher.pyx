@@ -1,0 +1,456 @@
+# cython: language_level=3, auto_pickle=False
+"""Dispatcher of FUSE requests: decodes each one, runs its handler once, and writes the reply.
+
+A handler gets the arguments that `_decode` returns, and then the `Request`.  It returns its result, or a coroutine.
+That starts at once in the task that reads requests.  Only if it suspends is the request registered as in flight, and
+another task reads on.  No checkpoint lies between the end of a handler and its reply.
+"""
+
+cimport cython
+from cpython.buffer cimport PyBuffer_FillInfo, PyBuffer_Release, PyBUF_SIMPLE, PyObject_GetBuffer
+from cpython.ref cimport Py_DECREF, PyObject
+from libc cimport errno
+from libc.stdlib cimport free, realloc
+from libc.string cimport memchr
+from posix.stdlib cimport posix_memalign
+from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec
+from posix.uio cimport iovec, writev
+
+from scoutfs.mount.fuse.protocol cimport *
+
+import trio
+from pyfuse3 import resume
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.files.attributes import NewAttributes
+from scoutfs.files.errors import FileError
+from scoutfs.files.namespace.rename import Names
+
+cdef extern from "Python.h":
+    """
+    #define is_awaitable(o) (Py_TYPE(o)->tp_as_async && Py_TYPE(o)->tp_as_async->am_await)
+    """
+    bint is_awaitable(object value)
+    int PyIter_Send(object coroutine, object value, PyObject** result) except -1
+    object PyObject_Vectorcall(object function, PyObject** arguments, size_t count, PyObject* keywords)
+
+cdef extern from "<fcntl.h>":
+    int O_DIRECT
+
+cdef enum:
+    ROOT = 1
+    PAGE = 4096
+    ALIGNED_WRITE = 65536  # size from which the data of a write is not copied, and is aligned for direct I/O
+    ERRNO_END = 512  # the kernel rejects a reply with a higher error number, and its caller would wait for ever
+    BUCKETS = 18
+
+cdef enum Result:  # of a handler
+    NO_REPLY
+    NOTHING
+    DATA  # bytes, or another buffer
+    SIZED_DATA  # bytes, of which the kernel may want only the size
+    COUNT  # number of bytes
+    OFFSET
+    ENTRY  # Entry
+    ATTRIBUTES  # Entry
+    OPENED  # object for the handle, and OpenReply
+    CREATED  # object for the handle, OpenReply, and Entry
+
+TABLE = {
+    FUSE_INIT: ("init", DATA),
+    FUSE_DESTROY: ("destroy", NOTHING),
+    FUSE_INTERRUPT: ("interrupt", NO_REPLY),
+    FUSE_STATFS: ("statfs", DATA),
+    FUSE_SYNCFS: ("syncfs", NOTHING),
+    FUSE_LOOKUP: ("lookup", ENTRY),
+    FUSE_FORGET: ("forget", NO_REPLY),
+    FUSE_BATCH_FORGET: ("forget", NO_REPLY),
+    FUSE_GETATTR: ("getattr", ATTRIBUTES),
+    FUSE_SETATTR: ("setattr", ATTRIBUTES),
+    FUSE_READLINK: ("readlink", DATA),
+    FUSE_CREATE: ("create", CREATED),
+    FUSE_MKNOD: ("mknod", ENTRY),
+    FUSE_MKDIR: ("mkdir", ENTRY),
+    FUSE_SYMLINK: ("symlink", ENTRY),
+    FUSE_LINK: ("link", ENTRY),
+    FUSE_UNLINK: ("unlink", NOTHING),
+    FUSE_RMDIR: ("rmdir", NOTHING),
+    FUSE_RENAME: ("rename", NOTHING),
+    FUSE_RENAME2: ("rename", NOTHING),
+    FUSE_OPEN: ("open", OPENED),
+    FUSE_READ: ("read", DATA),
+    FUSE_WRITE: ("write", COUNT),
+    FUSE_FALLOCATE: ("fallocate", NOTHING),
+    FUSE_LSEEK: ("lseek", OFFSET),
+    FUSE_FSYNC: ("fsync", NOTHING),
+    FUSE_RELEASE: ("release", NOTHING),
+    FUSE_OPENDIR: ("opendir", OPENED),
+    FUSE_READDIRPLUS: ("readdir", DATA),
+    FUSE_FSYNCDIR: ("fsyncdir", NOTHING),
+    FUSE_RELEASEDIR: ("releasedir", NOTHING),
+    FUSE_GETXATTR: ("getxattr", SIZED_DATA),
+    FUSE_LISTXATTR: ("listxattr", SIZED_DATA),
+    FUSE_SETXATTR: ("setxattr", NOTHING),
+    FUSE_REMOVEXATTR: ("removexattr", NOTHING),
+}
+"""Handler and its kind of result, by opcode.  Other requests get ENOSYS, after which the kernel does without them.
+
+That includes FLUSH: a WRITE is complete when it is answered.
+"""
+
+BOUNDS = (
+    50e-6, 100e-6, 250e-6, 500e-6, 1e-3, 2.5e-3, 5e-3, 10e-3, 25e-3, 50e-3, 100e-3, 250e-3, 500e-3, 1.0, 2.5, 5.0, 10.0
+)
+"""Upper bounds in seconds of the buckets for latencies; the last bucket has none."""
+
+cdef double[BUCKETS - 1] bounds = BOUNDS
+cdef object new_tuple = tuple.__new__, NANOSECONDS = 1_000_000_000
+
+
+@cython.final
+cdef class _Row:
+    """Handlers of one kind of request, and the histogram of its latencies."""
+
+    cdef str name
+    cdef Result result
+    cdef object first, for_volume, for_control
+    cdef uint64_t[BUCKETS] counts
+    cdef double seconds
+
+
+@cython.final
+cdef class _Memory:
+    """Memory for a request, in which the data of a WRITE begins at a page boundary."""
+
+    cdef char* base
+    cdef size_t start, end
+
+    def __cinit__(self, size_t max_write):
+        self.start, self.end = PAGE - sizeof(fuse_in_header) - sizeof(fuse_write_in), PAGE + max_write
+        if posix_memalign(<void**>&self.base, PAGE, self.end):
+            raise MemoryError
+
+    def __dealloc__(self):
+        free(self.base)
+
+    def __getbuffer__(self, Py_buffer* view, int flags):
+        PyBuffer_FillInfo(view, self, self.base + self.start, self.end - self.start, self.start == PAGE, flags)
+
+    cdef object written_data(self, size_t size):
+        """Become the read-only data of the WRITE in this memory, and free the rest."""
+        cdef char* shrunk = <char*>realloc(self.base, PAGE + size)
+        self.base, self.start, self.end = self.base if shrunk == NULL else shrunk, PAGE, PAGE + size
+        return memoryview(self)
+
+
+@cython.final
+cdef class Dispatcher:
+    """Handler of raw requests for the binding, see `scripts/pyfuse3.patch`.
+
+    fd: descriptor of the connection
+    max_write: maximum number of bytes in a WRITE
+    handlers: returns the two handlers for a name in `TABLE`: for inodes of the volume, and for control files
+    control: first inode number of the control files, and the name of their directory in the root
+    inflight: `InflightRequests`
+    errors: `RequestErrors`
+    handles: open files and directories by their handles, which are never 0
+    """
+
+    cdef readonly _Memory buffer
+    cdef readonly dict handles
+    cdef int _fd
+    cdef size_t _max_write
+    cdef uint64_t _last_handle, _control_ino
+    cdef bytes _control_name
+    cdef dict _rows, _named
+    cdef object _inflight, _errors
+    cdef char* _at  # the part of the request that is not decoded yet
+    cdef size_t _left
+
+    def __init__(self, int fd, size_t max_write, handlers, control, inflight, errors):
+        cdef _Row row
+        self._fd, self._max_write, self._inflight, self._errors = fd, max_write, inflight, errors
+        self._control_ino, self._control_name = control
+        self.buffer, self.handles, self._rows, self._named = _Memory(max_write), {}, {}, {}
+        for opcode, (name, result) in TABLE.items():
+            row = self._rows[opcode] = self._named.setdefault(name, _Row())
+            row.name, row.result = name, result
+            row.for_volume, row.for_control = handlers(name)
+
+    def try_first(self, handlers):
+        """Call the methods of `handlers` before the handlers of the same names.  They return None to decline."""
+        for name, row in self._named.items():
+            (<_Row>row).first = getattr(handlers, name, None)
+
+    def latencies(self):
+        """Return the histograms of the kinds of requests that were answered, for `.scoutfs/metrics`."""
+        cdef _Row row
+        kinds = {}
+        for name, row in sorted(self._named.items()):
+            counts = [count for count in row.counts]
+            if any(counts):
+                kinds[name] = {"counts": counts, "total_secs": round(row.seconds, 6)}
+        return {"bounds_secs": BOUNDS, "kinds": kinds}
+
+    def __call__(self, size_t size, scope):
+        """Start the request of `size` bytes in `buffer`.  Return True if it is answered, otherwise an awaitable."""
+        cdef double begun = _now()
+        cdef Request request = Request.__new__(Request)
+        cdef PyObject* value
+        cdef bint has_suspended
+        self._at, self._left = self.buffer.base + self.buffer.start, min(size, self.buffer.end - self.buffer.start)
+        cdef fuse_in_header* header = <fuse_in_header*>self._take(sizeof(fuse_in_header))
+        cdef _Row row = self._rows.get(header.opcode)
+        request.unique, request.ino, request.scope = header.unique, ino_of(header.nodeid), scope
+        request.uid, request.gid, request.pid = header.uid, header.gid, header.pid
+        if row is None:
+            self._send(request, errno.ENOSYS)
+            return True
+        request.name, request.arguments, request.is_control = row.name, (), request.ino >= self._control_ino
+        try:
+            request.arguments = self._decode(header.opcode, request)
+            if row.first is None or (result := _call(row.first, request)) is None:
+                result = _call(row.for_control if request.is_control else row.for_volume, request)
+            if is_awaitable(result):
+                coroutine = result
+                has_suspended = PyIter_Send(coroutine, None, &value)
+                result = <object>value
+                Py_DECREF(result)
+                if has_suspended:
+                    self._inflight.add(request)
+                    return self._finish(row, request, resume(coroutine, result), scope, begun)
+            self._reply(row.result, request, result)
+        except Exception as error:
+            self._fail(row, request, error)
+        _count(row, begun)
+        return True
+
+    async def _finish(self, _Row row, Request request, rest, scope, double begun):
+        try:
+            self._reply(row.result, request, await rest)
+        except Exception as error:
+            self._fail(row, request, error)
+        except BaseException as error:
+            if not scope.cancel_called:
+                raise
+            others = BaseExceptionGroup("", [error]).split(trio.Cancelled)[1]
+            self._fail(row, request, others or OSError(errno.EINTR, "interrupted"))
+        finally:
+            self._inflight.remove(request)
+        _count(row, begun)
+
+    # -- requests ------------------------------------------------------------------------------------------------------
+
+    cdef tuple _decode(self, uint32_t opcode, Request request):
+        """Return the arguments of a handler, and complete `request`.  Raises ValueError if the request is too short."""
+        cdef uint64_t ino = request.ino, other
+        if opcode in (FUSE_LOOKUP, FUSE_UNLINK, FUSE_RMDIR):
+            return ino, self._name_in(ino, request)
+        elif opcode == FUSE_CREATE:
+            create = <fuse_create_in*>self._take(sizeof(fuse_create_in))
+            request.umask, request.kills_set_ids = create.umask, create.open_flags & FUSE_OPEN_KILL_SUIDGID != 0
+            return ino, self._name_in(ino, request), create.mode, create.flags
+        elif opcode == FUSE_MKNOD:
+            mknod = <fuse_mknod_in*>self._take(sizeof(fuse_mknod_in))
+            request.umask = mknod.umask
+            return ino, self._name_in(ino, request), mknod.mode, mknod.rdev
+        elif opcode == FUSE_MKDIR:
+            mkdir = <fuse_mkdir_in*>self._take(sizeof(fuse_mkdir_in))
+            request.umask = mkdir.umask
+            return ino, self._name_in(ino, request), mkdir.mode
+        elif opcode == FUSE_SYMLINK:
+            return ino, self._name_in(ino, request), self._name()
+        elif opcode == FUSE_LINK:
+            other = ino_of(self._number())
+            request.is_control |= other >= self._control_ino
+            return other, ino, self._name_in(ino, request)
+        elif opcode in (FUSE_RENAME, FUSE_RENAME2):
+            rename = <fuse_rename2_in*>self._take(sizeof(fuse_rename2_in) if opcode == FUSE_RENAME2 else 8)
+            other = ino_of(rename.newdir)
+            names = new_tuple(Names, (ino, self._name_in(ino, request), other, self._name_in(other, request)))
+            return names, rename.flags if opcode == FUSE_RENAME2 else 0
+        elif opcode == FUSE_SETATTR:
+            return _decode_setattr(<fuse_setattr_in*>self._take(sizeof(fuse_setattr_in)), request)
+        elif opcode == FUSE_OPEN:
+            opening = <fuse_open_in*>self._take(sizeof(fuse_open_in))
+            request.kills_set_ids = opening.open_flags & FUSE_OPEN_KILL_SUIDGID != 0
+            return ino, opening.flags
+        elif opcode == FUSE_READ:
+            read = <fuse_read_in*>self._take(sizeof(fuse_read_in))
+            # only reads that pass the page cache by have a lock owner
+            request.pages = not read.read_flags & FUSE_READ_LOCKOWNER
+            return read.fh, read.offset, read.size
+        elif opcode == FUSE_READDIRPLUS:
+            read = <fuse_read_in*>self._take(sizeof(fuse_read_in))
+            return ino, read.fh, <int64_t>read.offset, read.size
+        elif opcode == FUSE_WRITE:
+            return self._decode_write(<fuse_write_in*>self._take(sizeof(fuse_write_in)), request)
+        elif opcode == FUSE_FALLOCATE:
+            allocate = <fuse_fallocate_in*>self._take(sizeof(fuse_fallocate_in))
+            return ino, allocate.mode, allocate.offset, allocate.length
+        elif opcode == FUSE_LSEEK:
+            seek = <fuse_lseek_in*>self._take(sizeof(fuse_lseek_in))
+            return ino, <int64_t>seek.offset, seek.whence
+        elif opcode in (FUSE_GETXATTR, FUSE_LISTXATTR):
+            request.size = (<fuse_getxattr_in*>self._take(sizeof(fuse_getxattr_in))).size
+            return (ino, self._name()) if opcode == FUSE_GETXATTR else (ino,)
+        elif opcode == FUSE_SETXATTR:
+            xattr = <fuse_setxattr_in*>self._take(FUSE_COMPAT_SETXATTR_IN_SIZE)
+            return ino, self._name(), self._take(xattr.size)[: xattr.size], xattr.flags
+        elif opcode == FUSE_REMOVEXATTR:
+            return ino, self._name()
+        elif opcode == FUSE_FORGET:
+            return ([(ino, self._number())],)
+        elif opcode == FUSE_BATCH_FORGET:
+            other = (<fuse_batch_forget_in*>self._take(sizeof(fuse_batch_forget_in))).count
+            forgotten = <fuse_forget_one*>self._take(other * sizeof(fuse_forget_one))
+            return ([(ino_of(one.nodeid), one.nlookup) for one in forgotten[:other]],)
+        elif opcode in (FUSE_RELEASE, FUSE_RELEASEDIR, FUSE_INTERRUPT):
+            return (self._number(),)  # the handle, or the request to interrupt
+        elif opcode == FUSE_INIT:
+            offer = <uint32_t*>self._take(4 * sizeof(uint32_t))
+            return offer[0], offer[1], offer[2], offer[3]  # major and minor version, readahead, flags
+        return () if opcode in (FUSE_STATFS, FUSE_SYNCFS, FUSE_DESTROY) else (ino,)
+
+    cdef tuple _decode_write(self, fuse_write_in* write, Request request):
+        cdef uint64_t fh = write.fh, offset = write.offset
+        cdef char* data = self._take(write.size)
+        cdef _Memory memory = self.buffer
+        if write.write_flags & FUSE_WRITE_CACHE:
+            request.pages, request.pid = True, 0
+        else:
+            # without a lock owner the bytes are in the page cache, also if the file has O_DIRECT
+            request.flags = write.flags if write.write_flags & FUSE_WRITE_LOCKOWNER else write.flags & ~O_DIRECT
+            request.kills_set_ids = write.write_flags & FUSE_WRITE_KILL_SUIDGID != 0
+        if write.size < ALIGNED_WRITE:
+            return fh, offset, data[: write.size]
+        self.buffer = _Memory(self._max_write)
+        return fh, offset, memory.written_data(write.size)
+
+    cdef char* _take(self, size_t size) except NULL:
+        if size > self._left:
+            raise ValueError("the request is too short")
+        self._at += size
+        self._left -= size
+        return self._at - size
+
+    cdef uint64_t _number(self) except? 0:
+        return (<uint64_t*>self._take(sizeof(uint64_t)))[0]
+
+    cdef bytes _name(self):
+        cdef char* end = <char*>memchr(self._at, 0, self._left)
+        cdef size_t size = self._left if end == NULL else <size_t>(end - self._at)
+        return self._take(size + 1)[:size]
+
+    cdef bytes _name_in(self, uint64_t dir_ino, Request request):
+        """Take the name of a directory entry, and note if it belongs to the control files."""
+        name = self._name()
+        if dir_ino >= self._control_ino or dir_ino == ROOT and name == self._control_name:
+            request.is_control = True
+        return name
+
+    # -- replies -------------------------------------------------------------------------------------------------------
+
+    cdef int _reply(self, Result kind, Request request, result) except -1:
+        cdef fuse_entry_out* entry
+        cdef fuse_attr_out attributes
+        cdef fuse_write_out count  # struct fuse_getxattr_out is the same
+        cdef uint64_t offset
+        cdef Py_buffer view
+        if kind == NOTHING:
+            self._send(request, 0)
+        elif kind == ENTRY:
+            self._send(request, 0, (<Entry?>result).encoded(), sizeof(fuse_entry_out))
+        elif kind == ATTRIBUTES:
+            entry = (<Entry?>result).encoded()
+            attributes = fuse_attr_out(entry.attr_valid, entry.attr_valid_nsec, 0, entry.attr)
+            self._send(request, 0, &attributes, sizeof(attributes))
+        elif kind == OPENED:
+            self._send(request, 0, self._opened(result), sizeof(fuse_open_out))
+        elif kind == CREATED:
+            entry = (<Entry?>(<tuple?>result)[2]).encoded()
+            self._send(request, 0, entry, sizeof(fuse_entry_out), self._opened(result), sizeof(fuse_open_out))
+        elif kind == OFFSET:
+            offset = result
+            self._send(request, 0, &offset, sizeof(offset))
+        elif kind == COUNT or kind == SIZED_DATA and not request.size:
+            count = fuse_write_out(result if kind == COUNT else len(result), 0)
+            self._send(request, 0, &count, sizeof(count))
+        elif kind == SIZED_DATA and len(result) > request.size:
+            self._send(request, errno.ERANGE)
+        elif kind != NO_REPLY:
+            PyObject_GetBuffer(result, &view, PyBUF_SIMPLE)
+            try:
+                self._send(request, 0, view.buf, view.len)
+            finally:
+                PyBuffer_Release(&view)
+        return 0
+
+    cdef fuse_open_out* _opened(self, tuple result) except NULL:
+        cdef OpenReply reply = <OpenReply?>result[1]
+        reply.out.fh = self._last_handle = self._last_handle + 1
+        self.handles[reply.out.fh] = result[0]
+        return &reply.out
+
+    cdef int _fail(self, _Row row, Request request, error) except -1:
+        """Reply with the number of an error.  Damage and unexpected exceptions are counted."""
+        number = errno.EIO
+        if not isinstance(error, (OSError, ScoutfsError)):
+            self._errors.unexpected(str(request), error)
+        elif error.errno == errno.EIO and not isinstance(error, (OSError, FileError)):
+            self._errors.damaged(str(request), error)
+        elif error.errno and 0 < error.errno < ERRNO_END:
+            number = error.errno
+        return 0 if row.result == NO_REPLY else self._send(request, number)
+
+    cdef int _send(
+        self, Request request, int error, void* first=NULL, size_t size=0, void* second=NULL, size_t second_size=0
+    ) except -1:
+        cdef fuse_out_header header = fuse_out_header(sizeof(header) + size + second_size, -error, request.unique)
+        cdef iovec[3] parts = [iovec(&header, sizeof(header)), iovec(first, size), iovec(second, second_size)]
+        # the kernel knows no request any more once the connection has ended
+        if writev(self._fd, parts, 3) < 0 and errno.errno not in (errno.ENOENT, errno.ENODEV):
+            failure = OSError(errno.errno, "the kernel has rejected the reply")
+            self._errors.unexpected(str(request), failure)
+        return 0
+
+
+cdef tuple _decode_setattr(fuse_setattr_in* new, Request request):
+    """Return the inode, its `NewAttributes`, and its new size or None."""
+    cdef bint resizes = new.valid & FATTR_SIZE != 0
+    request.kills_set_ids = resizes and new.valid & FATTR_KILL_SUIDGID != 0
+    values = (
+        new.mode & 0o7777 if new.valid & FATTR_MODE else None,
+        new.uid if new.valid & FATTR_UID else None,
+        new.gid if new.valid & FATTR_GID else None,
+        <int64_t>new.atime * NANOSECONDS + new.atimensec if new.valid & FATTR_ATIME else None,
+        # a new size sets the time itself
+        <int64_t>new.mtime * NANOSECONDS + new.mtimensec if new.valid & FATTR_MTIME and not resizes else None,
+    )
+    return request.ino, new_tuple(NewAttributes, values), new.size if resizes else None
+
+
+cdef object _call(handler, Request request):
+    """Return `handler(*request.arguments, request)`, without another tuple."""
+    cdef PyObject* arguments[8]
+    cdef size_t count = 0
+    for argument in request.arguments:
+        arguments[count] = <PyObject*>argument
+        count += 1
+    arguments[count] = <PyObject*>request
+    return PyObject_Vectorcall(handler, arguments, count + 1, NULL)
+
+
+cdef double _now() noexcept:
+    cdef timespec now
+    clock_gettime(CLOCK_MONOTONIC, &now)
+    return now.tv_sec + now.tv_nsec * 1e-9
+
+
+cdef void _count(_Row row, double begun) noexcept:
+    cdef double latency = _now() - begun
+    cdef int bucket = 0
+    while bucket < BUCKETS - 1 and bounds[bucket] < latency:
+        bucket += 1
+    row.counts[bucket] += 1
+    row.seconds += latency

@@ -1,0 +1,140 @@
+# cython: language_level=3, auto_pickle=False
+"""Requests and replies of FUSE, as handlers see them.  `protocol.pyi` describes the fields."""
+
+cimport cython
+from libc.string cimport memcpy
+from posix.unistd cimport write
+
+cdef object NANOSECONDS = 1_000_000_000
+
+
+cpdef uint64_t node_of(uint64_t ino) noexcept:
+    return ino
+
+
+cpdef uint64_t ino_of(uint64_t node) noexcept:
+    return node
+
+
+@cython.final
+@cython.freelist(8)
+cdef class Request:
+    def __init__(self, str name="", tuple arguments=(), *, uid=0, gid=0, pid=0):
+        self.name, self.arguments, self.uid, self.gid, self.pid = name, arguments, uid, gid, pid
+
+    def __str__(self):
+        if self.name in ("write", "setxattr") and self.arguments:
+            number, where, contents = self.arguments[:3]
+            return f"{self.name}{'_pages' if self.pages else ''}({number}, {where!r}, {len(contents)} bytes)"
+        values = (*self.arguments[0], self.arguments[1]) if self.name == "rename" and self.arguments else self.arguments
+        return f"{self.name}({', '.join([repr(value) for value in values if isinstance(value, (int, bytes))])})"
+
+
+@cython.final
+@cython.freelist(8)
+cdef class Entry:
+    def __init__(
+        self, double timeout, uint64_t ino=0, uint32_t mode=0, uint32_t nlink=1, uint32_t uid=0, uint32_t gid=0,
+        uint32_t rdev=0, int64_t size=0, int64_t blocks=0, atime=0, mtime=0, ctime=0,
+    ):
+        cdef fuse_attr* attr = &self.out.attr
+        self.entry_timeout = self.attr_timeout = timeout
+        attr.ino, attr.mode, attr.nlink, attr.uid, attr.gid, attr.rdev = ino, mode, nlink, uid, gid, rdev
+        attr.size, attr.blocks = size, blocks
+        attr.atime, attr.atimensec = <int64_t>(atime // NANOSECONDS), atime % NANOSECONDS
+        attr.mtime, attr.mtimensec = <int64_t>(mtime // NANOSECONDS), mtime % NANOSECONDS
+        attr.ctime, attr.ctimensec = <int64_t>(ctime // NANOSECONDS), ctime % NANOSECONDS
+
+    @property
+    def st_ino(self):
+        return self.out.attr.ino
+
+    @property
+    def st_mode(self):
+        return self.out.attr.mode
+
+    @property
+    def st_uid(self):
+        return self.out.attr.uid
+
+    @property
+    def st_size(self):
+        return self.out.attr.size
+
+    @st_size.setter
+    def st_size(self, int64_t size):
+        self.out.attr.size = size
+
+    cdef fuse_entry_out* encoded(self) noexcept:
+        """Return `out`, completed with node id, block size and timeouts."""
+        cdef fuse_entry_out* out = &self.out
+        out.nodeid, out.attr.blksize = node_of(out.attr.ino), 4096
+        out.entry_valid, out.attr_valid = <uint64_t>max(self.entry_timeout, 0), <uint64_t>max(self.attr_timeout, 0)
+        out.entry_valid_nsec = <uint32_t>(max(self.entry_timeout - out.entry_valid, 0) * 1e9)
+        out.attr_valid_nsec = <uint32_t>(max(self.attr_timeout - out.attr_valid, 0) * 1e9)
+        return out
+
+
+@cython.final
+@cython.freelist(8)
+cdef class OpenReply:
+    def __init__(self, bint direct_io=False, bint keep_cache=False, bint noflush=False):
+        self.out.open_flags = direct_io * FOPEN_DIRECT_IO | keep_cache * FOPEN_KEEP_CACHE | noflush * FOPEN_NOFLUSH
+
+
+@cython.final
+cdef class DirectoryReply:
+    cdef bytearray _data
+    cdef Py_ssize_t _used
+
+    def __cinit__(self, Py_ssize_t size):
+        self._data = bytearray(size)
+
+    def add(self, bytes name not None, Entry entry not None, int64_t next_pos):
+        cdef char* at = self._room((FUSE_NAME_OFFSET + len(name) + 7) & ~7)
+        cdef fuse_dirent* dirent = <fuse_dirent*>at
+        if at == NULL:
+            return False
+        memcpy(at - sizeof(fuse_entry_out), entry.encoded(), sizeof(fuse_entry_out))
+        dirent.ino, dirent.off = entry.out.attr.ino, next_pos
+        dirent.namelen, dirent.type = len(name), entry.out.attr.mode >> 12
+        memcpy(at + <size_t>FUSE_NAME_OFFSET, <char*>name, len(name))
+        return True
+
+    def add_names(self, list encoded not None, Py_ssize_t start, Py_ssize_t end):
+        cdef bytes dirent
+        cdef char* at
+        while start < end:
+            dirent = encoded[start]
+            at = self._room(len(dirent))
+            if at == NULL:
+                break
+            # the node id in front of it stays 0, which stands for no attributes
+            memcpy(at, <char*>dirent, len(dirent))
+            start += 1
+        return start
+
+    def contents(self):
+        return memoryview(self._data)[: self._used]
+
+    cdef char* _room(self, Py_ssize_t size) noexcept:
+        """Append a struct fuse_entry_out and `size` bytes; return the latter, NULL if they do not fit."""
+        cdef Py_ssize_t end = self._used + <Py_ssize_t>sizeof(fuse_entry_out) + size
+        if end > len(self._data):
+            return NULL
+        self._used = end
+        return <char*>self._data + end - size
+
+
+def send_each(int fd, bytes messages not None):
+    cdef const char* at = messages
+    cdef size_t left = len(messages)
+    cdef uint32_t size
+    with nogil:
+        while left >= sizeof(size):
+            memcpy(&size, at, sizeof(size))
+            if size < sizeof(size) or size > left:
+                break
+            write(fd, at, size)
+            at += size
+            left -= size

@@ -1,3 +1,0 @@
-"""Types of the compiled module `sending.pyx`."""
-
-def send_each(fd: int, messages: bytes) -> None: ...
