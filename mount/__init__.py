@@ -1,1 +1,1 @@
-"""The FUSE face: options, the mount helper, pyfuse3 operations, the `.scoutfs` control directory."""
+"""The FUSE face: options, the mount helper, request handlers, the `.scoutfs` control directory."""

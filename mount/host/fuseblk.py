@@ -50,7 +50,7 @@ def attach(source: str, directory: str, options: MountOptions, *, root_mode: int
 def is_supported(release: str | None = None) -> bool:
     """Return True if the kernel passes on sync(2); `release` is that of the kernel, as in uname(2)."""
     found = re.match(r"(\d+)\.(\d+)", os.uname().release if release is None else release)
-    return found is not None and (int(found[1]), int(found[2])) >= FIRST_RELEASE
+    return found is not None and (int(found[1]), int(found[2])) >= tuple(FIRST_RELEASE)
 
 
 def _mount_as(source: str, device: int, directory: str, flags: int, data: str) -> None:

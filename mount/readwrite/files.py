@@ -159,15 +159,13 @@ class ReadWriteFiles(FileLookup):
         return self._created(dir_ino, name, await self._create(dir_ino, name, mode, request, device=device))
 
     async def mkdir(self, dir_ino: int, name: bytes, mode: int, request: Request) -> Entry:
-        return self._created(
-            dir_ino, name, await self._create(dir_ino, name, stat.S_IFDIR | stat.S_IMODE(mode), request)
-        )
+        inode = await self._create(dir_ino, name, stat.S_IFDIR | stat.S_IMODE(mode), request)
+        return self._created(dir_ino, name, inode)
 
     async def symlink(self, dir_ino: int, name: bytes, target: bytes, request: Request) -> Entry:
         ino = await self._client.new_ino(directory=False)
-        return self._created(
-            dir_ino, name, await self._client.run(symlink, dir_ino, name, ino, target, creator(request))
-        )
+        inode = await self._client.run(symlink, dir_ino, name, ino, target, creator(request))
+        return self._created(dir_ino, name, inode)
 
     async def link(self, ino: int, dir_ino: int, name: bytes, request: Request) -> Entry:
         self._holds_inode_lock(ino)
