@@ -10,8 +10,8 @@ cimport cython
 from cpython.buffer cimport PyBuffer_FillInfo, PyBuffer_Release, PyBUF_SIMPLE, PyObject_GetBuffer
 from cpython.ref cimport Py_DECREF, PyObject
 from libc cimport errno
-from libc.stdlib cimport free, realloc
-from libc.string cimport memchr
+from libc.stdlib cimport free
+from libc.string cimport memchr, memcpy
 from posix.stdlib cimport posix_memalign
 from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec
 from posix.uio cimport iovec, writev
@@ -40,7 +40,7 @@ cdef extern from "<fcntl.h>":
 cdef enum:
     ROOT = 1
     PAGE = 4096
-    ALIGNED_WRITE = 65536  # size from which the data of a write is not copied, and is aligned for direct I/O
+    ALIGNED_WRITE = 65536  # size from which the data of a write is aligned for direct I/O
     ERRNO_END = 512  # the kernel rejects a reply with a higher error number, and its caller would wait for ever
     BUCKETS = 18
 
@@ -120,7 +120,7 @@ cdef class _Row:
 
 @cython.final
 cdef class _Memory:
-    """Memory for a request, in which the data of a WRITE begins at a page boundary."""
+    """Memory for a request, in which the data of a WRITE begins at a page boundary; or read-only just that data."""
 
     cdef char* base
     cdef size_t start, end
@@ -135,12 +135,6 @@ cdef class _Memory:
 
     def __getbuffer__(self, Py_buffer* view, int flags):
         PyBuffer_FillInfo(view, self, self.base + self.start, self.end - self.start, self.start == PAGE, flags)
-
-    cdef object written_data(self, size_t size):
-        """Become the read-only data of the WRITE in this memory, and free the rest."""
-        cdef char* shrunk = <char*>realloc(self.base, PAGE + size)
-        self.base, self.start, self.end = self.base if shrunk == NULL else shrunk, PAGE, PAGE + size
-        return memoryview(self)
 
 
 @cython.final
@@ -313,9 +307,8 @@ cdef class Dispatcher:
         return () if opcode in (FUSE_STATFS, FUSE_SYNCFS, FUSE_DESTROY) else (ino,)
 
     cdef tuple _decode_write(self, fuse_write_in* write, Request request):
-        cdef uint64_t fh = write.fh, offset = write.offset
         cdef char* data = self._take(write.size)
-        cdef _Memory memory = self.buffer
+        cdef _Memory memory
         if write.write_flags & FUSE_WRITE_CACHE:
             request.pages, request.pid = True, 0
         else:
@@ -323,9 +316,15 @@ cdef class Dispatcher:
             request.flags = write.flags if write.write_flags & FUSE_WRITE_LOCKOWNER else write.flags & ~O_DIRECT
             request.kills_set_ids = write.write_flags & FUSE_WRITE_KILL_SUIDGID != 0
         if write.size < ALIGNED_WRITE:
-            return fh, offset, data[: write.size]
-        self.buffer = _Memory(self._max_write)
-        return fh, offset, memory.written_data(write.size)
+            return write.fh, write.offset, data[: write.size]
+        if write.size > self._max_write // 2:
+            memory, self.buffer = self.buffer, _Memory(self._max_write)
+        else:
+            # most of the buffer would be wasted for as long as the data is dirty, and shrinking it fragments the heap
+            memory = _Memory(write.size)
+            memcpy(memory.base + PAGE, data, write.size)
+        memory.start, memory.end = PAGE, PAGE + write.size
+        return write.fh, write.offset, memoryview(memory)
 
     cdef char* _take(self, size_t size) except NULL:
         if size > self._left:

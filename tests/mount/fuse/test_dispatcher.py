@@ -143,7 +143,7 @@ async def test_flags_of_requests(opcode, body, expected):
 
 
 async def test_the_data_of_large_writes_is_aligned_and_outlives_the_request():
-    recorder, written = Recorder(), [os.urandom(size) for size in (1 << 16, 1 << 20, 70_001)]
+    recorder, written = Recorder(), [os.urandom(size) for size in (1 << 16, 1 << 20, 700_001, 70_001)]
     kept = [(await recorder.decoded(op.WRITE, write_in(data)))[3] for data in written]
     assert kept == written
     for data in kept:
