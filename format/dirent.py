@@ -1,11 +1,12 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Directory entries (spec 01 §3.13).  Each has three equal items, keyed by name hash, position and inode."""
 
 from __future__ import annotations
 
 import stat
 import struct as _struct
-from dataclasses import dataclass
 from enum import IntEnum
+from typing import NamedTuple
 
 from construct import Int8ul, Int64ul, Padding, Struct
 
@@ -31,14 +32,6 @@ class DirentType(IntEnum):
     SOCK = 6
     WHT = 7
 
-    @classmethod
-    def from_mode(cls, mode: int) -> DirentType:
-        """Return the type for the mode of an inode.  Raises FormatError for an unknown file type."""
-        try:
-            return _TYPE_OF_FORMAT[stat.S_IFMT(mode)]
-        except KeyError:
-            raise FormatError(f"mode {mode:#o} has no file type") from None
-
 
 _TYPE_OF_FORMAT = {
     stat.S_IFIFO: DirentType.FIFO,
@@ -53,14 +46,14 @@ _TYPE_OF_FORMAT = {
 Dirent = Struct("ino" / Int64ul, "hash" / Int64ul, "pos" / Int64ul, "type" / Int8ul, "pad" / Padding(7))
 """Header of an entry, 32 bytes; the name fills the rest of the value."""
 
+_SLASH = ord("/")
 _HEADER = _struct.Struct("<QQQB7x")
 _INO_TYPE = _struct.Struct("<Q16xB")
 HEADER_SIZE = _HEADER.size
 """Size of the header in bytes."""
 
 
-@dataclass(frozen=True, slots=True)
-class DirEntry:
+class DirEntry(NamedTuple):
     """Decoded entry; `type` is a stored number that may be unknown to `DirentType`."""
 
     ino: int
@@ -75,22 +68,34 @@ class DirEntry:
         name = bytes(value[HEADER_SIZE:])
         if not 1 <= len(name) <= NAME_MAX:
             raise BlockError(what, "name length", len(name))
-        ino, hash, pos, type = _HEADER.unpack_from(value)
-        return cls(ino, hash, pos, type, name)
+        return tuple.__new__(cls, (*_HEADER.unpack_from(value), name))
 
     def build(self) -> bytes:
         """Encode the entry.  Raises FormatError for an invalid name length or a field out of range."""
-        if not 1 <= len(self.name) <= NAME_MAX:
-            raise FormatError(f"name of {len(self.name)} bytes, 1 to {NAME_MAX} are allowed")
-        try:
-            return _HEADER.pack(self.ino, self.hash, self.pos, self.type) + self.name
-        except _struct.error as error:
-            raise FormatError(f"{self}: {error}") from error
+        return build_entry(self.ino, self.hash, self.pos, self.type, self.name)
 
 
-def is_possible_name(name: Buffer) -> bool:
+def build_entry(ino: int, hash: int, pos: int, type: int, name: bytes) -> bytes:
+    """Encode an entry from its fields, as `DirEntry.build` does."""
+    if not 1 <= len(name) <= NAME_MAX:
+        raise FormatError(f"name of {len(name)} bytes, 1 to {NAME_MAX} are allowed")
+    try:
+        return _HEADER.pack(ino, hash, pos, type) + name
+    except _struct.error as error:
+        raise FormatError(f"entry {name!r}: {error}") from error
+
+
+def type_of_mode(mode: int) -> DirentType:
+    """Return the type of an entry for the mode of an inode.  Raises FormatError for an unknown file type."""
+    try:
+        return _TYPE_OF_FORMAT[stat.S_IFMT(mode)]
+    except KeyError:
+        raise FormatError(f"mode {mode:#o} has no file type") from None
+
+
+def is_possible_name(name: bytes) -> bool:
     """Return True if the name is valid for a file.  Damaged or malicious volumes may contain other names."""
-    return b"/" not in name and b"\0" not in name and name not in (b".", b"..")
+    return _SLASH not in name and 0 not in name and name not in (b".", b"..")
 
 
 def entry_header(value: Buffer) -> tuple[int, int]:

@@ -1,10 +1,10 @@
+# cython: annotation_typing=False, auto_pickle=False, infer_types=False, cdivision=True
 """Hash functions for names and keys (spec 01 §5)."""
 
 from __future__ import annotations
 
 import struct as _struct
 from collections.abc import Iterable
-from functools import lru_cache
 
 from scoutfs.format.checksum import Buffer, checksum
 
@@ -24,7 +24,7 @@ _PRIME_32 = 0x01000193
 _MASK_32 = 0xFFFFFFFF
 
 
-def hash32(data: Buffer) -> int:
+def hash32(data: bytes) -> int:
     """Return the 32-bit FNV-1a hash of `data`."""
     value = _BASIS_32
     for byte in data:
@@ -65,15 +65,16 @@ def hash64(data: Buffer) -> int:
 
 def leaf_bucket(key: Buffer) -> int:
     """Return the first bucket, 0 to 1511, to probe for the item with this 32-byte key."""
-    return hash32(key) % LEAF_BUCKETS
+    return hash32(bytes(key)) % LEAF_BUCKETS
 
 
-@lru_cache(maxsize=4096)
 def dirent_name_hash(name: bytes) -> int:
     """Return the 64-bit hash of a file name: 32 evenly spaced bits of the name, then its hash32 as the lower half."""
-    size = 8 * len(name)
-    bits = f"{int.from_bytes(name, 'big'):0{size}b}"[:: max(size // _FINGERPRINT_BITS, 1)][:_FINGERPRINT_BITS]
-    fingerprint = int(bits.ljust(_FINGERPRINT_BITS, "0"), 2)
+    fingerprint, size = 0, 8 * len(name)
+    step = max(size // _FINGERPRINT_BITS, 1)
+    for number in range(_FINGERPRINT_BITS):
+        at = number * step
+        fingerprint = fingerprint << 1 | (name[at // 8] >> 7 - at % 8 & 1 if at < size else 0)
     return fingerprint << 32 | hash32(name)
 
 

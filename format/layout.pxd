@@ -1,7 +1,7 @@
 """C structures of keys and items, and functions on keys (spec 01 §3, §4).  For little-endian hosts only."""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
 
 cdef extern from "<endian.h>" nogil:
@@ -35,7 +35,7 @@ cdef packed struct Time:
     uint32_t padding
 
 
-cdef packed struct InodeItem:
+cdef packed struct InodeValue:
     # format version 2
     uint64_t size
     uint64_t meta_seq
@@ -59,33 +59,9 @@ cdef packed struct InodeItem:
     uint64_t proj
 
 
-cdef packed struct EntryHeader:
-    # followed by the name
-    uint64_t ino
-    uint64_t hash
-    uint64_t pos
-    uint8_t type
-    uint8_t padding[7]
-
-
-cdef packed struct ExtentItem:
-    uint64_t blkno
-    uint64_t flags  # one byte and padding
-
-
-cdef enum:
-    NO_SEQ = 0xFFFFFFFFFFFFFFFF  # seq of no transaction
-    LOCK_BITS = 10  # a lock covers 1024 inodes or seqs
-
-
 cdef inline Key key_of(int zone, uint64_t first, int type, uint64_t second, uint64_t third) noexcept:
     """Return the key with these fields."""
     return Key(first, second, third, 0, zone, type)
-
-
-cdef inline Key last_key_of(int zone, uint64_t first, int type, uint64_t second) noexcept:
-    """Return the last key that begins with these fields."""
-    return Key(first, second, UINT64_MAX, 255, zone, type)
 
 
 cdef inline int compare(const Key* one, const Key* other) noexcept:

@@ -113,7 +113,7 @@ cdef class _Row:
 
     cdef str name
     cdef Result result
-    cdef object first, for_volume, for_control
+    cdef object for_volume, for_control
     cdef uint64_t[BUCKETS] counts
     cdef double seconds
 
@@ -171,11 +171,6 @@ cdef class Dispatcher:
             row.name, row.result = name, result
             row.for_volume, row.for_control = handlers(name)
 
-    def try_first(self, handlers):
-        """Call the methods of `handlers` before the handlers of the same names.  They return None to decline."""
-        for name, row in self._named.items():
-            (<_Row>row).first = getattr(handlers, name, None)
-
     def latencies(self):
         """Return the histograms of the kinds of requests that were answered, for `.scoutfs/metrics`."""
         cdef _Row row
@@ -203,8 +198,7 @@ cdef class Dispatcher:
         request.name, request.arguments, request.is_control = row.name, (), request.ino >= self._control_ino
         try:
             request.arguments = self._decode(header.opcode, request)
-            if row.first is None or (result := _call(row.first, request)) is None:
-                result = _call(row.for_control if request.is_control else row.for_volume, request)
+            result = _call(row.for_control if request.is_control else row.for_volume, request)
             if is_awaitable(result):
                 coroutine = result
                 has_suspended = PyIter_Send(coroutine, None, &value)

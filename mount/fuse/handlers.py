@@ -5,7 +5,7 @@ All handlers raise ScoutfsError or OSError.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from scoutfs.errors import ScoutfsError
@@ -29,7 +29,7 @@ class OpenedFile(Protocol):
         They are valid until the next call for any file.  `pages`: they are for the page cache; `pid` is the caller.
         """
 
-    async def write(self, offset: int, data: Buffer, request: Request) -> int:
+    def write(self, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
         """Write bytes and return their number."""
 
     def close(self) -> None:
@@ -73,7 +73,7 @@ class Changing(Protocol):
 
     async def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry: ...
     async def mknod(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> Entry: ...
-    async def mkdir(self, dir_ino: int, name: bytes, mode: int, request: Request) -> Entry: ...
+    def mkdir(self, dir_ino: int, name: bytes, mode: int, request: Request) -> Awaitable[Entry]: ...
     async def symlink(self, dir_ino: int, name: bytes, target: bytes, request: Request) -> Entry: ...
     async def link(self, ino: int, dir_ino: int, name: bytes, request: Request) -> Entry: ...
     async def unlink(self, dir_ino: int, name: bytes, request: Request) -> None: ...

@@ -105,3 +105,4 @@ cdef class OpenReply:
 
 cpdef uint64_t node_of(uint64_t ino) noexcept
 cpdef uint64_t ino_of(uint64_t node) noexcept
+cpdef Entry attributes_of(found, double timeout)

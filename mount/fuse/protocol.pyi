@@ -4,6 +4,8 @@ from typing import Any
 
 import trio
 
+from scoutfs.files.inode import AnyInode
+
 def node_of(ino: int) -> int:
     """Return the node id by which the kernel knows an inode; 0 for 0."""
 
@@ -59,6 +61,12 @@ class Entry:
         self, timeout: float, ino: int = 0, mode: int = 0, nlink: int = 1, uid: int = 0, gid: int = 0, rdev: int = 0,
         size: int = 0, blocks: int = 0, atime: int = 0, mtime: int = 0, ctime: int = 0,
     ) -> None: ...  # fmt: skip
+
+def attributes_of(inode: AnyInode, timeout: float) -> Entry:
+    """Return the attributes of an inode, which the kernel may cache for `timeout` seconds.
+
+    Raises OSError (EOVERFLOW) for a size that stat(2) cannot show.
+    """
 
 class OpenReply:
     """Reply that opens a file, with the flags FOPEN_*; the dispatcher adds the handle."""

@@ -2,8 +2,14 @@
 """Requests and replies of FUSE, as handlers see them.  `protocol.pyi` describes the fields."""
 
 cimport cython
+from libc.stdint cimport INT64_MAX
 from libc.string cimport memcpy
 from posix.unistd cimport write
+
+from scoutfs.files.inode_item cimport InodeItem
+
+import errno
+import os
 
 cdef object NANOSECONDS = 1_000_000_000
 
@@ -73,6 +79,24 @@ cdef class Entry:
         out.entry_valid_nsec = <uint32_t>(max(self.entry_timeout - out.entry_valid, 0) * 1e9)
         out.attr_valid_nsec = <uint32_t>(max(self.attr_timeout - out.attr_valid, 0) * 1e9)
         return out
+
+
+cpdef Entry attributes_of(found, double timeout):
+    cdef InodeItem inode = found if isinstance(found, InodeItem) else InodeItem(found)
+    cdef Entry entry = Entry.__new__(Entry)
+    cdef fuse_attr* attr = &entry.out.attr
+    cdef uint64_t limit = INT64_MAX, blocks = min(inode.online_blocks, limit) + min(inode.offline_blocks, limit)
+    if inode.size > limit or blocks > limit // 8:
+        raise OSError(errno.EOVERFLOW, os.strerror(errno.EOVERFLOW))
+    entry.entry_timeout = entry.attr_timeout = timeout
+    attr.ino, attr.mode, attr.nlink, attr.uid, attr.gid = inode.ino, inode.mode, inode.nlink, inode.uid, inode.gid
+    attr.size, attr.blocks = inode.size, blocks * 8
+    attr.atime, attr.atimensec = inode.access_time.seconds, inode.access_time.nanoseconds
+    attr.mtime, attr.mtimensec = inode.modification_time.seconds, inode.modification_time.nanoseconds
+    attr.ctime, attr.ctimensec = inode.change_time.seconds, inode.change_time.nanoseconds
+    if inode.rdev:
+        attr.rdev = inode.frozen().device_number
+    return entry
 
 
 @cython.final

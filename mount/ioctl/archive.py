@@ -10,9 +10,8 @@ import trio
 from scoutfs.files.acl import Access
 from scoutfs.files.data import archive
 from scoutfs.files.data.move_blocks import Move, move_blocks
-from scoutfs.files.data.writing import SIZE_MAX
 from scoutfs.files.errors import NotFound, Refused, Stale, WrongType
-from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.mount.ioctl.call import Answer, Call
 from scoutfs.mount.readwrite.staging_waiters import Waits

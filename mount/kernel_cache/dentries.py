@@ -1,7 +1,7 @@
 # cython: annotation_typing=False, auto_pickle=False
 """Dentries that the kernel may have cached, by directory.
 
-Cython compiles this module with the types in `dentries.pxd`: the fast path calls it for each name.
+Cython compiles this module with the types in `dentries.pxd`: requests call it for each name.
 """
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Entries of directories that are listed again and again, as the kernel gets them.
 
 A create makes the kernel drop its listing of a directory.  Some programs list the directory before each create, for
@@ -12,9 +13,10 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Mapping
 
+from scoutfs.files.batch import ItemChange
 from scoutfs.files.items import key_fields
 from scoutfs.files.namespace.directory import POSITION_END, DirectoryEntry
-from scoutfs.files.store import ChangeKind, ItemChange
+from scoutfs.files.store import ChangeKind
 from scoutfs.format.block import BlockError
 from scoutfs.format.dirent import FIRST_POS, DirEntry
 from scoutfs.format.keys import FsType, Zone
@@ -160,7 +162,8 @@ class DirectoryCache:
         """Apply changes of items by this mount."""
         if not self._cached:
             return
-        for kind, key, value, *_ in changes:
+        for change in changes:
+            key = change.key
             type = key[_TYPE_AT]
             if type not in _WATCHED or key[0] != _FS:
                 continue
@@ -170,7 +173,7 @@ class DirectoryCache:
             elif ino not in self._cached:
                 continue
             elif type == _READDIR:
-                self._change(ino, pos, None if kind is ChangeKind.DELETE else value)
+                self._change(ino, pos, None if change.kind is ChangeKind.DELETE else change.value)
             else:
                 # it may have another parent now
                 self.drop(ino)

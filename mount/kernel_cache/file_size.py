@@ -52,7 +52,7 @@ import trio
 
 from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.files.inode import Inode, read_inode
+from scoutfs.files.inode import AnyInode, Inode, read_inode
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.host.scheduling import is_asleep, is_blocked, wait_for_progress
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState
@@ -96,7 +96,7 @@ class _Probe:
     arrived, locked: set by its first request, and by its SETATTR
     """
 
-    inode: Inode
+    inode: AnyInode
     read: Callable[[], Awaitable[Inode | None]]
     kind: _Kind
     blocked_at: int | None = None
@@ -130,12 +130,12 @@ class FileSizeCoherency:
         # a blocked probe ends only after a later one has succeeded
         self._threads = trio.CapacityLimiter(math.inf)
 
-    def is_confirmed(self, inode: Inode) -> bool:
+    def is_confirmed(self, inode: AnyInode) -> bool:
         """Return True if the kernel has the size of an inode that was just read under its lock."""
         found = self._known(inode.ino)
         return not found.doubts and found.size == inode.size
 
-    def is_expected(self, inode: Inode) -> bool:
+    def is_expected(self, inode: AnyInode) -> bool:
         """Return True if the kernel has the size of an inode, or that before a truncate which it has yet to finish."""
         found = self._known(inode.ino)
         return found.size == inode.size and found.doubts in (0, found.contents().own_doubts)
@@ -184,7 +184,7 @@ class FileSizeCoherency:
 
     # -- probes --------------------------------------------------------------------------------------------------------
 
-    async def confirm(self, held: HeldLock, inode: Inode) -> int:
+    async def confirm(self, held: HeldLock, inode: AnyInode) -> int:
         """Try for `PROBE_TIMEOUT` to make the kernel use the size of an inode that was just read under its lock.
 
         The caller holds the lock meanwhile.  Then it reads the inode again and calls `is_confirmed`.  Returns the
@@ -262,12 +262,12 @@ class FileSizeCoherency:
             file.write_ended()
         return is_waiting and file.write_end > 0
 
-    def awaits_write(self, inode: Inode) -> bool:
+    def awaits_write(self, inode: AnyInode) -> bool:
         """Return True if the kernel may yet extend its size beyond that of a file, at the end of a write."""
         return self._known(inode.ino).contents().write_end > inode.size
 
-    def _size_to_give(self, ino: int, asker: int = 0) -> int | None:
-        """Return the size that the probe in the thread `asker` may give to the kernel; None if it has to wait.
+    def _size_to_give(self, ino: int, prober: int = 0) -> int | None:
+        """Return the size that the probe in the thread `prober` may give to the kernel; None if it has to wait.
 
         A probe clears the rest of its last page before it blocks on anything but that page.
         """
@@ -278,7 +278,7 @@ class FileSizeCoherency:
         smaller = {
             thread: probe.size
             for thread, probe in list(self._probes.items())
-            if probe.inode.ino == ino and thread != asker and not probe.has_returned
+            if probe.inode.ino == ino and thread != prober and not probe.has_returned
             if probe.size is not None and probe.size < found.size
         }
         if blocked := [size for size in smaller.values() if any(at < size < end for at, end in file.page_reads)]:
@@ -343,7 +343,7 @@ class FileSizeCoherency:
         probe.is_final, found.setter = True, pid
         return inode._replace(size=found.size)
 
-    async def probed(self, pid: int) -> Inode | None:
+    async def probed(self, pid: int) -> AnyInode | None:
         """Return the inode for a reply to the thread `pid`; None if that is no probe, or if its time is over."""
         probe = self._probes.get(pid)
         if probe is None or probe.has_ended:

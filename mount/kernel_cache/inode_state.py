@@ -1,17 +1,16 @@
 # cython: annotation_typing=False, auto_pickle=False
 """State of one inode in the kernel's cache, kept small because there are hundreds of thousands.
 
-Cython compiles this module with the types in `inode_state.pxd`, so that the fast path can use the fields directly.
+Cython compiles this module with the types in `inode_state.pxd`, so that compiled callers use the fields directly.
 """
 
 from __future__ import annotations
 
 import stat
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from scoutfs.files.inode import Inode
+from scoutfs.files.inode_item import InodeItem
 
+_SET_IDS = stat.S_ISUID | stat.S_ISGID
 READERS_MAX = 64
 """Number of threads that are remembered as readers of a file."""
 
@@ -68,11 +67,12 @@ class CachedInode:
         """True if the kernel must not cache its dentries, see `FileState.lookers`."""
         return self._file is not None and self._file.lookers is not None
 
-    def replied(self, inode: Inode) -> int:
+    def replied(self, inode: InodeItem) -> int:
         """Record the attributes that a reply contains; return the size for it."""
         self.unlinked = not inode.nlink
-        self.set_ids = inode.is_regular and bool(inode.mode & (stat.S_ISUID | stat.S_ISGID))
-        return self.replied_size(inode.size) if inode.is_regular else inode.size
+        is_regular = inode.is_regular
+        self.set_ids = is_regular and inode.mode & _SET_IDS != 0
+        return self.replied_size(inode.size) if is_regular else inode.size
 
     def replied_size(self, size: int) -> int:
         """Record that a reply is about a regular file of `size` bytes; return the size for it.

@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Inodes that the kernel has cached, and the invalidation of their attributes, dentries and listings.
 
 The package's docstring explains the order of steps when a lock is revoked (spec 05 §10.5 to §10.9).
@@ -14,9 +15,9 @@ import trio
 
 from scoutfs.client.volume.held_locks import RevokedLock
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.files.inode import Inode
+from scoutfs.files.batch import ItemChange
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import key_fields
-from scoutfs.files.store import ItemChange
 from scoutfs.format.keys import Zone
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.messages import may_read
@@ -64,8 +65,6 @@ class _Group:
     named_at: last reply with a cacheable dentry
     names_lost_at: last expiry of the dentries
     """
-
-    __slots__ = ("lost_at", "named_at", "names_lost_at", "taken_at")
 
     def __init__(self) -> None:
         self.lost_at = self.names_lost_at = self.named_at = self.taken_at = NEVER
@@ -150,7 +149,7 @@ class KernelInodeCache:
         else:
             found.unlinked = True
 
-    def opened(self, ino: int, *, writes: bool, changes: bool = False) -> None:
+    def opened(self, ino: int, writes: bool, changes: bool = False) -> None:
         """Record an open file handle.
 
         writes: a writable mapping is possible
@@ -163,7 +162,7 @@ class KernelInodeCache:
         file.writers += writes
         file.changers += changes
 
-    def closed(self, ino: int, *, writes: bool, changes: bool = False) -> None:
+    def closed(self, ino: int, writes: bool, changes: bool = False) -> None:
         """Record that a file handle was closed; the arguments are those of `opened`."""
         found = self._inodes[ino]
         file = found.contents()
@@ -218,16 +217,18 @@ class KernelInodeCache:
         if found.lookups <= 0 and not found.is_open:
             self.directories.outdate(ino)
             del self._inodes[ino]
-            self._names.take((ino,))  # the kernel keeps a directory for as long as it has dentries in it
-            self._listings.lose((ino,), 0)
+            if self._names.has(ino):
+                self._names.take((ino,))  # the kernel keeps a directory for as long as it has dentries in it
+            if ino in self._listings:
+                self._listings.lose((ino,), 0)
             if not found.unlinked and self._listings.lacks_attributes(found.listed_in):
                 self._woken.set()
             self._drop_above = max(KNOWN_MAX, min(self._drop_above, len(self._inodes) + DROPPED_AT_ONCE))
-            self._client.drop_inode(ino, unlinked=found.unlinked)
+            self._client.drop_inode(ino, found.unlinked)
 
     # -- timeouts of replies -------------------------------------------------------------------------------------------
 
-    def attribute_timeout(self, ino: int, generation: int | None = None, *, named: bool) -> float:
+    def attribute_timeout(self, ino: int, generation: int | None = None, named: bool = False) -> float:
         """Return the timeout in seconds for the attributes in a reply.  Call this immediately before it is written.
 
         generation: that of the lock when the attributes were read; None if nothing was awaited since
@@ -237,7 +238,7 @@ class KernelInodeCache:
         if found is None or not current or generation not in (None, current):
             return 0.0
         found.proved |= named
-        if not found.proved and self._is_contended(self._groups[ino // LOCK_GROUP].lost_at):
+        if not found.proved and self._is_contended(self._group(ino).lost_at):
             return 0.0
         found.kept = True
         return KEPT
@@ -248,46 +249,50 @@ class KernelInodeCache:
         Kernels before 6.16, which lack epochs, would keep the attributes although a notification has preceded them.
         """
         self.known(ino).setter = pid
-        return self.attribute_timeout(ino, named=True) if self._notifications.supports_epochs else 0.0
+        return self.attribute_timeout(ino, None, named=True) if self._notifications.supports_epochs else 0.0
 
-    def remember_entry(self, inode: Inode, generation: int | None = None) -> tuple[int, float]:
+    def remember_entry(self, inode: InodeItem, generation: int | None = None) -> tuple[int, float]:
         """Count a reply that introduces an inode, as `remember` does; return its size and its timeout for attributes.
 
         generation: see `attribute_timeout`
         """
-        size = self.remember(inode.ino).replied(inode)
-        self.sizes.looked_up(inode.ino)
-        return size, self.attribute_timeout(inode.ino, generation, named=False)
+        ino = inode.ino
+        found = self.remember(ino)
+        size = found.replied(inode)
+        if found.file is not None:
+            self.sizes.looked_up(ino)
+        return size, self.attribute_timeout(ino, generation)
 
-    def introduced(self, dir_ino: int, ino: int, *, keeps: bool) -> None:
+    def introduced(self, dir_ino: int, ino: int, keeps: bool) -> None:
         """Record that a reply has a dentry in the directory `dir_ino`.
 
         keeps: the kernel may cache the dentry and the attributes
         """
-        self._inodes[ino].listed_in = dir_ino
+        self.known(ino).listed_in = dir_ino
         if keeps:
             self.directories.settle(dir_ino, ino)
 
     def name_timeout(
-        self, dir_ino: int, name: bytes, generation: int | None = None, *, is_directory: bool = False
+        self, dir_ino: int, name: bytes, generation: int | None = None, is_directory: bool = False
     ) -> float:
         """Return the timeout in seconds for a dentry, positive or negative.
 
         generation: that of the lock when the directory was read; None if nothing was awaited since
         is_directory: the dentry is that of a directory
         """
-        if not self._may_cache_dentries(dir_ino, generation):
+        now = trio.current_time()
+        if not self._may_cache_dentries(dir_ino, generation, now):
             return 0.0
-        return KEPT if self._names.hand_out(dir_ino, name, trio.current_time(), is_directory=is_directory) else 0.0
+        return KEPT if self._names.hand_out(dir_ino, name, now, is_directory) else 0.0
 
-    def _may_cache_dentries(self, dir_ino: int, generation: int | None) -> bool:
+    def _may_cache_dentries(self, dir_ino: int, generation: int | None, now: float) -> bool:
         current = self._client.generation(dir_ino)
         if not current or generation not in (None, current) or not self._notifications.supports_epochs:
             return False
-        group = self._groups[dir_ino // LOCK_GROUP]
+        group = self._group(dir_ino)
         if self._is_contended(max(group.lost_at, group.names_lost_at)):
             return False
-        group.named_at = trio.current_time()
+        group.named_at = now
         return True
 
     @property
@@ -300,7 +305,8 @@ class KernelInodeCache:
 
         Otherwise it requests each name again when the name is used, so attributes in the listing are of no use.
         """
-        return self._may_cache_dentries(dir_ino, generation) and self._names.has_room(trio.current_time())
+        now = trio.current_time()
+        return self._may_cache_dentries(dir_ino, generation, now) and self._names.has_room(now)
 
     def is_listed_alone(self, dir_ino: int) -> bool:
         """Return True if listings of a directory should take no locks of other inodes.
@@ -326,7 +332,7 @@ class KernelInodeCache:
             # `run` sleeps without a deadline
             self._woken.set()
         self._listings.hand_out(dir_ino, trio.current_time())
-        if self._may_cache_dentries(dir_ino, generation):
+        if self._may_cache_dentries(dir_ino, generation, trio.current_time()):
             return KEPT
         self._repeat_later(_Repeated(listings=[dir_ino]))
         return 0.0

@@ -16,8 +16,7 @@ import trio
 
 from scoutfs.client.volume.held_locks import HeldLock, RevokedLock
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.files.data.writing import SIZE_MAX
-from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import key_fields
 from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.format.payloads import LockMode
@@ -86,7 +85,7 @@ class PageCacheInvalidator:
         self._groups = defaultdict[int, _Group](_Group)
         self._deferred: list[Callable[[], Awaitable[None]]] = []
         self._changed, self._woken = trio.Event(), trio.Event()
-        self.past = StaleRanges()
+        self.stale_ranges = StaleRanges()
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -298,13 +297,13 @@ class PageCacheInvalidator:
     async def _drop_older_pages(self, ino: int, writer: object) -> None:
         found = self._inodes.get(ino)
         file = FileState() if found is None else found.contents()
-        written = self.past.of(ino, writer)
+        written = self.stale_ranges.of(ino, writer)
         is_held = file.extends and any(start < file.held_end for start, _ in written)
         if is_held:
             file.held_end = 0
         for start, end in written:
             await self.drop(ino, start // BLOCK_SIZE * BLOCK_SIZE, end)
-        self.past.dropped(ino, writer)
+        self.stale_ranges.dropped(ino, writer)
         if is_held:
             await wait_for_progress(file.readers)
         file.size_of_pages = None

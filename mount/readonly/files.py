@@ -21,12 +21,11 @@ from scoutfs.format.dirent import FIRST_POS, LAST_POS
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.mount.control import tree
-from scoutfs.mount.fuse.attributes import attributes_of, negative_dentry
 from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.prefetch import Prefetcher
-from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
+from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory, root_directory
 from scoutfs.mount.readonly.erofs import RefusingChanges
 from scoutfs.mount.readonly.file_size import KernelFileSize
@@ -80,7 +79,7 @@ class ReadOnlyFiles(RefusingChanges):
         try:
             inode = await self._reader.ask(self._reader.files.lookup, parent, name)
         except NotFound:
-            return negative_dentry(self._reader.timeout)
+            return Entry(self._reader.timeout)
         return await self._entry(inode)
 
     def forget(self, ino: int, count: int) -> None:

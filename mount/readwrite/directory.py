@@ -17,15 +17,15 @@ from scoutfs.client.volume.item_cache import RootsNeeded
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import Inode, read_inodes
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.metadata.blocks import StaleBlockError
 from scoutfs.mount.control import tree
-from scoutfs.mount.fuse.attributes import attributes_of
 from scoutfs.mount.fuse.handlers import Report
-from scoutfs.mount.fuse.protocol import DirectoryReply, Entry
+from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, attributes_of
 from scoutfs.mount.kernel_cache.directories import d_type_of, decode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.entries import EntryReader, Part
@@ -45,7 +45,7 @@ _DIRECTORY = 4
 class _Attributes(NamedTuple):
     """Inode of an entry, the generation of its lock, and the attributes for the reply."""
 
-    inode: Inode
+    inode: InodeItem
     generation: int
     entry: Entry
 
@@ -148,7 +148,8 @@ class Lister:
                     continue
                 # an inode that stat(2) cannot show is listed without attributes
                 with suppress(OSError):
-                    found[ino] = _Attributes(inode, generation, attributes_of(inode, 0))
+                    item = InodeItem(inode)
+                    found[ino] = _Attributes(item, generation, attributes_of(item, 0))
         return found
 
 

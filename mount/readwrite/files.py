@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """FUSE requests that change files of a volume, as operations under cluster locks."""
 
 from __future__ import annotations
@@ -7,28 +8,25 @@ import os
 import stat
 from collections.abc import Awaitable, Callable
 from functools import partial
+from stat import S_IFDIR, S_IFREG, S_ISDIR
 from typing import TypeVar
 
 import trio
 
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.acl import ACL_NAMES, remove_attribute, set_attribute
-from scoutfs.files.attributes import NewAttributes, prepare_write, set_attributes
+from scoutfs.files.attributes import NO_ATTRIBUTES, NewAttributes, prepare_write, set_attributes
 from scoutfs.files.caller import ROOT, Caller, Capability
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extents import check_online
 from scoutfs.files.errors import Exists, IsADirectory, NotPermitted, Stale, Unsupported, WrongType
-from scoutfs.files.inode import Inode
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.namespace.create import create, symlink
-from scoutfs.files.namespace.directory import find_entry
 from scoutfs.files.namespace.linking import link, rmdir, unlink
 from scoutfs.files.namespace.rename import Names
 from scoutfs.log import Log
-from scoutfs.mount.fuse.attributes import attributes_of
-from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.handlers import Report
-from scoutfs.mount.fuse.prefetch import Prefetcher
-from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request
+from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.host.credentials import changer, creator, known_caller, may_override, may_write, writer
 from scoutfs.mount.kernel_cache.file_size import ATTEMPTS
@@ -42,7 +40,8 @@ Result = TypeVar("Result")
 
 FALLOC_FL_KEEP_SIZE = 1
 """The only flag of fallocate(2) that the original supports (spec 06 §5.9)."""
-_NO_ATTRIBUTES = NewAttributes()
+_PERMISSIONS = 0o7777
+_CHOWN, _FOWNER = Capability.CHOWN, Capability.FOWNER
 
 
 class ReadWriteFiles(FileLookup):
@@ -64,9 +63,6 @@ class ReadWriteFiles(FileLookup):
     ) -> None:
         self.runner = OperationRunner(client, cache, log, preallocation)
         super().__init__(client, cache, self.runner.staging, root, report, acl=acl)
-        self._preallocation = preallocation
-        self._buffers = ReplyBuffers()
-        self._prefetcher = Prefetcher(self._buffers, client.dirty_data.read_into)
 
     async def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry:
         if self._cache.sizes.is_probe(request.pid):
@@ -87,7 +83,7 @@ class ReadWriteFiles(FileLookup):
         if (file := self._cache.known(ino).file) is not None:
             file.write_ended()
 
-    async def _with_kernels_size(self, inode: Inode, attempts: int = ATTEMPTS) -> Inode:
+    async def _with_kernels_size(self, inode: InodeItem, attempts: int = ATTEMPTS) -> InodeItem:
         """Return an inode that was just changed, for a reply that the kernel cannot ignore (`kernel_cache.file_size`).
 
         If the call is cancelled it returns normally: the change is made.
@@ -96,30 +92,25 @@ class ReadWriteFiles(FileLookup):
         try:
             if found.file is not None:
                 inode = await self.with_confirmed_size(inode, attempts)
-        except* trio.Cancelled:
+        except (trio.Cancelled, BaseExceptionGroup) as error:
+            if BaseExceptionGroup("", [error]).split(trio.Cancelled)[1] is not None:
+                raise
             self._cache.uncached(inode.ino)
         return inode
 
-    async def _set_attributes(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Inode:
-        if size is None and not (_changes_owner(new) or self._has_stored_pages(ino, new)):
-            run = partial(self._client.run, set_attributes, ino, new, ROOT)
-            return await self._as_owner(request, run)
-
-        async def change(through: Executor) -> Inode:
-            caller, capability = (
-                (changer(request), Capability.CHOWN) if _changes_owner(new) else (ROOT, Capability.FOWNER)
-            )
-            run = partial(through.run, set_attributes, ino, new, caller)
-            return await self._as_owner(request, run, capability)
+    async def _set_attributes(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> InodeItem:
+        def change(through: Executor) -> Awaitable[InodeItem]:
+            caller, capability = (changer(request), _CHOWN) if _changes_owner(new) else (ROOT, _FOWNER)
+            return _as_owner(request, capability, through.run, set_attributes, ino, new, caller)
 
         if size is not None and self._undoes_failed_write(ino, size, request.pid):
             inode = await self.inode(ino)
             if inode.size != size:
                 raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         elif size is not None:
-            and_then = None if new == _NO_ATTRIBUTES else change
+            and_then = None if new == NO_ATTRIBUTES else change
             inode = await self.runner.truncate(ino, size, writer(request), request.pid, and_then)
-        elif new == _NO_ATTRIBUTES:
+        elif new == NO_ATTRIBUTES:
             inode = await self._change_nothing(ino, change, request)
         else:
             if self._has_stored_pages(ino, new):
@@ -144,8 +135,8 @@ class ReadWriteFiles(FileLookup):
         return new.mtime is not None and self._cache.known(ino).has_writers
 
     async def _change_nothing(
-        self, ino: int, change: Callable[[Executor], Awaitable[Inode]], request: Request
-    ) -> Inode:
+        self, ino: int, change: Callable[[Executor], Awaitable[InodeItem]], request: Request
+    ) -> InodeItem:
         """Do what chown(2) without owner and group does: drop set-id bits and capabilities, and set the ctime.
 
         Only the owner may call that.  But the kernel requests the same before a write to a set-id program, whose new
@@ -156,11 +147,14 @@ class ReadWriteFiles(FileLookup):
         return await change(self._client)
 
     async def mknod(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> Entry:
-        return self._created(dir_ino, name, await self._create(dir_ino, name, mode, request, device=device))
-
-    async def mkdir(self, dir_ino: int, name: bytes, mode: int, request: Request) -> Entry:
-        inode = await self._create(dir_ino, name, stat.S_IFDIR | stat.S_IMODE(mode), request)
+        ino = await self._client.new_ino(S_ISDIR(mode))
+        inode = await self._client.run(
+            create, dir_ino, name, ino, mode, creator(request), request.umask, device, self._acl
+        )
         return self._created(dir_ino, name, inode)
+
+    def mkdir(self, dir_ino: int, name: bytes, mode: int, request: Request) -> Awaitable[Entry]:
+        return self.mknod(dir_ino, name, S_IFDIR | mode & _PERMISSIONS, 0, request)
 
     async def symlink(self, dir_ino: int, name: bytes, target: bytes, request: Request) -> Entry:
         ino = await self._client.new_ino(directory=False)
@@ -183,32 +177,13 @@ class ReadWriteFiles(FileLookup):
         return entry
 
     async def unlink(self, dir_ino: int, name: bytes, request: Request) -> None:
-        self._unlinked(await self._as_owner(request, partial(self._client.run, unlink, dir_ino, name)))
+        self._unlinked(await _as_owner(request, _FOWNER, self._client.run, unlink, dir_ino, name))
 
     async def rmdir(self, dir_ino: int, name: bytes, request: Request) -> None:
-        self._unlinked(await self._as_owner(request, partial(self._client.run, rmdir, dir_ino, name)))
+        self._unlinked(await _as_owner(request, _FOWNER, self._client.run, rmdir, dir_ino, name))
 
     async def rename(self, names: Names, flags: int, request: Request) -> None:
-        entry = await self._client.ask(read_lock(names.new_dir), find_entry, names.new_dir, names.new_name)
-        await self._as_owner(request, partial(self._client.rename, names, flags))
-        if entry is not None:
-            self._cache.lost_a_name(entry.ino)
-
-    async def _as_owner(
-        self, request: Request, run: Callable[..., Awaitable[Result]], capability: Capability = Capability.FOWNER
-    ) -> Result:
-        """Run an operation that the kernel has permitted to the owner, or to a caller with a capability.
-
-        Another mount may have changed the owner since, so the operation checks the caller again, under the lock.  The
-        capability is looked up only if that fails.
-        """
-        asker = request.uid or None
-        try:
-            return await run(asker=asker)
-        except NotPermitted:
-            if asker is None or not may_override(request, capability):
-                raise
-        return await run(asker=None)
+        self._unlinked(await _as_owner(request, _FOWNER, self._client.rename, names, flags))
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, request: Request) -> None:
         self._check_attribute(name)
@@ -225,14 +200,14 @@ class ReadWriteFiles(FileLookup):
     ) -> tuple[ReadWriteOpenFile, OpenReply, Entry]:
         """Create or find a regular file, and open it."""
         try:
-            inode = await self._create(dir_ino, name, stat.S_IFREG | stat.S_IMODE(mode), request)
+            entry = await self.mknod(dir_ino, name, S_IFREG | mode & _PERMISSIONS, 0, request)
         except Exists:
             # another mount has created the file since the kernel looked
             if flags & os.O_EXCL:
                 raise
         else:
-            entry = self._created(dir_ino, name, inode)
-            return *self._opened(inode, flags, request), entry
+            file, info = self._opened(entry.st_ino, flags, request)
+            return file, info, entry
         entry = await self.lookup(dir_ino, name, request)
         try:
             if not _may_open_own(entry, flags, request):
@@ -259,10 +234,12 @@ class ReadWriteFiles(FileLookup):
                     Waits.WRITE, KernelLocks(request.pid), partial(self._online, ino)
                 )
             inode = await self.with_confirmed_size(inode)
+        if not inode.is_regular:
+            raise IsADirectory(f"inode {ino} is a directory") if inode.is_directory else WrongType("not regular")
         found = self._cache.known(ino)
         # pages that were read under a READ lock must not be stored to through a mapping
         drops = flags & os.O_ACCMODE == os.O_RDWR and not found.has_writers and found.has_pages
-        file, info = self._opened(inode, flags, request)
+        file, info = self._opened(ino, flags, request)
         try:
             if drops:
                 await self._cache.pages.drop(ino)
@@ -272,7 +249,7 @@ class ReadWriteFiles(FileLookup):
             raise
         return file, info
 
-    async def _online(self, ino: int) -> Inode:
+    async def _online(self, ino: int) -> InodeItem:
         """Return an inode.  Raises OfflineError if a write to it would have to wait."""
         client = self._client
         await client.ask(read_lock(ino), check_online, await self.inode(ino), client.total_data_blocks)
@@ -297,30 +274,36 @@ class ReadWriteFiles(FileLookup):
         """
         await self._client.sync(ino)
 
-    def _opened(self, inode: Inode, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
-        if not stat.S_ISREG(inode.mode):
-            raise IsADirectory(f"inode {inode.ino} is a directory") if inode.is_directory else WrongType("not regular")
-        file = ReadWriteOpenFile(
-            self.runner, self._buffers, self._prefetcher, inode, flags, request.pid, self._preallocation
-        )
-        # the kernel's own invalidation would block on the pages of requests that wait for staging
-        # with Linux 6.1, close(2) and the end of the process would block on writes in progress without `noflush`
-        return file, OpenReply(direct_io=file.direct_io, keep_cache=True, noflush=not file.may_be_mapped)
+    def _opened(self, ino: int, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
+        file = ReadWriteOpenFile(self.runner, ino, flags, request.pid)
+        # keep_cache: the kernel's own invalidation would block on the pages of requests that wait for staging
+        # noflush: with Linux 6.1, close(2) and the end of the process would block on writes in progress
+        return file, OpenReply(file.direct_io, True, not file.may_be_mapped)
 
-    async def _create(self, dir_ino: int, name: bytes, mode: int, request: Request, *, device: int = 0) -> Inode:
-        ino = await self._client.new_ino(directory=stat.S_ISDIR(mode))
-        caller, umask = creator(request), request.umask
-        return await self._client.run(
-            create, dir_ino, name, ino, mode, caller, umask=umask, device=device, acl=self._acl
-        )
-
-    def _created(self, dir_ino: int, name: bytes, inode: Inode) -> Entry:
+    def _created(self, dir_ino: int, name: bytes, inode: InodeItem) -> Entry:
         """Return the reply for a new name."""
-        return self._entry(inode, dir_ino, self._cache.name_timeout(dir_ino, name, is_directory=inode.is_directory))
+        return self._entry(inode, dir_ino, self._cache.name_timeout(dir_ino, name, None, inode.is_directory))
 
-    def _unlinked(self, inode: Inode) -> None:
-        if not inode.nlink:
+    def _unlinked(self, inode: InodeItem | None) -> None:
+        if inode is not None and not inode.nlink:
             self._cache.lost_a_name(inode.ino)
+
+
+async def _as_owner(
+    request: Request, capability: Capability, run: Callable[..., Awaitable[Result]], *arguments: object
+) -> Result:
+    """Run an operation that the kernel has permitted to the owner, or to a caller with a capability.
+
+    Another mount may have changed the owner since, so the operation checks the caller again, under the lock: its last
+    argument is `checked_uid`.  The capability is looked up only if that fails.
+    """
+    if request.uid:
+        try:
+            return await run(*arguments, request.uid)
+        except NotPermitted:
+            if not may_override(request, capability):
+                raise
+    return await run(*arguments)
 
 
 def _attribute_changer(name: bytes, request: Request) -> Caller:
@@ -344,4 +327,4 @@ def _may_open_own(entry: Entry, flags: int, request: Request) -> bool:
 
 def _changes_owner(new: NewAttributes) -> bool:
     """Return True for a request of chown(2), which may be called without owner and group."""
-    return new.uid is not None or new.gid is not None or new == _NO_ATTRIBUTES
+    return new.uid is not None or new.gid is not None or new == NO_ATTRIBUTES

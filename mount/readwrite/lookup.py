@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """FUSE requests that read files of a shared volume, under cluster locks."""
 
 from __future__ import annotations
@@ -11,22 +12,23 @@ import trio
 
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.acl import ACL_NAMES
 from scoutfs.files.data.extents import find_data, find_hole
 from scoutfs.files.errors import DamagedItem, NoAttribute
-from scoutfs.files.inode import Inode, read_inode
+from scoutfs.files.inode import AnyInode
+from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import Items
 from scoutfs.files.namespace.directory import find_entry
 from scoutfs.files.namespace.links import parent, read_target
 from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.files.xattr.reading import find_xattr, list_xattrs
-from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME
+from scoutfs.format.acl import ACCESS_NAME
 from scoutfs.format.payloads import LockMode
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.control import tree
-from scoutfs.mount.fuse.attributes import attributes_of, negative_dentry
 from scoutfs.mount.fuse.handlers import Report
-from scoutfs.mount.fuse.protocol import Entry, Request
+from scoutfs.mount.fuse.protocol import Entry, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.kernel_cache.file_size import ATTEMPTS
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
@@ -37,10 +39,10 @@ SOON = 0.2
 """Seconds in which a working server answers, however busy it is."""
 
 _XATTR_PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")
-_ACL_NAMES = (ACCESS_NAME, DEFAULT_NAME)
+_READ = LockMode.READ
 
 
-_Find = Callable[[Items, Inode, int, int], int | None]
+_Find = Callable[[Items, InodeItem, int, int], int | None]
 
 
 class FileLookup:
@@ -63,25 +65,26 @@ class FileLookup:
         acl: bool,
     ) -> None:
         self._client, self._cache, self._report, self._acl = client, cache, report, acl
-        self._staging, self._root, self._root_acl = staging, root.inode, root.acl
+        self._staging, self._root_acl = staging, root.acl
+        self._root: AnyInode = root.inode
         self._lister = Lister(client, cache, report)
 
     async def lookup(self, parent_ino: int, name: bytes, request: Request) -> Entry:
         client, gone = self._client, 0
         while True:
             ino = await client.ask(read_lock(parent_ino), _entry_ino, parent_ino, name)
-            generation = client.generation(parent_ino)
             if ino is None:
-                return negative_dentry(self._cache.name_timeout(parent_ino, name))
-            inode = await client.ask(read_lock(ino), read_inode, ino, client.fmt_vers)
+                return Entry(self._cache.name_timeout(parent_ino, name))
+            generation = client.generation(parent_ino)
+            inode = await client.ask(read_lock(ino), read_inode_item, ino, client.fmt_vers)
             if inode is not None:
                 self._cache.entries_used(parent_ino)
                 self._staging.looked_up(ino, request.pid)
-                timeout = self._cache.name_timeout(parent_ino, name, generation, is_directory=inode.is_directory)
+                timeout = self._cache.name_timeout(parent_ino, name, generation, inode.is_directory)
                 return self._entry(inode, parent_ino, timeout)
             if ino == gone:
                 # a dentry without an inode
-                return negative_dentry(0)
+                return Entry(0)
             # another mount has removed the inode meanwhile, and may have put another one in its place
             gone = ino
 
@@ -120,7 +123,9 @@ class FileLookup:
         # the kernel invalidates the access time
         self._cache.directories.outdate(ino)
         async with self._client.locked(read_lock(ino)) as held:
-            return await held.ask(read_target, _existing(ino, await held.ask(read_inode, ino, self._client.fmt_vers)))
+            return await held.ask(
+                read_target, _existing(ino, await held.ask(read_inode_item, ino, self._client.fmt_vers))
+            )
 
     async def getxattr(self, ino: int, name: bytes, request: Request) -> bytes:
         self._check_attribute(name)
@@ -156,11 +161,11 @@ class FileLookup:
             await self.inode(ino)
         return OpenDirectory(self._lister, ino)
 
-    async def inode(self, ino: int) -> Inode:
+    async def inode(self, ino: int) -> InodeItem:
         """Return an inode that the kernel knows.  Raises OSError (ESTALE) if it is gone."""
-        return _existing(ino, await self._client.ask(read_lock(ino), read_inode, ino, self._client.fmt_vers))
+        return _existing(ino, await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers))
 
-    async def with_confirmed_size(self, inode: Inode, attempts: int = ATTEMPTS) -> Inode:
+    async def with_confirmed_size(self, inode: InodeItem, attempts: int = ATTEMPTS) -> InodeItem:
         """Return an inode that was just read, or its later state, once the kernel has its size.
 
         If the kernel does not take the size, only reads through the page cache fail.
@@ -173,16 +178,16 @@ class FileLookup:
                 break
         return inode
 
-    async def _probe(self, ino: int) -> tuple[Inode, int]:
+    async def _probe(self, ino: int) -> tuple[InodeItem, int]:
         """Try to give the kernel the attributes of a file; return the inode afterwards, and the attempts used up."""
         fmt_vers = self._client.fmt_vers
         async with self._client.locked(read_lock(ino)) as held:
-            used = await self._cache.sizes.confirm(held, _existing(ino, await held.ask(read_inode, ino, fmt_vers)))
-            return _existing(ino, await held.ask(read_inode, ino, fmt_vers)), used
+            used = await self._cache.sizes.confirm(held, _existing(ino, await held.ask(read_inode_item, ino, fmt_vers)))
+            return _existing(ino, await held.ask(read_inode_item, ino, fmt_vers)), used
 
     async def _find(self, find: _Find, ino: int, offset: int, if_all_is_data: int | None) -> int | None:
         async with self._client.locked(read_lock(ino)) as held:
-            inode = _existing(ino, await held.ask(read_inode, ino, self._client.fmt_vers))
+            inode = _existing(ino, await held.ask(read_inode_item, ino, self._client.fmt_vers))
             if offset >= inode.size:
                 return None
             if self._cache.known(ino).has_writers:
@@ -193,7 +198,7 @@ class FileLookup:
     # Replies.  Nothing may be awaited between the end of the lock and the reply: the inode is known to the kernel from
     # then on, and must be registered before another mount can delete it.
 
-    def _entry(self, inode: Inode, dir_ino: int, name_timeout: float) -> Entry:
+    def _entry(self, inode: InodeItem, dir_ino: int, name_timeout: float) -> Entry:
         """Return the reply that introduces an inode to the kernel, which then holds a reference to it."""
         ino = inode.ino
         if ino >= tree.FIRST_INO:
@@ -203,18 +208,18 @@ class FileLookup:
         if self._cache.known(ino).is_watched:
             name_timeout = 0.0
         entry.attr_timeout, entry.entry_timeout = timeout, name_timeout
-        self._cache.introduced(dir_ino, ino, keeps=timeout > 0 and name_timeout > 0)
+        self._cache.introduced(dir_ino, ino, timeout > 0 and name_timeout > 0)
         return entry
 
-    def _attributes(self, inode: Inode) -> Entry:
+    def _attributes(self, inode: InodeItem) -> Entry:
         """Return the attributes of an inode that the kernel knows."""
         entry = attributes_of(inode, 0)
         entry.st_size = self._cache.known(inode.ino).replied(inode)
-        entry.attr_timeout = self._cache.attribute_timeout(inode.ino, named=True)
+        entry.attr_timeout = self._cache.attribute_timeout(inode.ino, None, named=True)
         return entry
 
     @staticmethod
-    def _probed(inode: Inode | None) -> Entry:
+    def _probed(inode: AnyInode | None) -> Entry:
         """Return the reply to a probe of the size.  Raises OSError (EAGAIN) if there is no inode for it."""
         if inode is None:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
@@ -222,8 +227,8 @@ class FileLookup:
 
     async def _root_attributes(self, request: Request) -> Entry:
         with self._root_timeout(request):
-            self._root = await self.inode(ROOT_INO)
-            return self._attributes(self._root)
+            self._root = root = await self.inode(ROOT_INO)
+            return self._attributes(root)
         return attributes_of(self._root, 0)
 
     async def _root_access_list(self, request: Request) -> bytes | None:
@@ -243,16 +248,16 @@ class FileLookup:
                 self._report("reading the root directory", error)
 
     def _check_attribute(self, name: bytes) -> None:
-        if not name.startswith(_XATTR_PREFIXES) and not (self._acl and name in _ACL_NAMES):
+        if not name.startswith(_XATTR_PREFIXES) and not (self._acl and name in ACL_NAMES):
             raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
 
 
 def read_lock(ino: int) -> LockRequest:
     """Return the request for the lock of an inode, for reading."""
-    return inode_request(ino // LOCK_GROUP, LockMode.READ)
+    return inode_request(ino // LOCK_GROUP, _READ)
 
 
-def _existing(ino: int, inode: Inode | None) -> Inode:
+def _existing(ino: int, inode: InodeItem | None) -> InodeItem:
     """Return `inode`.  Raises OSError (ESTALE) if it is None: the kernel then walks the path again."""
     if inode is None:
         raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))

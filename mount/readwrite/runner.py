@@ -9,14 +9,17 @@ from typing import Concatenate, ParamSpec, Protocol, TypeVar
 import trio
 
 from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
-from scoutfs.files.change import WriteBatch
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.truncate import finish_truncate, set_size
-from scoutfs.files.data.writing import SIZE_MAX, preallocate
+from scoutfs.files.data.writing import preallocate
 from scoutfs.files.errors import TruncatePending
-from scoutfs.files.inode import Inode
+from scoutfs.files.inode import SIZE_MAX
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.log import Log
+from scoutfs.mount.fuse.buffers import ReplyBuffers
+from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.staging import StagingWaits
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
@@ -47,7 +50,8 @@ class OperationRunner:
         preallocation: Callable[[], Preallocation] = Preallocation,
     ) -> None:
         self.client, self.cache, self.preallocation = client, cache, preallocation
-        self.staging = StagingWaits(client, cache, log)
+        self.staging, self.buffers = StagingWaits(client, cache, log), ReplyBuffers()
+        self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read_into)
 
     async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
         """Run an operation on the client."""
@@ -73,8 +77,8 @@ class OperationRunner:
         size: int,
         caller: Caller,
         pid: int,
-        and_then: Callable[[Executor], Awaitable[Inode]] | None = None,
-    ) -> Inode:
+        and_then: Callable[[Executor], Awaitable[InodeItem]] | None = None,
+    ) -> InodeItem:
         """Set the size of a file and free the blocks behind its end; return the inode.
 
         ino: number of the inode
@@ -86,7 +90,7 @@ class OperationRunner:
         lock may block.  The truncation is then done under the lock that is being revoked.
         """
 
-        async def change(through: Executor) -> Inode:
+        async def change(through: Executor) -> InodeItem:
             old_size = await self.run_through(through, _resize, ino, size, caller)
             self.cache.sizes.truncated(ino, old_size, size)
             # the kernel's own truncation blocks on the pages of readers that wait for data behind the new end
@@ -95,7 +99,7 @@ class OperationRunner:
             await self._finish_truncate(through, ino)
             if and_then is not None:
                 return await and_then(through)
-            return await through.run(_opened, ino)
+            return await through.run(WriteBatch.open, ino)
 
         locks = KernelLocks(pid, (0, SIZE_MAX), inode=True)
         try:
@@ -133,7 +137,7 @@ class OperationRunner:
 
 def _resize(batch: WriteBatch, ino: int, size: int, caller: Caller) -> int:
     """Run `set_size`; return the size before it."""
-    old_size = batch.inode(ino).size
+    old_size = batch.open(ino).size
     set_size(batch, ino, size, caller)
     return old_size
 
@@ -142,10 +146,6 @@ def _preallocate(
     batch: WriteBatch, ino: int, offset: int, length: int, caller: Caller, keep_size: bool
 ) -> tuple[int, int, int]:
     """Run `preallocate`; return the size before and after it, and its result."""
-    old_size = batch.inode(ino).size
+    old_size = batch.open(ino).size
     offset = preallocate(batch, ino, offset, length, caller, keep_size=keep_size)
-    return old_size, batch.inode(ino).size, offset
-
-
-def _opened(batch: WriteBatch, ino: int) -> Inode:
-    return batch.open(ino)[0]
+    return old_size, batch.open(ino).size, offset

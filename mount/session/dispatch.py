@@ -20,11 +20,11 @@ from scoutfs.ioctl.client import SOCKET_ATTRIBUTE
 from scoutfs.log import Log
 from scoutfs.mount.control import tree as control
 from scoutfs.mount.control.handlers import ControlFile, ControlHandlers
-from scoutfs.mount.fuse.attributes import Statfs, statvfs_of
 from scoutfs.mount.fuse.dispatcher import Dispatcher
 from scoutfs.mount.fuse.handlers import Files, OpenedDirectory, OpenedFile
 from scoutfs.mount.fuse.init_flags import MAX_WRITE, init_reply
 from scoutfs.mount.fuse.protocol import DirectoryReply, OpenReply, Request
+from scoutfs.mount.fuse.statfs import Statfs, statvfs_of
 from scoutfs.mount.host.credentials import known_caller
 from scoutfs.mount.session.inflight import InflightRequests
 from scoutfs.mount.session.syncing import commit_in_time

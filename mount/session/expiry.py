@@ -15,7 +15,7 @@ import trio
 
 from scoutfs.client.connection.renewals import Renewals
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.data.writing import SIZE_MAX
+from scoutfs.files.inode import SIZE_MAX
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.kernel_cache.inode_state import outside

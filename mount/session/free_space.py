@@ -9,7 +9,7 @@ from typing import Protocol
 import trio
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.mount.fuse.attributes import Statfs
+from scoutfs.mount.fuse.statfs import Statfs
 
 FRESH = 0.2
 """Seconds for which the numbers of the server are reused."""

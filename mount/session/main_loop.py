@@ -30,10 +30,10 @@ from scoutfs.metadata.free_space import Statfs as StoredStatfs
 from scoutfs.metadata.free_space import read_statfs
 from scoutfs.mount.control import tree as control
 from scoutfs.mount.control.tree import ControlTree, control_directory
-from scoutfs.mount.fuse.attributes import Statfs
 from scoutfs.mount.fuse.handlers import Files
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.fuse.root import RootDirectory
+from scoutfs.mount.fuse.statfs import Statfs
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.host.daemonize import ExitCode, not_ignored, notify_service_manager
 from scoutfs.mount.readonly.files import ReadOnlyFiles
@@ -268,8 +268,6 @@ class RunningMount:
             ioctl_path=view.ioctl_path,
             before_unmount=self._before_unmount,
         )
-        if writing is not None:
-            self.operations.raw_handler.try_first(writing.fast_path(self.operations))
         view.metrics = MountMetrics(self._free_space.statfs, self.operations, view.counters, writing, view.health)
         view.errors_text = errors.text
         if writing is not None:

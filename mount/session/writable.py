@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import socket
-import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
-from typing import Any
 
 import trio
 
 from scoutfs.client.background.worker import Background
 from scoutfs.client.connection.client import Client
-from scoutfs.client.volume.inodes import InoPools
-from scoutfs.client.volume.volume_client import KERNEL_CLOCK, VolumeClient
+from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.log import Log
 from scoutfs.mount.control.tree import RunningOptions
-from scoutfs.mount.fastpath.requests import FastPath
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.root import RootDirectory
@@ -63,7 +58,7 @@ class WritableVolume:
         self._background = Background(self._client, log)
         self.cache = KernelInodeCache(self._client, notifications)
         self._files: ReadWriteFiles | None = None
-        self._client.ino_pools = InoPools(options["ino_alloc_per_lock"])
+        self._client.ino_pools.reset(options["ino_alloc_per_lock"])
         self.option_changed("lock_idle_count")
         self.option_changed("orphan_scan_delay_ms")
 
@@ -110,13 +105,6 @@ class WritableVolume:
         )
         return self._files
 
-    def fast_path(self, operations: Any) -> FastPath:
-        """Return compiled handlers for `operations`, see `scoutfs.mount.fastpath`; `files` must have been called."""
-        assert self._files is not None
-        found = FastPath(operations, self._files, partial(time.clock_gettime_ns, KERNEL_CLOCK), time.monotonic)
-        self._client.delete_at_once = found.delete_inode
-        return found
-
     async def serve_programs(self, sock: socket.socket, reports: Reports, in_progress: InflightRequests) -> None:
         """Serve ioctl requests on a listening socket until cancelled; `files` must have been called."""
         assert self._files is not None
@@ -131,7 +119,7 @@ class WritableVolume:
         elif name == COMPACT_DELAY.name:
             self._background.compact_delay_ms = self._options[name]
         elif name == "ino_alloc_per_lock":
-            self._client.ino_pools = InoPools(self._options[name])
+            self._client.ino_pools.reset(self._options[name])
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run until cancelled; the client must run concurrently."""

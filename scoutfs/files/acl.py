@@ -7,12 +7,13 @@ from collections.abc import Container, Sequence
 from enum import IntFlag
 from typing import NamedTuple
 
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
-from scoutfs.files.change import WriteBatch
 from scoutfs.files.errors import DamagedItem, Exists, NoAttribute, NotPermitted, Refused, Unsupported
 from scoutfs.files.inode import Inode
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items
-from scoutfs.files.namespace.entries import changed
+from scoutfs.files.namespace.entries import set_changed
 from scoutfs.files.xattr.reading import find_xattr, locate_xattr
 from scoutfs.files.xattr.writing import add_xattr, delete_xattr, remove_xattr, replace_xattr, set_xattr
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME, NO_ID, AclEntry, AclTag, build_acl, parse_acl
@@ -158,7 +159,7 @@ def set_acl(batch: WriteBatch, ino: int, name: bytes, value: bytes | None, calle
     Setting the access list also sets the mode; a minimal list is not stored.  Raises Unsupported for a symbolic link,
     NotPermitted, Refused for an invalid list, NoSpace, and as `WriteBatch` does.
     """
-    (inode,) = batch.open(ino)
+    inode = batch.open(ino)
     if inode.is_symlink:
         raise Unsupported(f"inode {ino} is a symbolic link: it has no access control lists")
     if not caller.owns(inode.uid):
@@ -173,17 +174,18 @@ def set_acl(batch: WriteBatch, ino: int, name: bytes, value: bytes | None, calle
         mode = inode.mode & ~0o777 | permissions(acl)
         if not caller.may_set_group_id(inode.gid):
             mode &= ~stat.S_ISGID
-        inode = inode._replace(mode=mode)
+        inode.mode = mode
         acl = acl if len(acl) > BASE_ENTRIES else None
-    batch.set(changed(batch, _stored(batch, inode, name, acl)))
+    _store(batch, inode, name, acl)
+    set_changed(batch, inode)
 
 
-def change_mode(batch: WriteBatch, inode: Inode, mode: int) -> Inode:
-    """Return an inode with new permission bits, and update its access list.  Raises as `WriteBatch` does."""
+def change_mode(batch: WriteBatch, inode: InodeItem, mode: int) -> None:
+    """Set the permission bits of an inode, and update its access list.  Raises as `WriteBatch` does."""
     acl = read_acl(batch, inode.ino, ACCESS_NAME) if inode.next_xattr_id else None
     if acl is not None:
-        inode = _stored(batch, inode, ACCESS_NAME, with_permissions(acl, mode))
-    return inode._replace(mode=stat.S_IFMT(inode.mode) | stat.S_IMODE(mode))
+        _store(batch, inode, ACCESS_NAME, with_permissions(acl, mode))
+    inode.mode = stat.S_IFMT(inode.mode) | stat.S_IMODE(mode)
 
 
 def read_acl(items: Items, ino: int, name: bytes) -> Acl | None:
@@ -204,14 +206,12 @@ def _parsed(value: bytes) -> Acl:
     return tuple(entry if entry.tag in named else entry._replace(id=NO_ID) for entry in acl)
 
 
-def _stored(batch: WriteBatch, inode: Inode, name: bytes, acl: Acl | None) -> Inode:
+def _store(batch: WriteBatch, inode: InodeItem, name: bytes, acl: Acl | None) -> None:
     found = locate_xattr(batch, inode.ino, name)
     if acl is None:
         if found is not None:
             delete_xattr(batch, inode.ino, name, found)
-        return inode
-    value = build_acl(acl)
-    if found is None:
-        return add_xattr(batch, inode, name, value)
-    replace_xattr(batch, inode, name, value, found)
-    return inode
+    elif found is None:
+        add_xattr(batch, inode, name, build_acl(acl))
+    else:
+        replace_xattr(batch, inode, name, build_acl(acl), found)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller, Capability
-from scoutfs.files.change import WriteBatch
 from scoutfs.files.data.extent_changes import extent_at, insert_extent
 from scoutfs.files.data.extents import DataExtent
-from scoutfs.files.data.writing import SIZE_MAX
 from scoutfs.files.errors import NotPermitted, Refused, Unsupported
-from scoutfs.files.inode import BLOCK_SIZE, Inode
+from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.inode import InodeFlag
 
@@ -33,7 +33,7 @@ class NewAttrX(NamedTuple):
 NOTHING = NewAttrX()
 
 
-def set_attr_x(batch: WriteBatch, ino: int, new: NewAttrX, caller: Caller) -> Inode:
+def set_attr_x(batch: WriteBatch, ino: int, new: NewAttrX, caller: Caller) -> InodeItem:
     """Change all given attributes or none; return the inode.
 
     The data version and the size can only be set on a regular file that never had contents.  Raises NotPermitted, also
@@ -42,7 +42,7 @@ def set_attr_x(batch: WriteBatch, ino: int, new: NewAttrX, caller: Caller) -> In
     """
     if not caller.capabilities & Capability.SYS_ADMIN:
         raise NotPermitted("setting these attributes requires CAP_SYS_ADMIN")
-    (inode,) = batch.open(ino)
+    inode = batch.open(ino)
     if new == NOTHING:
         return inode
     if batch.fmt_vers < 2 and (new.retention is not None or new.project_id is not None):
@@ -52,27 +52,21 @@ def set_attr_x(batch: WriteBatch, ino: int, new: NewAttrX, caller: Caller) -> In
         raise NotPermitted(f"inode {ino} is retained")
     batch.need_space()
     if new.size_offline and new.size is not None:
-        inode = _take_offline(batch, inode, -(-new.size // BLOCK_SIZE))
-    flags = inode.flags
+        _take_offline(batch, inode, -(-new.size // BLOCK_SIZE))
     if new.retention is not None:
-        flags = flags & ~int(InodeFlag.RETENTION) | (InodeFlag.RETENTION if new.retention else 0)
-    return batch.set(
-        inode._replace(
-            data_version=_given(new.data_version, inode.data_version),
-            ctime=_given(new.ctime, inode.ctime),
-            crtime=_given(new.crtime, inode.crtime),
-            size=_given(new.size, inode.size),
-            proj=_given(new.project_id, inode.proj),
-            flags=flags,
-        )
-    )
+        inode.flags = inode.flags & ~int(InodeFlag.RETENTION) | (InodeFlag.RETENTION if new.retention else 0)
+    inode.data_version = _given(new.data_version, inode.data_version)
+    inode.ctime, inode.crtime = _given(new.ctime, inode.ctime), _given(new.crtime, inode.crtime)
+    inode.size, inode.proj = _given(new.size, inode.size), _given(new.project_id, inode.proj)
+    batch.set(inode)
+    return inode
 
 
 def _given(new: int | None, old: int) -> int:
     return old if new is None else new
 
 
-def _check(inode: Inode, new: NewAttrX) -> None:
+def _check(inode: InodeItem, new: NewAttrX) -> None:
     regular = new.data_version is not None or new.size is not None or new.retention is not None
     if regular and not inode.is_regular:
         raise Refused(f"inode {inode.ino} is not a regular file")
@@ -88,7 +82,7 @@ def _check(inode: Inode, new: NewAttrX) -> None:
         raise Refused("offline contents require a size")
 
 
-def _take_offline(batch: WriteBatch, inode: Inode, blocks: int) -> Inode:
+def _take_offline(batch: WriteBatch, inode: InodeItem, blocks: int) -> None:
     if inode.online_blocks or inode.offline_blocks or extent_at(batch, inode.ino, 0) is not None:
         raise Refused(f"inode {inode.ino} has blocks")
-    return insert_extent(batch, inode, DataExtent(0, blocks, 0, ExtentFlag.OFFLINE))
+    insert_extent(batch, inode, DataExtent(0, blocks, 0, ExtentFlag.OFFLINE))

@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Mode, owner and times of inodes (spec 06 §2.6)."""
 
 from __future__ import annotations
@@ -6,10 +7,11 @@ import stat
 from typing import NamedTuple
 
 from scoutfs.files.acl import change_mode
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller, Capability
-from scoutfs.files.change import WriteBatch
 from scoutfs.files.errors import NotPermitted, Unsupported
-from scoutfs.files.inode import Inode
+from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.namespace.entries import set_changed
 from scoutfs.files.xattr.writing import take_capabilities
 
 
@@ -23,27 +25,30 @@ class NewAttributes(NamedTuple):
     mtime: int | None = None
 
 
+NO_ATTRIBUTES = NewAttributes()
+
+
 def set_attributes(
-    batch: WriteBatch, ino: int, new: NewAttributes, caller: Caller, *, asker: int | None = None
-) -> Inode:
+    batch: WriteBatch, ino: int, new: NewAttributes, caller: Caller, checked_uid: int | None = None
+) -> InodeItem:
     """Change mode, owner, group and times; return the inode.
 
     A new owner or group clears S_ISUID and S_ISGID, except on directories or if a mode is given too; so does chown(2)
     without a new owner and group.  The caller must have checked the permission to change times.
 
-    asker: user checked before the lock was granted; the inode must still belong to this user,
+    checked_uid: user checked before the lock was granted; the inode must still belong to this user,
         unless only times change or set-id bits are cleared
 
     Raises NotPermitted, also for a retained inode, Unsupported for the mode of a symbolic link, and as `WriteBatch`
     does.
     """
-    (inode,) = batch.open(ino)
+    inode = batch.open(ino)
     _check_owner(inode, new, caller)
     mode = new.mode
-    changes_owner = new.uid is not None or new.gid is not None or new == NewAttributes()
+    changes_owner = new.uid is not None or new.gid is not None or new == NO_ATTRIBUTES
     if mode is None and changes_owner and not inode.is_directory:
         mode = without_privileges(inode, caller)
-    if asker not in (None, inode.uid) and not _allowed_for_others(inode, new, mode):
+    if checked_uid not in (None, inode.uid) and not _allowed_for_others(inode, new, mode):
         raise NotPermitted(f"inode {ino} belongs to user {inode.uid}")
     if inode.retention:
         raise NotPermitted(f"inode {ino} is retained")
@@ -53,20 +58,19 @@ def set_attributes(
             raise Unsupported(f"inode {ino} is a symbolic link: its mode cannot change")
         if not caller.may_set_group_id(gid):
             mode &= ~stat.S_ISGID
-        inode = change_mode(batch, inode, mode)
-    return batch.set(
-        inode._replace(
-            uid=inode.uid if new.uid is None else new.uid,
-            gid=gid,
-            atime=inode.atime if new.atime is None else new.atime,
-            mtime=inode.mtime if new.mtime is None else new.mtime,
-            ctime=batch.now,
-            version=inode.version + 1,
-        )
-    )
+        change_mode(batch, inode, mode)
+    inode.gid = gid
+    if new.uid is not None:
+        inode.uid = new.uid
+    if new.atime is not None:
+        inode.atime = new.atime
+    if new.mtime is not None:
+        inode.mtime = new.mtime
+    set_changed(batch, inode)
+    return inode
 
 
-def without_privileges(inode: Inode, caller: Caller) -> int:
+def without_privileges(inode: InodeItem, caller: Caller) -> int:
     """Return the mode of an inode without S_ISUID and S_ISGID.
 
     S_ISGID stays on a file that its group may not execute, if the caller may set the bit.
@@ -77,41 +81,40 @@ def without_privileges(inode: Inode, caller: Caller) -> int:
     return mode
 
 
-def written_by(batch: WriteBatch, inode: Inode, caller: Caller) -> Inode:
-    """Return a file after a write by the caller: without capabilities, and without set-id bits unless it has
-    CAP_FSETID.
-    """
+def written_by(batch: WriteBatch, inode: InodeItem, caller: Caller) -> None:
+    """Remove the capabilities of a file that the caller writes to, and its set-id bits unless it has CAP_FSETID."""
     if inode.next_xattr_id:
         take_capabilities(batch, inode)
-    if not inode.mode & (stat.S_ISUID | stat.S_ISGID) or caller.capabilities & Capability.FSETID:
-        return inode
-    return inode._replace(mode=without_privileges(inode, caller))
+    if inode.mode & (stat.S_ISUID | stat.S_ISGID) and Capability.FSETID not in caller.capabilities:
+        inode.mode = without_privileges(inode, caller)
 
 
-def prepare_write(batch: WriteBatch, ino: int, caller: Caller) -> Inode:
+def prepare_write(batch: WriteBatch, ino: int, caller: Caller) -> InodeItem:
     """Remove the privileges of a program that the caller is about to write to; return the inode.
 
     Raises NotPermitted for a retained inode, and as `WriteBatch` does.
     """
-    (inode,) = batch.open(ino)
+    inode = batch.open(ino)
     if inode.retention:
         raise NotPermitted(f"inode {ino} is retained")
-    return batch.set(written_by(batch, inode, caller)._replace(ctime=batch.now, version=inode.version + 1))
+    written_by(batch, inode, caller)
+    set_changed(batch, inode)
+    return inode
 
 
-def _allowed_for_others(inode: Inode, new: NewAttributes, mode: int | None) -> bool:
+def _allowed_for_others(inode: InodeItem, new: NewAttributes, mode: int | None) -> bool:
     """Return True if a user other than the owner may make this change: set times, or clear set-id bits by writing."""
-    if new == NewAttributes():
+    if new == NO_ATTRIBUTES:
         return mode in (None, inode.mode)
     if new.mode is None:
         return new.uid is None and new.gid is None
     return not (new.mode ^ stat.S_IMODE(inode.mode)) & ~(stat.S_ISUID | stat.S_ISGID) and not new.mode & ~inode.mode
 
 
-def _check_owner(inode: Inode, new: NewAttributes, caller: Caller) -> None:
+def _check_owner(inode: InodeItem, new: NewAttributes, caller: Caller) -> None:
     if new.mode is not None and not caller.owns(inode.uid):
         raise NotPermitted(f"inode {inode.ino} belongs to user {inode.uid}")
-    if caller.capabilities & Capability.CHOWN:
+    if (new.uid is None and new.gid is None) or Capability.CHOWN in caller.capabilities:
         return
     owner = caller.uid == inode.uid
     if new.uid is not None and not (owner and new.uid == inode.uid):

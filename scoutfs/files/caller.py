@@ -36,11 +36,11 @@ class Caller(NamedTuple):
 
     def owns(self, uid: int) -> bool:
         """Return True if the process has the rights of the owner `uid`."""
-        return self.uid == uid or bool(self.capabilities & Capability.FOWNER)
+        return self.uid == uid or Capability.FOWNER in self.capabilities
 
     def may_set_group_id(self, gid: int) -> bool:
         """Return True if the process may set S_ISGID on files of group `gid`."""
-        if gid in self.groups or self.capabilities & Capability.FSETID:
+        if gid in self.groups or Capability.FSETID in self.capabilities:
             return True
         return any(gid in mapped for mapped in self.mapped_groups)
 

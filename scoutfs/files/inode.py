@@ -8,17 +8,22 @@ import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Union
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import DamagedItem
-from scoutfs.files.items import NUMBER_MAX, Items, damaged, fs_key, item_name, key_fields, key_of
+from scoutfs.files.items import NUMBER_MAX, Items, damaged, fs_key, key_fields
 from scoutfs.format.block import BlockError, FormatError
 from scoutfs.format.inode import InodeFlag, inode_size
-from scoutfs.format.keys import FsType, Zone
+from scoutfs.format.keys import FsType
+
+if TYPE_CHECKING:
+    from scoutfs.files.inode_item import InodeItem
 
 BLOCK_SIZE = 4096
 """Size of a file data block in bytes, `st_blksize`."""
+SIZE_MAX = (1 << 63) - 1
+"""Maximum file size in bytes."""
 
 _NANOSECONDS = 1_000_000_000
 
@@ -30,7 +35,9 @@ _PROJ = struct.Struct("<Q")
 class Inode(NamedTuple):
     """Inode, with the fields of `scoutfs.format.inode.Inode`; times are signed nanoseconds since the epoch.
 
-    rdev: device number, major << 20 | minor crtime: time of creation proj: project ID, 0 for none
+    rdev: device number, major << 20 | minor
+    crtime: time of creation
+    proj: project ID, 0 for none
     """
 
     ino: int
@@ -86,16 +93,22 @@ class Inode(NamedTuple):
         return bool(self.flags & InodeFlag.RETENTION)
 
 
+AnyInode = Union[Inode, "InodeItem"]
+"""Inode of a reader or of an operation, for functions that change neither."""
+
+
 def read_inode(items: Items, ino: int, fmt_vers: int) -> Inode | None:
     """Return inode `ino`, None if it does not exist.  Raises DamagedItem, and as reading items does."""
-    key = key_of(Zone.FS, ino, FsType.INODE, 0, 0, 0)
-    value = items.lookup(key)
-    if value is None:
-        return None
+    value = items.lookup(fs_key(ino, FsType.INODE))
+    return None if value is None else decode_stored_inode(items, ino, value, fmt_vers)
+
+
+def decode_stored_inode(items: Items, ino: int, value: bytes, fmt_vers: int) -> Inode:
+    """Decode the value of an inode item that was read from `items`.  Raises DamagedItem."""
     try:
         return decode_inode(ino, value, fmt_vers)
     except BlockError as error:
-        damaged(items, key, error)
+        damaged(items, fs_key(ino, FsType.INODE), error)
 
 
 def read_inodes(items: Items, inos: Iterable[int], fmt_vers: int) -> dict[int, Inode | ScoutfsError]:
@@ -122,9 +135,9 @@ def read_inodes(items: Items, inos: Iterable[int], fmt_vers: int) -> dict[int, I
                 continue
             ino = _ino_of(key)
             try:
-                found[ino] = decode_inode(ino, batch.values[index], fmt_vers)
-            except BlockError as error:
-                found[ino] = DamagedItem(f"{item_name(items, key)}: {error}")
+                found[ino] = decode_stored_inode(items, ino, batch.values[index], fmt_vers)
+            except DamagedItem as error:
+                found[ino] = error
         at = end
     return found
 

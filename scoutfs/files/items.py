@@ -48,7 +48,7 @@ def fs_key(ino: int, type: FsType, second: int = 0, third: int = 0, fourth: int 
 def fs_range(ino: int, type: FsType, second: int | None = None) -> tuple[bytes, bytes]:
     """Return the first and the last key of one type of items of inode `ino`; `second` limits the range further."""
     low, high = (0, NUMBER_MAX) if second is None else (second, second)
-    return fs_key(ino, type, low), fs_key(ino, type, high, NUMBER_MAX, 255)
+    return key_of(_FS, ino, type, low, 0, 0), key_of(_FS, ino, type, high, NUMBER_MAX, 255)
 
 
 def item_name(items: Items, key: bytes) -> str:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller, Capability
-from scoutfs.files.change import WriteBatch
 from scoutfs.files.errors import Exists, NotFound, NotPermitted, QuotaExceeded, Refused, Unsupported
 from scoutfs.files.items import NUMBER_MAX, key_fields, key_of
-from scoutfs.files.quota_rules import Rule, read_rules
+from scoutfs.files.quota_rules import Rule, rank, read_rules
 from scoutfs.files.store import QUOTA_LOCK, QUOTA_READ_LOCK
 from scoutfs.files.xattr.indexes import Total
 from scoutfs.format.block import build
@@ -49,12 +49,6 @@ def matching_rule(rules: Iterable[Rule], op: QuotaOp, attributes: Attributes) ->
     """Return the matching rule with the highest rank, None if no rule matches."""
     matching = [rule for rule in rules if rule.op == op and _selects(rule, attributes)]
     return max(matching, key=rank, default=None)
-
-
-def rank(rule: Rule) -> tuple[int, ...]:
-    """Return the sort key of a rule."""
-    names = [number for value, source, select in rule.names for number in (value, source, select)]
-    return (rule.prio, *names, rule.op, rule.limit, rule.rule_flags)
 
 
 def total_name(rule: Rule, attributes: Attributes) -> tuple[int, int, int]:

@@ -99,3 +99,9 @@ def parse_rule(text: str) -> Rule:
         int(limit),
         QuotaRuleFlag.TOTL_COUNT if flags == "C" else QuotaRuleFlag(0),
     )
+
+
+def rank(rule: Rule) -> tuple[int, ...]:
+    """Return the sort key of a rule."""
+    names = [number for value, source, select in rule.names for number in (value, source, select)]
+    return (rule.prio, *names, rule.op, rule.limit, rule.rule_flags)

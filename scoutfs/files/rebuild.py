@@ -16,7 +16,7 @@ from scoutfs.files.outdated import outdated_extents
 from scoutfs.format.block import BlockError, FormatError
 from scoutfs.format.btree import ItemFlag
 from scoutfs.format.btree_columns import Leaf
-from scoutfs.format.dirent import FIRST_POS, DirEntry, DirentType
+from scoutfs.format.dirent import FIRST_POS, DirEntry, DirentType, type_of_mode
 from scoutfs.format.hashes import dirent_name_hash
 from scoutfs.format.keys import FsType, Zone
 from scoutfs.format.superblock import ROOT_INO
@@ -111,7 +111,7 @@ class _Rebuilder:
             found = decode_inode(*inode, self._fmt_vers)
             # an inode without links was deleted while it was open
             if found.nlink:
-                unnamed[inode[0]] = DirentType.from_mode(found.mode)
+                unnamed[inode[0]] = type_of_mode(found.mode)
 
     def _names(self) -> Iterator[tuple[int, bytes, bytes]]:
         """Yield type, key and value of all items with a name."""

@@ -1,12 +1,12 @@
 """Interfaces for operations that change files: items, locks, data blocks and the open transaction (spec 04 §8, 05 §1).
 
 An operation is a plain function `operation(batch, ...)`: it takes no locks and never waits.  Its `WriteBatch`
-(`scoutfs.files.change`) buffers the changes, and applies them together after the operation has returned.  So an
-operation that raises an error has changed nothing, and can be retried.  This is how an operation gets its locks: it
-calls `WriteBatch.need` for each lock before it uses items under the lock.  If the lock is not held, `need` raises
+(`scoutfs.files.batch`) buffers the changes, and applies them together after the operation has returned.  So an
+operation that raises an error has changed nothing, and can be retried.  This is how an operation gets its locks: the
+batch checks each lock before it reads or changes items under the lock.  If the lock is not held, it raises
 `LocksNeeded` with all locks that were needed so far.  The caller is a loop:
 
-    wanted = likely_locks(...), or nothing
+    wanted = the locks of the last such operation, or nothing
     while True:
         take the locks `wanted`, in lock order; hold the transaction
         try: return run_operation(context, now, operation, ...)
@@ -23,10 +23,10 @@ needs several transactions is split into steps; each step returns what is left t
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, IntEnum
-from functools import lru_cache, partial
-from typing import NamedTuple, Protocol
+from functools import lru_cache
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.quota_rules import Rule
@@ -35,9 +35,12 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.format.keys import ORPHAN_TYPE, RENAME_TYPE, InodeIndexType, Key, Zone
 from scoutfs.format.payloads import LockMode
 from scoutfs.format.srch import Entry
-from scoutfs.locks.ranges import LockRange, index_lock, inode_lock, lock_of
+from scoutfs.locks.ranges import LOCK_GROUP, LockRange, index_lock, inode_lock, lock_of
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.snapshot import Batch
+
+if TYPE_CHECKING:
+    from scoutfs.files.batch import ItemChange
 
 
 class LockClass(IntEnum):
@@ -90,28 +93,6 @@ class ChangeKind(Enum):
     DELTA = "delta"
 
 
-class ItemChange(NamedTuple):
-    """Change of one item.
-
-    value: new value; empty for deletions, the summand for a DELTA
-    lock: name of the lock that covers the item
-    primary: for an item under a WRITE_ONLY lock, name of the WRITE lock of the inode that it belongs to.  The seq of
-        the item is at least the write_seq of both locks.
-    """
-
-    kind: ChangeKind
-    key: bytes
-    value: bytes
-    lock: bytes
-    primary: bytes | None
-
-
-new_change: Callable[[tuple[ChangeKind, bytes, bytes, bytes, bytes | None]], ItemChange] = partial(
-    tuple.__new__, ItemChange
-)
-"""Constructor of `ItemChange` without a Python call: each operation makes several."""
-
-
 class ItemConflict(ScoutfsError):
     """CREATE found an item, or UPDATE or DELETE found none: the volume is inconsistent (EIO)."""
 
@@ -140,7 +121,7 @@ class ItemStore(Protocol):
     def batches(self, first: bytes = ..., last: bytes = ...) -> Iterator[Batch]:
         """Yield the items from `first` to `last` in batches, none of them empty, ascending."""
 
-    def apply(self, changes: Collection[ItemChange], write: Callable[[], None]) -> None:
+    def apply(self, changes: list[ItemChange], write: Callable[[], None] | None) -> None:
         """Apply all changes or none.  Raises ItemConflict.
 
         changes: changes with different keys
@@ -229,32 +210,27 @@ class Quotas(Protocol):
         """Return a committed total, None if there is none."""
 
 
+class OperationContext(NamedTuple):
+    """Environment of the operations of a mount while a transaction is open."""
+
+    store: ItemStore
+    locks: Locks
+    transaction: Transaction
+    space: DataSpace
+    quotas: Quotas
+    fmt_vers: int
+
+
 @lru_cache(maxsize=4096)
 def inode_request(group: int, mode: LockMode = LockMode.WRITE) -> LockRequest:
-    """Return the request for the lock of an inode group; `group` is the inode number >> 10."""
-    return _request(LockClass.INODES, inode_lock(group << 10), mode)
+    """Return the request for the lock of an inode group; `group` is the inode number // LOCK_GROUP."""
+    return _request(LockClass.INODES, inode_lock(group * LOCK_GROUP), mode)
 
 
 @lru_cache(maxsize=64)
 def index_request(type: InodeIndexType, group: int) -> LockRequest:
-    """Return the request for writing items of an inode index; `group` is the transaction seq >> 10."""
-    return _request(LockClass.INODE_INDEX, index_lock(type, group << 10), LockMode.WRITE_ONLY)
-
-
-def likely_locks(seq: int, *inos: int, data: bool = False, orphan: bool = False) -> list[LockRequest]:
-    """Return the locks that an operation on inodes usually needs, sorted, so that it need not be retried.
-
-    seq: seq of the transaction
-    data: True if file data changes, or regular files are created
-    orphan: True if an inode may lose its last link
-    """
-    requests = {inode_request(ino >> 10) for ino in inos}
-    requests.add(index_request(InodeIndexType.META_SEQ, seq >> 10))
-    if data:
-        requests.add(index_request(InodeIndexType.DATA_SEQ, seq >> 10))
-    if orphan:
-        requests.add(ORPHAN_LOCK)
-    return sorted(requests)
+    """Return the request for writing items of an inode index; `group` is the transaction seq // LOCK_GROUP."""
+    return _request(LockClass.INODE_INDEX, index_lock(type, group * LOCK_GROUP), LockMode.WRITE_ONLY)
 
 
 def _request(kind: LockClass, lock: LockRange, mode: LockMode) -> LockRequest:

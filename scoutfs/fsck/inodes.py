@@ -6,11 +6,10 @@ import struct
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
-from scoutfs.files.data.writing import SIZE_MAX
-from scoutfs.files.inode import Inode, decode_inode
+from scoutfs.files.inode import SIZE_MAX, Inode, decode_inode
 from scoutfs.format.block import DATA_START_BLKNO, SMALL_BLOCK_SIZE, BlockError, FormatError
 from scoutfs.format.btree import Item
-from scoutfs.format.dirent import LINK_MAX, DirentType, is_possible_name
+from scoutfs.format.dirent import LINK_MAX, DirentType, is_possible_name, type_of_mode
 from scoutfs.format.extent import Extent, ExtentFlag, data_extent
 from scoutfs.format.hashes import dirent_name_hash
 from scoutfs.format.inode import InodeFlag
@@ -206,7 +205,7 @@ class InodeItems:
                 self._add(Kind.ENTRY_KEY, name=name, problem=text)
         if self._inode is not None and type_ <= _TYPE_MAX:
             try:
-                expected = DirentType.from_mode(self._inode.mode)
+                expected = type_of_mode(self._inode.mode)
             except FormatError:
                 return
             if type_ != expected:
@@ -255,7 +254,7 @@ class InodeItems:
         known = int(InodeFlag.TRUNCATE) | (int(InodeFlag.RETENTION) if self._fmt_vers >= 2 else 0)
         impossible: list[tuple[str, object]] = []
         try:
-            DirentType.from_mode(inode.mode)
+            type_of_mode(inode.mode)
         except FormatError:
             impossible.append(("mode", f"{inode.mode:#o}"))
         else:

@@ -64,9 +64,12 @@ def build_recovered(locks: Sequence[LockMessage]) -> bytes:
     return build_lock_recover([lock.fields() for lock in locks])
 
 
+_READ, _WRITE = LockMode.READ, LockMode.WRITE
+
+
 def serves(mode: LockMode, wanted: LockMode) -> bool:
     """Return True if a lock held in `mode` permits operations that need the mode `wanted`."""
-    return mode == wanted or (mode == LockMode.WRITE and wanted == LockMode.READ)
+    return mode == wanted or (mode == _WRITE and wanted == _READ)
 
 
 def may_read(mode: LockMode) -> bool:

@@ -50,6 +50,10 @@ class NotCached(Exception):
     """The block is not in the cache, and the reader must not block now; see `BlockReader.only_cached`."""
 
 
+def _not_cached(read: Callable[[], bytes]) -> bytes:
+    raise NotCached
+
+
 class _Cached(NamedTuple):
     seq: int
     magic: Magic
@@ -80,6 +84,8 @@ class BlockReader:
         """Callback before each read of the device."""
         self.may_read = True
         """Permission to read the device; without it, a block that is not in the cache raises NotCached."""
+        self.read_soon: Callable[[Callable[[], bytes]], bytes] = _not_cached
+        """Way to read without that permission: calls a function in another thread, or raises NotCached."""
         self.report_damage: Callable[[str], None] = lambda text: None
         """Callback for impossible numbers that a change leaves out; called again whenever the change is retried."""
 
@@ -179,7 +185,8 @@ class BlockReader:
     def _verified(self, ref: Ref, magic: Magic, kind: str) -> bytes:
         """Read and verify the block.  Retry once: a read during a write may return a mix of old and new data."""
         if not self.may_read:
-            raise NotCached
+            # the thread may outlive this call, so it must not use this reader
+            return self.read_soon(lambda: BlockReader(self.device, self.fsid)._verified(ref, magic, kind))
         name = self.name(ref, kind)
         if ref.blkno <= 0 or not self.is_metadata(ref.blkno):
             raise StaleBlockError(f"{name}: blkno is beyond the end of the device")

@@ -255,7 +255,7 @@ class DamagedSnapshot(Snapshot):
 
     def surviving(self, first: bytes, last: bytes) -> Iterator[Batch]:
         """Yield the items from `first` to `last` in batches, without those in holes and without rebuilt ones."""
-        trees = super()._trees_with(first, last)
+        trees = super().trees_with(first, last)
         query = _Query(Cursor(btree, tree) for tree, btree in trees)
         query.needs = _Needs.SOME
         return self._ascending(query, first, last)
@@ -264,7 +264,7 @@ class DamagedSnapshot(Snapshot):
         """Return True if items from `first` to `last` may be missing or outdated, by the holes met so far."""
         if not any(hole.overlaps(first, last) for hole in self.damage.holes):
             return False
-        trees = super()._trees_with(first, last)
+        trees = super().trees_with(first, last)
         return any(_is_hole(found.leaf) for _, btree in trees for found in btree.leaves(first, last))
 
     def is_current(self) -> bool:
@@ -308,8 +308,8 @@ class DamagedSnapshot(Snapshot):
     def _btree(self, root: Root, tree: LogTree | None = None) -> Btree:
         return _DamagedTree(self, root, None, in_logs=tree is not None)
 
-    def _trees_with(self, first: bytes, last: bytes) -> list[tuple[LogTree | None, Btree]]:
-        found = super()._trees_with(first, last)
+    def trees_with(self, first: bytes, last: bytes) -> list[tuple[LogTree | None, Btree]]:
+        found = super().trees_with(first, last)
         if first[0] == last[0] == Zone.FS and self.damage.has_rebuilt(self.roots):
             return [*found, (None, self._rebuilt())]
         return found
@@ -327,7 +327,7 @@ class DamagedSnapshot(Snapshot):
     def _newest(self, key: bytes) -> tuple[TreeItem | None, bool]:
         """Return the newest known version of an item, and True if another one may be in a hole."""
         newest, in_hole = None, False
-        for _, btree in self._trees_with(key, key):
+        for _, btree in self.trees_with(key, key):
             leaf = btree.leaf(key).leaf
             in_hole = in_hole or _is_hole(leaf)
             item = _item(leaf, key)

@@ -100,7 +100,7 @@ class Snapshot(Batches):
             batch = next(self.batches(key, key), None)
             return None if batch is None else batch.values[0]
         newest = None
-        for _, btree in self._trees_with(key, key):
+        for _, btree in self.trees_with(key, key):
             item = btree.lookup(key)
             if item is not None and (newest is None or item.seq > newest.seq):
                 newest = item
@@ -126,7 +126,7 @@ class Snapshot(Batches):
 
     def _cursors(self, first: bytes, last: bytes) -> Cursors:
         """Return cursors for the trees that may have items from `first` to `last`."""
-        return Cursors(Cursor(btree, tree) for tree, btree in self._trees_with(first, last))
+        return Cursors(Cursor(btree, tree) for tree, btree in self.trees_with(first, last))
 
     def _ascending(self, cursors: Cursors, first: bytes, last: bytes) -> Iterator[Batch]:
         while first <= last:
@@ -162,7 +162,7 @@ class Snapshot(Batches):
         """Return the items under `root`, that of `tree` or `fs_root`."""
         return Btree(self.blocks, root)
 
-    def _trees_with(self, first: bytes, last: bytes) -> list[tuple[LogTree | None, Btree]]:
+    def trees_with(self, first: bytes, last: bytes) -> list[tuple[LogTree | None, Btree]]:
         """Return the trees that may have items from `first` to `last`, in order of priority."""
         if len(self._trees) == 1:
             return self._trees

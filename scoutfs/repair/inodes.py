@@ -8,12 +8,11 @@ from collections.abc import Container, Mapping
 from operator import attrgetter
 from types import MappingProxyType
 
-from scoutfs.files.data.writing import SIZE_MAX
-from scoutfs.files.inode import Inode, decode_inode, encode_inode
+from scoutfs.files.inode import SIZE_MAX, Inode, decode_inode, encode_inode
 from scoutfs.files.outdated import is_truncated
 from scoutfs.format.block import SMALL_BLOCK_SIZE, BlockError, FormatError
 from scoutfs.format.btree import Item
-from scoutfs.format.dirent import DirentType
+from scoutfs.format.dirent import DirentType, type_of_mode
 from scoutfs.format.extent import data_extent
 from scoutfs.format.inode import FIRST_READDIR_POS, InodeFlag
 from scoutfs.format.keys import FsType, Key, Zone
@@ -121,7 +120,7 @@ class InodeMender:
         if self._ino == ROOT:
             return
         try:
-            self._kind = DirentType.from_mode(self._inode.mode & 0o177777)
+            self._kind = type_of_mode(self._inode.mode & 0o177777)
         except FormatError:
             self._kind = None
 

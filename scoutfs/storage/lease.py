@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Lease: the time for which a mount or a server may use the devices (docs/decisions/leases.md)."""
 
 from __future__ import annotations

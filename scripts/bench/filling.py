@@ -11,7 +11,7 @@ from pathlib import Path
 
 from scoutfs.files.inode import Inode, decode_inode, encode_inode
 from scoutfs.files.items import fs_key, key_of
-from scoutfs.format.dirent import DirEntry, DirentType
+from scoutfs.format.dirent import DirEntry, type_of_mode
 from scoutfs.format.hashes import dirent_name_hash
 from scoutfs.format.inode import FIRST_READDIR_POS
 from scoutfs.format.keys import FsType, InodeIndexType, Zone
@@ -81,7 +81,7 @@ def _items(server: ServerVolume, version: int, ino: int, seq: int, directory: by
 
 
 def _entry(ino: int, pos: int, name: bytes, mode: int) -> DirEntry:
-    return DirEntry(ino, dirent_name_hash(name), pos, DirentType.from_mode(mode), name)
+    return DirEntry(ino, dirent_name_hash(name), pos, type_of_mode(mode), name)
 
 
 def _inode(ino: int, seq: int, mode: int) -> Inode:

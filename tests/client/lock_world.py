@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from types import SimpleNamespace
 from typing import Any
 
-from scoutfs.client.volume.lock_client import Answer, Ask, Downgrade, FreeLocks, Holder, LockClient, Ready
+from scoutfs.client.volume.lock_client import Answer, Ask, Downgrade, Holder, LockClient, Ready
 from scoutfs.files.store import ORPHAN_LOCK, QUOTA_LOCK, RENAME_LOCK, LockRequest, inode_request
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode
@@ -19,7 +18,7 @@ NAMES = [inode_request(1), inode_request(2), inode_request(3), ORPHAN_LOCK, QUOT
 MODES = (LockMode.READ, LockMode.WRITE, LockMode.WRITE_ONLY)
 
 
-KNOWN = SimpleNamespace(known_gen=1 << 62)
+KNOWN = 1 << 62
 """Roots that are always current."""
 
 
@@ -170,7 +169,7 @@ class World:
         """Start a task with a random set of locks."""
         chosen = self.random.sample(self.names, self.random.randint(1, min(3, len(self.names))))
         wanted = sorted(request._replace(mode=self.random.choice(MODES)) for request in chosen)
-        if self.random.random() < 0.5 and all(FreeLocks(mount.locks, KNOWN).holds(request) for request in wanted):
+        if self.random.random() < 0.5 and all(mount.locks.use_briefly(request, KNOWN) for request in wanted):
             for request in wanted:
                 self.use(mount, request)
             self.done += 1

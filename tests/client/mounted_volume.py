@@ -11,10 +11,11 @@ from typing import Any
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.client.volume.transaction import MountTransaction, OwnLog
+from scoutfs.files.batch import run_operation
 from scoutfs.files.caller import ROOT
-from scoutfs.files.change import OperationContext, run_operation
 from scoutfs.files.inode import Inode
 from scoutfs.files.namespace.create import create
+from scoutfs.files.store import OperationContext
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.logs import LogTrees
 from scoutfs.metadata.btree import Root
@@ -89,9 +90,7 @@ class Mount:
     def make(self, name: bytes, mode: int = stat.S_IFREG | 0o644, at: int = ROOT_INO) -> Inode:
         """Create a file."""
         self.server.next_ino += 1
-        inode = self.run(create, at, name, self.server.next_ino - 1, mode, ROOT)
-        assert isinstance(inode, Inode)
-        return inode
+        return self.run(create, at, name, self.server.next_ino - 1, mode, ROOT).frozen()
 
     def commit(self) -> None:
         """Commit, and open the next transaction."""

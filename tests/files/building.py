@@ -14,7 +14,7 @@ from pathlib import Path
 from scoutfs.files.items import fs_key, fs_range
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, Ref
 from scoutfs.format.btree_build import build_leaf, build_parent
-from scoutfs.format.dirent import DirEntry, DirentType
+from scoutfs.format.dirent import DirEntry, type_of_mode
 from scoutfs.format.hashes import dirent_name_hash, xattr_name_hash
 from scoutfs.format.keys import FsType
 from scoutfs.format.superblock import ROOT_INO, SuperBlock
@@ -66,7 +66,7 @@ class Builder:
         self.files[ino] = File(mode, nlink=1 + stat.S_ISDIR(mode), **fields)
         directory = self.files[parent]
         hash = dirent_name_hash(name)
-        value = DirEntry(ino, hash, directory.next_pos, DirentType.from_mode(mode), name).build()
+        value = DirEntry(ino, hash, directory.next_pos, type_of_mode(mode), name).build()
         self._items[fs_key(parent, FsType.DIRENT, hash, directory.next_pos)] = value
         self._items[fs_key(parent, FsType.READDIR, directory.next_pos)] = value
         self._items[fs_key(ino, FsType.LINK_BACKREF, parent, directory.next_pos)] = value

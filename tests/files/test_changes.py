@@ -5,20 +5,21 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import Generator
-from typing import Any
+from types import SimpleNamespace
 
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from scoutfs.client.volume.inodes import BATCH, InoPools
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.attributes import NewAttributes, set_attributes
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT
-from scoutfs.files.change import WriteBatch
 from scoutfs.files.data.writing import write
 from scoutfs.files.errors import Exists, NotFound, TooManyLinks
 from scoutfs.files.inode import Inode, decode_inode, encode_inode
+from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import fs_key, fs_range
 from scoutfs.files.namespace.create import create
 from scoutfs.files.namespace.deletion import delete_some
@@ -31,11 +32,9 @@ from scoutfs.files.store import (
     TOTALS_LOCK,
     XATTR_INDEX_LOCK,
     ItemConflict,
-    LockRequest,
     LocksNeeded,
     index_request,
     inode_request,
-    likely_locks,
 )
 from scoutfs.format.block import FormatError, build
 from scoutfs.format.dirent import Dirent, DirEntry
@@ -49,7 +48,7 @@ from tests.format.plain_codecs import seconds_to_disk
 
 U64 = st.integers(0, 2**64 - 1)
 U32 = st.integers(0, 2**32 - 1)
-TIMES = st.integers(-(2**62), 2**62)
+TIMES = st.integers(-(2**62), 2**62) | st.integers(-(2**63) * 10**9, 2**63 * 10**9 - 1)
 INODES = st.builds(Inode, *[U64] * 10, *[U32] * 6, *[TIMES] * 4, U64)
 DIR = stat.S_IFDIR | 0o755
 
@@ -62,7 +61,18 @@ def test_inodes_are_encoded_as_declared(inode: Inode, fmt_vers: int) -> None:
         fields[name] = {"sec": seconds_to_disk(sec), "nsec": nsec}
     value = encode_inode(inode, fmt_vers)
     assert value == build_inode({field.name: fields[field.name] for field in InodeStruct.subcons}, fmt_vers)
-    assert decode_inode(inode.ino, value, fmt_vers) == inode._replace(proj=inode.proj if fmt_vers > 1 else 0)
+    stored = inode._replace(proj=inode.proj if fmt_vers > 1 else 0)
+    assert decode_inode(inode.ino, value, fmt_vers) == stored
+    assert InodeItem(inode).encode(fmt_vers) == value
+    for volume in {fmt_vers, 2}:
+        assert read_inode_item(SimpleNamespace(lookup=lambda key: value), inode.ino, volume).frozen() == stored
+
+
+@given(st.binary(min_size=168, max_size=168))
+def test_any_bytes_are_decoded_alike_for_readers_and_operations(value: bytes) -> None:
+    inode = decode_inode(1, value, 2)
+    assume(max(inode.atime, inode.ctime, inode.mtime, inode.crtime) < 2**63 * 10**9)
+    assert read_inode_item(SimpleNamespace(lookup=lambda key: value), 1, 2).frozen() == inode
 
 
 def test_counters_wrap_and_nothing_else() -> None:
@@ -71,6 +81,12 @@ def test_counters_wrap_and_nothing_else() -> None:
     for wrong in (inode._replace(nlink=-1), inode._replace(atime=2**63 * 10**9), inode._replace(proj=2**64)):
         with pytest.raises(FormatError):
             encode_inode(wrong, 2)
+    item = InodeItem(inode._replace(version=2**64 - 1, data_version=2**64 - 1))
+    item.changed(0)
+    item.next_data_version()
+    assert (item.version, item.data_version) == (0, 0)
+    with pytest.raises(OSError, match="too large"):
+        item.atime = 2**63 * 10**9
 
 
 @given(U64, U64, U64, st.integers(0, 255), st.binary(min_size=1, max_size=255))
@@ -104,11 +120,12 @@ def test_the_order_of_locks() -> None:
 
 def test_reading_is_covered_by_writing() -> None:
     world = World()
-    with world.change() as change:
-        with pytest.raises(LocksNeeded) as needed:
-            change.need(inode_request(3, LockMode.READ), inode_request(2))
-        with pytest.raises(LocksNeeded) as stronger:
-            change.need(inode_request(3))
+    change = WriteBatch(world.context, 0)
+    change.will_open(2 * 1024)
+    with pytest.raises(LocksNeeded) as needed:
+        change.need(inode_request(3, LockMode.READ))
+    with pytest.raises(LocksNeeded) as stronger:
+        change.need(inode_request(3))
     assert [request.mode for request in needed.value.locks] == [LockMode.WRITE, LockMode.READ]
     assert [request.mode for request in stronger.value.locks] == [LockMode.WRITE, LockMode.WRITE]
     world.held.modes = {inode_request(3).start: LockMode.WRITE}
@@ -117,22 +134,22 @@ def test_reading_is_covered_by_writing() -> None:
         change.need(inode_request(3))
 
 
-def test_a_correct_guess_of_the_locks_saves_a_second_run() -> None:
+def test_missing_locks_are_requested_together() -> None:
+    """One round for the inodes that the arguments name, one for those that entries name, one for the indexes."""
     world = World()
-    old, new = world.make(b"old"), world.new_ino()
-    regular = stat.S_IFREG | 0o644
-
-    def run(guess: list[LockRequest], operation: Any, *arguments: Any) -> None:
-        world.held.modes = {request.start: request.mode for request in guess}
-        with world.change() as change:
-            operation(change, *arguments)
-
-    run(likely_locks(5, ROOT_INO, new, data=True), create, ROOT_INO, b"new", new, regular, ROOT)
-    run(likely_locks(5, new, data=True), write, new, 0, b"x", ROOT)
-    run(likely_locks(5, new), set_attributes, new, NewAttributes(mode=0), ROOT)
-    run(likely_locks(5, ROOT_INO, new, old, orphan=True), rename, Names(ROOT_INO, b"new", ROOT_INO, b"old"))
-    run(likely_locks(5, ROOT_INO, new, orphan=True), unlink, ROOT_INO, b"old", new)
-    run(likely_locks(5, old, data=True, orphan=True), delete_some, old)
+    old, new, regular = world.make(b"old"), 5000, stat.S_IFREG | 0o644
+    for rounds, operation, *arguments in (
+        (2, create, ROOT_INO, b"new", new, regular, ROOT),
+        (2, write, new, 0, b"x", ROOT),
+        (2, set_attributes, new, NewAttributes(mode=0), ROOT),
+        (3, rename, Names(ROOT_INO, b"new", ROOT_INO, b"old")),
+        (3, unlink, ROOT_INO, b"old"),
+        (3, delete_some, old),
+    ):
+        world.commit(2000)
+        world.runs = 0
+        world.run(operation, *arguments)
+        assert world.runs == rounds + 1, operation
     assert world.inode_count == 2
     world.check()
 
@@ -142,15 +159,17 @@ def test_a_name_replaced_while_waiting_for_locks() -> None:
     world = World()
     old = world.make(b"f")
     world.next_ino = 5000
+    world.held.modes = {inode_request(0).start: LockMode.WRITE}
     with pytest.raises(LocksNeeded) as needed, world.change() as change:
-        unlink(change, ROOT_INO, b"f", old)
+        unlink(change, ROOT_INO, b"f")
+    assert inode_request(old >> 10) in needed.value.locks
     world.run(unlink, ROOT_INO, b"f")
     new = world.make(b"f")
     world.held.modes = {request.start: request.mode for request in needed.value.locks}
     with pytest.raises(LocksNeeded) as again, world.change() as change:
-        unlink(change, ROOT_INO, b"f", old)
+        unlink(change, ROOT_INO, b"f")
     assert inode_request(new >> 10) in again.value.locks
-    assert world.run(unlink, ROOT_INO, b"f", old).ino == new
+    assert world.run(unlink, ROOT_INO, b"f").ino == new
     world.check()
 
 
@@ -233,16 +252,17 @@ def test_an_operation_sees_its_own_changes() -> None:
     assert list(world.store.unlocked(first, last)) == found
 
 
-def test_changed_inodes_are_reported() -> None:
+def test_an_inode_is_written_only_if_it_is_set() -> None:
     world = World()
     ino = world.make(b"f")
-    world.held.modes = {
-        request.start: request.mode
-        for request in (inode_request(0), inode_request(1), ORPHAN_LOCK, index_request(InodeIndexType.META_SEQ, 0))
-    }
-    with world.change() as change:
-        unlink(change, ROOT_INO, b"f")
-    assert change.inodes == {ROOT_INO: world.inode(ROOT_INO), ino: world.inode(ino)}
+
+    def operation(batch: WriteBatch) -> None:
+        batch.open(ROOT_INO).uid = 5
+        batch.set(batch.open(ino))
+        batch.open(ino).uid = 6
+
+    world.run(operation)
+    assert (world.inode(ROOT_INO).uid, world.inode(ino).uid) == (0, 6)
 
 
 def answer(walk: Generator[int, int | None, Kinship], parents: dict[int, int | None]) -> Kinship:
@@ -291,13 +311,17 @@ def test_the_last_link_and_the_last_position() -> None:
     ino = world.make(b"f")
 
     def set_fields(batch: WriteBatch) -> None:
-        root, inode = batch.open(ROOT_INO, ino)
-        batch.set(inode._replace(nlink=2147483647))
-        batch.set(root._replace(next_readdir_pos=2**64 - 2))
+        root, inode = batch.open(ROOT_INO), batch.open(ino)
+        inode.nlink, root.nlink, root.next_readdir_pos = 2147483647, 2**32 - 1, 2**64 - 2
+        batch.set(inode)
+        batch.set(root)
 
     world.run(set_fields)
     with pytest.raises(ScoutfsError) as refused:
         world.run(link, ino, ROOT_INO, b"g")
+    assert refused.value.errno == errno.EMLINK
+    with pytest.raises(ScoutfsError) as refused:
+        world.make(b"g", DIR)
     assert refused.value.errno == errno.EMLINK
     world.make(b"g")
     with pytest.raises(ScoutfsError) as refused:
@@ -316,14 +340,15 @@ def test_existing_names_are_detected_before_quota_checks() -> None:
 
 def test_pools_of_numbers() -> None:
     """Spec 06 §2.4."""
-    pools = InoPools()
+    pools = InoPools(None)
     assert pools.take(directory=False) is pools.take(directory=True) is None
     pools.add(1024, BATCH, directory=False)
     pools.add(1024 + BATCH, 2, directory=True)
     taken = [pools.take(directory=False) for _ in range(BATCH + 1)]
     assert taken == [*range(1024, 1024 + BATCH), None]
     assert [pools.take(directory=True) for _ in range(3)] == [1024 + BATCH, 1025 + BATCH, None]
-    few = InoPools(per_lock=2)
+    few = InoPools(None)
+    few.reset(2)
     few.add(1024, BATCH, directory=True)
     assert [few.take(directory=number % 2 == 0) for number in range(5)] == [1024, 1025, 2048, 2049, 3072]
     rest = [few.take(directory=False) for _ in range(20)]

@@ -11,11 +11,12 @@ import pytest
 from scoutfs.files.acl import inherit
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
 from scoutfs.files.attributes import NewAttributes, set_attributes
+from scoutfs.files.batch import ItemChange, WriteBatch, run_operation
 from scoutfs.files.caller import ROOT
-from scoutfs.files.change import OperationContext, WriteBatch, run_operation
 from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode, encode_inode
+from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import fs_key, key_fields
 from scoutfs.files.namespace.create import write_target
 from scoutfs.files.namespace.deletion import delete_some
@@ -24,7 +25,7 @@ from scoutfs.files.namespace.entries import add_entry
 from scoutfs.files.namespace.linking import rmdir, unlink
 from scoutfs.files.namespace.links import read_target
 from scoutfs.files.namespace.rename import Names, rename
-from scoutfs.files.store import ItemChange, LockRequest
+from scoutfs.files.store import LockRequest, OperationContext
 from scoutfs.files.xattr.indexes import orphans
 from scoutfs.files.xattr.writing import add_xattr
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME, build_acl, parse_acl
@@ -138,16 +139,18 @@ def test_encoded_items_equal_those_of_the_kernel(name: str, opened: Open) -> Non
     world: Any = World(volume.volume.fmt_vers)
     for ino in inos_of(stored):
         inode = volume.inode(ino)
-        assert encode_inode(inode, world.fmt_vers) == stored[fs_key(ino, FsType.INODE)]
+        value = stored[fs_key(ino, FsType.INODE)]
+        assert encode_inode(inode, world.fmt_vers) == value
+        assert read_inode_item(volume.forest, ino, world.fmt_vers).encode(world.fmt_vers) == value
         context = OperationContext(made, made, world, world.space, world, world.fmt_vers)  # type: ignore[arg-type]
 
         def copy(batch: WriteBatch, ino: int = ino, inode: Inode = inode) -> None:
             for xattr in volume.xattr_names(ino):
                 value = volume.getxattr(ino, xattr.name)
-                add_xattr(batch, inode._replace(next_xattr_id=xattr.id), xattr.name, value)
+                add_xattr(batch, InodeItem(inode._replace(next_xattr_id=xattr.id)), xattr.name, value)
             for entry in list_directory(volume.forest, ino, 2):
-                mode = volume.inode(entry.ino).mode
-                add_entry(batch, inode._replace(next_readdir_pos=entry.pos), entry.name, entry.ino, mode)
+                directory = InodeItem(inode._replace(next_readdir_pos=entry.pos))
+                add_entry(batch, directory, entry.name, InodeItem(volume.inode(entry.ino)))
             if inode.is_symlink:
                 write_target(batch, ino, read_target(volume.forest, inode))
 

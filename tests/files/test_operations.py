@@ -9,6 +9,7 @@ import stat
 import pytest
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT
 from scoutfs.files.errors import NotEmpty
 from scoutfs.files.namespace.create import create, create_unlinked, symlink
@@ -44,7 +45,7 @@ def test_create(type: int) -> None:
     device = os.makedev(0x123, 0x45678)
     made = world.run(create, ROOT_INO, b"name", 1500, type | 0o1640, ROOT, device=device)
     inode, root = world.inode(1500), world.inode(ROOT_INO)
-    assert made == inode
+    assert made.frozen() == inode
     is_dir = type == DIR
     assert inode._asdict() == {
         **dict.fromkeys(("size", "data_version", "online_blocks", "offline_blocks", "next_xattr_id", "flags"), 0),
@@ -131,7 +132,13 @@ def test_rmdir() -> None:
 
 def damage(world: World, ino: int, **fields: int) -> None:
     """Overwrite fields of an inode, as damage would."""
-    world.run(lambda change: change.set(change.open(ino)[0]._replace(**fields)))
+
+    def overwrite(batch: WriteBatch) -> None:
+        batch.set(inode := batch.open(ino))
+        for name, value in fields.items():
+            setattr(inode, name, value)
+
+    world.run(overwrite)
 
 
 def test_a_directory_with_entries_is_not_removed_if_its_size_is_0() -> None:

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
+from scoutfs.files.batch import ItemChange, WriteBatch, run_operation
 from scoutfs.files.caller import ROOT, Caller
-from scoutfs.files.change import OperationContext, WriteBatch, run_operation
 from scoutfs.files.data.extents import DataExtent, read_extents
 from scoutfs.files.errors import NoSpace
 from scoutfs.files.inode import Inode, encode_inode, read_inode
@@ -20,7 +20,7 @@ from scoutfs.files.items import fs_key, fs_range, key_of
 from scoutfs.files.namespace.create import create
 from scoutfs.files.namespace.directory import find_entry
 from scoutfs.files.quota_rules import Rule
-from scoutfs.files.store import ChangeKind, CommitNeeded, ItemChange, ItemConflict, LockRequest, LocksNeeded
+from scoutfs.files.store import ChangeKind, CommitNeeded, ItemConflict, LockRequest, LocksNeeded, OperationContext
 from scoutfs.files.xattr.indexes import Total
 from scoutfs.files.xattr.reading import list_xattrs
 from scoutfs.files.xattr.tags import parse_tags
@@ -86,7 +86,8 @@ class Store:
         assert len({change.key for change in changes}) == len(changes)
         for change in changes:
             self._check(change)
-        write()
+        if write is not None:
+            write()
         self.changed_inos |= {int.from_bytes(change.key[1:9], "big") for change in changes if change.key[0] == Zone.FS}
         for change in changes:
             if change.kind is ChangeKind.DELTA:

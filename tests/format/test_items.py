@@ -13,7 +13,7 @@ from scoutfs.format import dirent, xattr
 from scoutfs.format.alloc import LIST_MAX_BLOCKS, AllocListBlock, ListBlock, build_list_block, read_list_block
 from scoutfs.format.bitmap import bits_of
 from scoutfs.format.block import BlockError, FormatError, Magic, Ref, verify_block
-from scoutfs.format.dirent import DirEntry, DirentType
+from scoutfs.format.dirent import DirEntry, DirentType, type_of_mode
 from scoutfs.format.extent import Extent, data_extent, data_extent_key, extent_order, free_extent, free_extent_keys
 from scoutfs.format.inode import Inode, InodeV1, build_inode, inode_size
 from scoutfs.format.keys import Key
@@ -90,9 +90,9 @@ def test_types_of_entries_have_their_own_numbers() -> None:
     assert [type_.name for type_ in DirentType] == ["FIFO", "CHR", "DIR", "BLK", "REG", "LNK", "SOCK", "WHT"]
     assert list(DirentType) == list(range(8))
     modes = [stat.S_IFIFO, stat.S_IFCHR, stat.S_IFDIR, stat.S_IFBLK, stat.S_IFREG, stat.S_IFLNK, stat.S_IFSOCK]
-    assert [DirentType.from_mode(mode | 0o644) for mode in modes] == list(range(7))
+    assert [type_of_mode(mode | 0o644) for mode in modes] == list(range(7))
     with pytest.raises(FormatError):
-        DirentType.from_mode(0o644)
+        type_of_mode(0o644)
     assert dirent.FIRST_POS == 2
 
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import trio
 
-from scoutfs.files.change import OperationContext, run_operation
+from scoutfs.files.batch import run_operation
 from scoutfs.files.data.extent_map import Piece
 from scoutfs.files.errors import NoSpace
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.links import parent
 from scoutfs.files.namespace.rename import Names, find_kinship, rename
-from scoutfs.files.store import CommitNeeded, LocksNeeded, inode_request
+from scoutfs.files.store import CommitNeeded, LocksNeeded, OperationContext, inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import serves
 from scoutfs.locks.ranges import LOCK_GROUP, inode_lock
@@ -175,7 +175,7 @@ class MemoryClient:
         finally:
             world.held.modes, world.store.report_changes = {}, without_report
 
-    async def rename(self, names: Names, flags: int, asker: int | None = None) -> None:
+    async def rename(self, names: Names, flags: int, checked_uid: int | None = None) -> None:
         """Rename a file."""
         kinship = None
         if names.old_dir != names.new_dir:
@@ -185,9 +185,9 @@ class MemoryClient:
                     answer = parent(self.world.reader(), finding.send(answer))
             except StopIteration as found:
                 kinship = found.value
-        await self.run(rename, names, flags, kinship, asker=asker)
+        return await self.run(rename, names, flags, kinship, checked_uid=checked_uid)
 
-    async def new_ino(self, *, directory: bool) -> int:
+    async def new_ino(self, directory: bool) -> int:
         """Return a new inode number."""
         return self.world.new_ino()
 
@@ -221,7 +221,7 @@ class MemoryClient:
         assert ino not in self.kept
         self.kept.add(ino)
 
-    def drop_inode(self, ino: int, *, unlinked: bool) -> None:
+    def drop_inode(self, ino: int, unlinked: bool) -> None:
         """Delete an unlinked inode immediately."""
         self.kept.discard(ino)
         if unlinked and self.world.exists(ino) and not self.world.inode(ino).nlink:

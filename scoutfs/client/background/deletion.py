@@ -15,7 +15,7 @@ from scoutfs.client.volume.inodes import open_elsewhere
 from scoutfs.client.volume.lock_client import Holder
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.change import WriteBatch
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.errors import DamagedItem
 from scoutfs.files.inode import Inode, read_inodes
 from scoutfs.files.namespace.deletion import delete_some
@@ -30,7 +30,7 @@ from scoutfs.metadata.snapshot import Roots, Snapshot
 ORPHANS_MAX = 1024
 """Maximum number of inodes found by one orphan scan."""
 INODES_MAX = 32
-"""Maximum number of inodes deleted in one transaction."""
+"""Maximum number of inodes deleted in one operation."""
 ANSWER_TIMEOUT = 1.0
 """Seconds for which this mount keeps an inode lock while it waits for the open inodes of other mounts."""
 
@@ -84,11 +84,13 @@ class Deletions:
             rest = [ino for ino in inos if not in_use >> ino % LOCK_GROUP & 1]
             if len(rest) < len(inos):
                 await self._retry_later(group, set(inos).difference(rest))
-            deleted = self._delete_at_once(rest)
-            if deleted or not rest:
-                return rest[deleted:], deleted
-            done = await self._files.run_under(holder, None, partial(self._step, rest), delete_some)
-            return rest[len(done) :], len(done) - done.count(None)
+            deleted, end = 0, time.monotonic() + SLICE
+            while rest:
+                done = await self._files.run_under(holder, None, partial(self._step, rest), delete_some)
+                rest, deleted = rest[len(done) :], deleted + len(done) - done.count(None)
+                if len(done) < INODES_MAX or time.monotonic() >= end:
+                    break
+            return rest, deleted
         finally:
             self._files.release(holder)
 
@@ -122,14 +124,6 @@ class Deletions:
                 self._maps.pop(group, None)
                 found += [ino for ino in wanted if not in_use >> ino % LOCK_GROUP & 1]
         return found
-
-    def _delete_at_once(self, inos: Sequence[int]) -> int:
-        """Delete the first inodes as long as that takes no general code; return their number."""
-        end = time.monotonic() + SLICE
-        for count, ino in enumerate(inos):
-            if time.monotonic() >= end or ino in self._files.open_inodes or not self._files.delete_at_once(ino):
-                return count
-        return len(inos)
 
     def _step(self, inos: Sequence[int], batch: WriteBatch) -> list[int | None]:
         """Delete as many of the inodes as fit in one slice, in order; None marks a reopened inode."""

@@ -11,9 +11,9 @@ from scoutfs.client.volume.dirty_data import DirtyData, InflightReads
 from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.client.volume.lock_client import Downgrade, Holder
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.change import WriteBatch
+from scoutfs.files.batch import ItemChange, WriteBatch
 from scoutfs.files.data.extent_map import Piece
-from scoutfs.files.store import ItemChange, LockRequest
+from scoutfs.files.store import LockRequest
 from scoutfs.format.payloads import LockMode
 from scoutfs.host.waiting import run_in_pool
 from scoutfs.locks.messages import serves

@@ -7,14 +7,17 @@ cdef unsigned long long _GROUP
 
 cdef class OpenInodes:
     cdef dict _groups
+    cdef readonly object dropped
 
     @cython.locals(bits=bytearray)
     cpdef add(self, unsigned long long ino)
 
     @cython.locals(bits=bytearray)
-    cpdef discard(self, unsigned long long ino)
+    cpdef discard(self, unsigned long long ino, bint unlinked=*)
 
 
 cdef class InoPools:
-    cdef object _per_lock
+    cdef object _per_lock, _allocate, _allocating
     cdef dict _pools
+
+    cpdef take(self, bint directory)

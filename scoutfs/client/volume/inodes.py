@@ -1,10 +1,12 @@
 # cython: annotation_typing=False, auto_pickle=False
 """Inodes in use, unlinked inodes to delete, and free inode numbers of a mount (spec 05 §6).
 
-Cython compiles this module with the types in `inodes.pxd`: the fast path calls it for each inode.
+Cython compiles this module with the types in `inodes.pxd`: requests call it for each inode.
 """
 
 from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -21,19 +23,24 @@ class OpenInodes:
 
     def __init__(self) -> None:
         self._groups: dict[int, bytearray] = {}
+        self.dropped = DroppedInodes()
 
     def __contains__(self, ino: int) -> bool:
         return bool(self._groups.get(ino // _GROUP, _UNUSED)[ino % _GROUP // 8] >> ino % 8 & 1)
 
     def add(self, ino: int) -> None:
-        """Mark an inode as in use; the caller holds its lock."""
+        """Mark an inode as in use, so that no mount deletes it; the caller holds its lock."""
+        if self.dropped.inos:
+            self.dropped.inos.discard(ino)
         bits = self._groups.get(ino // _GROUP)
         if bits is None:
             bits = self._groups[ino // _GROUP] = bytearray(_UNUSED)
         bits[ino % _GROUP // 8] |= 1 << ino % 8
 
-    def discard(self, ino: int) -> None:
-        """Mark an inode as unused."""
+    def discard(self, ino: int, unlinked: bool = False) -> None:
+        """Mark an inode as unused; if it had no links when it was last read, it is deleted in the background."""
+        if unlinked:
+            self.dropped.add(ino)
         bits = self._groups.get(ino // _GROUP)
         if bits is not None:
             bits[ino % _GROUP // 8] &= ~(1 << ino % 8)
@@ -97,21 +104,33 @@ INO_MAX = 2**63 - 1
 class InoPools:
     """Free inode numbers of a mount; directories have their own pool, so that they share locks.
 
-    per_lock: numbers that are used of each group of 1024.  Fewer than 1024 spread files over more locks; directories
-        and other files then share one pool.
+    allocate: returns the first and the number of a new batch
     """
 
-    def __init__(self, per_lock: int = LOCK_GROUP) -> None:
+    def __init__(self, allocate: Callable[[], Awaitable[tuple[int, int]]]) -> None:
+        self._allocate, self._allocating = allocate, trio.Lock()
+        self.reset(LOCK_GROUP)
+
+    def reset(self, per_lock: int) -> None:
+        """Drop the free numbers, and from now on use `per_lock` of each group of 1024.
+
+        Fewer than 1024 spread files over more locks; directories and other files then share one pool.
+        """
         self._per_lock = per_lock
         # first and end of the remaining numbers
         self._pools = {False: (0, 0), True: (0, 0)}
 
-    def peek(self, *, directory: bool) -> int | None:
-        """Return the number that `take` will return; None if the pool is empty."""
-        ino, end = self._pools[directory and self._per_lock == LOCK_GROUP]
-        return ino if ino < end else None
+    async def new(self, directory: bool) -> int:
+        """Return an inode number that was never in use.  Raises as `allocate` does."""
+        while (ino := self.take(directory)) is None:
+            async with self._allocating:
+                if (ino := self.take(directory)) is not None:
+                    return ino
+                first, count = await self._allocate()
+                self.add(first, count, directory=directory)
+        return ino
 
-    def take(self, *, directory: bool) -> int | None:
+    def take(self, directory: bool) -> int | None:
         """Return a number; None if the pool is empty and the caller must `add` a batch."""
         pool = directory and self._per_lock == LOCK_GROUP
         ino, end = self._pools[pool]

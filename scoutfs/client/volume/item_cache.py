@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Write-back cache of changed items, merged with the items in the trees of the volume (spec 04 §8).
 
 While a mount holds a lock, no other mount changes the items under it.  So the trees stay valid after the grant, and
@@ -11,39 +12,32 @@ from __future__ import annotations
 import errno
 import struct
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from scoutfs.client.volume.changed_items import INODE_END, Item
+from scoutfs.client.volume.item_map import ChangedItems
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.batch import ItemChange
 from scoutfs.files.items import key_of
-from scoutfs.files.store import ChangeKind, ItemChange, ItemConflict
+from scoutfs.files.store import ChangeKind, ItemConflict
 from scoutfs.format.btree_columns import Leaf
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.locks.ranges import LOCK_GROUP, lock_of
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, after
+from scoutfs.metadata.point_reads import PointReader
 from scoutfs.metadata.snapshot import Batch, Roots, Snapshot
 
-try:
-    from scoutfs.client.volume.item_map import ChangedItems
-except ImportError:
-    from scoutfs.client.volume.changed_items import ChangedItems
-
 _TOTL = struct.Struct("<QQ")
-_DELETIONS = (ChangeKind.DELETE, ChangeKind.DELETE_FORCE)
-_FORCED = (ChangeKind.CREATE_FORCE, ChangeKind.DELETE_FORCE)
-_INDEXED_SEQ = slice(10, 18)
-"""Position of the transaction seq in the sort form of a key of an inode index."""
-_HASH_END = 18
-"""Length of the sort form of a key up to its second field, the hash of a name in directory entries."""
-_LOWEST, _HIGHEST = FIRST_KEY[_HASH_END:], LAST_KEY[_HASH_END:]
-_GAP_PREFIXES = {int(FsType.INODE): 8, int(FsType.READDIR): 10}
-"""Types of items that are created in ascending order of their keys, with the length of the prefix that they share."""
+_CREATE, _DELETE, _DELTA = ChangeKind.CREATE, ChangeKind.DELETE, ChangeKind.DELTA
+_CREATE_FORCE, _DELETE_FORCE = ChangeKind.CREATE_FORCE, ChangeKind.DELETE_FORCE
+_FS, _INODE_INDEX, _INODE = Zone.FS, Zone.INODE_INDEX, FsType.INODE
+_TYPE_AT = 9
+"""Offset of the type in a key of zone FS, behind the inode number."""
 _NO_GAP = (b"", b"")
-MISSING_MAX = 10_000
-"""Maximum number of cached missing names, and of cached gaps."""
+_SINGLY = 4
+"""Number of items that a range query reads one by one: most callers want only one or two."""
 _FEW = 16
 """Number of changed items in the first merged batch of a range query."""
 _NOTHING = Batch((), (), ())
@@ -84,17 +78,14 @@ class ItemCache:
         """Number of committed transactions; sampled before roots are fetched."""
         self.known_gen = -1
         """Generation of the last lock grant before the roots were fetched."""
-        self.report_changes: Callable[[Collection[ItemChange]], None] = lambda changes: None
+        self.report_changes: Callable[[list[ItemChange]], None] = lambda changes: None
         """Called with all changes after they were applied."""
         self._write_seq = write_seq
         self._snapshot: Snapshot | None = None
+        self._points: PointReader | None = None
         self._items = ChangedItems()
         self._deleted: dict[bytes, tuple[bytes, bytes]] = {}
         """Half-open key range with many deletion items and no other item, by lock."""
-        self._absent: set[bytes] = set()
-        """Key prefixes of 18 bytes without an item in the trees, for example the hashes of missing names."""
-        self._gaps: dict[bytes, tuple[bytes, bytes]] = {}
-        """Half-open key ranges without an item in the trees, by key prefix."""
 
     # -- roots -------------------------------------------------------------------------------------------------------
 
@@ -116,7 +107,7 @@ class ItemCache:
         """
         if self._snapshot is None or self._snapshot.roots != roots:
             self._snapshot = Snapshot(self.blocks, roots)
-            self._forget_missing()
+            self._points = PointReader(self._snapshot)
         self.known_gen = gen
         if barrier == self.barrier:
             self._items.drop_committed()
@@ -124,13 +115,8 @@ class ItemCache:
 
     def outdated(self) -> None:
         """Drop roots that are too old: reads raise RootsNeeded until new roots are installed."""
-        self._snapshot = None
+        self._snapshot = self._points = None
         self.known_gen = -1
-        self._forget_missing()
-
-    def _forget_missing(self) -> None:
-        self._absent.clear()
-        self._gaps.clear()
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
@@ -143,22 +129,32 @@ class ItemCache:
 
     def next(self, key: bytes, last: bytes = LAST_KEY) -> tuple[bytes, bytes] | None:
         """Return key and value of the first item from `key` to `last`, None if there is none."""
-        return next(self.items(key, last), None)
+        if _is_one_inode(key, last):
+            for _ in range(_FEW):
+                changed = self._items.first(key, last)
+                stored = self._stored_first(key, last if changed is None else changed.key)
+                if changed is None or (stored is not None and stored[0] != changed.key):
+                    return stored
+                if not changed.is_deletion:
+                    return changed.key, changed.value
+                if changed.key == last:
+                    return None
+                key = after(changed.key)
+        batch = next(self.batches(key, last), None)
+        return None if batch is None else (batch.keys[0], batch.values[0])
 
     def items(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[tuple[bytes, bytes]]:
         """Yield (key, value) of the items from `first` to `last`, all under one lock, ascending."""
-        prefix = first[:_HASH_END]
-        is_empty = last.startswith(prefix) and not self._items.between(first, last, 1)
-        if is_empty and prefix in self._absent:
-            return
+        for _ in range(_SINGLY):
+            found = self.next(first, last)
+            if found is None:
+                return
+            yield found
+            if found[0] == last:
+                return
+            first = after(found[0])
         for batch in self.batches(first, last):
-            is_empty = False
             yield from zip(batch.keys, batch.values)
-        if is_empty and first[_HASH_END:] == _LOWEST and last == prefix + _HIGHEST:
-            # creat(2) looks up a name twice: for the dentry, and before the entry is added
-            if len(self._absent) >= MISSING_MAX:
-                self._absent.clear()
-            self._absent.add(prefix)
 
     def batches(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[Batch]:
         """Yield the items from `first` to `last`, all under one lock, in batches, none of them empty, ascending."""
@@ -186,7 +182,7 @@ class ItemCache:
         """
         size = _FEW + 1
         has_more = len(changed) == size
-        is_complete = last[:INODE_END] == first[:INODE_END] and self._items.is_complete(first)
+        is_complete = _is_one_inode(first, last) and self._items.is_complete(first)
         for stored in chain(() if is_complete else self._stored.batches(first, last), (_NOTHING,)):
             rest, end = stored, stored.keys[-1] if stored.keys else last
             while count := bisect_right(changed, end):
@@ -211,22 +207,19 @@ class ItemCache:
             raise RootsNeeded
         return self._snapshot
 
+    def _stored_first(self, first: bytes, last: bytes) -> tuple[bytes, bytes] | None:
+        """Return key and value of the first item in the trees from `first` to `last`, keys of one inode."""
+        if self._items.is_complete(first):
+            return None
+        if self._points is None:
+            raise RootsNeeded
+        return self._points.first(first, last)
+
     def _stored_value(self, key: bytes) -> bytes | None:
-        if self._items.is_complete(key) or key[:_HASH_END] in self._absent:
-            return None
-        prefix = key[: _GAP_PREFIXES.get(key[INODE_END], 0)]
-        first, end = self._gaps.get(prefix, _NO_GAP)
-        if first <= key < end:
-            return None
-        value = self._stored.lookup(key)
-        if value is None and prefix:
-            # new inodes and entries have ascending keys: each is at the start of the same gap
-            last = prefix + b"\xff" * (len(key) - len(prefix))
-            found = next(self._stored.batches(key, last), None)
-            if len(self._gaps) >= MISSING_MAX:
-                self._gaps.clear()
-            self._gaps[prefix] = key, after(last) if found is None else found.keys[0]
-        return value
+        if key[0] != _FS:
+            return self._stored.lookup(key)
+        found = self._stored_first(key, key)
+        return None if found is None else found[1]
 
     def _merged(self, batch: Batch, changed: Sequence[bytes]) -> Batch:
         if not batch.keys:
@@ -253,62 +246,56 @@ class ItemCache:
 
     # -- changing ----------------------------------------------------------------------------------------------------
 
-    def apply(self, changes: Collection[ItemChange], write: Callable[[], None] = lambda: None) -> None:
+    def apply(self, changes: list[ItemChange], write: Callable[[], None] | None = None) -> None:
         """Apply all changes or none.  Raises ItemConflict.
 
         changes: changes with different keys
         write: called after all checks and before the first change; if it raises, nothing is changed
         """
-        items, created = self._items, set[bytes]()
-        for kind, key, *_ in changes:
-            if kind is ChangeKind.CREATE and key[INODE_END] == FsType.INODE and key[0] == Zone.FS:
-                created.add(key[:INODE_END])
-        persistent, seqs = [], dict[bytes | None, int]()
-        for kind, key, _, lock, primary in changes:
-            known = items.get(key)
-            if known is not None and kind in _FORCED:
-                persistent.append(known.persistent)
-            elif known is None and key[0] == Zone.INODE_INDEX and kind is ChangeKind.CREATE_FORCE:
-                # a seq is used for one transaction: no tree has index items with the seq of the open one
-                persistent.append(int.from_bytes(key[_INDEXED_SEQ], "big") != self.transaction_seq)
-            elif known is None and key[:INODE_END] in created and key[INODE_END] != FsType.INODE:
-                if kind is not ChangeKind.CREATE:
-                    raise _conflict(kind, key, exists=False)
-                persistent.append(False)
-            else:
-                persistent.append(self._check(kind, key, known))
-            for name in (lock, primary):
-                if name is not None and name not in seqs:
-                    seqs[name] = max(self.transaction_seq, self._write_seq(name))
-        write()
-        for change, was_persistent in zip(changes, persistent):
-            kind, key, value, lock, primary = change
-            seq = seqs[lock] if primary is None else max(seqs[lock], seqs[primary])
-            if kind is ChangeKind.DELTA:
-                self._add(change, seq)
-            elif kind not in _DELETIONS:
-                is_new = kind is ChangeKind.CREATE and key[INODE_END] == FsType.INODE and key[0] == Zone.FS
-                items.put(lock, key, value, seq, persistent=was_persistent, is_new_inode=is_new)
-            elif was_persistent:
-                items.put(lock, key, value, seq, is_deletion=True)
-            else:
-                items.drop(key)
-            if self._deleted and kind not in _DELETIONS:
-                self._shorten_deleted(lock, key)
+        persistent = []
+        for change in changes:
+            persistent.append(self._check(change))
+        if write is not None:
+            write()
+        for at in range(len(changes)):
+            self._apply(changes[at], persistent[at])
         self.report_changes(changes)
 
-    def _check(self, kind: ChangeKind, key: bytes, known: Item | None) -> bool:
+    def _check(self, change: ItemChange) -> bool:
         """Return True if a tree may hold an item with the key.  Raises ItemConflict if the change is impossible."""
-        if kind in _FORCED:
-            return True
-        if kind is ChangeKind.DELTA:
+        kind, key = change.kind, change.key
+        known = self._items.get(key)
+        if kind is _CREATE_FORCE and known is None and key[0] == _INODE_INDEX:
+            # a seq is used for one transaction: no tree has index items with the seq of the open one
+            return _second_of(key) != self.transaction_seq
+        if kind is _CREATE_FORCE or kind is _DELETE_FORCE:
+            return known is None or known.persistent
+        if kind is _DELTA:
             if known is not None and not known.is_delta:
-                raise ItemConflict(f"delta: item {Key.from_sort_bytes(key)} is not a delta")
+                raise ItemConflict(f"{change} is not a delta")
             return True
         exists = self._stored_value(key) is not None if known is None else not known.is_deletion
-        if exists == (kind is ChangeKind.CREATE):
-            raise _conflict(kind, key, exists=exists)
+        if exists == (kind is _CREATE):
+            raise ItemConflict(f"{change} {'exists already' if exists else 'does not exist'}")
         return exists if known is None else known.persistent
+
+    def _apply(self, change: ItemChange, persistent: bool) -> None:
+        kind, key = change.kind, change.key
+        seq, other = self._write_seq(change.lock), 0 if change.primary is None else self._write_seq(change.primary)
+        seq = max(seq, other, self.transaction_seq)
+        if kind is _DELETE or kind is _DELETE_FORCE:
+            if persistent:
+                self._items.put(change.lock, key, b"", seq, True, False, is_deletion=True)
+            else:
+                self._items.drop(key)
+            return
+        if kind is _DELTA:
+            self._add(change, seq)
+        else:
+            is_new_inode = kind is _CREATE and key[_TYPE_AT] == _INODE and key[0] == _FS
+            self._items.put(change.lock, key, change.value, seq, persistent, is_new_inode)
+        if self._deleted:
+            self._shorten_deleted(change.lock, key)
 
     def _add(self, change: ItemChange, seq: int) -> None:
         """Add a delta to the uncommitted delta item of the same total."""
@@ -319,7 +306,7 @@ class ItemCache:
                 *((a + b) % (1 << 64) for a, b in zip(_TOTL.unpack(known.value), _TOTL.unpack(change.value)))
             )
         if any(value):
-            self._items.put(change.lock, change.key, value, seq, is_delta=True)
+            self._items.put(change.lock, change.key, value, seq, True, False, False, is_delta=True)
         elif known is not None:
             self._items.drop(change.key)
 
@@ -369,16 +356,23 @@ class ItemCache:
 
     def forget(self, start: bytes) -> None:
         """Drop the cached items under a revoked lock; all must be committed."""
-        self._forget_missing()
         if self._items.is_dirty(start):
             raise ScoutfsError("items under a revoked lock are not committed", errno.EIO)
         self._deleted.pop(start, None)
         self._items.drop_under(start)
 
 
-def _conflict(kind: ChangeKind, key: bytes, *, exists: bool) -> ItemConflict:
-    text = "exists already" if exists else "does not exist"
-    return ItemConflict(f"{kind.value}: item {Key.from_sort_bytes(key)} {text}")
+def _is_one_inode(first: bytes, last: bytes) -> bool:
+    """Return True for a range of keys that belongs to one inode."""
+    return first[0] == _FS and first[:_TYPE_AT] == last[:_TYPE_AT]
+
+
+def _second_of(key: bytes) -> int:
+    """Return the second field of a key."""
+    second = 0
+    for byte in key[10:18]:
+        second = second << 8 | byte
+    return second
 
 
 def _range_of(key: bytes) -> bytes:

@@ -8,7 +8,7 @@ from scoutfs.format.layout cimport Key
 
 
 cdef enum Flag:
-    # see `changed_items.Item`
+    # see `Item`
     IS_DELETION = 1
     IS_DELTA = 2
     PERSISTENT = 4
@@ -40,17 +40,30 @@ cdef struct Position:
 
 
 @cython.final
+cdef class Item:
+    cdef readonly bytes key, lock, value
+    cdef readonly uint64_t seq, only_in
+    cdef readonly bint is_deletion, is_delta, persistent, dirty, is_complete
+
+
+@cython.final
 cdef class ChangedItems:
     cdef readonly Py_ssize_t dirty_count, dirty_bytes
     cdef Chunk* _chunks
     cdef Py_ssize_t _count, _chunk_count, _capacity
 
+    cpdef Item get(self, bytes key)
+    cpdef Item first(self, bytes first, bytes last)
+    cpdef bint is_complete(self, bytes key) except -1
+    cpdef put(
+        self, bytes lock, bytes key, bytes value, uint64_t seq,
+        bint persistent=*, bint is_new_inode=*, bint is_deletion=*, bint is_delta=*,
+    )
+    cpdef drop(self, bytes key)
+
     cdef Slot* seek(self, const Key* key, Position* at) noexcept
     cdef Slot* step(self, Position* at) noexcept
     cdef Slot* find(self, const Key* key) noexcept
-    cdef bint has_all_of(self, const Key* key) noexcept
-    cdef int store(self, bytes lock, const Key* key, bytes value, uint64_t seq, int flags) except -1
-    cdef int remove(self, const Key* key) except -1
 
     cdef Slot* _insert(self, Position* at, const Key* key) except NULL
     cdef int _add_chunk(self, Py_ssize_t at) except -1

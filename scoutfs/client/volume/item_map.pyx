@@ -1,5 +1,5 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, initializedcheck=False, cdivision=True, auto_pickle=False
-"""Compiled map of changed items.  `changed_items.py` is its reference, and documents the methods that Python calls.
+"""Compiled map of changed items.  `item_map.pyi` documents the interface.
 
 Items are C structures in sorted chunks.  Those of one inode are adjacent in memory, and a commit reads all of them in
 order.  With hash tables of objects, most of the time passed in cache misses.
@@ -16,13 +16,12 @@ from libc.string cimport memcpy, memmove
 
 from scoutfs.format.layout cimport compare, key_of, parse_key, sort_form
 
-from scoutfs.client.volume.changed_items import ITEM_OVERHEAD
 from scoutfs.format.keys import FsType
 
 cdef enum:
     SLOTS = 64  # in a chunk
+    OVERHEAD = 88  # bytes that spec 04 §9.1 counts for each item in addition to its value
 
-cdef Py_ssize_t OVERHEAD = ITEM_OVERHEAD
 cdef int INODE = FsType.INODE
 
 
@@ -30,10 +29,6 @@ cdef int INODE = FsType.INODE
 @cython.freelist(8)
 cdef class Item:
     """Copy of a changed item."""
-
-    cdef readonly bytes lock, value
-    cdef readonly uint64_t seq, only_in
-    cdef readonly bint is_deletion, is_delta, persistent, dirty, is_complete
 
 
 @cython.final
@@ -48,18 +43,19 @@ cdef class ChangedItems:
     def __len__(self):
         return self._count
 
-    def get(self, bytes key):
+    cpdef Item get(self, bytes key):
         cdef Key wanted
         parse_key(key, &wanted)
         cdef Slot* slot = self.find(&wanted)
-        if slot is NULL:
-            return None
-        cdef Item item = Item.__new__(Item)
-        item.lock, item.value, item.seq, item.only_in = <bytes>slot.lock, <bytes>slot.value, slot.seq, slot.only_in
-        item.is_deletion, item.is_delta = slot.flags & IS_DELETION, slot.flags & IS_DELTA
-        item.persistent, item.dirty = slot.flags & PERSISTENT, slot.flags & DIRTY
-        item.is_complete = slot.flags & IS_COMPLETE
-        return item
+        return None if slot is NULL else _item(slot, key)
+
+    cpdef Item first(self, bytes first, bytes last):
+        cdef Key low, high
+        cdef Position at
+        parse_key(first, &low)
+        parse_key(last, &high)
+        cdef Slot* slot = self.seek(&low, &at)
+        return None if slot is NULL or compare(&slot.key, &high) > 0 else _item(slot, sort_form(&slot.key))
 
     def between(self, bytes first, bytes last, Py_ssize_t limit):
         cdef Key low, high
@@ -73,24 +69,46 @@ cdef class ChangedItems:
             slot = self.step(&at)
         return keys
 
-    def is_complete(self, bytes key):
-        cdef Key parsed
-        parse_key(key, &parsed)
-        return self.has_all_of(&parsed)
+    cpdef bint is_complete(self, bytes key) except -1:
+        cdef Key inode
+        parse_key(key, &inode)
+        inode = key_of(inode.zone, inode.first, INODE, 0, 0)
+        cdef Slot* slot = self.find(&inode)
+        return slot is not NULL and slot.flags & IS_COMPLETE != 0
 
-    def put(
-        self, bytes lock not None, bytes key, bytes value not None, uint64_t seq, *,
-        bint persistent=True, bint is_deletion=False, bint is_delta=False, bint is_new_inode=False,
+    cpdef put(
+        self, bytes lock, bytes key, bytes value, uint64_t seq,
+        bint persistent=True, bint is_new_inode=False, bint is_deletion=False, bint is_delta=False,
     ):
         cdef Key parsed
-        cdef int kind = IS_DELETION * is_deletion | IS_DELTA * is_delta
+        cdef Position at
+        cdef Py_ssize_t size = len(value)
+        cdef int kind = IS_DELETION * is_deletion | IS_DELTA * is_delta | IS_COMPLETE * is_new_inode
         parse_key(key, &parsed)
-        self.store(lock, &parsed, value, seq, kind | PERSISTENT * persistent | IS_COMPLETE * is_new_inode)
+        cdef Slot* slot = self.seek(&parsed, &at)
+        if slot is NULL or compare(&slot.key, &parsed) != 0:
+            slot = self._insert(&at, &parsed)
+            Py_INCREF(lock)
+            slot.lock = <PyObject*>lock
+        if slot.flags & DIRTY:
+            self.dirty_bytes += size - PyBytes_GET_SIZE(<bytes>slot.value)
+        else:
+            self._chunks[at.chunk].dirty_count += 1
+            self.dirty_count += 1
+            self.dirty_bytes += OVERHEAD + size
+        Py_INCREF(value)
+        Py_XDECREF(slot.value)
+        slot.value, slot.seq = <PyObject*>value, seq
+        slot.flags = slot.flags & IS_COMPLETE | kind | PERSISTENT * persistent | DIRTY
 
-    def drop(self, bytes key):
+    cpdef drop(self, bytes key):
         cdef Key parsed
+        cdef Position at
         parse_key(key, &parsed)
-        self.remove(&parsed)
+        cdef Slot* slot = self.seek(&parsed, &at)
+        if slot is NULL or compare(&slot.key, &parsed) != 0:
+            raise KeyError(key)
+        self._remove(at.chunk, at.index, at.index + 1)
 
     def is_dirty(self, bytes lock):
         cdef Key first
@@ -188,7 +206,7 @@ cdef class ChangedItems:
                 stop += 1
             self._remove(at.chunk, at.index, stop)
 
-    # -- for compiled callers ------------------------------------------------------------------------------------------
+    # -- positions -----------------------------------------------------------------------------------------------------
 
     cdef Slot* seek(self, const Key* key, Position* at) noexcept:
         """Return the first item that is not below a key, NULL if there is none; set `at` to its position."""
@@ -225,40 +243,6 @@ cdef class ChangedItems:
         cdef Position at
         cdef Slot* slot = self.seek(key, &at)
         return slot if slot is not NULL and compare(&slot.key, key) == 0 else NULL
-
-    cdef bint has_all_of(self, const Key* key) noexcept:
-        """Return True if the map has all items of the inode that a key belongs to."""
-        cdef Key inode = key_of(key.zone, key.first, INODE, 0, 0)
-        cdef Slot* slot = self.find(&inode)
-        return slot is not NULL and slot.flags & IS_COMPLETE != 0
-
-    cdef int store(self, bytes lock, const Key* key, bytes value, uint64_t seq, int flags) except -1:
-        """Add or replace an item as `put` does; `flags` are those of `Flag`."""
-        cdef Position at
-        cdef Slot* slot = self.seek(key, &at)
-        if slot is NULL or compare(&slot.key, key) != 0:
-            slot = self._insert(&at, key)
-            Py_INCREF(lock)
-            slot.lock = <PyObject*>lock
-        if slot.flags & DIRTY:
-            self.dirty_bytes += PyBytes_GET_SIZE(value) - PyBytes_GET_SIZE(<bytes>slot.value)
-        else:
-            self._chunks[at.chunk].dirty_count += 1
-            self.dirty_count += 1
-            self.dirty_bytes += OVERHEAD + PyBytes_GET_SIZE(value)
-        Py_INCREF(value)
-        Py_XDECREF(slot.value)
-        slot.value, slot.seq, slot.flags = <PyObject*>value, seq, slot.flags & IS_COMPLETE | flags | DIRTY
-        return 0
-
-    cdef int remove(self, const Key* key) except -1:
-        """Drop an item as `drop` does."""
-        cdef Position at
-        cdef Slot* slot = self.seek(key, &at)
-        if slot is NULL or compare(&slot.key, key) != 0:
-            raise KeyError(sort_form(key))
-        self._remove(at.chunk, at.index, at.index + 1)
-        return 0
 
     # -- chunks --------------------------------------------------------------------------------------------------------
 
@@ -320,6 +304,16 @@ cdef class ChangedItems:
             PyMem_Free(chunk.slots)
             self._chunk_count -= 1
             memmove(chunk, chunk + 1, (self._chunk_count - at) * sizeof(Chunk))
+
+
+cdef Item _item(const Slot* slot, bytes key):
+    cdef Item item = Item.__new__(Item)
+    item.key, item.lock, item.value = key, <bytes>slot.lock, <bytes>slot.value
+    item.seq, item.only_in = slot.seq, slot.only_in
+    item.is_deletion, item.is_delta = slot.flags & IS_DELETION, slot.flags & IS_DELTA
+    item.persistent, item.dirty = slot.flags & PERSISTENT, slot.flags & DIRTY
+    item.is_complete = slot.flags & IS_COMPLETE
+    return item
 
 
 cdef Slot* _first_dirty(ChangedItems items, const Key* key) noexcept:

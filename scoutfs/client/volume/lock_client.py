@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """State machine for the cluster locks of a mount: holders, waiters, grants and invalidations (spec 05 §2).  Pure.
 
 A task takes locks one by one in lock order, as a `Holder`.  Waiters become users immediately when a grant arrives, so
@@ -11,20 +12,21 @@ from __future__ import annotations
 import errno
 from collections import OrderedDict, deque
 from collections.abc import Iterator
-from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.format.keys import Key
 from scoutfs.format.payloads import LOCK_RECOVER_MAX, LockMode
 from scoutfs.locks.messages import LockMessage, may_read, serves
+from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.network.session import Request, SessionError
 
 IDLE_COUNT_DEFAULT = 10_000
 """Number of locks above which a mount releases unused ones."""
 
-_READABLE = (LockMode.READ, LockMode.WRITE)
+_GROUP = LOCK_GROUP  # a C variable if compiled
+_READ, _WRITE = LockMode.READ, LockMode.WRITE
 
 RELEASES_MAX = 256
 """Maximum number of pending releases: servers limit the unanswered requests of a mount."""
@@ -121,35 +123,24 @@ class Holder:
             raise Deadlock(f"lock {request.start.hex()} was requested after {self.held[-1].start.hex()}")
 
 
-class KnownRoots(Protocol):
-    """Item cache, as far as locks need it."""
-
-    known_gen: int
-    """Generation of grants up to which the items under locks are known."""
-
-
 class _Invalidation(NamedTuple):
     request: Request
     lock: LockMessage
 
 
-@dataclass(slots=True)
 class _Lock:
-    start: bytes
-    end: bytes
-    mode: LockMode = LockMode.NULL
-    invalidating_mode: LockMode = LockMode.NULL
-    request_pending: bool = False
-    users: dict[LockMode, int] = field(default_factory=dict)
-    waiters: deque[Holder] = field(default_factory=deque)
-    invalidations: deque[_Invalidation] = field(default_factory=deque)
-    refresh_gen: int = 0
-    write_seq: int = 0
-    uses: int = 0
-    is_written: bool = False
-    """True if the lock was used for writing since its last grant."""
-    late_grant: LockMessage | None = None
-    """Grant of a new server that arrived during a downgrade for the old server."""
+    def __init__(self, start: bytes, end: bytes) -> None:
+        self.start, self.end = start, end
+        self.mode = self.invalidating_mode = LockMode.NULL
+        self.request_pending = False
+        self.users: dict[LockMode, int] = {}
+        self.waiters: deque[Holder] = deque()
+        self.invalidations: deque[_Invalidation] = deque()
+        self.refresh_gen = self.write_seq = self.uses = 0
+        self.is_written = False
+        """True if the lock was used for writing since its last grant."""
+        self.late_grant: LockMessage | None = None
+        """Grant of a new server that arrived during a downgrade for the old server."""
 
     @property
     def is_idle(self) -> bool:
@@ -168,7 +159,7 @@ class _Lock:
         return self.invalidating_mode if self.is_downgrading else self.mode
 
     def admits(self, wanted: LockMode) -> bool:
-        if not serves(self.mode, wanted):
+        if self.mode is not wanted and not serves(self.mode, wanted):
             return False
         return not self.invalidations or serves(self.invalidations[0].lock.new_mode, wanted)
 
@@ -273,7 +264,8 @@ class LockClient:
 
     def write_seq(self, start: bytes) -> int:
         """Return the number of the grant of a lock that is held for writing."""
-        return self._locks[start].write_seq
+        lock = self._locks[start]
+        return lock.write_seq
 
     def refresh_gen(self, start: bytes) -> int:
         """Return the generation of grants since which the items under a lock are valid; 0 if it cannot be read."""
@@ -300,10 +292,25 @@ class LockClient:
 
         0 if nothing is, or the server has requested the lock back.
         """
-        lock = self._locks.get(inode_request(ino >> 10).start)
-        if lock is None or lock.invalidations or lock.mode not in _READABLE:
+        lock = self._locks.get(inode_request(ino // _GROUP).start)
+        if lock is None or lock.invalidations or lock.mode not in (_READ, _WRITE):
             return 0
         return lock.refresh_gen
+
+    def use_briefly(self, request: LockRequest, known_gen: int) -> bool:
+        """Record a use of a lock that ends before any other task runs; return False if it would have to wait.
+
+        known_gen: generation of grants up to which the items under locks are known
+        """
+        lock, mode = self._locks.get(request.start), request.mode
+        if lock is None or lock.waiters or not lock.admits(mode):
+            return False
+        if lock.start in self._idle:
+            self._idle.move_to_end(lock.start)
+        lock.uses += 1
+        if mode is _WRITE:
+            lock.is_written = True
+        return lock.refresh_gen <= known_gen
 
     def infos(self) -> Iterator[LockInfo]:
         """Yield all locks in the order of their names."""
@@ -463,30 +470,3 @@ class LockClient:
         lock.request_pending = True
         self._releasing.add(start)
         return [Ask(LockMessage(start, lock.mode, LockMode.NULL))]
-
-
-class FreeLocks:
-    """Locks for an operation that ends before any other task runs: each available lock counts as held.
-
-    roots: cache of the items under the locks
-    """
-
-    def __init__(self, locks: LockClient, roots: KnownRoots) -> None:
-        self._locks, self._idle, self._roots = locks._locks, locks._idle, roots
-
-    def holds(self, request: LockRequest) -> bool:
-        """Return True if a lock can be used without blocking, and the items under it are known."""
-        start, wanted = request.start, request.mode
-        lock = self._locks.get(start)
-        if lock is None or lock.waiters:
-            return False
-        if lock.mode != wanted and not (lock.mode == LockMode.WRITE and wanted == LockMode.READ):
-            return False
-        if lock.invalidations and not lock.admits(wanted):
-            return False
-        if start in self._idle:
-            self._idle.move_to_end(start)
-        lock.uses += 1
-        if wanted == LockMode.WRITE:
-            lock.is_written = True
-        return lock.refresh_gen <= self._roots.known_gen

@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Mutex for the item cache, its block reader and the open transaction."""
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from typing import Any, TypeVar
 import trio
 
 from scoutfs.client.volume.data_space import MountSpace
+from scoutfs.client.volume.quick_reads import QuickReads
 from scoutfs.host.waiting import run_in_thread
 from scoutfs.metadata.blocks import BlockReader, NotCached
 
@@ -25,7 +27,9 @@ class MetadataMutex:
     def __init__(self, reader: BlockReader) -> None:
         self.space: MountSpace | None = None
         self._reader = reader
-        self._guard = _Guard()
+        self._guard, self._quick_reads = _Guard(), QuickReads()
+        self._is_trying = self._has_read = False
+        reader.read_soon = self._read_soon
 
     def lock(self) -> _Guard:
         """Return the context manager that holds the mutex; no checkpoint if it is free, and none at the end."""
@@ -38,12 +42,12 @@ class MetadataMutex:
         runs to its end even if the caller is cancelled.
         """
         try:
-            return self._in_memory(function)
+            return self._in_memory(function, ())
         except NotCached:
             return await self.in_thread(function)
 
-    def try_run(self, function: Callable[..., Result], *a: Any, **k: Any) -> Result:
-        """Run a function under the mutex without blocking; return its result.
+    def try_run(self, function: Callable[..., Result], a: tuple[Any, ...]) -> Result:
+        """Run a function with its arguments under the mutex without blocking; return its result.
 
         Raises WouldBlock if the mutex is held or a device has to be read.  The function must have changed nothing when
         it raises NotCached.
@@ -51,23 +55,29 @@ class MetadataMutex:
         if self._guard.held:
             raise trio.WouldBlock
         try:
-            return self._in_memory(function, *a, **k)
+            return self._in_memory(function, a)
         except NotCached as error:
             raise trio.WouldBlock from error
 
-    def _in_memory(self, function: Callable[..., Result], *a: Any, **k: Any) -> Result:
+    def _in_memory(self, function: Callable[..., Result], a: tuple[Any, ...]) -> Result:
         """Run a function that raises NotCached where it would read from a device."""
         reader, space = self._reader, self.space
         # attributes, since context managers would take longer than many a function
-        reader.may_read = False
+        reader.may_read, self._is_trying, self._has_read = False, True, False
         if space is not None:
             space.may_block = False
         try:
-            return function(*a, **k)
+            return function(*a)
         finally:
-            reader.may_read = True
+            reader.may_read, self._is_trying = True, False
             if space is not None:
                 space.may_block = True
+
+    def _read_soon(self, read: Callable[[], bytes]) -> bytes:
+        if not self._is_trying:
+            raise NotCached
+        is_first, self._has_read = not self._has_read, True
+        return self._quick_reads.run(read, is_first=is_first)
 
     async def in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
         """Run a blocking function in a thread, to its end even if the caller is cancelled; return its result."""

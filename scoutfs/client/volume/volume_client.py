@@ -13,12 +13,13 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Any, ParamSpec, Protocol, TypeVar
 
 import trio
 
 from scoutfs.client.connection.client import Client
 from scoutfs.client.connection.renewals import MountEnded
+from scoutfs.client.volume.attempts import KERNEL_CLOCK, Attempts
 from scoutfs.client.volume.held_locks import (
     HeldLock,
     KernelSide,
@@ -26,24 +27,32 @@ from scoutfs.client.volume.held_locks import (
     OperationLocks,
     RevokedLock,
 )
-from scoutfs.client.volume.inodes import BATCH, INO_MAX, DroppedInodes, InoPools, OpenInodes
+from scoutfs.client.volume.inodes import BATCH, INO_MAX, InoPools, OpenInodes
 from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
 from scoutfs.client.volume.last_commit import commit_for_the_last_time
-from scoutfs.client.volume.lock_client import Downgrade, FreeLocks, Holder
+from scoutfs.client.volume.lock_client import Downgrade, Holder
 from scoutfs.client.volume.locking import Locking
 from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.quotas import MountQuotas, TotalsNeeded
 from scoutfs.client.volume.roots import RootsRefresher
-from scoutfs.client.volume.transaction import RESERVE
-from scoutfs.client.volume.transactions import MANY_ITEMS, Server, Transactions
+from scoutfs.client.volume.transactions import Server, Transactions
 from scoutfs.client.volume.writeback import Writeback
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.change import OperationContext, WriteBatch, run_operation
+from scoutfs.files.batch import WriteBatch, run_operation
 from scoutfs.files.errors import NoSpace
 from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.namespace.links import parent
 from scoutfs.files.namespace.rename import Kinship, Names, find_kinship, rename
-from scoutfs.files.store import QUOTA_LOCK, RENAME_LOCK, CommitNeeded, LockRequest, LocksNeeded, inode_request
+from scoutfs.files.store import (
+    QUOTA_LOCK,
+    RENAME_LOCK,
+    CommitNeeded,
+    LockRequest,
+    LocksNeeded,
+    OperationContext,
+    inode_request,
+)
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.keys import KEY_SIZE, Key, Zone
 from scoutfs.format.net import Command
@@ -84,13 +93,6 @@ COMMITTED_MAX = 4096
 CACHE_BYTES = 24 << 20
 """Size of the cache for metadata blocks."""
 
-KERNEL_CLOCK = 5
-"""CLOCK_REALTIME_COARSE of Linux.  The kernel uses this clock for file times.  With a precise clock, a `touch` could
-set an earlier time than a change just before it."""
-
-
-_RUN_AGAIN = (LocksNeeded, CommitNeeded, NoSpace, TotalsNeeded, RootsNeeded, StaleBlockError, DeviceTooSmall)
-
 
 class Worker(Protocol):
     """Background worker of a mount."""
@@ -119,13 +121,13 @@ class VolumeClient:
         self.volume, self.client = volume, client
         self.is_leased = client.lease.is_valid
         """Returns True while the locks of the mount count; nothing is answered from a cache without that."""
+        self.fmt_vers = volume.fmt_vers
         self._locking = Locking(client, self._prepare_downgrade, log)
         self.locks = self._locking.locks
         self.take, self.release = self._locking.take, self._locking.release
-        self.open_inodes, self.dropped_inodes = OpenInodes(), DroppedInodes()
-        self.ino_pools = InoPools()
-        self.delete_at_once: Callable[[int], bool] = lambda ino: False
-        """Deletes an unlinked inode that no mount has open, unless it returns False: compiled code for simple cases."""
+        self.open_inodes, self.ino_pools = OpenInodes(), InoPools(self._allocate_inos)
+        self.dropped_inodes, self.new_ino = self.open_inodes.dropped, self.ino_pools.new
+        self.keep_inode, self.drop_inode = self.open_inodes.add, self.open_inodes.discard
         self._log, self._repeats = log, RepeatFilter(log)
         self._too_small: dict[Holder, tuple[float, str]] = {}
         """Start and reason of the wait of each operation that needs a rescan, the oldest first."""
@@ -135,31 +137,24 @@ class VolumeClient:
         self._reader = reader
         self._cache = ItemCache(reader, self.locks.write_seq)
         self._mutex = MetadataMutex(reader)
-        self._free_locks = FreeLocks(self.locks, self._cache)
         self._roots = RootsRefresher(self._cache, self.locks, self._mutex, client.roots)
         server = Server(client.ask, client.wait_usable, lambda: client.abandoned, client)
         self.transactions = Transactions(volume, writer, self._cache, self._mutex, server, log)
         self.dirty_data, self.reads = self.transactions.data, self.transactions.reads
         self._writeback = Writeback(self.dirty_data, log)
         self._quotas = MountQuotas(time.monotonic)
-        self._allocating = trio.Lock()
         self._likely_locks: dict[Callable[..., Any] | None, tuple[LockRequest, ...]] = {}
-        self._leaving = False
-        self._context: OperationContext | None = None
-        """Context of non-blocking operations in the open transaction."""
-        self._unchecked_runs = self._check_at = 0
-        """Number of operations, and of dirty items, after which the room in the transaction is checked again."""
+        self._attempts = attempts = Attempts(
+            self.locks, self._cache, self._mutex, self.transactions, self._quotas, client.lease, self.fmt_vers, self
+        )
+        self.ask, self.run, self.try_run = attempts.ask, attempts.run, attempts.try_run
+        self.generation = attempts.generation
         self.worker: Worker | None = None
         """Background worker; stopped before the mount leaves."""
         client.conversation = self
         client.failing_for = self._failing_for
 
     # -- state -----------------------------------------------------------------------------------------------------
-
-    @property
-    def fmt_vers(self) -> int:
-        """Format version of the volume."""
-        return self.volume.fmt_vers
 
     @property
     def total_meta_blocks(self) -> int:
@@ -200,10 +195,6 @@ class VolumeClient:
         """Return True if the lock can be taken without waiting."""
         return self.is_leased() and self.locks.is_free(request)
 
-    def generation(self, ino: int) -> int:
-        """Return `LockClient.inode_gen`, or 0 without a lease."""
-        return self.locks.inode_gen(ino) if self.is_leased() else 0
-
     def is_wanted(self, start: bytes) -> bool:
         """Return True if a task waits for the lock with the name `start`."""
         return self.locks.is_wanted(start)
@@ -220,16 +211,8 @@ class VolumeClient:
         finally:
             self.release(holder)
 
-    async def ask(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result:
-        """Return the result of `question(items, *arguments)` on the items under a lock.
-
-        Does not suspend if the lock is free and the items are in memory.
-        """
-        if self.is_leased() and self._free_locks.holds(request):
-            try:
-                return self._mutex.try_run(question, self._cache, *arguments)
-            except (trio.WouldBlock, RootsNeeded, StaleBlockError):
-                pass
+    async def ask_locked(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result:
+        """Make the second attempt of `ask`."""
         async with self.locked(request) as held:
             return await held.ask(question, *arguments)
 
@@ -246,59 +229,9 @@ class VolumeClient:
             except (RootsNeeded, StaleBlockError) as error:
                 await self._roots.renew(error)
 
-    async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
-        """Run an operation of `scoutfs.files` in a transaction, under the locks that it needs.
-
-        The operation is retried with further locks, after items were read, and after commits that free space.
-        """
-        try:
-            return self.try_run(operation, *a, **k)
-        except trio.WouldBlock:
-            return await self.run_under(Holder(), None, lambda batch: operation(batch, *a, **k), operation)
-
-    def try_run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
-        """Run an operation without blocking.  Raises WouldBlock if that is impossible; nothing is changed then."""
-        context = self.admit()
-        try:
-            return self._mutex.try_run(run_operation, context, time.clock_gettime_ns(KERNEL_CLOCK), operation, *a, **k)
-        except _RUN_AGAIN as error:
-            raise trio.WouldBlock from error
-
-    def admit(self) -> OperationContext:
-        """Return the context for a non-blocking operation.  Raises WouldBlock if the mount must not change items."""
-        transactions, cache, context = self.transactions, self._cache, self._context
-        if context is None or context.transaction is not transactions.current or not transactions.is_open:
-            context = self._new_context()
-        if self._leaving or not self.is_leased():
-            raise trio.WouldBlock
-        self._unchecked_runs -= 1
-        if self._unchecked_runs < 0 or cache.dirty_count > self._check_at or context.space.wants_commit:
-            self._check_room()
-        return context
-
-    def _new_context(self) -> OperationContext:
-        """Return the context of non-blocking operations for a newly opened transaction."""
-        transaction = self.transactions.current
-        if transaction is None or not self.transactions.is_open:
-            raise trio.WouldBlock
-        self._context = OperationContext(
-            self._cache, self._free_locks, transaction, transaction.space, self._quotas, self.fmt_vers
-        )
-        self._unchecked_runs = 0
-        return self._context
-
-    def _check_room(self) -> None:
-        """Raise WouldBlock if the transaction is full; set after how much work the next check is due."""
-        transaction, cache = self.transactions.current, self._cache
-        assert transaction is not None
-        if cache.dirty_count > MANY_ITEMS:
-            self.transactions.want_commit()
-        left = transaction.blocks_left(cache)
-        if left < 0:
-            raise trio.WouldBlock
-        # an item needs at most two blocks, and an operation at most RESERVE more
-        self._check_at = min(cache.dirty_count + left // 8, max(cache.dirty_count, MANY_ITEMS))
-        self._unchecked_runs = left // (4 * RESERVE)
+    async def run_locked(self, operation: Callable[..., Result], *a: Any, **k: Any) -> Result:
+        """Make the second attempt of `run`: retry with further locks, after reads, and after commits."""
+        return await self.run_under(Holder(), None, lambda batch: operation(batch, *a, **k), operation)
 
     async def run_under(
         self,
@@ -352,17 +285,16 @@ class VolumeClient:
         waits = (trio.current_time() - since for since, _ in self._too_small.values())
         return max([self.transactions.failing_for(), *waits])
 
-    async def rename(self, names: Names, flags: int, asker: int | None = None) -> None:
+    async def rename(self, names: Names, flags: int, checked_uid: int | None = None) -> InodeItem | None:
         """Take the locks for `scoutfs.files.namespace.rename.rename` and run it."""
         if names.old_dir == names.new_dir:
-            await self.run(rename, names, flags, None, asker=asker)
-            return
+            return await self.run(rename, names, flags, None, checked_uid)
         holder = Holder()
         try:
             await self.take(holder, RENAME_LOCK)
             kinship = await self._kinship(holder, names)
-            step = partial(rename, names=names, flags=flags, kinship=kinship, asker=asker)
-            await self.run_under(holder, None, step, rename)
+            step = partial(rename, names=names, flags=flags, kinship=kinship, checked_uid=checked_uid)
+            return await self.run_under(holder, None, step, rename)
         finally:
             self.release(holder)
 
@@ -379,18 +311,13 @@ class VolumeClient:
         except StopIteration as end:
             return end.value
 
-    async def new_ino(self, *, directory: bool) -> int:
-        """Return an inode number that was never in use.  Raises ScoutfsError (ENOSPC) if none is left."""
-        while (ino := self.ino_pools.take(directory=directory)) is None:
-            async with self._allocating:
-                if (ino := self.ino_pools.take(directory=directory)) is not None:
-                    return ino
-                payload = await self.client.ask(Command.ALLOC_INODES, NetCount.build({"count": BATCH}))
-                found = parse_payload(NetInodeAlloc, payload, "ALLOC_INODES")
-                if not found.nr or found.ino + found.nr > INO_MAX:
-                    raise ScoutfsError("no inode number is left", errno.ENOSPC)
-                self.ino_pools.add(found.ino, found.nr, directory=directory)
-        return ino
+    async def _allocate_inos(self) -> tuple[int, int]:
+        """Return the first and the number of new inode numbers.  Raises ScoutfsError (ENOSPC) if none is left."""
+        payload = await self.client.ask(Command.ALLOC_INODES, NetCount.build({"count": BATCH}))
+        found = parse_payload(NetInodeAlloc, payload, "ALLOC_INODES")
+        if not found.nr or found.ino + found.nr > INO_MAX:
+            raise ScoutfsError("no inode number is left", errno.ENOSPC)
+        return found.ino, found.nr
 
     def has_room(self) -> bool:
         """Return True if file data can be written without blocking."""
@@ -431,17 +358,19 @@ class VolumeClient:
         received = None
         while True:
             await self.transactions.wait_open()
-            if self._leaving:
+            if self._attempts.is_leaving:
                 raise ScoutfsError("the volume is being unmounted", errno.ESHUTDOWN)
             await self.client.renewals.wait_valid()
             try:
                 async with self._mutex.lock():
                     transaction = self.transactions.current
-                    if self._leaving or not (self.is_leased() and self.transactions.is_open) or transaction is None:
+                    if (
+                        self._attempts.is_leaving
+                        or not (self.is_leased() and self.transactions.is_open)
+                        or transaction is None
+                    ):
                         continue
-                    if self._cache.dirty_count > MANY_ITEMS:
-                        self.transactions.want_commit()
-                    if transaction.blocks_left(self._cache) >= 0:
+                    if self._attempts.has_room(transaction):
                         self._roots.check(locks.starts)
                         context = OperationContext(
                             self._cache, locks, transaction, transaction.space, self._quotas, self.fmt_vers
@@ -469,21 +398,6 @@ class VolumeClient:
 
     # -- inodes in use ---------------------------------------------------------------------------------------------
 
-    def keep_inode(self, ino: int) -> None:
-        """Mark an inode as cached by the kernel, so that no mount deletes it.  The caller holds its lock."""
-        self.open_inodes.add(ino)
-        if ino in self.dropped_inodes.inos:
-            self.dropped_inodes.inos.discard(ino)
-
-    def drop_inode(self, ino: int, *, unlinked: bool) -> None:
-        """Mark an inode as evicted by the kernel; an unlinked inode is then deleted in the background.
-
-        unlinked: True if the inode had no links when it was last read
-        """
-        self.open_inodes.discard(ino)
-        if unlinked:
-            self.dropped_inodes.add(ino)
-
     @property
     def kernel(self) -> KernelSide:
         """Caches of the kernel."""
@@ -509,7 +423,7 @@ class VolumeClient:
         """Commit the last changes and send the farewell, see `Client.farewell`.  No changes are possible afterwards."""
         if self.worker is not None:
             await self.worker.stop()
-        self._leaving = True
+        self._attempts.is_leaving = True
         # the kernel is detached by now, and its caches are gone
         self._locking.kernel = NoKernel()
         if self.client.server is not None or self.transactions.current is not None:

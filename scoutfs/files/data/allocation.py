@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from scoutfs.files.change import WriteBatch
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.extent_changes import extent_at, set_extent
 from scoutfs.files.data.extents import DataExtent
-from scoutfs.files.inode import Inode
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.format.extent import ExtentFlag
 
 
@@ -33,31 +33,32 @@ class Request(NamedTuple):
 
 
 def allocate(
-    batch: WriteBatch, inode: Inode, block: int, count: int, found: DataExtent | None, options: Preallocation
-) -> tuple[Inode, int, int]:
+    batch: WriteBatch, inode: InodeItem, block: int, count: int, found: DataExtent | None, options: Preallocation
+) -> tuple[int, int]:
     """Allocate blocks for `block` of a file and up to `count` - 1 after it; preallocated ones stay marked unwritten.
 
     found: extent at `block` or after it, from `extent_at`
     count: number of blocks to write, within the extent or hole at `block`
 
-    Returns the inode, the first block on the device, and the number of blocks to write.  Raises NoSpace, CommitNeeded,
+    Returns the first block on the device, and the number of blocks to write.  Raises NoSpace, CommitNeeded,
     and as reading items does.
     """
     offline = found is not None and found.start <= block
     wanted = request(batch, inode, block, found, options)
-    if wanted.start == block:
-        wanted = wanted._replace(length=max(wanted.length, count))
-    blkno, got = batch.allocate(wanted.length)
+    blkno, got = batch.allocate(max(wanted.length, count) if wanted.start == block else wanted.length)
     start = max(wanted.start, block + 1 - got)
     count = min(count, start + got - block)
     if got > count:
         flags = ExtentFlag.UNWRITTEN | (ExtentFlag.OFFLINE if offline else 0)
-        inode = set_extent(batch, inode, DataExtent(start, got, blkno, flags))
+        set_extent(batch, inode, DataExtent(start, got, blkno, flags))
     at = blkno + block - start
-    return set_extent(batch, inode, DataExtent(block, count, at, 0)), at, count
+    set_extent(batch, inode, DataExtent(block, count, at, 0))
+    return at, count
 
 
-def request(batch: WriteBatch, inode: Inode, block: int, found: DataExtent | None, options: Preallocation) -> Request:
+def request(
+    batch: WriteBatch, inode: InodeItem, block: int, found: DataExtent | None, options: Preallocation
+) -> Request:
     """Return the allocator request for a write of `block` alone.  Raises as reading items does."""
     limit, online = options.blocks, inode.online_blocks
     if found is not None and found.start <= block:

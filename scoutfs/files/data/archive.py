@@ -5,14 +5,15 @@ None of these operations changes the contents seen by readers, so the data versi
 
 from __future__ import annotations
 
-from scoutfs.files.change import WriteBatch
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.allocation import DEFAULT_PREALLOCATION, Preallocation
 from scoutfs.files.data.extent_changes import extent_at, remove_extents, set_extent
 from scoutfs.files.data.extents import DataExtent
 from scoutfs.files.data.truncate import EXTENTS_MAX
 from scoutfs.files.data.writing import write_blocks
 from scoutfs.files.errors import BadRange, NotPermitted, Refused, Stale, WrongType
-from scoutfs.files.inode import BLOCK_SIZE, Inode
+from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.extent import ExtentFlag
@@ -31,7 +32,7 @@ def release(batch: WriteBatch, ino: int, offset: int, length: int, data_version:
     then call `release_behind_end`.  Raises Refused, WrongType, Stale if the data has another version, and as
     `WriteBatch` does.
     """
-    (inode,) = batch.open(ino)
+    inode = batch.open(ino)
     _check_regular(inode)
     if not length:
         return offset
@@ -49,7 +50,7 @@ def release(batch: WriteBatch, ino: int, offset: int, length: int, data_version:
             stop = min(stop, behind)
         if found.blkno:
             flags = ExtentFlag.OFFLINE if start < behind else 0
-            inode = set_extent(batch, inode, DataExtent(start, stop - start, 0, flags))
+            set_extent(batch, inode, DataExtent(start, stop - start, 0, flags))
             batch.free(found.blkno + start - found.start, stop - start)
         block = stop
     batch.set(inode)
@@ -58,10 +59,10 @@ def release(batch: WriteBatch, ino: int, offset: int, length: int, data_version:
 
 def release_behind_end(batch: WriteBatch, ino: int) -> bool:
     """Free preallocated blocks beyond the end of a fully released file; return True if none are left."""
-    (inode,) = batch.open(ino)
+    inode = batch.open(ino)
     if not inode.is_regular or inode.online_blocks or not inode.size:
         return True
-    inode, done = remove_extents(batch, inode, -(-inode.size // BLOCK_SIZE), EXTENTS_MAX)
+    done = remove_extents(batch, inode, -(-inode.size // BLOCK_SIZE), EXTENTS_MAX)
     batch.set(inode)
     return done
 
@@ -80,7 +81,7 @@ def stage(
     Refused for a range that is not aligned to blocks or exceeds the file, WrongType, Stale if the data has another
     version, NoSpace, CommitNeeded, DeviceError, and as `WriteBatch` does.
     """
-    (inode,) = batch.open(ino)
+    inode = batch.open(ino)
     _check_regular(inode)
     end = offset + len(data)
     if offset < 0 or offset % BLOCK_SIZE or end > inode.size or (end % BLOCK_SIZE and end != inode.size):
@@ -89,8 +90,9 @@ def stage(
     if not data:
         return 0
     batch.need_space()
-    inode, count = write_blocks(batch, inode, offset, data, options)
-    batch.set(inode._replace(version=inode.version + 1))
+    count = write_blocks(batch, inode, offset, data, options)
+    inode.version = (inode.version + 1) & NUMBER_MAX
+    batch.set(inode)
     return count
 
 
@@ -101,7 +103,7 @@ def punch_offline(batch: WriteBatch, ino: int, offset: int, length: int, data_ve
     Raises BadRange, WrongType, Stale if the data has another version, NotPermitted for a retained file, Refused for
     online blocks, and as `WriteBatch` does.
     """
-    (inode,) = batch.open(ino)
+    inode = batch.open(ino)
     if not length:
         return offset
     if _unaligned(offset, length):
@@ -121,7 +123,7 @@ def punch_offline(batch: WriteBatch, ino: int, offset: int, length: int, data_ve
                 break
             raise Refused(f"inode {ino}: block {max(found.start, block)} is online")
         start, stop = max(found.start, block), min(found.end, end)
-        inode = set_extent(batch, inode, DataExtent(start, stop - start, 0, 0))
+        set_extent(batch, inode, DataExtent(start, stop - start, 0, 0))
         block = stop
     batch.set(inode)
     return block * BLOCK_SIZE
@@ -131,11 +133,11 @@ def _unaligned(offset: int, length: int) -> bool:
     return offset < 0 or length < 0 or offset + length > NUMBER_MAX or bool((offset | length) % BLOCK_SIZE)
 
 
-def _check_regular(inode: Inode) -> None:
+def _check_regular(inode: InodeItem) -> None:
     if not inode.is_regular:
         raise WrongType(f"inode {inode.ino} is not a regular file")
 
 
-def _check_version(inode: Inode, data_version: int) -> None:
+def _check_version(inode: InodeItem, data_version: int) -> None:
     if inode.data_version != data_version:
         raise Stale(f"inode {inode.ino} has contents of version {inode.data_version}, not {data_version}")

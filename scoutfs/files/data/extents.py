@@ -8,36 +8,29 @@ from enum import IntFlag
 from typing import NamedTuple
 
 from scoutfs.files.errors import OfflineError, WrongType
-from scoutfs.files.inode import BLOCK_SIZE, Inode
+from scoutfs.files.inode import BLOCK_SIZE, AnyInode, Inode
 from scoutfs.files.items import NUMBER_MAX, Items, damaged, key_fields, key_of
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.keys import FsType, Zone
+from scoutfs.metadata.extents import MappedExtent
 from scoutfs.storage.volume import Volume
 
 BLOCK_MAX = (1 << 52) - 1
 """Highest block number of a file."""
 
 _VALUE = struct.Struct("<QB7x")
+_FS, _EXTENT = Zone.FS, FsType.DATA_EXTENT
 
 
-class DataExtent(NamedTuple):
+class DataExtent(MappedExtent):
     """Extent of a file, in blocks of 4 KiB.
 
     start: first block in the file
-    length: number of blocks
     blkno: first block on the data device, 0 for none
     flags: bits of `ExtentFlag`
     """
 
-    start: int
-    length: int
-    blkno: int
-    flags: int
-
-    @property
-    def end(self) -> int:
-        """First block after the extent."""
-        return self.start + self.length
+    __slots__ = ()
 
     @property
     def offline(self) -> bool:
@@ -88,27 +81,42 @@ def read_extents(
     total_data_blocks: size of the data device; the volume may have grown since
     """
     end = 0
-    begin = key_of(Zone.FS, ino, FsType.DATA_EXTENT, first, 0, 0)
-    for key, value in items.items(begin, key_of(Zone.FS, ino, FsType.DATA_EXTENT, NUMBER_MAX, NUMBER_MAX, 255)):
-        last_block, length = key_fields(key)[3:5]
-        start = last_block + 1 - length
-        if not length or start < end or last_block > BLOCK_MAX or len(value) != _VALUE.size:
-            damaged(items, key, "the extent is invalid or overlaps the previous one")
-        blkno, flags = _VALUE.unpack(value)
-        if (bool(blkno), flags) not in _LEGAL:
-            damaged(items, key, f"invalid extent with block {blkno} and flags {flags:#x}")
-        if blkno + length > total_data_blocks and blkno and blkno + length > items.blocks.read_data_blocks():
-            damaged(items, key, f"block {blkno + length - 1} is beyond the end of the data device")
-        if start > last:
+    for key, value in items.items(*_keys_from(ino, first)):
+        extent = _checked(items, key, value, end, total_data_blocks)
+        if extent.start > last:
             return
-        end = last_block + 1
-        yield DataExtent(start, length, blkno, flags)
+        end = extent.start + extent.length
+        yield extent
         if end > last:
             # do not read the next item: its block may be damaged and is not needed
             return
 
 
-def check_online(items: Items, inode: Inode, total_data_blocks: int, end: int | None = None) -> None:
+def first_extent(items: Items, ino: int, total_data_blocks: int, block: int) -> DataExtent | None:
+    """Return the first of the extents that `read_extents` yields from `block` on, or None."""
+    found = items.next(*_keys_from(ino, block))
+    return None if found is None else _checked(items, found[0], found[1], 0, total_data_blocks)
+
+
+def _keys_from(ino: int, block: int) -> tuple[bytes, bytes]:
+    return key_of(_FS, ino, _EXTENT, block, 0, 0), key_of(_FS, ino, _EXTENT, NUMBER_MAX, NUMBER_MAX, 255)
+
+
+def _checked(items: Items, key: bytes, value: bytes, end: int, total_data_blocks: int) -> DataExtent:
+    """Return the extent of an item; the previous one ends before block `end`."""
+    _, _, _, last_block, length, _ = key_fields(key)
+    start = last_block + 1 - length
+    if not length or start < end or last_block > BLOCK_MAX or len(value) != _VALUE.size:
+        damaged(items, key, "the extent is invalid or overlaps the previous one")
+    blkno, flags = _VALUE.unpack(value)
+    if (blkno != 0, flags) not in _LEGAL:
+        damaged(items, key, f"invalid extent with block {blkno} and flags {flags:#x}")
+    if blkno + length > total_data_blocks and blkno and blkno + length > items.blocks.read_data_blocks():
+        damaged(items, key, f"block {blkno + length - 1} is beyond the end of the data device")
+    return tuple.__new__(DataExtent, (start, length, blkno, flags))
+
+
+def check_online(items: Items, inode: AnyInode, total_data_blocks: int, end: int | None = None) -> None:
     """Raise OfflineError if a file has offline data before byte `end`, by default its size; and as `read_extents`."""
     end = inode.size if end is None else end
     if not inode.offline_blocks or end <= 0:
@@ -140,7 +148,7 @@ def read_data(volume: Volume, items: Items, inode: Inode, offset: int, size: int
     return b"".join(pieces)[skipped : skipped + stop - offset]
 
 
-def find_data(items: Items, inode: Inode, total_data_blocks: int, offset: int) -> int | None:
+def find_data(items: Items, inode: AnyInode, total_data_blocks: int, offset: int) -> int | None:
     """Return the offset that SEEK_DATA finds from `offset` on, or None.  Offline extents count as data."""
     if offset >= inode.size:
         return None
@@ -151,7 +159,7 @@ def find_data(items: Items, inode: Inode, total_data_blocks: int, offset: int) -
     return None
 
 
-def find_hole(items: Items, inode: Inode, total_data_blocks: int, offset: int) -> int:
+def find_hole(items: Items, inode: AnyInode, total_data_blocks: int, offset: int) -> int:
     """Return the offset that SEEK_HOLE finds from `offset` on, which must be within the file.
 
     There is always a hole at end of file.  Raises as `read_extents` does.
@@ -195,7 +203,7 @@ def fiemap(items: Items, ino: int, total_data_blocks: int, first: int = 0) -> It
         yield pending._replace(flags=pending.flags | FiemapFlag.LAST)
 
 
-def _runs(volume: Volume, items: Items, inode: Inode, first: int, last: int) -> Iterator[tuple[int, int, int]]:
+def _runs(volume: Volume, items: Items, inode: AnyInode, first: int, last: int) -> Iterator[tuple[int, int, int]]:
     """Yield (file block, number of blocks, device block) of the written blocks; contiguous extents are merged."""
     run: tuple[int, int, int] | None = None
     for extent in read_extents(items, inode.ino, volume.data.size // BLOCK_SIZE, first, last):

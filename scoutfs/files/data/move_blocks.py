@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from scoutfs.files.change import WriteBatch
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.extent_changes import extent_at, insert_extent, set_extent
 from scoutfs.files.data.extents import DataExtent
-from scoutfs.files.data.writing import SIZE_MAX, changed_contents, clear_behind_end
+from scoutfs.files.data.writing import clear_behind_end, set_contents_changed
 from scoutfs.files.errors import (
     BadRange,
     FileTooLarge,
@@ -20,7 +20,8 @@ from scoutfs.files.errors import (
     TruncatePending,
     WrongType,
 )
-from scoutfs.files.inode import BLOCK_SIZE, Inode
+from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.inode import InodeFlag
@@ -60,7 +61,8 @@ def move_blocks(batch: WriteBatch, move: Move) -> int:
         raise BadRange(f"{move.length} bytes from {move.from_offset} to {move.to_offset}")
     if move.from_ino == move.to_ino:
         raise Refused(f"inode {move.from_ino} cannot move blocks to itself")
-    source, target = batch.open(move.from_ino, move.to_ino, data=True)
+    batch.will_open(move.to_ino)
+    source, target = batch.open(move.from_ino), batch.open(move.to_ino)
     _check_range(source, target, move)
     if move.from_offset >= source.size:
         return move.length
@@ -70,16 +72,16 @@ def move_blocks(batch: WriteBatch, move: Move) -> int:
         raise FileTooLarge(f"inode {target.ino}: byte {end} exceeds the maximum file size")
     for inode in (source, target):
         clear_behind_end(batch, inode)
-    source, target, done = _move(batch, source, target, move)
-    batch.set(changed_contents(batch, source))
+    done = _move(batch, source, target, move)
+    set_contents_changed(batch, source, source.size)
     if move.stage:
         batch.set(target)
     else:
-        batch.set(changed_contents(batch, target))
+        set_contents_changed(batch, target, target.size)
     return done
 
 
-def _check_range(source: Inode, target: Inode, move: Move) -> None:
+def _check_range(source: InodeItem, target: InodeItem, move: Move) -> None:
     if source.retention or (target.retention and not move.stage):
         raise NotPermitted("blocks of retained files cannot be moved")
     end = move.from_offset + move.length
@@ -89,7 +91,7 @@ def _check_range(source: Inode, target: Inode, move: Move) -> None:
         raise Stale(f"inode {target.ino} has contents of version {target.data_version}, not {move.data_version}")
 
 
-def _check_files(source: Inode, target: Inode, move: Move) -> None:
+def _check_files(source: InodeItem, target: InodeItem, move: Move) -> None:
     for inode in (source, target):
         if inode.is_directory:
             raise IsADirectory(f"inode {inode.ino} is a directory")
@@ -101,34 +103,34 @@ def _check_files(source: Inode, target: Inode, move: Move) -> None:
         raise NoAttribute("offline data cannot be moved")
 
 
-def _move(batch: WriteBatch, source: Inode, target: Inode, move: Move) -> tuple[Inode, Inode, int]:
-    """Move extents; return both inodes and the number of bytes processed."""
+def _move(batch: WriteBatch, source: InodeItem, target: InodeItem, move: Move) -> int:
+    """Move extents; return the number of bytes processed."""
     first, to_first = move.from_offset // BLOCK_SIZE, move.to_offset // BLOCK_SIZE
     end = -(-min(move.from_offset + move.length, source.size) // BLOCK_SIZE)
     block = first
     for _ in range(EXTENTS_MAX):
         found = extent_at(batch, source.ino, block)
         if found is None or found.start >= end:
-            return source, target, move.length
+            return move.length
         start, stop = max(found.start, block), min(found.end, end)
         at = to_first + start - first
         moved = DataExtent(at, stop - start, found.blkno + start - found.start, found.flags)
         if move.stage:
             _check_staged(batch, target.ino, moved)
-            target = set_extent(batch, target, moved)
+            set_extent(batch, target, moved)
         else:
             try:
-                target = insert_extent(batch, target, moved)
+                insert_extent(batch, target, moved)
             except InvalidExtent as error:
                 text = f"inode {target.ino} has data there, and blocks can only be moved into a hole: {error}"
                 raise InvalidExtent(text) from error
-        source = set_extent(batch, source, DataExtent(start, stop - start, 0, 0))
+        set_extent(batch, source, DataExtent(start, stop - start, 0, 0))
         batch.move(moved.blkno, moved.length)
         size = (at + stop - start) * BLOCK_SIZE - max(0, stop * BLOCK_SIZE - source.size)
-        target = target._replace(size=max(target.size, size))
+        target.size = max(target.size, size)
         block = stop
     done = block >= end
-    return source, target, move.length if done else (block - first) * BLOCK_SIZE
+    return move.length if done else (block - first) * BLOCK_SIZE
 
 
 def _check_staged(batch: WriteBatch, ino: int, moved: DataExtent) -> None:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import stat
 from typing import NamedTuple
 
 from scoutfs.files.attributes import written_by
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
-from scoutfs.files.change import WriteBatch
 from scoutfs.files.data.allocation import DEFAULT_PREALLOCATION, Preallocation, allocate
 from scoutfs.files.data.extent_changes import extent_at, set_extent
 from scoutfs.files.data.extents import BLOCK_MAX, DataExtent, check_online
@@ -20,7 +19,8 @@ from scoutfs.files.errors import (
     TruncatePending,
     WrongType,
 )
-from scoutfs.files.inode import BLOCK_SIZE, Inode
+from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.quota import Attributes, check_quota
 from scoutfs.files.store import CommitNeeded
 from scoutfs.format.checksum import Buffer
@@ -28,8 +28,6 @@ from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.inode import InodeFlag
 from scoutfs.format.quota import QuotaOp
 
-SIZE_MAX = (1 << 63) - 1
-"""Maximum file size in bytes."""
 RUNS_MAX = 32
 """Maximum number of extents written in one transaction."""
 ALLOCATED_EXTENTS_MAX = 8
@@ -43,7 +41,7 @@ class Written(NamedTuple):
 
     offset: int
     length: int
-    inode: Inode
+    inode: InodeItem
 
 
 def write(
@@ -67,7 +65,7 @@ def write(
     WrongType, NotPermitted for a retained file, FileTooLarge, QuotaExceeded, NoSpace, CommitNeeded and TruncatePending,
     OfflineError if any data of the file is offline, DeviceError, and as `WriteBatch` does.
     """
-    (inode,) = batch.open(ino, data=True)
+    inode = batch.open(ino)
     check_changeable(inode)
     offset = inode.size if offset is None else offset
     if not data:
@@ -82,10 +80,11 @@ def write(
         batch.need_space()
     if offset // BLOCK_SIZE > inode.size // BLOCK_SIZE:
         clear_behind_end(batch, inode)
-    inode, count = write_blocks(batch, inode, offset, data, options)
+    count = write_blocks(batch, inode, offset, data, options)
     if caller is not None and not pages:
-        inode = written_by(batch, inode, caller)
-    return Written(offset, count, batch.set(changed_contents(batch, inode, max(inode.size, offset + count))))
+        written_by(batch, inode, caller)
+    set_contents_changed(batch, inode, max(inode.size, offset + count))
+    return Written(offset, count, inode)
 
 
 def preallocate(
@@ -97,7 +96,7 @@ def preallocate(
     at which to continue, finally at least `offset` + `length`.  Raises Refused, NotPermitted for a retained file, and
     as `write` does.
     """
-    (inode,) = batch.open(ino)
+    inode = batch.open(ino)
     check_changeable(inode)
     if offset < 0 or length < 0:
         raise Refused(f"{length} bytes from {offset} on")
@@ -108,7 +107,7 @@ def preallocate(
         return end
     check_quota(batch, QuotaOp.DATA, Attributes(inode.proj, inode.uid, inode.gid))
     batch.need_space()
-    inode = written_by(batch, inode, caller)
+    written_by(batch, inode, caller)
     block, last = offset // BLOCK_SIZE, (end - 1) // BLOCK_SIZE
     allocated = 0
     while block <= last and allocated < ALLOCATED_EXTENTS_MAX:
@@ -125,26 +124,22 @@ def preallocate(
                 raise
             break
         flags = (here.flags if here is not None else 0) | ExtentFlag.UNWRITTEN
-        inode = set_extent(batch, inode, DataExtent(block, got, blkno, flags))
+        set_extent(batch, inode, DataExtent(block, got, blkno, flags))
         block += got
         allocated += 1
     size = min(block * BLOCK_SIZE, end)
     if not keep_size and size > inode.size:
         clear_behind_end(batch, inode)
-        inode = inode._replace(
-            size=size,
-            data_version=inode.data_version + 1,
-            version=inode.version + 1,
-            mtime=batch.now,
-            ctime=batch.now,
-        )
+        inode.size = size
+        inode.next_data_version()
+        inode.modified(batch.now)
     batch.set(inode)
     return max(block * BLOCK_SIZE, offset)
 
 
-def check_changeable(inode: Inode) -> None:
+def check_changeable(inode: InodeItem) -> None:
     """Raise IsADirectory, WrongType, NotPermitted or TruncatePending if the data of an inode cannot be changed."""
-    if stat.S_ISREG(inode.mode) and not inode.flags & (InodeFlag.RETENTION | InodeFlag.TRUNCATE):
+    if inode.is_regular and not inode.flags:
         return
     if inode.is_directory:
         raise IsADirectory(f"inode {inode.ino} is a directory")
@@ -156,28 +151,20 @@ def check_changeable(inode: Inode) -> None:
         raise TruncatePending(inode.ino)
 
 
-def changed_contents(batch: WriteBatch, inode: Inode, size: int | None = None) -> Inode:
-    """Return an inode after a change of its data: new versions, seqs and times, and a new size if given."""
-    seq, now = batch.transaction.seq, batch.now
-    return inode._replace(
-        size=inode.size if size is None else size,
-        meta_seq=seq,
-        data_seq=seq,
-        data_version=inode.data_version + 1,
-        version=inode.version + 1,
-        ctime=now,
-        mtime=now,
-    )
+def set_contents_changed(batch: WriteBatch, inode: InodeItem, size: int) -> None:
+    """Write an inode after a change of its data, with a size, and with new versions, seqs and times."""
+    inode.size, inode.data_seq = size, batch.seq
+    inode.next_data_version()
+    inode.modified(batch.now)
+    batch.set(inode)
 
 
-def write_blocks(
-    batch: WriteBatch, inode: Inode, offset: int, data: Buffer, options: Preallocation
-) -> tuple[Inode, int]:
-    """Write as many bytes as fit in one transaction; return the inode with new block counts, and the number of bytes.
+def write_blocks(batch: WriteBatch, inode: InodeItem, offset: int, data: Buffer, options: Preallocation) -> int:
+    """Write as many bytes as fit in one transaction; update the block counts, and return the number of bytes.
 
     The caller updates size, versions and times.  Raises NoSpace, CommitNeeded, DeviceError, and as reading items does.
     """
-    before, end = inode, offset + len(data)
+    end = offset + len(data)
     block, last = offset // BLOCK_SIZE, (end - 1) // BLOCK_SIZE
     for run in range(RUNS_MAX):
         found = extent_at(batch, inode.ino, block)
@@ -188,22 +175,22 @@ def write_blocks(
         if here is not None and here.blkno:
             blkno = here.blkno + block - here.start
             if written is None:
-                inode = set_extent(batch, inode, DataExtent(block, count, blkno, 0))
+                set_extent(batch, inode, DataExtent(block, count, blkno, 0))
         else:
             try:
-                inode, blkno, count = allocate(batch, inode, block, count, found, options)
+                blkno, count = allocate(batch, inode, block, count, found, options)
             except (NoSpace, CommitNeeded):
                 if not run:
                     raise
                 break
-        _write_run(batch, before, written, block, blkno, count, offset, data)
+        _write_run(batch, inode, written, block, blkno, count, offset, data)
         block += count
         if block > last:
             break
-    return inode, min(block * BLOCK_SIZE, end) - offset
+    return min(block * BLOCK_SIZE, end) - offset
 
 
-def clear_behind_end(batch: WriteBatch, inode: Inode) -> None:
+def clear_behind_end(batch: WriteBatch, inode: InodeItem) -> None:
     """Zero the last block after end of file before the file grows: an uncommitted write may have left data there.
 
     Raises DeviceError, and as reading items does.
@@ -217,7 +204,7 @@ def clear_behind_end(batch: WriteBatch, inode: Inode) -> None:
             batch.write(blkno, contents[:kept] + bytes(BLOCK_SIZE - kept))
 
 
-def read_block(batch: WriteBatch, inode: Inode, extent: DataExtent, block: int) -> bytearray:
+def read_block(batch: WriteBatch, inode: InodeItem, extent: DataExtent, block: int) -> bytearray:
     """Return the data of a written block of a file, with zeros after end of file.  Raises DeviceError."""
     contents = bytearray(batch.space.read(extent.blkno + block - extent.start, 1))
     kept = min(max(inode.size - block * BLOCK_SIZE, 0), BLOCK_SIZE)
@@ -227,7 +214,7 @@ def read_block(batch: WriteBatch, inode: Inode, extent: DataExtent, block: int) 
 
 def _write_run(
     batch: WriteBatch,
-    inode: Inode,
+    inode: InodeItem,
     written: DataExtent | None,
     block: int,
     blkno: int,
@@ -256,5 +243,5 @@ def _write_run(
         batch.write(blkno, middle if middle.readonly else bytes(middle))
 
 
-def _old_contents(batch: WriteBatch, inode: Inode, written: DataExtent | None, block: int) -> bytes:
+def _old_contents(batch: WriteBatch, inode: InodeItem, written: DataExtent | None, block: int) -> bytes:
     return bytes(BLOCK_SIZE) if written is None else bytes(read_block(batch, inode, written, block))

@@ -1,17 +1,19 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Creation of inodes, with or without a name (spec 06 §2.3, §3.4)."""
 
 from __future__ import annotations
 
 import os
 import stat
+from stat import S_IFLNK, S_ISBLK, S_ISCHR, S_ISGID
 
-from scoutfs.files.acl import Inherited, inherit, read_acl
+from scoutfs.files.acl import inherit, read_acl
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
-from scoutfs.files.change import WriteBatch
 from scoutfs.files.errors import NameTooLong, NotFound, Refused
-from scoutfs.files.inode import Inode
+from scoutfs.files.inode_item import InodeItem, new_inode_item
 from scoutfs.files.items import fs_key
-from scoutfs.files.namespace.entries import add_entry, changed_directory, check_absent, check_directory
+from scoutfs.files.namespace.entries import add_entry, add_subdirectory, check_absent, check_directory, set_modified
 from scoutfs.files.quota import Attributes, check_quota
 from scoutfs.files.xattr.writing import add_xattr
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME, build_acl
@@ -21,7 +23,9 @@ from scoutfs.format.keys import FsType
 from scoutfs.format.parts import SYMLINK_MAX_SIZE, split_target
 from scoutfs.format.quota import QuotaOp
 
-_TYPES = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFCHR, stat.S_IFBLK, stat.S_IFSOCK)
+_FORMAT = 0o170000
+"""Bits of the file type in a mode."""
+_TYPES = (stat.S_IFREG, stat.S_IFDIR, S_IFLNK, stat.S_IFIFO, stat.S_IFCHR, stat.S_IFBLK, stat.S_IFSOCK)
 
 
 def create(
@@ -31,12 +35,11 @@ def create(
     ino: int,
     mode: int,
     caller: Caller,
-    *,
     umask: int = 0,
     device: int = 0,
     acl: bool = True,
     target: bytes | None = None,
-) -> Inode:
+) -> InodeItem:
     """Create an inode of any type except a symbolic link, and its directory entry; return the inode.
 
     ino: inode number that was never used
@@ -44,44 +47,49 @@ def create(
     device: `st_rdev` of a device node
     acl: False to ignore the default access control list of the directory
 
-    Raises Exists, NotFound, NotADirectory, NameTooLong, QuotaExceeded, NoSpace, Refused, and as `WriteBatch` does.
+    Raises Exists, NotFound, NotADirectory, NameTooLong, QuotaExceeded, NoSpace, Refused, LinksExhausted, and as
+    `WriteBatch` does.
     """
-    if stat.S_ISLNK(mode) and target is None:
+    if target is None and mode & _FORMAT == S_IFLNK:
         raise Refused("a symbolic link needs a target")
-    (directory,) = batch.open(dir_ino, new=(ino,), data=stat.S_ISREG(mode))
+    batch.will_open(ino)
+    directory = batch.open(dir_ino)
     check_absent(batch, directory, name)
-    inode, inherited = _new_inode(batch, directory, ino, mode, caller, umask=umask, device=device, acl=acl)
-    batch.need_space()
+    inode = _add_inode(batch, directory, ino, mode, caller, umask, acl)
+    if device and (S_ISCHR(mode) or S_ISBLK(mode)):
+        inode.rdev = os.major(device) << 20 | os.minor(device)
     if target is not None:
-        inode = inode._replace(size=len(target) + 1)
+        inode.size = len(target) + 1
         write_target(batch, ino, target)
-    inode = _add(batch, inode, inherited)
-    directory = add_entry(batch, directory, name, ino, mode)
-    if stat.S_ISDIR(mode):
-        directory = directory._replace(nlink=directory.nlink + 1)
-    batch.set(changed_directory(batch, directory))
+    add_entry(batch, directory, name, inode)
+    if inode.is_directory:
+        inode.nlink = 2
+        add_subdirectory(directory)
+    set_modified(batch, directory)
     return inode
 
 
-def symlink(batch: WriteBatch, dir_ino: int, name: bytes, ino: int, target: bytes, caller: Caller) -> Inode:
+def symlink(batch: WriteBatch, dir_ino: int, name: bytes, ino: int, target: bytes, caller: Caller) -> InodeItem:
     """Create a symbolic link; return its inode.  Raises as `create` does, and NameTooLong also for a long target."""
     if len(target) >= SYMLINK_MAX_SIZE:
         raise NameTooLong(f"a target of {len(target)} bytes is too long: the maximum is {SYMLINK_MAX_SIZE - 1}")
     if not target:
         raise NotFound("the target is empty")
-    return create(batch, dir_ino, name, ino, stat.S_IFLNK | 0o777, caller, target=target)
+    return create(batch, dir_ino, name, ino, S_IFLNK | 0o777, caller, target=target)
 
 
-def create_unlinked(batch: WriteBatch, dir_ino: int, ino: int, mode: int, caller: Caller, *, umask: int = 0) -> Inode:
+def create_unlinked(
+    batch: WriteBatch, dir_ino: int, ino: int, mode: int, caller: Caller, *, umask: int = 0
+) -> InodeItem:
     """Create a regular file without a name, as O_TMPFILE does; return the inode.
 
     The inode is an orphan until it is linked.  Raises as `create` does.
     """
-    (directory,) = batch.open(dir_ino, new=(ino,), data=True)
+    batch.will_open(ino)
+    directory = batch.open(dir_ino)
     check_directory(directory)
-    inode, inherited = _new_inode(batch, directory, ino, stat.S_IFREG | stat.S_IMODE(mode), caller, umask=umask)
-    batch.need_space()
-    inode = _add(batch, inode._replace(nlink=0), inherited)
+    inode = _add_inode(batch, directory, ino, stat.S_IFREG | stat.S_IMODE(mode), caller, umask, acl=True)
+    inode.nlink = 0
     batch.set_orphan(ino, orphan=True)
     batch.set(directory)
     return inode
@@ -97,69 +105,32 @@ def write_target(batch: WriteBatch, ino: int, target: bytes) -> None:
         batch.create(fs_key(ino, FsType.SYMLINK, number), part)
 
 
-def _new_inode(
-    batch: WriteBatch,
-    directory: Inode,
-    ino: int,
-    mode: int,
-    caller: Caller,
-    *,
-    umask: int = 0,
-    device: int = 0,
-    acl: bool = True,
-) -> tuple[Inode, Inherited | None]:
-    if stat.S_IFMT(mode) not in _TYPES:
+def _add_inode(
+    batch: WriteBatch, directory: InodeItem, ino: int, mode: int, caller: Caller, umask: int, acl: bool
+) -> InodeItem:
+    """Add an inode with one link, and with all that it inherits from a directory."""
+    if mode & _FORMAT not in _TYPES:
         raise Refused(f"mode {mode:#o} has no file type")
-    gid = caller.gid
-    if directory.mode & stat.S_ISGID:
-        gid = directory.gid
+    inode = new_inode_item(ino, batch.now)
+    inode.uid, inode.gid, inode.proj = caller.uid, caller.gid, directory.proj
+    inode.nlink, inode.version, inode.next_readdir_pos = 1, 1, FIRST_READDIR_POS
+    if directory.mode & S_ISGID:
+        inode.gid = directory.gid
         if stat.S_ISDIR(mode):
-            mode |= stat.S_ISGID
-        elif mode & (stat.S_ISGID | stat.S_IXGRP) == stat.S_ISGID | stat.S_IXGRP and not caller.may_set_group_id(gid):
-            mode &= ~stat.S_ISGID
+            mode |= S_ISGID
+        elif mode & S_ISGID and mode & stat.S_IXGRP and not caller.may_set_group_id(inode.gid):
+            mode &= ~S_ISGID
     if not batch.quotas.no_rules:
-        check_quota(batch, QuotaOp.INODE, Attributes(directory.proj, caller.uid, gid))
+        check_quota(batch, QuotaOp.INODE, Attributes(inode.proj, inode.uid, inode.gid))
     default = read_acl(batch, directory.ino, DEFAULT_NAME) if acl and directory.next_xattr_id else None
-    inherited = None
-    if default is not None:
+    batch.need_space()
+    if default is None:
+        inode.mode = mode if mode & _FORMAT == S_IFLNK else mode & ~umask
+    else:
         inherited = inherit(mode, umask, default)
-        mode = inherited.mode
-    elif not stat.S_ISLNK(mode):
-        mode &= ~umask
-    seq, now = batch.transaction.seq, batch.now
-    inode = Inode(
-        ino=ino,
-        size=0,
-        meta_seq=seq,
-        data_seq=seq,
-        data_version=0,
-        online_blocks=0,
-        offline_blocks=0,
-        next_readdir_pos=FIRST_READDIR_POS,
-        next_xattr_id=0,
-        version=1,
-        nlink=2 if stat.S_ISDIR(mode) else 1,
-        uid=caller.uid,
-        gid=gid,
-        mode=mode,
-        rdev=_kernel_device(device) if stat.S_ISCHR(mode) or stat.S_ISBLK(mode) else 0,
-        flags=0,
-        atime=now,
-        ctime=now,
-        mtime=now,
-        crtime=now,
-        proj=directory.proj,
-    )
-    return inode, inherited
-
-
-def _add(batch: WriteBatch, inode: Inode, inherited: Inherited | None) -> Inode:
-    if inherited is not None:
-        for name, acl in ((DEFAULT_NAME, inherited.default), (ACCESS_NAME, inherited.access)):
-            if acl is not None:
-                inode = add_xattr(batch, inode, name, build_acl(acl))
-    return batch.add_inode(inode)
-
-
-def _kernel_device(device: int) -> int:
-    return os.major(device) << 20 | os.minor(device)
+        inode.mode = inherited.mode
+        for name, entries in ((DEFAULT_NAME, inherited.default), (ACCESS_NAME, inherited.access)):
+            if entries is not None:
+                add_xattr(batch, inode, name, build_acl(entries))
+    batch.add_inode(inode)
+    return inode

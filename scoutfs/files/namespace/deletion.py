@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from scoutfs.files.change import WriteBatch
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.extent_changes import remove_extents
 from scoutfs.files.data.truncate import EXTENTS_MAX
 from scoutfs.files.errors import NotFound
@@ -23,18 +23,16 @@ def delete_some(batch: WriteBatch, ino: int) -> bool:
     still have names: that is damage, and deleting them would destroy data.  Raises as `WriteBatch` does.
     """
     try:
-        (inode,) = batch.open(ino)
+        inode = batch.open(ino)
     except NotFound:
         return True
     named = fs_key(ino, FsType.DIRENT), fs_range(ino, FsType.LINK_BACKREF)[1]  # its entries and its links
     if inode.nlink or batch.next(*named) is not None:
         return True
     batch.need(ORPHAN_LOCK)
-    if inode.is_regular:
-        # The inode is about to be deleted: its block counts are not updated.
-        _, done = remove_extents(batch, inode, 0, EXTENTS_MAX)
-        if not done:
-            return False
+    # The inode is about to be deleted: its new block counts are not written.
+    if inode.is_regular and not remove_extents(batch, inode, 0, EXTENTS_MAX):
+        return False
     if inode.next_xattr_id and not delete_parts(batch, ino, PARTS_MAX):
         return False
     if inode.is_symlink:

@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Directory entries: lookup by name and listing by position (spec 06 §3)."""
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ from scoutfs.format.dirent import (
 from scoutfs.format.hashes import dirent_name_hash
 from scoutfs.format.keys import FsType, Zone
 from scoutfs.format.superblock import ROOT_INO
+from scoutfs.metadata.btree import after
 
+_FS, _DIRENT = Zone.FS, FsType.DIRENT
 _D_TYPES: dict[int, int] = {
     DirentType.FIFO: 1,
     DirentType.CHR: 2,
@@ -80,11 +83,12 @@ def find_entry(items: Items, dir_ino: int, name: bytes) -> DirEntry | None:
     if len(name) > NAME_MAX:
         raise NameTooLong(f"a name of {len(name)} bytes is too long: the maximum is {NAME_MAX}")
     hash = dirent_name_hash(name)
-    first = key_of(Zone.FS, dir_ino, FsType.DIRENT, hash, 0, 0)
-    for key, value in items.items(first, key_of(Zone.FS, dir_ino, FsType.DIRENT, hash, NUMBER_MAX, 255)):
-        entry = _parsed(items, key, value)
+    first, last = key_of(_FS, dir_ino, _DIRENT, hash, 0, 0), key_of(_FS, dir_ino, _DIRENT, hash, NUMBER_MAX, 255)
+    while (found := items.next(first, last)) is not None:
+        entry = _parsed(items, found[0], found[1])
         if entry.name == name:
             return entry
+        first = after(found[0])
     return None
 
 

@@ -1,12 +1,14 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Adding and removing directory entries, which have three items each (spec 06 §3.1, §3.4)."""
 
 from __future__ import annotations
 
 import stat
 
-from scoutfs.files.change import WriteBatch
+from scoutfs.files.batch import WriteBatch, item_key
 from scoutfs.files.errors import (
     Exists,
+    LinksExhausted,
     NameTooLong,
     NoSpace,
     NotADirectory,
@@ -15,12 +17,15 @@ from scoutfs.files.errors import (
     NotPermitted,
     Refused,
 )
-from scoutfs.files.inode import Inode
-from scoutfs.files.items import fs_key, fs_range, key_of
+from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.items import fs_key, fs_range
 from scoutfs.files.namespace.directory import find_entry
-from scoutfs.format.dirent import LAST_POS, NAME_MAX, DirEntry, DirentType, is_possible_name
+from scoutfs.format.dirent import LAST_POS, NAME_MAX, DirEntry, build_entry, is_possible_name, type_of_mode
 from scoutfs.format.hashes import dirent_name_hash
-from scoutfs.format.keys import FsType, Zone
+from scoutfs.format.keys import FsType
+
+_DIRENT, _READDIR, _BACKREF = FsType.DIRENT, FsType.READDIR, FsType.LINK_BACKREF
+_NLINK_MAX = 2**32 - 1
 
 
 def check_name(name: bytes) -> None:
@@ -33,15 +38,15 @@ def check_name(name: bytes) -> None:
         raise Refused(f"{name!r} is not a valid file name")
 
 
-def check_directory(directory: Inode) -> None:
+def check_directory(directory: InodeItem) -> None:
     """Raise NotADirectory for another type of inode, or NotFound for a removed directory."""
-    if not stat.S_ISDIR(directory.mode):
+    if not directory.is_directory:
         raise NotADirectory(f"inode {directory.ino} is not a directory")
     if not directory.nlink:
         raise NotFound(f"directory {directory.ino} was removed")
 
 
-def check_empty(batch: WriteBatch, directory: Inode) -> None:
+def check_empty(batch: WriteBatch, directory: InodeItem) -> None:
     """Raise NotEmpty if the directory has entries.
 
     Checks the items instead of the size (spec 06 §3.4): on a damaged volume the size may be 0 although there are
@@ -51,7 +56,7 @@ def check_empty(batch: WriteBatch, directory: Inode) -> None:
         raise NotEmpty(f"directory {directory.ino} has entries")
 
 
-def check_absent(batch: WriteBatch, directory: Inode, name: bytes) -> None:
+def check_absent(batch: WriteBatch, directory: InodeItem, name: bytes) -> None:
     """Raise Exists if the directory has an entry `name`, and as `check_name` and `check_directory` do."""
     check_name(name)
     check_directory(directory)
@@ -59,7 +64,7 @@ def check_absent(batch: WriteBatch, directory: Inode, name: bytes) -> None:
         raise Exists(f"directory {directory.ino} has {name!r} already")
 
 
-def present(batch: WriteBatch, directory: Inode, name: bytes) -> DirEntry:
+def present(batch: WriteBatch, directory: InodeItem, name: bytes) -> DirEntry:
     """Return the entry `name`.  Raises NotFound, and as `check_name` and `check_directory` do."""
     check_name(name)
     check_directory(directory)
@@ -69,53 +74,64 @@ def present(batch: WriteBatch, directory: Inode, name: bytes) -> DirEntry:
     return entry
 
 
-def check_sticky(directory: Inode, inode: Inode, asker: int | None) -> None:
+def check_sticky(directory: InodeItem, inode: InodeItem, checked_uid: int | None) -> None:
     """Raise NotPermitted if a sticky directory forbids a user to remove the name of an inode.
 
-    asker: user to check, None to skip the check
+    checked_uid: user to check, None to skip the check
     """
-    if directory.mode & stat.S_ISVTX and asker not in (None, inode.uid, directory.uid):
+    if checked_uid is not None and directory.mode & stat.S_ISVTX and checked_uid not in (inode.uid, directory.uid):
         raise NotPermitted(f"inode {inode.ino} in sticky directory {directory.ino} belongs to user {inode.uid}")
 
 
-def add_entry(batch: WriteBatch, directory: Inode, name: bytes, ino: int, mode: int) -> Inode:
-    """Add an entry for an inode; return the directory with its new size and next position.
+def add_entry(batch: WriteBatch, directory: InodeItem, name: bytes, inode: InodeItem) -> None:
+    """Add an entry for an inode at the next position of a directory.
 
-    The caller has checked that the name is free.  Raises NoSpace if no position is left.
+    The caller has checked that the name is valid and free.  Raises NoSpace if no position is left.
     """
-    pos = directory.next_readdir_pos
+    pos, hash = directory.next_readdir_pos, dirent_name_hash(name)
     if pos > LAST_POS:
         raise NoSpace(f"directory {directory.ino} has no position left for an entry")
-    entry = DirEntry(ino, dirent_name_hash(name), pos, DirentType.from_mode(mode), name)
-    value = entry.build()
-    for key in _keys(directory.ino, entry):
+    value = build_entry(inode.ino, hash, pos, type_of_mode(inode.mode), name)
+    for key in _keys(directory.ino, inode.ino, hash, pos):
         batch.create(key, value)
-    return directory._replace(next_readdir_pos=pos + 1, size=directory.size + len(name))
+    directory.next_readdir_pos = pos + 1
+    directory.size += len(name)
 
 
-def remove_entry(batch: WriteBatch, directory: Inode, entry: DirEntry) -> Inode:
-    """Remove an entry; return the directory with its new size.
+def remove_entry(batch: WriteBatch, directory: InodeItem, entry: DirEntry) -> None:
+    """Remove an entry from a directory.
 
     The size does not drop below zero, even if it was too small after damage: stat(2) could not report it.
     """
-    for key in _keys(directory.ino, entry):
+    for key in _keys(directory.ino, entry.ino, entry.hash, entry.pos):
         batch.delete(key)
-    return directory._replace(size=max(directory.size - len(entry.name), 0))
+    directory.size -= min(len(entry.name), directory.size)
 
 
-def changed(batch: WriteBatch, inode: Inode) -> Inode:
-    """Return an inode with updated ctime and version."""
-    return inode._replace(ctime=batch.now, version=inode.version + 1)
+def add_subdirectory(directory: InodeItem) -> None:
+    """Count a new subdirectory.  Raises LinksExhausted."""
+    if directory.nlink == _NLINK_MAX:
+        raise LinksExhausted(f"directory {directory.ino} has {directory.nlink} links")
+    directory.nlink += 1
 
 
-def changed_directory(batch: WriteBatch, directory: Inode) -> Inode:
-    """Return a directory with updated mtime, ctime and version, after a change of its entries."""
-    return directory._replace(mtime=batch.now, ctime=batch.now, version=directory.version + 1)
+def remove_subdirectory(directory: InodeItem) -> None:
+    """Count one subdirectory less; nlink stays at least 2, because 0 marks a removed directory."""
+    directory.nlink = max(directory.nlink, 3) - 1
 
 
-def _keys(dir_ino: int, entry: DirEntry) -> tuple[bytes, bytes, bytes]:
-    return (
-        key_of(Zone.FS, dir_ino, FsType.DIRENT, entry.hash, entry.pos, 0),
-        key_of(Zone.FS, dir_ino, FsType.READDIR, entry.pos, 0, 0),
-        key_of(Zone.FS, entry.ino, FsType.LINK_BACKREF, dir_ino, entry.pos, 0),
-    )
+def set_changed(batch: WriteBatch, inode: InodeItem) -> None:
+    """Write an inode with a new ctime and version."""
+    inode.changed(batch.now)
+    batch.set(inode)
+
+
+def set_modified(batch: WriteBatch, directory: InodeItem) -> None:
+    """Write a directory with a new mtime, ctime and version, after a change of its entries."""
+    directory.modified(batch.now)
+    batch.set(directory)
+
+
+def _keys(dir_ino: int, ino: int, hash: int, pos: int) -> tuple[bytes, bytes, bytes]:
+    by_name, by_position = item_key(dir_ino, _DIRENT, hash, pos), item_key(dir_ino, _READDIR, pos, 0)
+    return by_name, by_position, item_key(ino, _BACKREF, dir_ino, pos)

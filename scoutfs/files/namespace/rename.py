@@ -1,3 +1,4 @@
+# cython: annotation_typing=False, auto_pickle=False
 """Rename, within a directory and between directories (spec 06 §3.6)."""
 
 from __future__ import annotations
@@ -6,7 +7,7 @@ from collections.abc import Generator
 from enum import IntFlag
 from typing import NamedTuple
 
-from scoutfs.files.change import WriteBatch
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.errors import (
     Exists,
     IsADirectory,
@@ -16,22 +17,23 @@ from scoutfs.files.errors import (
     Refused,
     TooManyLinks,
 )
-from scoutfs.files.inode import Inode
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.namespace.directory import find_entry
 from scoutfs.files.namespace.entries import (
     add_entry,
-    changed,
-    changed_directory,
+    add_subdirectory,
     check_directory,
     check_empty,
     check_name,
     check_sticky,
     present,
     remove_entry,
+    remove_subdirectory,
+    set_changed,
+    set_modified,
 )
-from scoutfs.files.namespace.linking import dropped_link, without_subdirectory
+from scoutfs.files.namespace.linking import drop_link
 from scoutfs.files.store import RENAME_LOCK
-from scoutfs.format.dirent import DirEntry
 from scoutfs.format.superblock import ROOT_INO
 
 ANCESTOR_TRIES = 10
@@ -67,43 +69,59 @@ class Kinship(NamedTuple):
 
 
 def rename(
-    batch: WriteBatch, names: Names, flags: int = 0, kinship: Kinship | None = None, *, asker: int | None = None
-) -> None:
-    """Rename an entry; an existing target is replaced unless NOREPLACE is given.
+    batch: WriteBatch, names: Names, flags: int = 0, kinship: Kinship | None = None, checked_uid: int | None = None
+) -> InodeItem | None:
+    """Rename an entry; return the inode that had the new name, which is replaced unless NOREPLACE is given.
 
     kinship: result of `find_kinship`, required for different directories; keep holding the rename lock
-    asker: as for `unlink`
+    checked_uid: as for `unlink`
 
     Two links to one inode stay unchanged.  Raises Refused for other flags, for moving a directory below itself and for
     replacing a parent; NotFound, NotADirectory, IsADirectory, NotEmpty, Exists, NameTooLong, NotPermitted, NoSpace, and
     as `WriteBatch` does.
     """
-    if flags & ~int(RenameFlag.NOREPLACE):
+    if flags not in (0, RenameFlag.NOREPLACE):
         raise Refused(f"flags {flags:#x}: only NOREPLACE is supported")
     if names.old_dir != names.new_dir:
         batch.need(RENAME_LOCK)
         if kinship is None:
             raise Refused("a rename between directories requires their kinship")
-    old_dir, new_dir = batch.open(names.old_dir, names.new_dir)
-    old_entry, new_entry = _entries(batch, old_dir, new_dir, names)
-    inos = [entry.ino for entry in (old_entry, new_entry) if entry is not None]
-    moved, *targets = batch.open(*inos)
-    check_sticky(old_dir, moved, asker)
-    for target in targets:
-        check_sticky(new_dir, target, asker)
-    if new_entry is not None and flags & RenameFlag.NOREPLACE:
-        raise Exists(f"directory {new_dir.ino} has {names.new_name!r} already")
-    if kinship is not None and {kinship.below_old, kinship.below_new} & set(inos):
+    batch.will_open(names.new_dir)
+    old_dir, new_dir = batch.open(names.old_dir), batch.open(names.new_dir)
+    old_entry = present(batch, old_dir, names.old_name)
+    check_name(names.new_name)
+    check_directory(new_dir)
+    new_entry = find_entry(batch, new_dir.ino, names.new_name)
+    batch.will_open(old_entry.ino)
+    target = None if new_entry is None else batch.open(new_entry.ino)
+    moved = batch.open(old_entry.ino)
+    check_sticky(old_dir, moved, checked_uid)
+    if target is not None:
+        check_sticky(new_dir, target, checked_uid)
+        if flags:
+            raise Exists(f"directory {new_dir.ino} has {names.new_name!r} already")
+    if kinship is not None and (moved.ino in kinship or (target is not None and target.ino in kinship)):
         raise Refused("a directory cannot be moved below itself or replace its parent")
-    if targets and targets[0].ino == moved.ino:
-        return
-    for target in targets:
+    if target is moved:
+        return target
+    if target is not None:
         _check_target(batch, moved, target)
-    for inode in (moved, *targets):
-        if inode.retention:
+    for inode in (moved, target):
+        if inode is not None and inode.retention:
             raise NotPermitted(f"inode {inode.ino} is retained")
     batch.need_space()
-    _move(batch, names, old_entry, moved, new_entry, targets)
+    if new_entry is not None and target is not None:
+        drop_link(batch, new_dir, new_entry, target)
+    add_entry(batch, new_dir, names.new_name, moved)
+    remove_entry(batch, old_dir, old_entry)
+    if old_dir is not new_dir:
+        if moved.is_directory:
+            remove_subdirectory(old_dir)
+            add_subdirectory(new_dir)
+        set_modified(batch, old_dir)
+    set_modified(batch, new_dir)
+    set_changed(batch, moved)
+    return target
 
 
 def find_kinship(old_dir: int, new_dir: int) -> Generator[int, int | None, Kinship]:
@@ -138,38 +156,10 @@ def _below(start: int, above: int) -> Generator[int, int | None, int | None]:
     raise TooManyLinks(f"the parents of directory {start} do not lead to the root")
 
 
-def _entries(batch: WriteBatch, old_dir: Inode, new_dir: Inode, names: Names) -> tuple[DirEntry, DirEntry | None]:
-    old_entry = present(batch, old_dir, names.old_name)
-    check_name(names.new_name)
-    check_directory(new_dir)
-    return old_entry, find_entry(batch, new_dir.ino, names.new_name)
-
-
-def _check_target(batch: WriteBatch, moved: Inode, target: Inode) -> None:
+def _check_target(batch: WriteBatch, moved: InodeItem, target: InodeItem) -> None:
     if moved.is_directory and not target.is_directory:
         raise NotADirectory(f"inode {target.ino} is not a directory")
     if target.is_directory and not moved.is_directory:
         raise IsADirectory(f"inode {target.ino} is a directory")
     if target.is_directory:
         check_empty(batch, target)
-
-
-def _move(
-    batch: WriteBatch, names: Names, old_entry: DirEntry, moved: Inode, new_entry: DirEntry | None, targets: list[Inode]
-) -> None:
-    new_dir = batch.inode(names.new_dir)
-    if new_entry is not None:
-        (target,) = targets
-        new_dir = remove_entry(batch, new_dir, new_entry)
-        new_dir = without_subdirectory(new_dir) if target.is_directory else new_dir
-        batch.set(changed(batch, dropped_link(batch, target)))
-    new_dir = add_entry(batch, new_dir, names.new_name, moved.ino, moved.mode)
-    if names.old_dir == names.new_dir:
-        batch.set(changed_directory(batch, remove_entry(batch, new_dir, old_entry)))
-    else:
-        old_dir = remove_entry(batch, batch.inode(names.old_dir), old_entry)
-        old_dir = without_subdirectory(old_dir) if moved.is_directory else old_dir
-        new_dir = new_dir._replace(nlink=new_dir.nlink + moved.is_directory)
-        for directory in (old_dir, new_dir):
-            batch.set(changed_directory(batch, directory))
-    batch.set(changed(batch, moved))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from itertools import islice
 
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller, Capability
-from scoutfs.files.change import WriteBatch
 from scoutfs.files.errors import (
     AttributeNameTooLong,
     Exists,
@@ -15,9 +15,9 @@ from scoutfs.files.errors import (
     Unsupported,
     ValueTooLarge,
 )
-from scoutfs.files.inode import Inode
-from scoutfs.files.items import damaged, fs_key, fs_range, key_fields
-from scoutfs.files.namespace.entries import changed
+from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.items import NUMBER_MAX, damaged, fs_key, fs_range, key_fields
+from scoutfs.files.namespace.entries import set_changed
 from scoutfs.files.xattr.reading import StoredXattr, locate_xattr, stored_value
 from scoutfs.files.xattr.tags import NO_TAGS, BadTag, Tags, indx_name, parse_number, parse_tags, totl_name
 from scoutfs.format.block import BlockError
@@ -72,12 +72,12 @@ def set_xattr(
         _index(batch, inode.ino, inode.next_xattr_id, name, tags, created=True)
         if tags.totl:
             batch.add_total(totl_name(name), total, 1)
-        inode = add_xattr(batch, inode, name, value)
+        add_xattr(batch, inode, name, value)
     else:
         if tags.totl:
             batch.add_total(totl_name(name), total - parse_number(stored_value(batch, ino, name, found)), 0)
         replace_xattr(batch, inode, name, value, found)
-    batch.set(changed(batch, inode))
+    set_changed(batch, inode)
 
 
 def remove_xattr(batch: WriteBatch, ino: int, name: bytes, caller: Caller) -> None:
@@ -92,17 +92,17 @@ def remove_xattr(batch: WriteBatch, ino: int, name: bytes, caller: Caller) -> No
     if tags.totl:
         batch.add_total(totl_name(name), -parse_number(stored_value(batch, ino, name, found)), -1)
     delete_xattr(batch, ino, name, found)
-    batch.set(changed(batch, inode))
+    set_changed(batch, inode)
 
 
-def add_xattr(batch: WriteBatch, inode: Inode, name: bytes, value: bytes) -> Inode:
-    """Add an attribute that does not exist; return the inode with its next attribute id."""
+def add_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, value: bytes) -> None:
+    """Add an attribute that does not exist, with the next id of the inode."""
     for part, piece in enumerate(split_xattr(Xattr(name, value))):
         batch.create(fs_key(inode.ino, FsType.XATTR, xattr_name_hash(name), inode.next_xattr_id, part), piece)
-    return inode._replace(next_xattr_id=inode.next_xattr_id + 1)
+    inode.next_xattr_id = (inode.next_xattr_id + 1) & NUMBER_MAX
 
 
-def replace_xattr(batch: WriteBatch, inode: Inode, name: bytes, value: bytes, found: StoredXattr) -> None:
+def replace_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, value: bytes, found: StoredXattr) -> None:
     """Replace the value of an attribute, which keeps its id."""
     pieces = split_xattr(Xattr(name, value))
     keys = [
@@ -123,7 +123,7 @@ def delete_xattr(batch: WriteBatch, ino: int, name: bytes, found: StoredXattr) -
         batch.delete(fs_key(ino, FsType.XATTR, xattr_name_hash(name), found.id, part))
 
 
-def take_capabilities(batch: WriteBatch, inode: Inode) -> None:
+def take_capabilities(batch: WriteBatch, inode: InodeItem) -> None:
     """Remove the file capabilities of an inode, see capabilities(7)."""
     found = locate_xattr(batch, inode.ino, _CAPABILITIES) if inode.next_xattr_id else None
     if found is not None:
@@ -159,11 +159,11 @@ def _remove_from_indexes(batch: WriteBatch, ino: int, id: int, key: bytes, first
         return
 
 
-def _opened(batch: WriteBatch, ino: int, name: bytes) -> tuple[Tags, Inode]:
+def _opened(batch: WriteBatch, ino: int, name: bytes) -> tuple[Tags, InodeItem]:
     if not name.startswith(_PREFIXES):
         raise Unsupported(f"attribute {name!r}: the prefix must be user., trusted., security. or scoutfs.")
     tags = parse_tags(name)
-    (inode,) = batch.open(ino)
+    inode = batch.open(ino)
     batch.need_space()
     return tags, inode
 
@@ -175,7 +175,7 @@ def _check_name(name: bytes) -> None:
         raise AttributeNameTooLong(f"an attribute name of {len(name)} bytes is too long: the maximum is {NAME_MAX}")
 
 
-def _check_rights(batch: WriteBatch, inode: Inode, name: bytes, tags: Tags, caller: Caller) -> None:
+def _check_rights(batch: WriteBatch, inode: InodeItem, name: bytes, tags: Tags, caller: Caller) -> None:
     admin = caller.capabilities & Capability.SYS_ADMIN
     if not admin and (tags != NO_TAGS or name.startswith(b"trusted.")):
         raise NotPermitted(f"attribute {name!r} requires CAP_SYS_ADMIN")

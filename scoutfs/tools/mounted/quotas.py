@@ -6,8 +6,7 @@ import argparse
 import sys
 from collections.abc import Callable, Iterable, Sequence
 
-from scoutfs.files.quota import rank
-from scoutfs.files.quota_rules import FORM, parse_rule, rule_text
+from scoutfs.files.quota_rules import FORM, parse_rule, rank, rule_text
 from scoutfs.format.quota import QuotaRuleFlag
 from scoutfs.ioctl.client import MountedVolume
 from scoutfs.tools.json_output import json_line

@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from scoutfs.client.volume import changed_items, item_map
+from scoutfs.client.volume import item_map
 from scoutfs.files.items import key_of
 from scoutfs.format.keys import FsType, Zone
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY
 from tests.budget import SEED, budget, soak
+from tests.client.volume import changed_items
 
 FIELDS = [field.name for field in dataclasses.fields(changed_items.Item)]
 BOTH = pytest.mark.parametrize("kind", [changed_items.ChangedItems, item_map.ChangedItems], ids=["python", "compiled"])

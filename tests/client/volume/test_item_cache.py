@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import random
 from collections.abc import Sequence
 from typing import Any
@@ -10,12 +11,12 @@ import pytest
 
 from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.batch import ItemChange
 from scoutfs.files.items import fs_key
 from scoutfs.files.store import (
     ORPHAN_LOCK,
     TOTALS_LOCK,
     ChangeKind,
-    ItemChange,
     ItemConflict,
     index_request,
     inode_request,
@@ -24,7 +25,7 @@ from scoutfs.format.btree_columns import Leaf
 from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
 from scoutfs.locks.ranges import lock_of
 from scoutfs.metadata.btree import NO_ROOT, Root
-from scoutfs.metadata.snapshot import Batch, Roots
+from scoutfs.metadata.snapshot import Roots
 from tests.budget import budget, soak
 from tests.format.blocks import Given
 from tests.metadata.building import Blocks
@@ -274,19 +275,18 @@ def test_searches_pass_deletions_once(monkeypatch: pytest.MonkeyPatch) -> None:
     keys = [fs_key(GROUPS[0] << 10, FsType.DATA_EXTENT, n) for n in range(1000)]
     mount.cache.apply([put(ChangeKind.CREATE, key) for key in keys])
     mount.trees.commit(1, mount.cache)
-    merged = ItemCache._merged
 
-    def counting(cache: ItemCache, batch: Batch, changed: Sequence[bytes]) -> Batch:
+    def counting(keys: Sequence[bytes], key: bytes) -> int:
         nonlocal passed
-        passed += len(changed)
-        return merged(cache, batch, changed)
+        passed += len(keys)
+        return bisect.bisect_right(keys, key)
 
-    monkeypatch.setattr(ItemCache, "_merged", counting)
+    monkeypatch.setattr("scoutfs.client.volume.item_cache.bisect_right", counting)
     for key in keys:
         assert mount.cache.next(keys[0], keys[-1]) == (key, b"")
         mount.cache.apply([put(ChangeKind.DELETE, key)])
     assert mount.cache.next(keys[0], keys[-1]) is None
-    assert passed < 100 * len(keys)
+    assert 0 < passed < 100 * len(keys)
 
 
 def test_an_item_created_and_deleted_in_a_transaction_leaves_nothing() -> None:

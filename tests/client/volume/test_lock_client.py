@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-from types import SimpleNamespace
 
 import pytest
 
@@ -13,7 +12,6 @@ from scoutfs.client.volume.lock_client import (
     Ask,
     Deadlock,
     Downgrade,
-    FreeLocks,
     Holder,
     LockClient,
     Ready,
@@ -69,7 +67,7 @@ def ask(old: LockMode, new: LockMode, key: bytes = KEY) -> Ask:
 
 def is_free(mount: Mount, request: LockRequest, known_gen: int) -> bool:
     """Return True if a lock can be used without blocking, with the items known that are as old as `known_gen`."""
-    return FreeLocks(mount.locks, SimpleNamespace(known_gen=known_gen)).holds(request)
+    return mount.locks.use_briefly(request, known_gen)
 
 
 def test_a_lock_is_requested_once_and_kept() -> None:
@@ -131,7 +129,7 @@ def test_any_write_confirms_this_mode(is_free: bool) -> None:
         mount.grant(NULL, WRITE, seq)
         mount.locks.release(reader)
         if is_free:
-            assert FreeLocks(mount.locks, SimpleNamespace(known_gen=99)).holds(LOCK)
+            assert mount.locks.use_briefly(LOCK, 99)
         else:
             mount.locks.release(mount.take(WRITE)[0])
 

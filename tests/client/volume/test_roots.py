@@ -23,7 +23,7 @@ async def test_older_roots_never_replace_newer_ones(autojump_clock: MockClock) -
         await trio.sleep(2 - cache.barrier)
         return roots
 
-    renewed = RootsRefresher(cache, SimpleNamespace(last_gen=1), MetadataMutex(None), fetch)
+    renewed = RootsRefresher(cache, SimpleNamespace(last_gen=1), MetadataMutex(SimpleNamespace()), fetch)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(renewed.renew, RootsNeeded())
         await trio.sleep(0.5)

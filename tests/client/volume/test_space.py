@@ -111,7 +111,7 @@ async def test_files_that_share_blocks_can_be_deleted(commits_between: int) -> N
         shared = await files.run(extent_at, one, 0)
         assert shared is not None
         part = shared._replace(blkno=shared.blkno + 7, length=25)
-        await files.run(lambda batch: set_extent(batch, batch.inode(two), part))
+        await files.run(lambda batch: set_extent(batch, batch.open(two), part))
         await files.sync()
         free = (await mount.client.statfs()).free_data_blocks
         for ino, name in ((one, b"one"), (two, b"two")):

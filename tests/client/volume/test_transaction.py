@@ -10,6 +10,7 @@ import pytest
 
 from scoutfs.client.volume.transaction import RESERVE, OwnLog
 from scoutfs.files.acl import remove_attribute, set_attribute
+from scoutfs.files.batch import ItemChange
 from scoutfs.files.caller import ROOT
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import write
@@ -17,7 +18,7 @@ from scoutfs.files.inode import read_inode
 from scoutfs.files.items import fs_key
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.linking import unlink
-from scoutfs.files.store import ChangeKind, ItemChange, inode_request
+from scoutfs.files.store import ChangeKind, inode_request
 from scoutfs.files.xattr.reading import find_xattr
 from scoutfs.files.xattr.search import search_xattrs
 from scoutfs.format.block import Magic, Ref

@@ -449,7 +449,7 @@ async def test_an_attribute_removed_by_another_mount_leaves_the_index(tmp_path: 
 
 
 async def test_many_changes_are_committed_early(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("scoutfs.client.volume.volume_client.MANY_ITEMS", 100)
+    monkeypatch.setattr("scoutfs.client.volume.attempts.MANY_ITEMS", 100)
     async with mounted(tmp_path, 1) as cluster:
         mount = cluster.mounts[0]
         begun, before = trio.current_time(), mount.files.transactions.commits

@@ -10,8 +10,8 @@ import pytest
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT
-from scoutfs.files.change import WriteBatch
 from scoutfs.files.data.allocation import Preallocation, request
 from scoutfs.files.data.archive import punch_offline, release, release_behind_end, stage
 from scoutfs.files.data.extent_changes import extent_at
@@ -278,8 +278,9 @@ def test_regions() -> None:
         world.run(write, ino, number * BLOCK, b"x", ROOT, Preallocation(1))
 
     def asked(batch: WriteBatch, block: int, online: int) -> tuple[int, int]:
-        (inode,) = batch.open(ino)
-        return request(batch, inode._replace(online_blocks=online), block, extent_at(batch, ino, block), options)
+        inode = batch.open(ino)
+        inode.online_blocks = online
+        return request(batch, inode, block, extent_at(batch, ino, block), options)
 
     for block, online, expected in (
         (20, 100, (16, 16)),

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT, Caller, Capability
-from scoutfs.files.change import WriteBatch
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extent_changes import insert_extent, set_extent
 from scoutfs.files.data.extents import DataExtent
@@ -25,6 +25,7 @@ from scoutfs.files.namespace.linking import unlink
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.inode import InodeFlag
 from scoutfs.metadata.extents import InvalidExtent
+from tests.files.test_operations import damage
 from tests.files.world import BLOCK, ROOT_INO, World
 
 SINGLE = Preallocation(1)
@@ -39,8 +40,9 @@ def put(world: World, ino: int, start: int, length: int, blkno: int, flags: int,
     """Change extents as the primitives do."""
 
     def operation(batch: WriteBatch) -> None:
-        (inode,) = batch.open(ino)
-        batch.set((insert_extent if insert else set_extent)(batch, inode, DataExtent(start, length, blkno, flags)))
+        inode = batch.open(ino)
+        (insert_extent if insert else set_extent)(batch, inode, DataExtent(start, length, blkno, flags))
+        batch.set(inode)
 
     world.run(operation)
 
@@ -186,7 +188,7 @@ def test_damaged_block_counts_do_not_become_negative() -> None:
     world = World()
     ino = world.make(b"f")
     world.run(write, ino, 0, bytes(5 * BLOCK), ROOT)
-    world.run(lambda change: change.set(change.open(ino)[0]._replace(online_blocks=1)))
+    damage(world, ino, online_blocks=1)
     world.run(set_size, ino, 0, ROOT)
     world.steps(finish_truncate, ino)
     assert world.inode(ino).online_blocks == 0

@@ -13,11 +13,8 @@ import trio
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
-from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.writing import write
 from scoutfs.files.namespace.create import create
-from scoutfs.mount.fuse.buffers import ReplyBuffers
-from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from tests.mount.ioctl.programs import Program, Served, connects_as, served
@@ -43,10 +40,7 @@ def version(mount: Served, ino: int) -> int:
 
 
 def opened(mount: Served, ino: int, flags: int = os.O_RDONLY) -> ReadWriteOpenFile:
-    inode = mount.client.world.inode(ino)
-    buffers = ReplyBuffers()
-    prefetcher = Prefetcher(buffers, mount.client.dirty_data.read_into)
-    return ReadWriteOpenFile(mount.runner, buffers, prefetcher, inode, flags, 0, Preallocation)
+    return ReadWriteOpenFile(mount.runner, ino, flags, 0)
 
 
 async def until(condition: Callable[[], object]) -> None:

@@ -19,7 +19,6 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.kernel_cache import file_size, page_reads, pages
-from scoutfs.mount.readwrite import open_file
 from tests.mount.mounted_in_memory import CALLER, Mounted
 from tests.mount.requests import Failed, caller, refused
 
@@ -338,7 +337,7 @@ async def test_the_size_does_not_grow_while_a_reader_may_hold_the_old_last_page(
         waited.set()
 
     monkeypatch.setattr(pages, "wait_for_progress", wait_for_progress)
-    monkeypatch.setattr(open_file, "wait_for_progress", wait_for_progress)
+    monkeypatch.setattr("scoutfs.mount.readwrite.write.wait_for_progress", wait_for_progress)
     operations = kernel.mounted.operations
     handle = (await operations.open(kernel.ino, os.O_RDWR, CALLER)).fh if change == "write after downgrade" else 0
     await kernel.read(8192, pid=7)

@@ -16,7 +16,7 @@ from scoutfs.files.namespace import directory as directories
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.forest import super_roots
 from scoutfs.mount.control.tree import FIRST_INO, ControlTree, control_directory
-from scoutfs.mount.fuse.attributes import attributes_of
+from scoutfs.mount.fuse.protocol import attributes_of
 from scoutfs.mount.readonly.volume_reader import LOOK_INTERVAL, UNCHANGING_TIMEOUT
 from scoutfs.storage.volume import Volume
 from tests import kernel_images

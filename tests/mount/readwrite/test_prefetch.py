@@ -18,7 +18,8 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.prefetch import BATCH, SMALLEST, WARM_UP
 from tests.client.memory_cluster import cluster_on, new_images
 from tests.memory import MemoryIO
-from tests.mount.fastpath.test_requests import CALLERS, Side
+from tests.mount.client_mount import ClientMount
+from tests.mount.requests import ROOT
 
 BLOCK = 4096
 REQUEST = SMALLEST * BLOCK
@@ -27,60 +28,59 @@ NEXT = WARM_UP * REQUEST
 """Offset of the first request that is prefetched."""
 
 
-async def new_file(side: Side, name: bytes, data: bytes) -> tuple[int, int]:
+async def new_file(mount: ClientMount, name: bytes, data: bytes) -> tuple[int, int]:
     """Create a file and commit it; return its number, and a handle for writing."""
-    side.client.ino_pools.step()
-    info, entry = await side.operations.create(1, name, stat.S_IFREG | 0o644, os.O_CREAT | os.O_WRONLY, CALLERS[0])
-    assert await side.operations.write(info.fh, 0, data) == len(data)
-    await side.client.sync()
+    info, entry = await mount.operations.create(1, name, stat.S_IFREG | 0o644, os.O_CREAT | os.O_WRONLY, ROOT)
+    assert await mount.operations.write(info.fh, 0, data) == len(data)
+    await mount.client.sync()
     return entry.st_ino, info.fh
 
 
-async def begin_prefetch(side: Side, ino: int) -> int:
+async def begin_prefetch(mount: ClientMount, ino: int) -> int:
     """Read a file up to `NEXT`; return the handle."""
-    handle = (await side.operations.open(ino, os.O_RDONLY, CALLERS[0])).fh
+    handle = (await mount.operations.open(ino, os.O_RDONLY, ROOT)).fh
     for offset in range(0, NEXT, REQUEST):
-        await side.operations.read(handle, offset, REQUEST)
+        await mount.operations.read(handle, offset, REQUEST)
     return handle
 
 
 async def test_a_waiting_request_does_not_get_data_of_the_file_that_its_blocks_were_moved_to() -> None:
     async with cluster_on(MemoryIO(new_images())) as cluster:
-        side = Side(await cluster.mount(1, works=False), fast=False)
-        source, _ = await new_file(side, b"source", b"s" * SIZE)
-        target, writer = await new_file(side, b"target", b"")
+        mount = ClientMount(await cluster.mount(1, works=False))
+        source, _ = await new_file(mount, b"source", b"s" * SIZE)
+        target, writer = await new_file(mount, b"target", b"")
         responds = threading.Event()
 
         def slow(pieces: Sequence[Piece], buffer: memoryview) -> None:
             assert responds.wait(30)
-            side.client.dirty_data.read_into(pieces, buffer)
+            mount.client.dirty_data.read_into(pieces, buffer)
 
-        side.files._prefetcher._read = slow
-        reader = await begin_prefetch(side, source)
+        mount.files.runner.prefetcher._read = slow
+        reader = await begin_prefetch(mount, source)
 
         async def read_hole() -> None:
-            assert set(await side.operations.read(reader, NEXT, REQUEST)) == {0}
+            assert set(await mount.operations.read(reader, NEXT, REQUEST)) == {0}
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(read_hole)
             await wait_all_tasks_blocked()
-            await side.client.run(move_blocks, Move(source, 0, SIZE, target, 0))
-            await side.client.sync()
-            await side.operations.write(writer, NEXT, b"t" * REQUEST)
+            await mount.client.run(move_blocks, Move(source, 0, SIZE, target, 0))
+            await mount.client.sync()
+            await mount.operations.write(writer, NEXT, b"t" * REQUEST)
             responds.set()
 
 
 async def test_data_is_read_again_after_another_mount_had_the_lock() -> None:
     """That mount may have overwritten blocks, and died before it has committed the inode."""
     async with cluster_on(MemoryIO(new_images())) as cluster:
-        side = Side(await cluster.mount(1, works=False), fast=False)
+        mount = ClientMount(await cluster.mount(1, works=False))
         other = (await cluster.mount(2, works=False)).files
-        ino, _ = await new_file(side, b"file", b"o" * SIZE)
-        reader = await begin_prefetch(side, ino)
-        while side.files._prefetcher._threads:
+        ino, _ = await new_file(mount, b"file", b"o" * SIZE)
+        reader = await begin_prefetch(mount, ino)
+        while mount.files.runner.prefetcher._threads:
             await trio.sleep(0.001)
         async with other.locked(inode_request(ino // LOCK_GROUP, LockMode.WRITE)) as held:
             block = NEXT // BLOCK
             extents = await held.ask(read_map, ino, other.total_data_blocks, block, block)
             other.volume.data.write(extents.pieces(block, block)[0].blkno * BLOCK, b"n" * BLOCK)
-        assert set((await side.operations.read(reader, NEXT, REQUEST))[:BLOCK]) == set(b"n")
+        assert set((await mount.operations.read(reader, NEXT, REQUEST))[:BLOCK]) == set(b"n")

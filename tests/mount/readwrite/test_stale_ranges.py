@@ -102,7 +102,7 @@ async def test_an_interrupted_direct_write_does_not_block_later_stores(step):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(page.mounted.cache.run)
         with trio.fail_after(5):
-            while page.mounted.cache.pages.past.stored(ino, 0, BLOCK) != [(0, BLOCK)]:
+            while page.mounted.cache.pages.stale_ranges.stored(ino, 0, BLOCK) != [(0, BLOCK)]:
                 await trio.sleep(0.001)
         nursery.cancel_scope.cancel()
     assert page.contents[16:] == b"appended"

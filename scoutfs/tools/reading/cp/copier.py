@@ -12,10 +12,9 @@ from dataclasses import dataclass
 from typing import Self
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.data.writing import SIZE_MAX
 from scoutfs.files.errors import OfflineError
 from scoutfs.files.filesystem import READ_SIZE, Filesystem
-from scoutfs.files.inode import BLOCK_SIZE, Inode
+from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX, Inode
 from scoutfs.files.rebuild import LOST_FOUND_INO
 from scoutfs.files.walk import Visited, join, walk
 from scoutfs.format.dirent import is_possible_name

@@ -1,18 +1,13 @@
-"""Conversion of inodes and free space to replies, for stat(2) and statfs(2)."""
+"""Free space as the reply for statfs(2)."""
 
 from __future__ import annotations
 
-import errno
-import os
 import struct
 from typing import Protocol
 
-from scoutfs.files.inode import BLOCK_SIZE, Inode
-from scoutfs.mount.fuse.protocol import Entry
+from scoutfs.files.inode import BLOCK_SIZE
 
 NAME_MAX = 255
-SECTORS = BLOCK_SIZE // 512
-"""Units of `st_blocks` in a block."""
 
 
 class Statfs(Protocol):
@@ -30,26 +25,6 @@ class Statfs(Protocol):
     def inode_count(self) -> int: ...
     @property
     def writable_data_blocks(self) -> int: ...
-
-
-def attributes_of(inode: Inode, timeout: float) -> Entry:
-    """Return the attributes of an inode, which the kernel may cache for `timeout` seconds.
-
-    Raises OSError (EOVERFLOW) for a size or time that stat(2) cannot show.
-    """
-    rdev, blocks = inode.device_number if inode.rdev else 0, (inode.online_blocks + inode.offline_blocks) * SECTORS
-    try:
-        return Entry(
-            timeout, inode.ino, inode.mode, inode.nlink, inode.uid, inode.gid, rdev, inode.size, blocks,
-            inode.atime, inode.mtime, inode.ctime,
-        )  # fmt: skip
-    except OverflowError as error:
-        raise OSError(errno.EOVERFLOW, os.strerror(errno.EOVERFLOW)) from error
-
-
-def negative_dentry(timeout: float) -> Entry:
-    """Return a negative dentry, which the kernel may cache for `timeout` seconds."""
-    return Entry(timeout)
 
 
 def statvfs_of(answer: Statfs) -> bytes:

@@ -1,6 +1,6 @@
 """Ordered map of the items that a mount has changed (spec 04 §8).
 
-This is the reference for `item_map.pyx`, which mounts use if it was compiled.  Keys are sort forms of 27 bytes.  A lock
+This is the reference for `item_map.pyx`.  Keys are sort forms of 27 bytes.  A lock
 is named by the first key of its range, and the ranges do not overlap.
 """
 

@@ -1,0 +1,49 @@
+"""Types of `inodes.py` for Cython."""
+
+cimport cython
+from libc.stdint cimport uint64_t
+
+from scoutfs.files.inode_item cimport InodeItem
+from scoutfs.mount.kernel_cache.dentries cimport CachedDentries
+from scoutfs.mount.kernel_cache.directories cimport DirectoryCache
+from scoutfs.mount.kernel_cache.inode_state cimport CachedInode, FileState
+
+cdef double NEVER
+
+
+@cython.final
+cdef class _Group:
+    cdef public double lost_at, named_at, names_lost_at, taken_at
+
+
+@cython.final
+cdef class KernelInodeCache:
+    cdef dict __dict__
+    cdef public object _client, _notifications, _groups, _drop_above, sizes
+    cdef readonly DirectoryCache directories
+    cdef readonly dict _inodes
+    cdef readonly CachedDentries _names
+
+    @cython.locals(found=CachedInode)
+    cpdef CachedInode known(self, ino)
+    cpdef CachedInode remember(self, ino)
+
+    @cython.locals(found=CachedInode)
+    cpdef forget(self, ino, long long count)
+
+    @cython.locals(found=CachedInode)
+    cpdef closed(self, ino, bint writes, bint changes=*)
+    cpdef opened(self, ino, bint writes, bint changes=*)
+    cdef _drop_if_unused(self, ino, CachedInode found)
+
+    @cython.locals(found=CachedInode)
+    cpdef double attribute_timeout(self, ino, generation=*, bint named=*) except -1
+    @cython.locals(ino=object)
+    cpdef tuple remember_entry(self, InodeItem inode, generation=*)
+    cpdef introduced(self, dir_ino, ino, bint keeps)
+
+    @cython.locals(now=double)
+    cpdef double name_timeout(self, dir_ino, bytes name, generation=*, bint is_directory=*) except -1
+    cdef bint _may_cache_dentries(self, dir_ino, generation, double now) except -1
+    cdef _Group _group(self, uint64_t ino)
+    cdef bint _is_contended(self, double lost_at) except -1

@@ -1,0 +1,14 @@
+"""Types of `open_file.py` for Cython."""
+
+cimport cython
+
+from scoutfs.mount.kernel_cache.inodes cimport KernelInodeCache
+
+cdef int O_ACCMODE, O_APPEND, O_RDONLY, O_RDWR, O_WRONLY
+
+
+@cython.final
+cdef class ReadWriteOpenFile:
+    cdef readonly object ino, _runner, _known, _inode, _extents
+    cdef readonly bint direct_io, may_be_mapped, _changes
+    cdef KernelInodeCache _cache

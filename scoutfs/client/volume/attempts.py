@@ -1,0 +1,126 @@
+# cython: annotation_typing=False, auto_pickle=False
+"""The two attempts of a query or an operation, which both call the same function.
+
+The first one ends before any other task runs, and so need not take its locks.  If it would have to wait, it has changed
+nothing, and the second one runs as a task that takes locks, reads blocks and commits.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+
+import trio
+
+from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
+from scoutfs.client.volume.lock_client import LockClient
+from scoutfs.client.volume.mutex import MetadataMutex
+from scoutfs.client.volume.quotas import MountQuotas, TotalsNeeded
+from scoutfs.client.volume.transaction import RESERVE, MountTransaction
+from scoutfs.client.volume.transactions import MANY_ITEMS, Transactions
+from scoutfs.files.batch import WriteBatch
+from scoutfs.files.errors import NoSpace
+from scoutfs.files.store import CommitNeeded, LockRequest, LocksNeeded, OperationContext
+from scoutfs.metadata.blocks import StaleBlockError
+from scoutfs.storage.device import DeviceTooSmall
+from scoutfs.storage.lease import Lease
+
+P = ParamSpec("P")
+Result = TypeVar("Result")
+
+KERNEL_CLOCK = 5
+"""CLOCK_REALTIME_COARSE of Linux.  The kernel uses this clock for file times.  With a precise clock, a `touch` could
+set an earlier time than a change just before it."""
+
+_RUN_AGAIN = (LocksNeeded, CommitNeeded, NoSpace, TotalsNeeded, RootsNeeded, StaleBlockError, DeviceTooSmall)
+
+
+class Waiting(Protocol):
+    """Second attempts."""
+
+    async def ask_locked(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result: ...
+    async def run_locked(self, operation: Callable[..., Result], *a: Any, **k: Any) -> Result: ...
+
+
+class Attempts:
+    """Queries and operations of a mount.
+
+    lease: the locks of the mount count while it is valid
+    """
+
+    def __init__(
+        self,
+        locks: LockClient,
+        cache: ItemCache,
+        mutex: MetadataMutex,
+        transactions: Transactions,
+        quotas: MountQuotas,
+        lease: Lease,
+        fmt_vers: int,
+        waiting: Waiting,
+    ) -> None:
+        self.is_leaving = False
+        """True once the mount must not change items any more."""
+        self._locks, self._cache, self._mutex, self._transactions = locks, cache, mutex, transactions
+        self._quotas, self._lease, self._fmt_vers, self._waiting = quotas, lease, fmt_vers, waiting
+        self._context: OperationContext | None = None
+        self._unchecked_runs = self._check_at = 0
+        """Number of operations, and of dirty items, after which the room in the transaction is checked again."""
+
+    def generation(self, ino: int) -> int:
+        """Return `LockClient.inode_gen`, or 0 without a lease."""
+        return self._locks.inode_gen(ino) if self._lease.is_valid() else 0
+
+    def holds(self, request: LockRequest) -> bool:
+        """Return True if a lock can be used now, and the items under it are known; implements `store.Locks`."""
+        return self._locks.use_briefly(request, self._cache.known_gen)
+
+    async def ask(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result:
+        """Return the result of `question(items, *arguments)` on the items under a lock."""
+        if self._lease.is_valid() and self.holds(request):
+            try:
+                return self._mutex.try_run(question, (self._cache,) + arguments)  # noqa: RUF005 - faster if compiled
+            except (trio.WouldBlock, RootsNeeded, StaleBlockError):
+                pass
+        return await self._waiting.ask_locked(request, question, *arguments)
+
+    async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
+        """Run an operation of `scoutfs.files` in a transaction, under the locks that it needs."""
+        try:
+            return self._run_at_once(operation, a, k)
+        except trio.WouldBlock:
+            pass
+        return await self._waiting.run_locked(operation, *a, **k)
+
+    def try_run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
+        """Make only the first attempt of `run`.  Raises WouldBlock if that is not enough."""
+        return self._run_at_once(operation, a, k)
+
+    def _run_at_once(self, operation: Callable[..., Result], a: tuple[Any, ...], k: dict[str, Any]) -> Result:
+        transactions, context = self._transactions, self._context
+        transaction = transactions.current
+        if transaction is None or not transactions.is_open or self.is_leaving or not self._lease.is_valid():
+            raise trio.WouldBlock
+        if context is None or context.transaction is not transaction:
+            context = OperationContext(self._cache, self, transaction, transaction.space, self._quotas, self._fmt_vers)
+            self._context, self._unchecked_runs = context, 0
+        self._unchecked_runs -= 1
+        is_due = self._unchecked_runs < 0 or self._cache.dirty_count > self._check_at or context.space.wants_commit
+        if is_due and not self.has_room(transaction):
+            raise trio.WouldBlock
+        batch = WriteBatch(context, time.clock_gettime_ns(KERNEL_CLOCK))
+        try:
+            return self._mutex.try_run(batch.run, (operation, a, k))
+        except _RUN_AGAIN as error:
+            raise trio.WouldBlock from error
+
+    def has_room(self, transaction: MountTransaction) -> bool:
+        """Return False if the open transaction is full; start a commit if it is large, and set the next check."""
+        dirty_count, blocks_left = self._cache.dirty_count, transaction.blocks_left(self._cache)
+        if dirty_count > MANY_ITEMS:
+            self._transactions.want_commit()
+        # an item needs at most two blocks, and an operation at most RESERVE more
+        self._check_at = min(dirty_count + blocks_left // 8, max(dirty_count, MANY_ITEMS))
+        self._unchecked_runs = blocks_left // (4 * RESERVE)
+        return blocks_left >= 0

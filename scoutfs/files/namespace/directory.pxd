@@ -1,0 +1,6 @@
+"""Types of `directory.py` for Cython."""
+
+from scoutfs.format.hashes cimport dirent_name_hash
+
+cpdef find_entry(items, dir_ino, bytes name)
+cdef _parsed(items, key, value)

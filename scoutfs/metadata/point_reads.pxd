@@ -1,0 +1,11 @@
+"""Declarations of `point_reads.pyx` for other compiled modules."""
+
+cimport cython
+
+
+@cython.final
+cdef class PointReader:
+    cdef object _snapshot
+    cdef dict _by_group, _by_root
+
+    cpdef tuple first(self, bytes low, bytes high)
