@@ -15,8 +15,9 @@ BENCH ?= quorum failover walk operations read write growth keys
 export PYTHONDONTWRITEBYTECODE :=
 
 bin := .venv/bin
-ready := .venv/.setup-done
-sources := format scoutfs mount tests $(wildcard scripts/bench/*)
+installed := .venv/.setup-done
+ready := .venv/.compiled
+sources := format scoutfs mount tests scripts/compile $(wildcard scripts/bench/*)
 cython := $(shell find format scoutfs mount -name '*.pyx' -o -name '*.pxd')
 # Python modules with a .pxd file are compiled too.
 compiled := $(cython) $(wildcard $(cython:.pxd=.py))
@@ -27,8 +28,12 @@ help: ## Show this list
 setup: $(ready) ## Install the Debian packages that are missing (as root) and make .venv
 	@echo "setup: done; the commands are in $(bin)"
 
-$(ready): pyproject.toml scripts/setup scripts/install-binding scripts/pyfuse3.patch $(compiled)
+$(installed): pyproject.toml scripts/setup scripts/install-binding scripts/pyfuse3.patch
 	@PYTHON="$(PYTHON)" scripts/setup
+
+$(ready): $(installed) $(compiled)
+	@$(bin)/python scripts/compile
+	@touch $@
 
 demo: $(ready) ## Mount a cluster of three on this host, kill its leader, and replace it (root)
 	@scripts/demo
