@@ -20,4 +20,7 @@ cdef class Attempts:
     cdef long long _unchecked_runs, _check_at
 
     cpdef bint holds(self, request) except -1
+
+    # Cython makes an invalid function pointer of `batch.run` if it knows the type of `batch`.
+    @cython.locals(batch=object)
     cdef _run_at_once(self, operation, tuple a, dict k)
