@@ -72,7 +72,9 @@ def test_inodes_are_encoded_as_declared(inode: Inode, fmt_vers: int) -> None:
 def test_any_bytes_are_decoded_alike_for_readers_and_operations(value: bytes) -> None:
     inode = decode_inode(1, value, 2)
     assume(max(inode.atime, inode.ctime, inode.mtime, inode.crtime) < 2**63 * 10**9)
-    assert read_inode_item(SimpleNamespace(lookup=lambda key: value), 1, 2).frozen() == inode
+    item = read_inode_item(SimpleNamespace(lookup=lambda key: value), 1, 2)
+    assert item.frozen() == inode
+    assert item.encode(2) == encode_inode(inode, 2), "times have less than a second of nanoseconds"
 
 
 def test_counters_wrap_and_nothing_else() -> None:

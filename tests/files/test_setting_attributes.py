@@ -11,7 +11,7 @@ import pytest
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import remove_attribute, set_attribute
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
-from scoutfs.files.attributes import NewAttributes, set_attributes
+from scoutfs.files.attributes import NewAttributes, prepare_write, set_attributes
 from scoutfs.files.caller import ROOT, Caller, Capability
 from scoutfs.files.data.truncate import set_size
 from scoutfs.files.data.writing import preallocate, write
@@ -211,6 +211,7 @@ def test_retention() -> None:
     assert world.inode(ino).flags == InodeFlag.RETENTION
     for operation, arguments in (
         (write, (ino, 0, b"x", ROOT)),
+        (prepare_write, (ino, ROOT)),
         (set_size, (ino, 0, ROOT)),
         (preallocate, (ino, 0, 1, ROOT)),
         (set_attributes, (ino, NewAttributes(mode=0), ROOT)),

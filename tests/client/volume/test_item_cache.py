@@ -289,6 +289,26 @@ def test_searches_pass_deletions_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert 0 < passed < 100 * len(keys)
 
 
+@pytest.mark.parametrize("by_other_mount", [False, True])
+def test_an_item_is_found_where_a_search_has_passed_deletions(by_other_mount: bool) -> None:
+    mount = a_mount()
+    keys = [fs_key(GROUPS[0] << 10, FsType.DATA_EXTENT, n) for n in range(40)]
+    for kind in (ChangeKind.CREATE, ChangeKind.DELETE):
+        mount.cache.apply([put(kind, key) for key in keys])
+        mount.trees.commit(1, mount.cache)
+        mount.trees.log += 1
+        mount.cache.transaction_seq += 10
+    assert list(mount.cache.batches(keys[0], keys[-1])) == []
+    if by_other_mount:
+        mount.cache.forget(NAMES[0])
+        mount.trees.fs[keys[30]] = (99, 0, b"")
+        mount.trees.publish()
+        mount.cache.install(mount.trees.roots, 1, mount.cache.barrier - 1)  # a commit has ended during the fetch
+    else:
+        mount.cache.apply([put(ChangeKind.CREATE, keys[30])])
+    assert [list(batch.keys) for batch in mount.cache.batches(keys[0], keys[-1])] == [[keys[30]]]
+
+
 def test_an_item_created_and_deleted_in_a_transaction_leaves_nothing() -> None:
     mount = a_mount()
     mount.cache.apply([put(ChangeKind.CREATE, KEY, b"value")])

@@ -315,8 +315,10 @@ def test_a_lock_is_available_without_waiting_until_it_is_revoked() -> None:
     assert not is_free(mount, read, 1), "another task is waiting"
     mount.grant(READ, WRITE, 4)
     assert is_free(mount, read, 1)
+    assert mount.locks.inode_gen(5 * 1024) == 1
     mount.invalidate(WRITE, NULL)
     assert not is_free(mount, read, 1), "the server wants it back"
+    assert mount.locks.inode_gen(5 * 1024) == 0
     mount.locks.release(writer)
     assert not is_free(mount, read, 1)
 

@@ -548,3 +548,9 @@ async def test_only_the_superuser_sees_the_names_of_trusted_attributes(mounted):
     user = SimpleNamespace(pid=0, uid=1234, gid=1234, umask=0)
     assert await mounted.operations.listxattr(ino, user) == [b"user.mine"]
     assert sorted(await mounted.operations.listxattr(ino, CALLER)) == [b"trusted.overlay.opaque", b"user.mine"]
+
+
+async def test_an_inode_with_the_number_of_a_control_file_is_damage():
+    mounted = Mounted()
+    mounted.other_mount(create, 1, b"f", FIRST_INO, REGULAR, ROOT)
+    await refused(errno.EIO, mounted.operations.lookup(1, b"f", CALLER))

@@ -164,3 +164,25 @@ async def test_direct_writes_through_a_file_that_may_be_mapped_invalidate_cached
     # without O_DIRECT the kernel keeps the pages locked until the reply
     await mounted.operations.write(writes, BLOCK, b"x" * BLOCK, os.O_RDWR, CALLER)
     assert len(kernel.told) == 1
+
+
+async def test_a_cached_write_makes_a_stale_range_current():
+    """Later stores to these bytes through a mapping must be written back."""
+    mounted = Mounted()
+    ino, handle = await mounted.new(flags=os.O_RDWR)
+    await mounted.operations.write(handle, 0, b"12345678")
+    mounted.cache.pages.stale_ranges.written(ino, "a direct write in progress", 0, 8)
+    await mounted.operations.write(handle, 0, b"abcd")
+    await mounted.operations.write_pages(handle, 0, b"ABCDEFGH")
+    assert mounted.world.contents(ino) == b"ABCD5678"
+
+
+async def test_a_new_mtime_is_set_after_the_write_back_of_stores():
+    page = MappedPage()
+    operations = page.mounted.operations
+    ino, handle = await page.mounted.new(flags=os.O_RDWR)
+    await operations.write(handle, 0, bytes(16))
+    await page.map(handle)
+    stored = bytes(page.contents)
+    await operations.setattr(ino, CALLER, mtime=5)
+    assert (page.mounted.world.contents(ino), page.mounted.world.inode(ino).mtime) == (stored, 5)

@@ -1,0 +1,42 @@
+"""Requests during which another mount changes the volume."""
+
+from __future__ import annotations
+
+import errno
+import os
+
+import pytest
+
+from scoutfs.files.caller import ROOT
+from scoutfs.files.data.writing import write
+from scoutfs.files.namespace.create import create
+from tests.mount.kernel_world import Kernel
+from tests.mount.mounted_in_memory import CALLER, REGULAR, Mounted
+from tests.mount.requests import caller, refused
+
+
+async def test_the_truncation_after_a_failed_direct_write_keeps_what_others_have_appended():
+    """After such a write the kernel truncates the file to the size that it knows."""
+    mounted, who = Mounted(), caller(pid=os.getpid())
+    ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_DIRECT, who=who)
+    mounted.other_mount(write, ino, None, b"theirs", ROOT)
+    mounted.world.low = True
+    await refused(errno.ENOSPC, mounted.operations.write(handle, 0, bytes(4096)))
+    await refused(errno.EAGAIN, mounted.operations.setattr(ino, who, size=0))
+    assert mounted.world.contents(ino) == b"theirs"
+
+
+@pytest.mark.parametrize("is_granted_again", [False, True])
+async def test_a_dentry_is_cached_only_if_the_lock_of_the_directory_was_held_all_the_time(is_granted_again):
+    mounted = Mounted(Kernel())
+    mounted.other_mount(create, 1, b"f", 5000, REGULAR, ROOT)
+    ask, calls = mounted.client.ask, []
+
+    async def ask_later(request, *question):
+        calls.append(request)
+        if len(calls) == 2 and is_granted_again:
+            mounted.client.grant(1)
+        return await ask(request, *question)
+
+    mounted.client.ask = ask_later
+    assert ((await mounted.operations.lookup(1, b"f", CALLER)).entry_timeout == 0) == is_granted_again
