@@ -5,7 +5,8 @@ cimport cython
 
 @cython.final
 cdef class Lease:
-    cdef public object now, ended, on_conflict, _changed
+    cdef dict __dict__
+    cdef public object now
     cdef public double until
 
     cpdef bint is_valid(self) except -1
