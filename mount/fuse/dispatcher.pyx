@@ -55,6 +55,7 @@ cdef enum Result:  # of a handler
     ATTRIBUTES  # Entry
     OPENED  # object for the handle, and OpenReply
     CREATED  # object for the handle, OpenReply, and Entry
+    RETURNED  # return value of ioctl(2), and bytes for the start of its argument
 
 TABLE = {
     FUSE_INIT: ("init", DATA),
@@ -82,6 +83,7 @@ TABLE = {
     FUSE_WRITE: ("write", COUNT),
     FUSE_FALLOCATE: ("fallocate", NOTHING),
     FUSE_LSEEK: ("lseek", OFFSET),
+    FUSE_IOCTL: ("ioctl", RETURNED),
     FUSE_FSYNC: ("fsync", NOTHING),
     FUSE_RELEASE: ("release", NOTHING),
     FUSE_OPENDIR: ("opendir", OPENED),
@@ -279,6 +281,9 @@ cdef class Dispatcher:
         elif opcode == FUSE_LSEEK:
             seek = <fuse_lseek_in*>self._take(sizeof(fuse_lseek_in))
             return ino, <int64_t>seek.offset, seek.whence
+        elif opcode == FUSE_IOCTL:
+            ioctl = <fuse_ioctl_in*>self._take(sizeof(fuse_ioctl_in))
+            return ino, ioctl.cmd, ioctl.fh, ioctl.arg, self._take(ioctl.in_size)[: ioctl.in_size]
         elif opcode in (FUSE_GETXATTR, FUSE_LISTXATTR):
             request.size = (<fuse_getxattr_in*>self._take(sizeof(fuse_getxattr_in))).size
             return (ino, self._name()) if opcode == FUSE_GETXATTR else (ino,)
@@ -348,6 +353,7 @@ cdef class Dispatcher:
         cdef fuse_entry_out* entry
         cdef fuse_attr_out attributes
         cdef fuse_write_out count  # struct fuse_getxattr_out is the same
+        cdef fuse_ioctl_out returned
         cdef uint64_t offset
         cdef Py_buffer view
         if kind == NOTHING:
@@ -363,6 +369,9 @@ cdef class Dispatcher:
         elif kind == CREATED:
             entry = (<Entry?>(<tuple?>result)[2]).encoded()
             self._send(request, 0, entry, sizeof(fuse_entry_out), self._opened(result), sizeof(fuse_open_out))
+        elif kind == RETURNED:
+            returned, output = fuse_ioctl_out(result[0], 0, 0, 0), <bytes?>result[1]
+            self._send(request, 0, &returned, sizeof(returned), <char*>output, len(output))
         elif kind == OFFSET:
             offset = result
             self._send(request, 0, &offset, sizeof(offset))

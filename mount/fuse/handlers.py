@@ -17,6 +17,13 @@ from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Reques
 Report = Callable[[str, ScoutfsError], None]
 """Callback for damage that does not end a request, with the interrupted step and the error."""
 
+Ioctl = Callable[["OpenedFile | None", int, bytes, Request], Awaitable[tuple[int, bytes]]]
+"""Handler of one request number of ioctl(2).
+
+It gets the open file (None for a directory), the address of the argument, and the argument if the number says that it
+is input.  It returns the result, and bytes for the start of the argument if the number says that it is output.
+"""
+
 
 class OpenedFile(Protocol):
     """An open regular file."""

@@ -9,7 +9,7 @@ cdef extern from "<linux/fuse.h>":
         FUSE_UNLINK, FUSE_RMDIR, FUSE_RENAME, FUSE_LINK, FUSE_OPEN, FUSE_READ, FUSE_WRITE, FUSE_STATFS, FUSE_RELEASE
         FUSE_FSYNC, FUSE_SETXATTR, FUSE_GETXATTR, FUSE_LISTXATTR, FUSE_REMOVEXATTR, FUSE_INIT, FUSE_OPENDIR
         FUSE_RELEASEDIR, FUSE_FSYNCDIR, FUSE_CREATE, FUSE_INTERRUPT, FUSE_DESTROY, FUSE_BATCH_FORGET, FUSE_FALLOCATE
-        FUSE_READDIRPLUS, FUSE_RENAME2, FUSE_LSEEK, FUSE_SYNCFS
+        FUSE_READDIRPLUS, FUSE_RENAME2, FUSE_LSEEK, FUSE_SYNCFS, FUSE_IOCTL
         FATTR_MODE, FATTR_UID, FATTR_GID, FATTR_SIZE, FATTR_ATIME, FATTR_MTIME, FATTR_KILL_SUIDGID
         FUSE_WRITE_CACHE, FUSE_WRITE_LOCKOWNER, FUSE_WRITE_KILL_SUIDGID, FUSE_READ_LOCKOWNER, FUSE_OPEN_KILL_SUIDGID
         FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, FOPEN_NOFLUSH, FUSE_COMPAT_SETXATTR_IN_SIZE, FUSE_NAME_OFFSET
@@ -51,6 +51,9 @@ cdef extern from "<linux/fuse.h>":
     struct fuse_lseek_in:
         uint64_t offset
         uint32_t whence
+    struct fuse_ioctl_in:
+        uint64_t fh, arg
+        uint32_t cmd, in_size
 
     struct fuse_out_header:
         uint32_t len
@@ -72,6 +75,9 @@ cdef extern from "<linux/fuse.h>":
         uint32_t open_flags
     struct fuse_write_out:
         uint32_t size, padding
+    struct fuse_ioctl_out:
+        int result
+        uint32_t flags, in_iovs, out_iovs
     struct fuse_dirent:
         uint64_t ino, off
         uint32_t namelen, type

@@ -21,7 +21,7 @@ from scoutfs.log import Log
 from scoutfs.mount.control import tree as control
 from scoutfs.mount.control.handlers import ControlFile, ControlHandlers
 from scoutfs.mount.fuse.dispatcher import Dispatcher
-from scoutfs.mount.fuse.handlers import Files, OpenedDirectory, OpenedFile
+from scoutfs.mount.fuse.handlers import Files, Ioctl, OpenedDirectory, OpenedFile
 from scoutfs.mount.fuse.init_flags import MAX_WRITE, init_reply
 from scoutfs.mount.fuse.protocol import DirectoryReply, OpenReply, Request
 from scoutfs.mount.fuse.statfs import Statfs, statvfs_of
@@ -137,6 +137,8 @@ class Operations:
         """Set once FUSE_INIT is answered."""
         self.is_unmounted = False
         """True once the kernel has unmounted the filesystem, if it has the type fuseblk."""
+        self.ioctls: dict[int, Ioctl] = {}
+        """Handlers of ioctl(2) by request number."""
         self.inflight = InflightRequests(log, connection_lost=connection_lost, waiting_for=waiting_for)
         # a read must not block the event loop if the caller of the request is killed just before
         os.set_blocking(fuse, False)
@@ -197,6 +199,14 @@ class Operations:
         # the kernel passes negative offsets on
         found = await find(ino, offset, request) if offset >= 0 else None
         return _refuse(errno.ENXIO) if found is None else found
+
+    def ioctl(
+        self, ino: int, number: int, fh: int, address: int, argument: bytes, request: Request
+    ) -> Awaitable[tuple[int, bytes]]:
+        if number not in self.ioctls or ino >= control.FIRST_INO:
+            _refuse(errno.ENOTTY)
+        file = self._open.get(fh)
+        return self.ioctls[number](file if hasattr(file, "read") else None, address, argument, request)
 
     def release(self, fh: int, request: Request) -> None:
         self._open.pop(fh).close()

@@ -20,7 +20,7 @@ LOOKUP, FORGET, GETATTR, SETATTR, READLINK, SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR
 RENAME, LINK, OPEN, READ, WRITE, STATFS, RELEASE, FSYNC = 12, 13, 14, 15, 16, 17, 18, 20
 SETXATTR, GETXATTR, LISTXATTR, REMOVEXATTR, FLUSH, INIT, OPENDIR = 21, 22, 23, 24, 25, 26, 27
 RELEASEDIR, FSYNCDIR, CREATE, INTERRUPT, BATCH_FORGET, FALLOCATE = 29, 30, 35, 36, 42, 43
-READDIRPLUS, RENAME2, LSEEK = 44, 45, 46
+IOCTL, READDIRPLUS, RENAME2, LSEEK = 39, 44, 45, 46
 WRITE_CACHE, LOCKOWNER, WRITE_KILL_SUIDGID = 1, 2, 4
 FATTR = {"mode": 1, "uid": 2, "gid": 4, "size": 8, "atime": 16, "mtime": 32}
 FATTR_KILL_SUIDGID = 1 << 11
@@ -175,6 +175,12 @@ class Requests(Connection):
 
     async def fallocate(self, ino, mode, offset, length, who):
         await self.send(FALLOCATE, ino, struct.pack("=8xQQI4x", offset, length, mode), who)
+
+    async def ioctl(self, ino, number, argument=b"", fh=0, address=0, who=ROOT):
+        """Return the result, and the output."""
+        body = struct.pack("=Q4xIQI4x", fh, number, address, len(argument)) + argument
+        reply = await self.send(IOCTL, ino, body, who)
+        return struct.unpack_from("=i", reply)[0], reply[16:]
 
     async def fsync(self, fh):
         await self.send(FSYNC, self._handles[fh].ino, struct.pack("=Q8x", fh))

@@ -288,3 +288,14 @@ async def test_forgetting_never_fails():
     _, operations = make()
     await operations.forget([(1, 1), (FIRST_INO, 5), (FIRST_INO + 99, 1), (77, 3)])
     assert (await operations.lookup(1, b".scoutfs", CALLER)).st_ino == FIRST_INO
+
+
+async def test_an_ioctl_goes_to_the_handler_of_its_number():
+    async def handler(file, address, argument, request):
+        return address, argument[::-1]
+
+    _, operations = make()
+    operations.ioctls[0xC003E8FF] = handler
+    assert await operations.ioctl(1, 0xC003E8FF, b"abc", address=77) == (77, b"cba")
+    await refused(errno.ENOTTY, operations.ioctl(1, 0xC004E8FF, b"abcd"))
+    await refused(errno.ENOTTY, operations.ioctl(FIRST_INO, 0xC003E8FF, b"abc"))
