@@ -39,6 +39,7 @@ cdef extern from "<fcntl.h>":
 
 cdef enum:
     ROOT = 1
+    TMPFILE = 51  # FUSE_TMPFILE, which the headers of Linux before 6.1 lack
     PAGE = 4096
     ALIGNED_WRITE = 65536  # size from which the data of a write is aligned for direct I/O
     ERRNO_END = 512  # the kernel rejects a reply with a higher error number, and its caller would wait for ever
@@ -70,6 +71,7 @@ TABLE = {
     FUSE_SETATTR: ("setattr", ATTRIBUTES),
     FUSE_READLINK: ("readlink", DATA),
     FUSE_CREATE: ("create", CREATED),
+    TMPFILE: ("tmpfile", CREATED),
     FUSE_MKNOD: ("mknod", ENTRY),
     FUSE_MKDIR: ("mkdir", ENTRY),
     FUSE_SYMLINK: ("symlink", ENTRY),
@@ -236,7 +238,7 @@ cdef class Dispatcher:
         cdef uint64_t ino = request.ino, other
         if opcode in (FUSE_LOOKUP, FUSE_UNLINK, FUSE_RMDIR):
             return ino, self._name_in(ino, request)
-        elif opcode == FUSE_CREATE:
+        elif opcode in (FUSE_CREATE, TMPFILE):
             create = <fuse_create_in*>self._take(sizeof(fuse_create_in))
             request.umask, request.kills_set_ids = create.umask, create.open_flags & FUSE_OPEN_KILL_SUIDGID != 0
             return ino, self._name_in(ino, request), create.mode, create.flags

@@ -146,6 +146,8 @@ class FileState:
     own_doubts: `CachedInode.doubts` after the last truncate by this kernel
     settled_size: size that the kernel keeps at least until the next READ is answered, or None; see `file_size`
     is_unreachable: the last probe has found no path to the mount
+    is_linkable: this mount has made the file with O_TMPFILE, and it has never had a link.  The kernel's own check is
+        not enough: another mount may have removed the last link of a file.
     size_of_pages: end of the file in the cached pages while a direct write extends it, otherwise None
     writes: number of WRITE requests of programs that wait in this mount
     failed_writer: thread whose write with O_DIRECT has failed last, or 0
@@ -164,7 +166,7 @@ class FileState:
         self.readers: tuple[int, ...] = ()
         self.settled_size: int | None = None
         self.held_end = self.resizer = 0
-        self.is_unreachable = self.extends = False
+        self.is_unreachable = self.is_linkable = self.extends = False
         self.size_of_pages: int | None = None
         self.lookers: dict[int, bytes] | None = None
 

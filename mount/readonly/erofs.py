@@ -52,6 +52,8 @@ class RefusingChanges:
     async def create(self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request) -> NoReturn:
         self._refuse()
 
+    tmpfile = create
+
     async def fallocate(self, ino: int, mode: int, offset: int, length: int, request: Request) -> NoReturn:
         self._refuse()
 

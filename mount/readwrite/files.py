@@ -21,7 +21,7 @@ from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extents import check_online
 from scoutfs.files.errors import Exists, IsADirectory, NotPermitted, Stale, Unsupported, WrongType
 from scoutfs.files.inode_item import InodeItem
-from scoutfs.files.namespace.create import create, symlink
+from scoutfs.files.namespace.create import create, create_unlinked, symlink
 from scoutfs.files.namespace.linking import link, rmdir, unlink
 from scoutfs.files.namespace.rename import Names
 from scoutfs.log import Log
@@ -163,7 +163,10 @@ class ReadWriteFiles(FileLookup):
 
     async def link(self, ino: int, dir_ino: int, name: bytes, request: Request) -> Entry:
         self._holds_inode_lock(ino)
-        inode = await self._client.run(link, ino, dir_ino, name)
+        file = self._cache.known(ino).file
+        inode = await self._client.run(link, ino, dir_ino, name, revive=file is not None and file.is_linkable)
+        if file is not None:
+            file.is_linkable = False
         generation = self._client.generation(dir_ino)
         # the caller also holds the lock of the directory, which may be on the path of the probes
         inode = await self._with_kernels_size(inode, attempts=1)
@@ -220,6 +223,17 @@ class ReadWriteFiles(FileLookup):
             raise
         entry.st_size = self._cache.known(entry.st_ino).size
         return file, info, self._of_old_inode(entry, request)
+
+    async def tmpfile(
+        self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request
+    ) -> tuple[ReadWriteOpenFile, OpenReply, Entry]:
+        """Create and open an orphan, for O_TMPFILE (spec 05 §6); `name` has no meaning."""
+        ino = await self._client.new_ino(directory=False)
+        inode = await self._client.run(create_unlinked, dir_ino, ino, mode, creator(request), request.umask, self._acl)
+        entry = self._entry(inode, dir_ino, 0.0)
+        self._cache.known(ino).contents().is_linkable = not flags & os.O_EXCL
+        file, info = self._opened(ino, flags, request)
+        return file, info, entry
 
     async def open(self, ino: int, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
         """Open a regular file."""

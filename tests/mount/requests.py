@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import stat
 import struct
 import weakref
 from collections.abc import Awaitable, Callable
@@ -21,6 +22,7 @@ RENAME, LINK, OPEN, READ, WRITE, STATFS, RELEASE, FSYNC = 12, 13, 14, 15, 16, 17
 SETXATTR, GETXATTR, LISTXATTR, REMOVEXATTR, FLUSH, INIT, OPENDIR = 21, 22, 23, 24, 25, 26, 27
 RELEASEDIR, FSYNCDIR, CREATE, INTERRUPT, BATCH_FORGET, FALLOCATE = 29, 30, 35, 36, 42, 43
 IOCTL, READDIRPLUS, RENAME2, LSEEK = 39, 44, 45, 46
+TMPFILE = 51
 WRITE_CACHE, LOCKOWNER, WRITE_KILL_SUIDGID = 1, 2, 4
 FATTR = {"mode": 1, "uid": 2, "gid": 4, "size": 8, "atime": 16, "mtime": 32}
 FATTR_KILL_SUIDGID = 1 << 11
@@ -139,9 +141,12 @@ class Requests(Connection):
         )
         await self.send(opcode, ino, body + name + b"\0" + new_name + b"\0", who)
 
-    async def create(self, ino, name, mode, flags, who):
+    async def tmpfile(self, ino, mode, flags, who):
+        return await self.create(ino, b"/", stat.S_IFREG | mode, flags | os.O_TMPFILE, who, TMPFILE)
+
+    async def create(self, ino, name, mode, flags, who, opcode=CREATE):
         kills = bool(who.uid and flags & os.O_TRUNC)
-        reply = await self.send(CREATE, ino, struct.pack("=IIII", flags, mode, who.umask, kills) + name + b"\0", who)
+        reply = await self.send(opcode, ino, struct.pack("=IIII", flags, mode, who.umask, kills) + name + b"\0", who)
         entry = entry_of(reply[:128])
         return self._opened(reply[128:], entry.st_ino, flags, who), entry
 

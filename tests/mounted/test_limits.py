@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import errno
 import fcntl
-import os
 
 import pytest
 
@@ -23,6 +21,3 @@ def test_the_limits_are_those_of_the_guide(cluster: Cluster):
         fcntl.flock(elsewhere, fcntl.LOCK_EX | fcntl.LOCK_NB)
     with pytest.raises(FileExistsError):
         (second / "lock").open("x")
-
-    with pytest.raises(OSError, match=os.strerror(errno.EOPNOTSUPP)):
-        os.open(first, os.O_TMPFILE | os.O_RDWR)

@@ -79,16 +79,16 @@ def symlink(batch: WriteBatch, dir_ino: int, name: bytes, ino: int, target: byte
 
 
 def create_unlinked(
-    batch: WriteBatch, dir_ino: int, ino: int, mode: int, caller: Caller, *, umask: int = 0
+    batch: WriteBatch, dir_ino: int, ino: int, mode: int, caller: Caller, umask: int = 0, acl: bool = True
 ) -> InodeItem:
     """Create a regular file without a name, as O_TMPFILE does; return the inode.
 
-    The inode is an orphan until it is linked.  Raises as `create` does.
+    The inode is an orphan until it is linked.  Arguments and errors are those of `create`.
     """
     batch.will_open(ino)
     directory = batch.open(dir_ino)
     check_directory(directory)
-    inode = _add_inode(batch, directory, ino, stat.S_IFREG | stat.S_IMODE(mode), caller, umask, acl=True)
+    inode = _add_inode(batch, directory, ino, stat.S_IFREG | stat.S_IMODE(mode), caller, umask, acl)
     inode.nlink = 0
     batch.set_orphan(ino, orphan=True)
     batch.set(directory)
