@@ -100,8 +100,9 @@ class ControlHandlers:
             return file
         if name in (b".", b".."):
             ino = parent if name == b"." else self._tree.parent(parent)
+            entry = self.getattr(ino)
             self._tree.remember(ino)
-            return self.getattr(ino)
+            return entry
         ino, node = self._tree.lookup(parent, name)
         return self._entry(ino, node)
 

@@ -7,10 +7,14 @@ import trio
 from scoutfs.files.inode import AnyInode
 
 def node_of(ino: int) -> int:
-    """Return the node id by which the kernel knows an inode; 0 for 0."""
+    """Return the node id by which the kernel knows an inode; 0 for 0.
+
+    It is the inode number with its halves exchanged, so that the kernel understands the original's file handles (spec
+    06 §3.7).  The root must have node id 1, so inode 2**32 gets 2**64 - 1.
+    """
 
 def ino_of(node: int) -> int:
-    """Return the inode number of a node id."""
+    """Return the inode number of a node id; 2**64 - 1, which no inode has, for the unused node id 2**32."""
 
 class Request:
     """Request of the kernel.  Its text for the log leaves out written data, which may be confidential.

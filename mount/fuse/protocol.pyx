@@ -2,7 +2,7 @@
 """Requests and replies of FUSE, as handlers see them.  `protocol.pyi` describes the fields."""
 
 cimport cython
-from libc.stdint cimport INT64_MAX
+from libc.stdint cimport INT64_MAX, UINT64_MAX
 from libc.string cimport memcpy
 from posix.unistd cimport write
 
@@ -15,11 +15,14 @@ cdef object NANOSECONDS = 1_000_000_000
 
 
 cpdef uint64_t node_of(uint64_t ino) noexcept:
-    return ino
+    cdef uint64_t displaced = <uint64_t>1 << 32  # by the root
+    if ino == displaced or ino == UINT64_MAX:
+        return displaced if ino == UINT64_MAX else UINT64_MAX
+    return 1 if ino == 1 else ino << 32 | ino >> 32
 
 
 cpdef uint64_t ino_of(uint64_t node) noexcept:
-    return node
+    return node_of(node)  # it is its own inverse
 
 
 @cython.final

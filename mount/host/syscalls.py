@@ -35,12 +35,12 @@ _STATX_WANTED, _STATX_SIZE_AT, _STATX_LENGTH = 0x200, 40, 256
 
 
 class _FileHandle(ctypes.Structure):
-    """Argument of open_by_handle_at(2) for a FUSE inode: its number, and a generation of 0."""
+    """Argument of open_by_handle_at(2) for a FUSE inode: its node id, and a generation of 0."""
 
     _fields_ = (("length", ctypes.c_uint), ("type", ctypes.c_int), ("contents", ctypes.c_uint32 * 3))
 
-    def __init__(self, ino: int) -> None:
-        super().__init__(12, 0x81, (ino >> 32, ino & 0xFFFFFFFF, 0))
+    def __init__(self, node: int) -> None:
+        super().__init__(12, 0x81, (node >> 32, node & 0xFFFFFFFF, 0))
 
 
 class AttachError(ScoutfsError):
@@ -121,8 +121,8 @@ def drop_unused(directory: str) -> None:
         raise AttachError(f"{directory}: {os.strerror(number)}", number)
 
 
-def revalidate(directory: str, ino: int) -> None:
-    """Look up the path under which the kernel has cached an inode of the mount at `directory`.
+def revalidate(directory: str, node: int) -> None:
+    """Look up the path under which the kernel has cached a node id of the mount at `directory`.
 
     If the name is gone, the kernel drops its dentry, and all dentries below it.  Blocks on requests to the mount.  Does
     nothing without the privileges of root.
@@ -137,7 +137,7 @@ def revalidate(directory: str, ino: int) -> None:
 
         tree = closed_later(_clone(directory))
         root = closed_later(os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=tree))
-        file = closed_later(_libc().open_by_handle_at(root, ctypes.byref(_FileHandle(ino)), os.O_PATH | os.O_CLOEXEC))
+        file = closed_later(_libc().open_by_handle_at(root, ctypes.byref(_FileHandle(node)), os.O_PATH | os.O_CLOEXEC))
         os.lstat(os.readlink(f"/proc/self/fd/{file}").lstrip("/"), dir_fd=root)
 
 

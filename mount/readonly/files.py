@@ -80,7 +80,8 @@ class ReadOnlyFiles(RefusingChanges):
             inode = await self._reader.ask(self._reader.files.lookup, parent, name)
         except NotFound:
             return Entry(self._reader.timeout)
-        return await self._entry(inode)
+        # "." is looked up for a file handle
+        return await self._entry(inode) if inode.nlink or name != b"." else Entry(0)
 
     def forget(self, ino: int, count: int) -> None:
         """Drop the version of an inode that the kernel has evicted with its pages."""

@@ -77,7 +77,8 @@ class FileLookup:
                 return Entry(self._cache.name_timeout(parent_ino, name))
             generation = client.generation(parent_ino)
             inode = await client.ask(read_lock(ino), read_inode_item, ino, client.fmt_vers)
-            if inode is not None:
+            # "." is looked up for a file handle, which must not open an inode that may be half deleted
+            if inode is not None and (inode.nlink or name != b"."):
                 self._cache.entries_used(parent_ino)
                 self._staging.looked_up(ino, request.pid)
                 timeout = self._cache.name_timeout(parent_ino, name, generation, inode.is_directory)

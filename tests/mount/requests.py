@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import stat
 import struct
@@ -39,6 +38,12 @@ def caller(uid: int = 0, gid: int = 0, *, pid: int = 0, umask: int = 0) -> Simpl
 ROOT = caller()
 
 
+def node_id(ino: int) -> int:
+    """Return the node id that the kernel reads from the original's file handle of an inode; 1 for the root."""
+    high, low = struct.unpack("<II", struct.pack("<Q", ino))
+    return 1 if ino == 1 else high << 32 | low
+
+
 class Failed(OSError):
     """Reply with an error number."""
 
@@ -60,9 +65,10 @@ class Connection:
         self.unique = 0
         """Number of the latest request."""
 
-    async def send(self, opcode: int, node: int, body: bytes = b"", who: Any = ROOT) -> bytes | None:
+    async def send(self, opcode: int, ino: int, body: bytes = b"", who: Any = ROOT) -> bytes | None:
         """Pass a request on as the binding does; return the reply without its header, None if there is none."""
         self.unique = unique = self.unique + 2
+        node = node_id(ino)
         message = struct.pack("=IIQQIII4x", 40 + len(body), opcode, unique, node, who.uid, who.gid, who.pid) + body
         memoryview(self.dispatcher.buffer)[: len(message)] = message
         with trio.CancelScope() as scope:
@@ -100,7 +106,7 @@ class Requests(Connection):
         return entry_of(await self.send(LOOKUP, ino, name + b"\0", who))
 
     async def forget(self, counts):
-        body = struct.pack(f"=I4x{2 * len(counts)}Q", len(counts), *itertools.chain(*counts))
+        body = struct.pack("=I4x", len(counts)) + b"".join(struct.pack("=QQ", node_id(ino), n) for ino, n in counts)
         assert await self.send(BATCH_FORGET, 0, body) is None
 
     async def getattr(self, ino, who):
@@ -127,7 +133,7 @@ class Requests(Connection):
         return entry_of(await self.send(SYMLINK, ino, name + b"\0" + target + b"\0", who))
 
     async def link(self, ino, dir_ino, name, who):
-        return entry_of(await self.send(LINK, dir_ino, struct.pack("=Q", ino) + name + b"\0", who))
+        return entry_of(await self.send(LINK, dir_ino, struct.pack("=Q", node_id(ino)) + name + b"\0", who))
 
     async def unlink(self, ino, name, who):
         await self.send(UNLINK, ino, name + b"\0", who)
@@ -136,9 +142,8 @@ class Requests(Connection):
         await self.send(RMDIR, ino, name + b"\0", who)
 
     async def rename(self, ino, name, new_dir, new_name, flags, who):
-        opcode, body = (
-            (RENAME2, struct.pack("=QI4x", new_dir, flags)) if flags else (RENAME, struct.pack("=Q", new_dir))
-        )
+        node = node_id(new_dir)
+        opcode, body = (RENAME2, struct.pack("=QI4x", node, flags)) if flags else (RENAME, struct.pack("=Q", node))
         await self.send(opcode, ino, body + name + b"\0" + new_name + b"\0", who)
 
     async def tmpfile(self, ino, mode, flags, who):
@@ -243,6 +248,7 @@ def entry_of(reply: bytes) -> SimpleNamespace:
     """Decode a struct fuse_entry_out."""
     node, generation, entry_seconds, seconds, entry_nanoseconds, nanoseconds = struct.unpack_from("=QQQQII", reply)
     entry = attributes_of(struct.pack("=QI4x", seconds, nanoseconds) + reply[40:])
+    assert node in (0, node_id(entry.st_ino))
     entry.node, entry.generation, entry.entry_timeout = node, generation, entry_seconds + entry_nanoseconds / 1e9
     return entry
 

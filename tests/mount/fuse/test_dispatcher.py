@@ -13,25 +13,25 @@ from typing import Any
 
 import pytest
 import trio
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.attributes import NewAttributes
 from scoutfs.mount.fuse.dispatcher import TABLE, Dispatcher
 from scoutfs.mount.fuse.init_flags import init_reply
-from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply
+from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, ino_of, node_of
 from scoutfs.mount.host.signals import PendingSignal
 from scoutfs.mount.session.dispatch import RequestErrors
 from scoutfs.mount.session.inflight import CAUGHT_AFTER, InflightRequests
 from tests.mount import requests as op
-from tests.mount.requests import Connection, Failed, caller, refused
+from tests.mount.requests import Connection, Failed, caller, node_id, refused
 
 CONTROL = 1 << 63
 USER = caller(1000, 100, pid=4711)
 ENTRY = Entry(1.5, 9, 0o100644, 2, 1000, 100, 0x801, 12345, 24, -1, 2_000_000_003, 4)
 ATTR = struct.pack("=QQQqqq10I", 9, 12345, 24, -1, 2, 0, 999_999_999, 3, 4, 0o100644, 2, 1000, 100, 0x801, 4096, 0)
-ENTRY_OUT = struct.pack("=QQQQII", 9, 0, 1, 1, 500_000_000, 500_000_000) + ATTR
+ENTRY_OUT = struct.pack("=QQQQII", 9 << 32, 0, 1, 1, 500_000_000, 500_000_000) + ATTR
 
 
 def fail() -> None:
@@ -76,15 +76,15 @@ def setattr_in(valid: int) -> bytes:
 REQUESTS = [
     (op.LOOKUP, b"name\0", ("lookup", 7, b"name")),
     (op.FORGET, struct.pack("=Q", 5), ("forget", [(7, 5)])),
-    (op.BATCH_FORGET, struct.pack("=IIQQQQ", 2, 0, 8, 1, 9, 2), ("forget", [(8, 1), (9, 2)])),
+    (op.BATCH_FORGET, struct.pack("=IIQQQQ", 2, 0, 8 << 32, 1, 9 << 32, 2), ("forget", [(8, 1), (9, 2)])),
     (op.SETATTR, setattr_in(1 | 2 | 16 | 32), ("setattr", 7, (0o4755, 11, None, -1_999_999_999, 8_000_000_002), None)),
     (op.SETATTR, setattr_in(4 | 8 | 32), ("setattr", 7, NewAttributes(gid=12), 500)),
     (op.SYMLINK, b"name\0target\0", ("symlink", 7, b"name", b"target")),
     (op.MKNOD, struct.pack("=4I", 0o20600, 0x801, 0o22, 0) + b"n\0", ("mknod", 7, b"n", 0o20600, 0x801)),
     (op.MKDIR, struct.pack("=II", 0o755, 0o22) + b"n\0", ("mkdir", 7, b"n", 0o755)),
-    (op.RENAME, struct.pack("=Q", 8) + b"a\0b\0", ("rename", (7, b"a", 8, b"b"), 0)),
-    (op.RENAME2, struct.pack("=QII", 8, 1, 0) + b"a\0b\0", ("rename", (7, b"a", 8, b"b"), 1)),
-    (op.LINK, struct.pack("=Q", 8) + b"n\0", ("link", 8, 7, b"n")),
+    (op.RENAME, struct.pack("=Q", 8 << 32) + b"a\0b\0", ("rename", (7, b"a", 8, b"b"), 0)),
+    (op.RENAME2, struct.pack("=QII", 8 << 32, 1, 0) + b"a\0b\0", ("rename", (7, b"a", 8, b"b"), 1)),
+    (op.LINK, struct.pack("=Q", 8 << 32) + b"n\0", ("link", 8, 7, b"n")),
     (op.CREATE, struct.pack("=4I", 0o102, 0o100644, 0o22, 0) + b"n\0", ("create", 7, b"n", 0o100644, 0o102)),
     (op.OPEN, struct.pack("=II", 2, 0), ("open", 7, 2)),
     (op.READ, struct.pack("=QQIIQII", 3, 1 << 40, 100, 0, 0, 0, 0), ("read", 3, 1 << 40, 100)),
@@ -112,6 +112,17 @@ async def test_a_request_is_decoded_only_if_it_is_complete(opcode, body, call):
         else:
             await refused(errno.EIO, recorder.send(opcode, 7, body[:size]))
     assert (recorder.calls, recorder.errors.unexpected_count) == ([], len(body))
+
+
+@given(st.integers(0, 2**64 - 1))
+@example(1)
+@example(2**32)
+@example(2**64 - 1)
+def test_each_inode_has_a_node_id_of_its_own(number):
+    assert ino_of(node_of(number)) == node_of(ino_of(number)) == number
+    assert node_of(number) == node_id(number) or number in (2**32, 2**64 - 1)
+    # the handle that a program builds for the root must not open another file
+    assert ino_of(2**32) >= CONTROL
 
 
 @given(st.sampled_from(sorted(TABLE)), st.binary(max_size=120))
@@ -160,9 +171,9 @@ async def test_the_data_of_large_writes_is_aligned_and_outlives_the_request():
         (op.LOOKUP, 1, b".c\0", True),
         (op.LOOKUP, 2, b".c\0", False),
         (op.REMOVEXATTR, 1, b".c\0", False),
-        (op.LINK, 2, struct.pack("=Q", CONTROL) + b"n\0", True),
+        (op.LINK, 2, struct.pack("=Q", node_id(CONTROL)) + b"n\0", True),
         (op.RENAME, 2, struct.pack("=Q", 1) + b"a\0.c\0", True),
-        (op.RENAME, 2, struct.pack("=Q", CONTROL) + b"a\0b\0", True),
+        (op.RENAME, 2, struct.pack("=Q", node_id(CONTROL)) + b"a\0b\0", True),
     ],
 )
 async def test_control_files_have_handlers_of_their_own(opcode, node, body, is_control):
