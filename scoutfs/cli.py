@@ -62,6 +62,7 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
             "get-allocated-inos": "print the inode numbers in use",
         },
         "Work with mounted files": {
+            "run": "run a program that needs /sys/fs/scoutfs",
             "sync": "write all changes of a mount to stable storage",
             "statfs": "print information about a mounted volume",
             "get-fiemap": "print the extents of a file",

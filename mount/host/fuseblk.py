@@ -12,6 +12,7 @@ import re
 import stat
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.linux import mount
 from scoutfs.host.threads import start_thread
 from scoutfs.mount.host import loop_devices, syscalls
 from scoutfs.mount.options import MountOptions
@@ -74,7 +75,7 @@ def _mount_as(source: str, device: int, directory: str, flags: int, data: str) -
             os.fchdir(mount_point)
             os.close(mount_point)
             os.close(root)
-            syscalls.mount(source, ".", FILESYSTEM_TYPE, flags, data)
+            mount(source, ".", FILESYSTEM_TYPE, flags, data)
         except OSError as error:
             errors.append(error)
 

@@ -15,6 +15,7 @@ import struct
 from collections.abc import Callable
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.linux import mount
 from scoutfs.mount.options import MountFlag, MountOptions
 
 SUBTYPE = "scoutfs"
@@ -240,14 +241,6 @@ def _syscall(number: int, *arguments: int | bytes | None) -> int:
 
 def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
-
-
-def mount(source: str, directory: str, kind: str, flags: int, data: str) -> None:
-    """Call mount(2).  Raises OSError."""
-    arguments = [os.fsencode(text) for text in (source, directory, kind)]
-    if _libc().mount(*arguments, ctypes.c_ulong(flags), os.fsencode(data)) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
 
 
 def open_fuse() -> int:

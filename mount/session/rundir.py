@@ -12,7 +12,7 @@ from pathlib import Path
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Host, live_mounts
 from scoutfs.host.mount_table import mount_table
-from scoutfs.host.paths import mount_name, mounts_directory, run_directory
+from scoutfs.host.paths import mount_name, mounts_directory, run_directory, sysfs_directory
 from scoutfs.member.orders import SOCKET_SUFFIX
 from scoutfs.mount.control.tree import NAME
 
@@ -42,6 +42,9 @@ def publish_link(fsid: int, rid: int, mount_point: str) -> Path:
     remove_stale_links(directory)
     link = directory / mount_name(fsid, rid)
     link.symlink_to(Path(mount_point) / os.fsdecode(NAME))
+    with contextlib.suppress(OSError):  # the directory may belong to another user
+        sysfs_directory().mkdir(mode=0o755, exist_ok=True)
+        (sysfs_directory() / link.name).symlink_to(link.readlink())
     return link
 
 
@@ -60,13 +63,14 @@ def remove_stale_links(directory: Path) -> None:
         with contextlib.suppress(OSError):
             link = directory / name
             if name not in alive and not (link.is_symlink() and str(link.readlink().parent) in unregistered):
-                path.unlink()
+                remove(path)
 
 
 def remove(path: Path) -> None:
     """Remove the link or the socket of a mount."""
-    with contextlib.suppress(OSError):
-        path.unlink()
+    for each in (sysfs_directory() / path.name, path):
+        with contextlib.suppress(OSError):
+            each.unlink()
 
 
 def socket_path(link: Path) -> Path:

@@ -16,7 +16,7 @@ SHORTAGES = frozenset({errno.ENOMEM, errno.ENOBUFS, errno.EMFILE, errno.ENFILE})
 
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438
 _MFD_CLOEXEC = 1
-_CLONE_NEWNET = 0x40000000
+_CLONE_NEWNS, _CLONE_NEWNET = 0x20000, 0x40000000
 _PUNCH_HOLE_KEEP_SIZE = 3
 
 
@@ -56,6 +56,16 @@ def network_namespace_of(pid: str) -> Iterator[None]:
             yield
         finally:
             _call("setns", own.fileno(), _CLONE_NEWNET)
+
+
+def unshare_mounts() -> None:
+    """Move the calling thread into a copy of its mount namespace, see unshare(2)."""
+    _call("unshare", _CLONE_NEWNS)
+
+
+def mount(source: str, directory: str, kind: str, flags: int, data: str) -> None:
+    """Call mount(2)."""
+    _call("mount", os.fsencode(source), os.fsencode(directory), os.fsencode(kind), int(flags), os.fsencode(data))
 
 
 def punch_hole(fd: int, offset: int, length: int) -> None:

@@ -9,10 +9,18 @@ from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
 
+KERNEL_DIRECTORY = Path("/sys/fs/scoutfs")
+"""Directory with the control directories of the mounts of the kernel module."""
+
 
 def run_directory() -> Path:
     """Return `/run/scoutfs`, which has a link to the control directory of each mount; SCOUTFS_RUN_DIR overrides it."""
     return Path(os.environ.get("SCOUTFS_RUN_DIR") or "/run/scoutfs")
+
+
+def sysfs_directory() -> Path:
+    """Return the directory that `scoutfs run` shows as `KERNEL_DIRECTORY`: it has those links, and nothing else."""
+    return run_directory() / "sysfs"
 
 
 def mounts_directory() -> Path:

@@ -368,9 +368,10 @@ class Cluster:
         return [p.pid for p in processes if Process.of(p.pid) == p and is_running(p.pid)]
 
     def links(self) -> list[str]:
-        """Return the names in the run directory."""
+        """Return the names in the run directory and in its `sysfs`, which stays."""
+        run = self.directory / "run"
         with contextlib.suppress(FileNotFoundError):
-            return sorted(path.name for path in (self.directory / "run").iterdir())
+            return sorted({path.name for path in (*run.iterdir(), *run.glob("sysfs/*"))} - {"sysfs"})
         return []
 
     def mount_table(self) -> list[MountEntry]:

@@ -87,19 +87,18 @@ def mounts_of(fsid: int, directories: Iterable[Path]) -> list[Path]:
     The names contain only a part of the fsid. Links are not followed, because access to a hung mount blocks.
     """
     prefix = mount_name(fsid, 0).rpartition(".")[0]
-    found = []
+    found: dict[str, Path] = {}
     for directory in directories:
         try:
             entries = list(os.scandir(directory))
         except OSError:
             # No mount was ever made on this host, or the kernel module is not loaded.
             continue
-        found += [
-            Path(entry.path)
-            for entry in entries
-            if entry.name.startswith(f"{prefix}.") and (entry.is_symlink() or entry.is_dir(follow_symlinks=False))
-        ]
-    return sorted(found)
+        for entry in entries:
+            if entry.name.startswith(f"{prefix}.") and (entry.is_symlink() or entry.is_dir(follow_symlinks=False)):
+                # under `scoutfs run` a mount is in both directories
+                found.setdefault(entry.name, Path(entry.path))
+    return sorted(found.values())
 
 
 def control_path(control: Path) -> str:

@@ -8,9 +8,8 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from pathlib import Path
 
-from scoutfs.host.paths import run_directory
+from scoutfs.host.paths import KERNEL_DIRECTORY, run_directory
 from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.quorum import terminal
 from scoutfs.tools.quorum.watcher import Watcher
@@ -20,8 +19,6 @@ INTERVAL_MIN = 0.1
 INTERVAL_MAX = 3600.0
 _WITHOUT_SCREEN = ("dumb", "unknown", "")
 """Values of TERM for terminals without cursor movement."""
-KERNEL_DIRECTORY = Path("/sys/fs/scoutfs")
-"""Directory with the control directories of kernel mounts."""
 
 _DESCRIPTION = """\
 Show the live state of the quorum of a volume: slots, roles, terms, votes, the age of the last message in each

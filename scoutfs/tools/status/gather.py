@@ -12,9 +12,8 @@ from pathlib import Path
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.isolated import Isolated, NoAnswer
 from scoutfs.host.mount_table import mount_table, recorded_options
-from scoutfs.host.paths import absolute, run_directory
+from scoutfs.host.paths import KERNEL_DIRECTORY, absolute, run_directory
 from scoutfs.tools.quorum.control import control_directory, control_path, mounts_of
-from scoutfs.tools.quorum.watch import KERNEL_DIRECTORY
 from scoutfs.tools.status.mounts import MountState, Place, kernel_controls, places, read_state, registered
 from scoutfs.tools.status.report import Report, Thresholds, judge, unreachable
 from scoutfs.tools.status.volume import VolumeState, identify, read_volume

@@ -143,7 +143,8 @@ def kernel_controls(directory: Path) -> dict[str, Path]:
     with contextlib.suppress(OSError):
         for control in directory.iterdir():
             with contextlib.suppress(OSError):
-                found[optional_text(control / "data_device_maj_min").strip()] = control
+                if not control.is_symlink():  # links are those of `scoutfs run`, and their mounts may hang
+                    found[optional_text(control / "data_device_maj_min").strip()] = control
     return found
 
 

@@ -29,11 +29,11 @@ def directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_the_link_has_the_name_of_the_mount(directories: Path):
     link = rundir.publish_link(FSID, RID, "/mnt/x")
     assert link == directories / "f.012345.r.bbbb00"
-    assert os.readlink(link) == "/mnt/x/.scoutfs"
+    assert os.readlink(link) == os.readlink(directories / "sysfs" / link.name) == "/mnt/x/.scoutfs"
     assert rundir.socket_path(link) == directories / "f.012345.r.bbbb00.socket"
     rundir.remove(link)
     rundir.remove(link)
-    assert list(directories.iterdir()) == []
+    assert list(directories.rglob("*")) == [directories / "sysfs"]
 
 
 def test_unusable_rids_are_replaced():
@@ -57,7 +57,7 @@ def test_links_of_dead_mounts_are_removed_and_those_of_live_ones_kept(
     )
     registration = Registration.create(fsid=FSID, rid=RID, mount_point="/mnt/registered")
     try:
-        directories.mkdir()
+        (directories / "sysfs").mkdir(parents=True)
         kept = {
             "f.012345.r.bbbb00": "/mnt/registered/.scoutfs",
             "f.012345.r.cccc00": "/mnt/unregistered/.scoutfs",
@@ -69,12 +69,14 @@ def test_links_of_dead_mounts_are_removed_and_those_of_live_ones_kept(
         }
         for name, target in {**kept, **stale}.items():
             (directories / name).symlink_to(target)
+            (directories / "sysfs" / name).symlink_to(target)
             (directories / f"{name}.socket").touch()
         (directories / "f.012345.r.ffff00.socket").touch()
         (directories / "of-another-user").touch()
         rundir.remove_stale_links(directories)
         names = {path.name for path in directories.iterdir()}
-        assert names == {*kept, *(f"{name}.socket" for name in kept), "of-another-user"}
+        assert names == {*kept, *(f"{name}.socket" for name in kept), "of-another-user", "sysfs"}
+        assert set(os.listdir(directories / "sysfs")) == set(kept)
     finally:
         registration.release(clean=True)
 
