@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs.cli import COMMANDS
+from scoutfs.counters import COUNTER_NAMES
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text()
@@ -74,3 +75,12 @@ def test_missed_targets_are_marked(row: list[str]) -> None:
 def test_the_changelog_has_the_version() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     assert f"\n## {version} " in (ROOT / "CHANGELOG.md").read_text()
+
+
+def test_the_manual_says_which_counters_are_always_zero() -> None:
+    paths = [path for top in ("scoutfs", "mount") for path in (ROOT / top).rglob("*.py")]
+    code = "".join(path.read_text() for path in paths if "tools" not in path.relative_to(ROOT).parts)
+    section = (ROOT / "docs/man/scoutfs.5").read_text().partition(".Sh COUNTERS")[2].partition(".Sh ")[0]
+    counted, zero = (set(re.findall(r"\w+", part)) & set(COUNTER_NAMES) for part in section.split("always 0"))
+    assert counted == set(re.findall(r'"(\w+)"', code)) & set(COUNTER_NAMES)
+    assert zero == set(COUNTER_NAMES) - counted

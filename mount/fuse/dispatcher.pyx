@@ -185,6 +185,10 @@ cdef class Dispatcher:
                 kinds[name] = {"counts": counts, "total_secs": round(row.seconds, 6)}
         return {"bounds_secs": BOUNDS, "kinds": kinds}
 
+    def count(self, name):
+        """Return the number of answered requests with a name in `TABLE`."""
+        return sum([count for count in (<_Row>self._named[name]).counts])
+
     def __call__(self, size_t size, scope):
         """Start the request of `size` bytes in `buffer`.  Return True if it is answered, otherwise an awaitable."""
         cdef double begun = _now()

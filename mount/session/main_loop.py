@@ -269,7 +269,7 @@ class RunningMount:
             before_unmount=self._before_unmount,
         )
         view.metrics = MountMetrics(self._free_space.statfs, self.operations, view.counters, writing, view.health)
-        view.errors_text = errors.text
+        view.errors_text, view.request_count = errors.text, self.operations.raw_handler.count
         if writing is not None:
             view.failing_text = lambda: writing.failing
         view.requests_text = lambda: self.operations.inflight.text(trio.current_time())

@@ -67,6 +67,7 @@ class MountView:
     handle: None for a mount without a cluster
     leaving: set when the mount begins to leave
     failing_text: returns the reason if commits fail
+    request_count: returns the number of answered FUSE requests of a kind
     """
 
     volume: Volume
@@ -82,6 +83,7 @@ class MountView:
     errors_text: Callable[[], str] = str
     requests_text: Callable[[], str] = str
     failing_text: Callable[[], str] = str
+    request_count: Callable[[str], int] = lambda name: 0
     metrics: Metrics | None = None
     health: ClusterHealth | None = None
     keys: CurrentKeys = field(default_factory=CurrentKeys)
@@ -118,7 +120,9 @@ class MountView:
 
     def counters(self) -> Mapping[str, int]:
         """Return the sums of the counters of this process and of the member."""
-        counted = self.own_counters.snapshot()
+        counted, count = self.own_counters.snapshot(), self.request_count
+        counted["statfs"], counted["trans_commit_sync_fs"] = count("statfs"), count("syncfs")
+        counted["trans_commit_fsync"] = count("fsync") + count("fsyncdir")
         if self.member is not None:
             for name, value in self.member.counters.items():
                 counted[name] = counted.get(name, 0) + value

@@ -92,6 +92,10 @@ class WriteBatch:
     def delete_inode(self, inode: InodeItem) -> None:
         """Delete the item of an opened inode and its index items."""
 
+    @property
+    def deleted_inodes(self) -> int:
+        """Number of inodes that `delete_inode` has deleted."""
+
     def set_orphan(self, ino: int, orphan: bool) -> None:
         """Create or delete the orphan item of an inode, which marks it as unlinked."""
 

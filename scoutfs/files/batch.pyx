@@ -174,6 +174,10 @@ cdef class WriteBatch:
     cpdef delete_inode(self, InodeItem inode):
         (<_Opened>self._inodes[inode.ino]).is_deleted = True
 
+    @property
+    def deleted_inodes(self):
+        return sum([(<_Opened>opened).is_deleted for opened in self._inodes.values()])
+
     cpdef set_orphan(self, uint64_t ino, bint orphan):
         cdef Key key = key_of(ORPHANS, 0, ORPHAN_TYPE, ino, 0)
         kind = CREATE_FORCE if orphan else DELETE_FORCE

@@ -112,6 +112,8 @@ def get_log_trees(
                 return Opened(Next.WAIT, active=waiting)
             if not waiting:
                 start_merge(volume)
+            else:
+                volume.events["log_merge_wait_timeout"] += 1
     pool = volume.data_alloc.total_len
     if awaited := tuple(other for other in holders(rid, held, pool) if other not in overdue):
         return Opened(Next.WAIT, holders=awaited)

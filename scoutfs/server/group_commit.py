@@ -18,6 +18,7 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
+from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.host.waiting import run_in_thread
@@ -103,7 +104,9 @@ class OpenTransactions:
         volume: Volume,
         clients: Callable[[], int] = lambda: 1,
         new_seq: Callable[[], int] = lambda: secrets.randbits(64),
+        counters: Counters | None = None,
     ) -> None:
+        self._counters = counters or Counters()
         self._volume, self._clients, self._new_seq = volume, clients, new_seq
         self.reader = BlockReader(volume.meta, volume.fsid)
         self.seqs = SequenceNumbers()
@@ -122,6 +125,7 @@ class OpenTransactions:
     def run(self, changes: Iterable[QueuedChange[Any]]) -> None:
         """Run changes and commit them, in as few commits as the allocator has room for.  Raises VolumeLost."""
         pending = deque(changes)
+        self._counters.add("server_commit_queue", len(pending))
         unwritten = {change.blocks for change in pending if change.blocks is not None}
         # a change may read blocks that the mount is still writing
         self.reader.before_read = (lambda: _wait(unwritten)) if unwritten else lambda: None
@@ -186,6 +190,8 @@ class OpenTransactions:
                 self._check_device(failure)
                 raise
         else:
+            self._counters.merge({**self.current.events, "server_commit_worker": 1})
+            self.current.events.clear()
             if _blocks(self.stable) != blocks:
                 self._reopen(self.stable)  # the watermarks depend on the size of the volume
 

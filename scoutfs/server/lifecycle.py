@@ -354,7 +354,8 @@ class ServerRun:
         nursery.start_soon(authority.run)
         leased = volume.under(authority.lease)
         transactions = await self._step(
-            "read the super block", self._offload(OpenTransactions, leased, self._client_count)
+            "read the super block",
+            self._offload(partial(OpenTransactions, leased, self._client_count, counters=server.counters)),
         )
         # R1 of spec 07 §4: with other slots, there may be a leader that this one has not fenced
         self._check_version(transactions.stable.quorum_config)

@@ -44,6 +44,7 @@ def store_status(volume: ServerVolume, status: Any) -> None:
 def start_merge(volume: ServerVolume) -> None:
     """Start a merge of all finalized log trees."""
     insert_range(volume, FIRST_KEY, LAST_KEY)
+    volume.events["log_merge_start"] += 1
     status = {"next_range_key": stored_key(FIRST_KEY), "nr_requests": 0, "nr_complete": 0, "seq": volume.next_seq()}
     store_status(volume, status)
 

@@ -144,6 +144,7 @@ def hand_over_srch_log(volume: ServerVolume, trees: Any) -> None:
     """Move the search log of a mount, if it has one, to the files to compact.  The mount starts a new log."""
     blkno = trees.srch_file.ref.blkno
     if blkno:
+        volume.events["srch_rotate_log"] += 1
         volume.srch_root.force(srch_key(SrchType.LOG, blkno), SrchFile.build(trees.srch_file))
         trees.srch_file = SrchFile.parse(bytes(SrchFile.sizeof()))
 
@@ -161,6 +162,7 @@ def finalize(volume: ServerVolume, trees: Any, *, reclaim: bool = False) -> bool
     space.store(trees)
     if done:
         if reclaim:
+            volume.events["reclaimed_open_logs"] += 1
             trees.commit_trans_seq = trees.get_trans_seq
             trees.data_alloc_zone_blocks, trees.data_alloc_zones = 0, _NO_ZONES
         trees.flags |= LogTreesFlag.FINALIZED

@@ -108,6 +108,7 @@ def end_merge(volume: ServerVolume, status: Any) -> None:
             store(volume, next_trees(trees.rid, trees))
         volume.count_inodes(trees.inode_count_delta)
     volume.log_merge.delete(STATUS_KEY)
+    volume.events["log_merge_complete"] += 1
 
 
 def free_merged(volume: ServerVolume) -> bool:

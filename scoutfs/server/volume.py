@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import threading
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -92,6 +93,8 @@ class ServerVolume:
         self.mounted_clients = self._tree(raw.mounted_clients)
         self.srch_root = self._tree(raw.srch_root)
         self.data_alloc = FreeExtents(self.writer, self.allocator, AllocatorRoot.of(raw.data_alloc))
+        self.events = Counter[str]()
+        """Increments of the counters of the mount, which take effect with the commit."""
         self.raise_generation: Callable[[int], bool] = lambda generation: False
         """`Volume.raise_generation`, which a commit calls if a mount has joined or left."""
         self.before_flush: Callable[[], None] = lambda: None

@@ -39,7 +39,7 @@ class Deletions:
     """Deletion of unlinked inodes by one mount."""
 
     def __init__(self, files: VolumeClient) -> None:
-        self._files = files
+        self._files, self._count = files, files.client.counters.add
         self._deleting: set[int] = set()
         self.slices = 0
         """Number of slices of work so far: it grows while deletions make progress."""
@@ -86,7 +86,8 @@ class Deletions:
                 await self._retry_later(group, set(inos).difference(rest))
             deleted, end = 0, time.monotonic() + SLICE
             while rest:
-                done = await self._files.run_under(holder, None, partial(self._step, rest), delete_some)
+                done, ended = await self._files.run_under(holder, None, partial(self._step, rest), delete_some)
+                self._count("inode_deleted", ended)
                 rest, deleted = rest[len(done) :], deleted + len(done) - done.count(None)
                 if len(done) < INODES_MAX or time.monotonic() >= end:
                     break
@@ -125,8 +126,11 @@ class Deletions:
                 found += [ino for ino in wanted if not in_use >> ino % LOCK_GROUP & 1]
         return found
 
-    def _step(self, inos: Sequence[int], batch: WriteBatch) -> list[int | None]:
-        """Delete as many of the inodes as fit in one slice, in order; None marks a reopened inode."""
+    def _step(self, inos: Sequence[int], batch: WriteBatch) -> tuple[list[int | None], int]:
+        """Delete as many of the inodes as fit in one slice, in order.
+
+        Return those that are done, with None for a reopened inode, and the number of those that this step has deleted.
+        """
         done: list[int | None] = []
         end = time.monotonic() + SLICE
         for ino in inos[:INODES_MAX]:
@@ -138,7 +142,7 @@ class Deletions:
                 done.append(ino)
             else:
                 break
-        return done
+        return done, batch.deleted_inodes
 
     async def delete_orphans(self, roots: Roots) -> int:
         """Delete the orphans listed in the merged tree under `roots`; return the number of those that remain.
@@ -151,7 +155,14 @@ class Deletions:
         snapshot = Snapshot(self._reader, Roots(roots.fs_root))
         found = await self._files.offload(self._next_orphans, snapshot)
         left, damage = len(found), list[ScoutfsError]()
-        for ino in await self._unused_of(found):
+        cached = sum(ino in self._files.open_inodes for ino in found)
+        unused = await self._unused_of(found)
+        self._count("orphan_scan_item", len(found))
+        self._count("orphan_scan_cached", cached)
+        self._count("orphan_scan_omap_set", max(len(found) - cached - len(unused), 0))
+        self._count("orphan_scan_attempts", len(unused))
+        self._count("orphan_scan_empty", not (unused or self._next_orphan))
+        for ino in unused:
             try:
                 left -= await self.delete(ino)
             except (DamagedBlock, DamagedItem) as error:

@@ -152,6 +152,7 @@ class Background:
             if error.errno != errno.ENOENT:
                 raise
         if failures:
+            files.client.counters.add("srch_compact_error", commit is Command.SRCH_COMMIT_COMPACT)
             raise ScoutfsError(failures[0])
 
     async def _forget_committed(self) -> bool:
@@ -159,12 +160,16 @@ class Background:
         return False
 
     async def _scan(self) -> bool:
+        self._files.client.counters.add("orphan_scan")
         await self._files.kernel.evict_unlinked()
         await self._queue_unused()
         try:
             await self.deletions.delete_orphans(await self._files.client.roots())
         except StaleBlockError:
             return False  # blocks of the old tree were reused: the next scan reads a newer one
+        except ScoutfsError:
+            self._files.client.counters.add("orphan_scan_error")
+            raise
         return False
 
     async def _delete_dropped(self) -> bool:

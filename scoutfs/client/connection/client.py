@@ -111,7 +111,7 @@ class Client:
         """Set by `end`."""
         self.keepalive_ms = keepalive_ms
         self._volume, self._rid, self._member = volume, rid, member
-        self._log, self._counters = log, counters
+        self._log, self.counters = log, counters
         self._dial, self._proofs = dial, proofs
         self._peers = PeerCheck(volume.metadata_path)
         self._offload = offload or Offload()
@@ -336,7 +336,7 @@ class Client:
                 raise request_error(errno.EMSGSIZE, Command.FAREWELL)
         except ScoutfsError as error:
             if not self._requests.is_abandoned:
-                self._counters.add("client_farewell_error")
+                self.counters.add("client_farewell_error")
                 self._log(logging.WARNING, f"client saw farewell error: {error}; the server may have to time it out")
         self._left.set()
 
@@ -453,7 +453,7 @@ class Client:
             self._wait_for(f"no server of this volume listens at {server.address}: {refusal}")
             return False
         self._unreached_since = None
-        connection = Connection(dialled.stream, Side.CLIENT, self._counters, dialled.local, dialled.peer)
+        connection = Connection(dialled.stream, Side.CLIENT, self.counters, dialled.local, dialled.peer)
         greeting = Greeting(
             self._volume.fsid, self._volume.fmt_vers, self._session.server_term, self._rid, self._flags()
         )

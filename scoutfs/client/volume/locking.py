@@ -18,6 +18,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.store import LockRequest
 from scoutfs.format.keys import Key
 from scoutfs.format.net import Command
+from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import LockMessage, may_read, may_write
 from scoutfs.log import Log
 from scoutfs.network.session import Request
@@ -41,6 +42,7 @@ class Locking:
         self.grants = self.revocations = 0
         """Numbers of grants and invalidations that the server has sent."""
         self._client, self._prepare_downgrade, self._log = client, prepare_downgrade, log
+        self._count = client.counters.add
         self._waits: dict[Holder, trio.Event] = {}
         self._tenures = Tenures()
         self._asked: dict[bytes, float] = {}
@@ -63,6 +65,7 @@ class Locking:
         self._act(self.locks.take(holder, request))
         if holder.waiting is None:
             return
+        self._count("lock_wait")
         granted = self._waits[holder] = trio.Event()
         try:
             await granted.wait()
@@ -106,6 +109,7 @@ class Locking:
     def granted(self, message: LockMessage) -> None:
         """Process a lock grant."""
         self.grants += 1
+        self._count("lock_grant_response")
         now = trio.current_time()
         self._tenures.granted(message.key, now)
         if now - self._asked.pop(message.key, now) > SLOW_GRANT and may_read(message.new_mode):
@@ -115,6 +119,7 @@ class Locking:
     def invalidate(self, request: Request, message: LockMessage) -> None:
         """Process an invalidation: now, or in the background if the lock is in use or the kernel has dentries."""
         self.revocations += 1
+        self._count("lock_invalidate_request")
         is_late = trio.current_time() >= self._tenures.end(message.key)
         has_names = not may_read(message.new_mode) and self.kernel.has_names(message.key)
         if self.background is not None and (has_names or not is_late):
@@ -134,8 +139,10 @@ class Locking:
             if isinstance(action, lock_client.Ask):
                 now = self._asked[action.lock.key] = trio.current_time()
                 self._tenures.requested(action.lock.key, now)
+                self._count("lock_shrink_attempted" if action.lock.new_mode == LockMode.NULL else "lock_grant_request")
                 self._client.send(Command.LOCK, action.lock.build())
             elif isinstance(action, lock_client.Answer):
+                self._count("lock_invalidate_response")
                 self._client.answer(action.request, action.lock.build())
             elif isinstance(action, Downgrade):
                 assert self.background is not None

@@ -15,6 +15,7 @@ from scoutfs.client.volume.dirty_data import DirtyData, InflightReads
 from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.transaction import MountTransaction, OwnLog
+from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command
@@ -86,7 +87,14 @@ class Transactions:
     """
 
     def __init__(
-        self, volume: Volume, writer: BlockWriter, cache: ItemCache, mutex: MetadataMutex, server: Server, log: Log
+        self,
+        volume: Volume,
+        writer: BlockWriter,
+        cache: ItemCache,
+        mutex: MetadataMutex,
+        server: Server,
+        log: Log,
+        counters: Counters,
     ) -> None:
         self.is_open = False
         self.current: MountTransaction | None = None
@@ -110,7 +118,7 @@ class Transactions:
         self.reads = InflightReads()
         """Pending reads of file data: a commit waits for them, since it hands freed blocks over to other mounts."""
         self._volume, self._writer, self._cache = volume, writer, cache
-        self._mutex, self._server, self._log = mutex, server, log
+        self._mutex, self._server, self._log, self._counters = mutex, server, log, counters
         self._own_log = OwnLog()
         self._scope = trio.CancelScope()
         self._committing = self._is_writing = False
@@ -224,8 +232,9 @@ class Transactions:
             with self._scope:
                 await self._open()
                 while True:
-                    with trio.move_on_after(COMMIT_INTERVAL):
+                    with trio.move_on_after(COMMIT_INTERVAL) as timer:
                         await self._wanted.wait()
+                    self._counters.add("trans_commit_timer", timer.cancelled_caught)
                     await self._commit()
         except ScoutfsError as error:
             self.fail(error)
@@ -258,6 +267,7 @@ class Transactions:
             self.is_open, self._committing = False, True
             self._opened = trio.Event()
             self._wanted = trio.Event()  # this commit serves all requests up to now
+            self._count_shortage(transaction)
         self._begin_step(f"commit of transaction {transaction.seq} waits for a server")
         self._is_empty_commit = self._is_empty_commit_waiting = self._is_unchanged()
         await self._server.wait_usable()
@@ -266,6 +276,7 @@ class Transactions:
         async with self._mutex.lock():
             self._cache.committed(transaction.log, transaction.revived)
             self.commits += 1
+            self._counters.add("trans_commit_written", not self._is_empty_commit)
             self.committed_at = trio.current_time()
             self.commit_secs += self.committed_at - begun
             self.committed_data_blocks, self._open_space = self.freed_data_blocks, None
@@ -273,6 +284,14 @@ class Transactions:
         self._wake_committers()
         await trio.lowlevel.checkpoint()  # fsync replies first: its caller runs while the next transaction is opened
         await self._open()
+
+    def _count_shortage(self, transaction: MountTransaction) -> None:
+        if transaction.space.wants_commit:
+            self._counters.add("trans_commit_data_alloc_low")
+        elif transaction.blocks_left(self._cache) < 0:
+            self._counters.add("trans_commit_meta_alloc_low")
+        elif self._cache.dirty_count > MANY_ITEMS:
+            self._counters.add("trans_commit_dirty_meta_full")
 
     async def _commit_once(self, transaction: MountTransaction) -> None:
         self._begin_step(f"commit of transaction {transaction.seq} writes blocks")

@@ -139,7 +139,7 @@ class VolumeClient:
         self._mutex = MetadataMutex(reader)
         self._roots = RootsRefresher(self._cache, self.locks, self._mutex, client.roots)
         server = Server(client.ask, client.wait_usable, lambda: client.abandoned, client)
-        self.transactions = Transactions(volume, writer, self._cache, self._mutex, server, log)
+        self.transactions = Transactions(volume, writer, self._cache, self._mutex, server, log, client.counters)
         self.dirty_data, self.reads = self.transactions.data, self.transactions.reads
         self._writeback = Writeback(self.dirty_data, log)
         self._quotas = MountQuotas(time.monotonic)
@@ -439,12 +439,14 @@ class VolumeClient:
         if start[0] == Zone.FS:
             await self._locking.kernel.give_up(RevokedLock(self, downgrade))
         while self._cache.is_dirty(start):
+            self.client.counters.add("lock_invalidate_sync")
             await self.transactions.commit()
         if not may_read(downgrade.new_mode):
             if start == QUOTA_LOCK.start:
                 self._quotas.forget()
             async with self._mutex.lock():
                 self._cache.forget(start)
+            self.client.counters.add("item_invalidate")
 
     async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Run a blocking function in a thread, to its end even if the caller is cancelled; return its result."""
@@ -476,6 +478,7 @@ class VolumeClient:
         if request.command is Command.LOCK_RECOVER:
             if len(request.payload) != KEY_SIZE:
                 raise SessionError(f"LOCK_RECOVER with {len(request.payload)} bytes of payload")
+            self.client.counters.add("lock_recover_request")
             return build_recovered(self.locks.held_from(Key.parse(request.payload).sort_bytes))
         if request.command is Command.OPEN_INO_MAP:
             args = parse_payload(OpenInoMapArgs, request.payload, "OPEN_INO_MAP")

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from scoutfs.client.background.deletion import Deletions
+from scoutfs.counters import Counters
 from scoutfs.files.errors import DamagedItem
 from scoutfs.metadata.btree import NO_ROOT
 from scoutfs.metadata.snapshot import Roots
@@ -18,7 +19,7 @@ class Files:
     """Stub of a `VolumeClient`: the volume lists three orphans that no mount has open."""
 
     def __init__(self) -> None:
-        self.volume = memory_volume()
+        self.volume, self.client, self.counters = memory_volume(), self, Counters()
         self.open_inodes: set[int] = set()
 
     async def offload(self, function: Callable[..., Any], *arguments: Any) -> list[int]:

@@ -10,6 +10,7 @@ from trio.testing import MockClock
 
 from scoutfs.client.background.worker import Background
 from scoutfs.client.volume.inodes import DroppedInodes
+from scoutfs.counters import Counters
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.logs import LogMergeRequest
 from scoutfs.format.net import Command
@@ -45,6 +46,7 @@ class Mount:
         self.volume = memory_volume()
         assert self.volume.meta.size > DAMAGED["blkno"] * LARGE_BLOCK_SIZE
         self.client = self.kernel = self
+        self.counters = Counters()
         self.dropped_inodes = DroppedInodes()
         self.tries = 0
         self.answers: list[bytes] = []
@@ -89,4 +91,5 @@ async def test_failed_work_is_retried_after_a_delay(
     assert 10 < mount.tries < 200
     assert len(mount.answers) == mount.tries, "the server has to know, for another mount may be able to do it"
     assert len(log.errors) == 1
+    assert mount.counters.snapshot()["srch_compact_error"] == (mount.tries if get is Command.SRCH_GET_COMPACT else 0)
     assert log.errors[0].startswith(f"{what} failed: /dev/meta: ")

@@ -14,6 +14,7 @@ from trio.testing import MockClock
 
 from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.transactions import COMMIT_INTERVAL, RETRY_PAUSE, Server, Transactions
+from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import read_inode
 from scoutfs.format.logs import LogTrees
@@ -65,6 +66,7 @@ class World:
         self.abandoned = False
         self.answering = trio.Event()
         self.answering.set()
+        self.counters = Counters()
         self.transactions = Transactions(
             self.mount.server.volume,
             self.mount.writer,
@@ -72,6 +74,7 @@ class World:
             Inline(self.mount.reader),
             Server(self.ask, trio.lowlevel.checkpoint, lambda: self.abandoned),
             self.log,
+            self.counters,
         )
 
     async def ask(self, command: Command, payload: bytes) -> bytes:
@@ -121,6 +124,7 @@ async def test_an_idle_mount_commits_every_ten_seconds(autojump_clock: MockClock
         times = [time for time, command in world.asked if command is Command.COMMIT_LOG_TREES]
         assert [round(after - before) for before, after in pairwise(times)] == [10, 10]
         assert world.count(Command.GET_LOG_TREES) == 4
+        assert {name: count for name, count in world.counters.snapshot().items() if count} == {"trans_commit_timer": 3}
 
 
 async def test_a_commit_includes_all_changes_and_is_shared(autojump_clock: MockClock) -> None:
