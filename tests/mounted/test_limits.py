@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
+import os
 
 import pytest
 
@@ -21,3 +23,8 @@ def test_the_limits_are_those_of_the_guide(cluster: Cluster):
         fcntl.flock(elsewhere, fcntl.LOCK_EX | fcntl.LOCK_NB)
     with pytest.raises(FileExistsError):
         (second / "lock").open("x")
+
+    root, fitrim = os.open(first, os.O_RDONLY), 0xC0185879
+    with pytest.raises(OSError, match=os.strerror(errno.EOPNOTSUPP)):
+        fcntl.ioctl(root, fitrim, bytes(24))
+    os.close(root)
