@@ -53,13 +53,16 @@ def creator(request: Request) -> Caller:
 
 def writer(request: Request) -> Caller:
     """Return the credentials for a write or a truncation, with CAP_FSETID as the kernel reports it."""
-    return Caller(0, 0, _SetIdGroups(request), _WITHOUT_FSETID) if request.kills_set_ids else ROOT
+    return chowner(request) if request.kills_set_ids else ROOT
+
+
+def chowner(request: Request) -> Caller:
+    """Return the credentials for a chown(2) that the kernel has permitted: CAP_FSETID counts only for S_ISGID."""
+    return Caller(0, 0, _SetIdGroups(request), _WITHOUT_FSETID)
 
 
 def changer(request: Request) -> Caller:
     """Return the credentials for a change that the kernel has permitted: only CAP_FSETID is still to be checked."""
-    if request.uid == 0:
-        return ROOT
     known = known_caller(request)
     capabilities = _WITHOUT_FSETID | known.capabilities
     return ROOT._replace(groups=known.groups, capabilities=capabilities, mapped_groups=known.mapped_groups)

@@ -28,7 +28,7 @@ from scoutfs.log import Log
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
-from scoutfs.mount.host.credentials import changer, creator, known_caller, may_override, may_write, writer
+from scoutfs.mount.host.credentials import changer, chowner, creator, known_caller, may_override, may_write, writer
 from scoutfs.mount.kernel_cache.file_size import ATTEMPTS
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.lookup import FileLookup, read_lock
@@ -100,7 +100,7 @@ class ReadWriteFiles(FileLookup):
 
     async def _set_attributes(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> InodeItem:
         def change(through: Executor) -> Awaitable[InodeItem]:
-            caller, capability = (changer(request), _CHOWN) if _changes_owner(new) else (ROOT, _FOWNER)
+            caller, capability = (chowner(request), _CHOWN) if _changes_owner(new) else (ROOT, _FOWNER)
             return _as_owner(request, capability, through.run, set_attributes, ino, new, caller)
 
         if size is not None and self._undoes_failed_write(ino, size, request.pid):

@@ -119,3 +119,15 @@ def test_set_id_bits_depend_on_the_writer_and_not_on_the_opener(mount: MemoryMou
                     subprocess.run([*writer, *change], stdout=file, check=True, timeout=20)
                 assert stat.S_IMODE(path.stat().st_mode) == after, (flags, writer, oct(before), change)
                 path.unlink()
+
+
+@pytest.mark.parametrize(("change", "before"), [(["fallocate", "-l", "8192"], 0o6777), (["chgrp", "77"], 0o2666)])
+def test_the_superuser_keeps_set_id_bits_only_with_the_capability(mount: MemoryMount, change: list[str], before: int):
+    """As on ext4."""
+    path = mount.directory / "program"
+    for caller, after in (([], before), (NO_FSETID, before & 0o777)):
+        path.touch()
+        os.chown(path, 0, 77)
+        path.chmod(before)
+        subprocess.run([*caller, *change, path], check=True, timeout=20)
+        assert stat.S_IMODE(path.stat().st_mode) == after
