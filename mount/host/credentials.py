@@ -15,6 +15,8 @@ from scoutfs.mount.fuse.protocol import Request
 
 _BITS = {
     Capability.CHOWN: 1 << 0,
+    Capability.DAC_OVERRIDE: 1 << 1,
+    Capability.DAC_READ_SEARCH: 1 << 2,
     Capability.FOWNER: 1 << 3,
     Capability.FSETID: 1 << 4,
     Capability.SYS_ADMIN: 1 << 21,
@@ -77,6 +79,18 @@ def known_caller(request: Request) -> Caller:
     if capabilities is None:
         capabilities = ALL_CAPABILITIES if request.uid == 0 and not request.kills_set_ids else NO_CAPABILITIES
     return Caller(request.uid, request.gid, groups | {request.gid}, capabilities, mapped)
+
+
+def proven_caller(request: Request) -> Caller | None:
+    """Return the credentials of a request from /proc; None if the thread cannot be seen.
+
+    An unprivileged user that runs the mount has all capabilities, as the owner of the devices.
+    """
+    groups, capabilities, _ = _status(request.pid, request.uid)
+    if capabilities is None:
+        return None
+    is_owner = 0 != request.uid == os.geteuid()
+    return Caller(request.uid, request.gid, groups | {request.gid}, ALL_CAPABILITIES if is_owner else capabilities)
 
 
 def may_override(request: Request, capability: Capability) -> bool:

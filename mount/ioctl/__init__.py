@@ -1,4 +1,4 @@
-"""Requests that the original offers as ioctls, served on a Unix socket: permissions and operations.
+"""Requests of programs, by ioctl(2) and on a Unix socket: permissions and operations.
 
 They run in the event loop of the mount, through the same client as the requests of the kernel.
 """

@@ -95,11 +95,11 @@ async def move(call: Call) -> Answer:
 
 
 async def waiting(call: Call) -> Answer:
-    """List the requests that wait for staging, after a block of an inode."""
+    """List the requests that wait for staging, after a block of an inode; all of them, or the first `most`."""
     found = [
         {"ino": ino, "block": block, "ops": int(ops)}
         for ino, block, ops in call.runner.staging.waiters.behind(call.number("ino"), call.number("block"))
-    ]
+    ][: call.optional("most")]
     while len(found) > WAITING_AT_ONCE:
         await call.more({"waiting": found[:WAITING_AT_ONCE]})
         del found[:WAITING_AT_ONCE]
@@ -111,7 +111,7 @@ async def fail_waiting(call: Call) -> Answer:
     call.need_administrator()
     ino, offset, count = call.number("ino"), call.number("offset"), call.number("count")
     ops, number = call.number("ops", most=int(sum(Waits))), -call.number("err", least=-_ERRNO_MAX, most=-1)
-    if offset + count > NUMBER_MAX:
+    if offset + count - 1 > NUMBER_MAX:
         raise Refused(f"{count} bytes from {offset} on exceed the largest offset")
     try:
         inode = await call.inode(ino)
@@ -131,7 +131,7 @@ async def _changing(call: Call, *inos: int, start: int = 0, end: int = SIZE_MAX)
 
     This is done also if the change has failed halfway, or if the request is cancelled.
     """
-    cache = call.runner.cache
+    cache, start, end = call.runner.cache, min(start, SIZE_MAX), min(end, SIZE_MAX)
     try:
         yield
         for ino in inos:

@@ -15,7 +15,7 @@ async def get(call: Call) -> Answer:
 
     Times are ns since the epoch.
     """
-    return attributes_x(await call.inode(call.number("ino")), call.client.fmt_vers)
+    return attributes_x(await call.inode(call.number("ino")), call.fmt_vers)
 
 
 async def change(call: Call) -> Answer:

@@ -1,20 +1,23 @@
-"""A request on the socket: checked arguments, and the permissions of its caller (spec 06 §6, §11.3)."""
+"""A request of a program: checked arguments, and the permissions of its caller (spec 06 §6, §11.3)."""
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
+from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import Access, may_access, read_acl
 from scoutfs.files.caller import Caller, Capability
 from scoutfs.files.errors import NotFound, NotPermitted, Refused
 from scoutfs.files.inode import Inode, read_inode
 from scoutfs.files.items import NUMBER_MAX, Items
 from scoutfs.files.namespace.links import links
-from scoutfs.files.store import inode_request
+from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.format.acl import ACCESS_NAME
 from scoutfs.format.net import Command
-from scoutfs.format.payloads import LockMode
+from scoutfs.format.payloads import LockMode, NetSeq, parse_payload
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.metadata.free_space import Statfs
@@ -43,20 +46,51 @@ class Cluster(Protocol):
 
 
 class Call:
-    """A request with the JSON object `fields`; `more` sends a partial reply before the last one."""
+    """A request on the socket, with the JSON object `fields`; `more` sends a partial reply before the last one."""
 
     def __init__(
         self,
-        runner: OperationRunner,
+        runner: OperationRunner | None,
         cluster: Cluster,
-        caller: Caller,
+        caller: Callable[[], Caller],
         fields: Mapping[str, Any],
-        payload: bytes,
+        payload: bytes | bytearray,
         more: Callable[[Answer], Awaitable[None]],
     ) -> None:
-        self.runner, self.client, self.cluster = runner, runner.client, cluster
-        self.caller, self.payload, self.more = caller, payload, more
+        self._runner, self.cluster = runner, cluster
+        self._caller, self.payload, self.more = caller, payload, more
         self._fields = fields
+
+    @property
+    def caller(self) -> Caller:
+        """Credentials of the caller.  Raises NotPermitted if they cannot be found."""
+        return self._caller()
+
+    @property
+    def runner(self) -> OperationRunner:
+        """Runner for changes.  Raises ScoutfsError (EROFS) on a read-only mount."""
+        if self._runner is None:
+            raise ScoutfsError("the volume is mounted read-only", errno.EROFS)
+        return self._runner
+
+    @property
+    def client(self) -> VolumeClient:
+        """Client of the volume.  Raises as `runner` does."""
+        return self.runner.client
+
+    @property
+    def fmt_vers(self) -> int:
+        """Format version of the volume."""
+        return self.client.fmt_vers
+
+    @property
+    def identity(self) -> tuple[int, int]:
+        """The fsid of the volume, and the rid of the mount."""
+        return self.cluster.fsid, self.cluster.rid
+
+    async def last_seq(self) -> int:
+        """Return the seq up to which all transactions are committed."""
+        return int(parse_payload(NetSeq, await self.cluster.ask(Command.GET_LAST_SEQ), "GET_LAST_SEQ").seq)
 
     # -- arguments -----------------------------------------------------------------------------------------------------
 
@@ -91,9 +125,9 @@ class Call:
 
     # -- permissions ---------------------------------------------------------------------------------------------------
 
-    def need_administrator(self) -> None:
-        """Raise NotPermitted unless the caller has CAP_SYS_ADMIN."""
-        if not self.caller.capabilities & Capability.SYS_ADMIN:
+    def need_administrator(self, instead: Capability = Capability.SYS_ADMIN) -> None:
+        """Raise NotPermitted unless the caller has CAP_SYS_ADMIN, or the capability `instead`."""
+        if not self.caller.capabilities & (Capability.SYS_ADMIN | instead):
             raise NotPermitted("this request needs CAP_SYS_ADMIN")
 
     async def inode(self, ino: int, want: int = 0) -> Inode:
@@ -134,15 +168,22 @@ class Call:
 
     async def ask(self, ino: int, question: Callable[..., Any], *arguments: Any) -> Any:
         """Return `question(items, *arguments)` under the read lock of an inode."""
-        async with self.client.locked(inode_request(ino // LOCK_GROUP, LockMode.READ)) as held:
+        return await self.ask_under(inode_request(ino // LOCK_GROUP, LockMode.READ), question, *arguments)
+
+    async def ask_under(self, lock: LockRequest, question: Callable[..., Any], *arguments: Any) -> Any:
+        """Return `question(items, *arguments)` under a lock."""
+        async with self.client.locked(lock) as held:
             return await held.ask(question, *arguments)
 
     def _read_permitted(self, items: Items, ino: int, want: int) -> tuple[Inode, bool]:
-        inode = read_inode(items, ino, self.client.fmt_vers)
+        inode = read_inode(items, ino, self.fmt_vers)
         if inode is None:
             raise NotFound(f"inode {ino} does not exist")
+        overriding = Capability.DAC_OVERRIDE | (0 if want & Access.WRITE else Capability.DAC_READ_SEARCH)
+        if not want or self.caller.capabilities & overriding:
+            return inode, True
         acl = read_acl(items, ino, ACCESS_NAME) if inode.next_xattr_id else None
-        return inode, may_access(inode, want, self.caller.uid, self.caller.groups, acl)
+        return inode, may_access(inode, want, self.caller.uid, self.caller.groups, acl, root=-1)
 
 
 def _directories_of(items: Items, ino: int) -> tuple[int, ...]:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
 
 from scoutfs.files.acl import Access
+from scoutfs.files.caller import Capability
 from scoutfs.files.data.extents import Mapping, fiemap
 from scoutfs.files.errors import TooManyLinks, WrongType
 from scoutfs.files.inode import BLOCK_SIZE
-from scoutfs.files.items import Items, key_fields, key_of
+from scoutfs.files.items import NUMBER_MAX, Items, key_fields, key_of
 from scoutfs.files.namespace.directory import d_type
 from scoutfs.files.namespace.links import Link, links
 from scoutfs.files.store import inode_request
@@ -31,15 +33,15 @@ async def hidden_xattrs(call: Call) -> Answer:
     """List the names of xattrs that listxattr(2) omits."""
     ino = call.number("ino")
     await call.inode(ino, Access.READ)
-    names = await call.ask(ino, _hidden_names, ino)
+    names, _ = await call.ask(ino, hidden_names, ino, (0, 0), NUMBER_MAX)
     return await _in_parts(call, "names", [name_text(name) for name in names])
 
 
 async def referring_entries(call: Call) -> Answer:
     """List the directory entries of an inode."""
-    call.need_administrator()
+    call.need_administrator(Capability.DAC_READ_SEARCH)
     ino = call.number("ino")
-    found: list[Link] = await call.ask(ino, _links, ino, call.number("dir_ino", 0), call.number("pos", 0))
+    found = await _asked_links(call, ino)
     rows = [
         {"dir_ino": link.dir_ino, "pos": link.pos, "type": d_type(link.type), "name": name_text(link.name)}
         for link in found
@@ -54,16 +56,16 @@ async def stat(call: Call) -> Answer:
 
 async def paths(call: Call) -> Answer:
     """List the paths of an inode from the root, without a leading slash."""
-    call.need_administrator()
+    call.need_administrator(Capability.DAC_READ_SEARCH)
     ino = call.number("ino")
     await call.inode(ino)
     rows = []
-    found: list[Link] = await call.ask(ino, _links, ino, call.number("dir_ino", 0), call.number("pos", 0))
+    found = await _asked_links(call, ino)
     for link in found:
         names = [link.name]
         above, depth = link.dir_ino, 0
         while above != ROOT_INO:
-            parents: list[Link] = await call.ask(above, _links, above, 0, 0)
+            parents: list[Link] = await call.ask(above, _links, above, 0, 0, 1)
             depth += 1
             if not parents or depth > PARENTS_MAX:
                 raise TooManyLinks(f"the parents of directory {above} do not lead to the root")
@@ -94,6 +96,18 @@ async def allocated_inos(call: Call) -> Answer:
     return {"inos": await call.ask(ino, _allocated, ino)}
 
 
+def hidden_names(items: Items, ino: int, position: tuple[int, int], room: int) -> tuple[list[bytes], tuple[int, int]]:
+    """Return the hidden names from a hash and id on that fit `room` bytes with a zero byte each, and where to go on."""
+    names = []
+    for xattr in list_xattrs(items, ino, *position):
+        if xattr.hidden:
+            if (room := room - len(xattr.name) - 1) < 0:
+                break
+            names.append(xattr.name)
+        position = xattr.hash, xattr.id + 1
+    return names, position
+
+
 async def _in_parts(call: Call, name: str, rows: Sequence[Any], count: int = 0) -> Answer:
     at, count = 0, count or ROWS_AT_ONCE
     while len(rows) - at > count:
@@ -102,12 +116,14 @@ async def _in_parts(call: Call, name: str, rows: Sequence[Any], count: int = 0) 
     return {name: rows[at:]}
 
 
-def _hidden_names(items: Items, ino: int) -> list[bytes]:
-    return [xattr.name for xattr in list_xattrs(items, ino) if xattr.hidden]
+async def _asked_links(call: Call, ino: int) -> list[Link]:
+    """Return the links of an inode from the arguments `dir_ino` and `pos` on; all of them, or the first `most`."""
+    most = call.number("most", sys.maxsize, most=sys.maxsize)
+    return list(await call.ask(ino, _links, ino, call.number("dir_ino", 0), call.number("pos", 0), most))
 
 
-def _links(items: Items, ino: int, dir_ino: int, pos: int) -> list[Link]:
-    return list(links(items, ino, dir_ino, pos))
+def _links(items: Items, ino: int, dir_ino: int, pos: int, most: int) -> list[Link]:
+    return list(islice(links(items, ino, dir_ino, pos), most))
 
 
 def _mappings(items: Items, ino: int, total_data_blocks: int, first: int) -> list[Mapping]:

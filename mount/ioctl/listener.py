@@ -94,7 +94,7 @@ class IoctlListener:
         handler = self._handlers.get(name) if isinstance(name, str) else None
         if handler is None:
             return _failed(id, errno.ENOTTY, "unknown request: the mount process runs another version of this software")
-        call = Call(self._runner, self._cluster, caller, message.fields, message.payload, more)
+        call = Call(self._runner, self._cluster, lambda: caller, message.fields, message.payload, more)
         try:
             with self._in_progress.request(f"ioctl {name}", (message.fields.get("ino"),), pid):
                 return build({"id": id, "errno": 0, **await handler(call)})

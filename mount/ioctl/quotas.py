@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 from scoutfs.files.errors import Unsupported
-from scoutfs.files.items import Items
 from scoutfs.files.quota import add_rule, delete_rule
-from scoutfs.files.quota_rules import Rule, parse_rule, read_rules, rule_text
+from scoutfs.files.quota_rules import Rule, parse_rule, placed_rules, rule_text
 from scoutfs.files.store import QUOTA_READ_LOCK
 from scoutfs.mount.ioctl.call import Answer, Call
 
@@ -30,16 +31,15 @@ async def delete(call: Call) -> Answer:
 async def get(call: Call) -> Answer:
     """List all rules, sorted by hash."""
     call.need_administrator()
-    if call.client.fmt_vers < 2:
-        raise Unsupported("volumes of format version 1 have no quota rules")
-    async with call.client.locked(QUOTA_READ_LOCK) as held:
-        rules = await held.ask(_rules)
-    texts = [rule_text(rule) for rule in rules]
+    texts = [rule_text(rule) for _, rule in await rules(call, (0, 0), None)]
     while len(texts) > RULES_AT_ONCE:
         await call.more({"rules": texts[:RULES_AT_ONCE]})
         del texts[:RULES_AT_ONCE]
     return {"rules": texts}
 
 
-def _rules(items: Items) -> list[Rule]:
-    return list(read_rules(items))
+async def rules(call: Call, first: tuple[int, int], most: int | None) -> list[tuple[tuple[int, int], Rule]]:
+    """Return up to `most` of `placed_rules`.  Raises Unsupported on volumes of format version 1."""
+    if call.fmt_vers < 2 and most != 0:
+        raise Unsupported("volumes of format version 1 have no quota rules")
+    return list(await call.ask_under(QUOTA_READ_LOCK, lambda items: list(islice(placed_rules(items, first), most))))

@@ -6,17 +6,16 @@ import errno
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.net import Command
-from scoutfs.format.payloads import NetResizeDevices, NetSeq, parse_payload
+from scoutfs.format.payloads import NetResizeDevices
 from scoutfs.mount.ioctl.call import Answer, Call
 
 
 async def statfs(call: Call) -> Answer:
     """Return the identity of the mount, the latest committed transaction, and the block counts."""
-    seq = parse_payload(NetSeq, await call.cluster.ask(Command.GET_LAST_SEQ), "GET_LAST_SEQ").seq
-    free = await call.cluster.statfs()
+    (fsid, rid), seq, free = call.identity, await call.last_seq(), await call.cluster.statfs()
     return {
-        "fsid": call.cluster.fsid,
-        "rid": call.cluster.rid,
+        "fsid": fsid,
+        "rid": rid,
         "committed_seq": seq,
         "total_meta_blocks": free.total_meta_blocks,
         "total_data_blocks": free.total_data_blocks,

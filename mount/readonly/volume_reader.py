@@ -109,6 +109,10 @@ class VolumeReader:
                 pass
             finally:
                 self._inline = False
+        return await self.ask_in_thread(question, *arguments)
+
+    async def ask_in_thread(self, question: Callable[..., _Result], *arguments: Any) -> _Result:
+        """Do as `ask` with the roots that are known, never in the event loop."""
 
         def run() -> _Result:
             self._use_latest_roots()

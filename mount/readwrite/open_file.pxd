@@ -11,4 +11,5 @@ cdef int O_ACCMODE, O_APPEND, O_RDONLY, O_RDWR, O_WRONLY
 cdef class ReadWriteOpenFile:
     cdef readonly object ino, _runner, _known, _inode, _extents
     cdef readonly bint direct_io, may_be_mapped, _changes
+    cdef readonly int flags
     cdef KernelInodeCache _cache

@@ -43,7 +43,7 @@ class ReadWriteOpenFile:
     """
 
     def __init__(self, runner: OperationRunner, ino: int, flags: int, pid: int) -> None:
-        self._runner, self._cache, self.ino = runner, runner.cache, ino
+        self._runner, self._cache, self.ino, self.flags = runner, runner.cache, ino, flags
         access, found = flags & O_ACCMODE, self._cache.known(ino)
         file = found.contents()
         appends = flags & O_APPEND != 0

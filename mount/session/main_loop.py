@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
-from typing import Protocol
+from typing import Protocol, cast
 
 import pyfuse3
 import trio
@@ -36,6 +36,10 @@ from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.fuse.statfs import Statfs
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.host.daemonize import ExitCode, not_ignored, notify_service_manager
+from scoutfs.mount.ioctl.call import Cluster
+from scoutfs.mount.ioctl.caller import Callers
+from scoutfs.mount.ioctl.native import Mount
+from scoutfs.mount.ioctl.requests import handlers
 from scoutfs.mount.readonly.files import ReadOnlyFiles
 from scoutfs.mount.readonly.volume_reader import RootsSource, VolumeReader
 from scoutfs.mount.session.control_dentry import ControlDentry
@@ -245,12 +249,11 @@ class RunningMount:
             lambda: client.connected,
             NoChanges() if writing is None else writing.space,
         )
+        # a mount of a live volume must not hide damage
+        reader = VolumeReader(client.leased(view.volume), client, self._log, tolerant=view.options.given.norecovery)
         if writing is not None:
             files: Files = writing.files(root, errors.damaged, acl=acl)
         else:
-            # a mount of a live volume must not hide damage
-            tolerant = view.options.given.norecovery
-            reader = VolumeReader(client.leased(view.volume), client, self._log, tolerant=tolerant)
             files = ReadOnlyFiles(reader, root, self._log, errors.damaged, Notifications(attached.fuse), acl=acl)
         self.operations = Operations(
             attached.fuse,
@@ -268,6 +271,10 @@ class RunningMount:
             ioctl_path=view.ioctl_path,
             before_unmount=self._before_unmount,
         )
+        # a read-only mount asks its client only for the free space
+        runner = None if writing is None else writing.runner
+        parts = Mount(runner, cast(Cluster, client), reader, view.rid, attached.is_fuseblk)
+        self.operations.ioctls.update(handlers(parts, Callers(attached.fuse, attached.device, self._log)))
         view.metrics = MountMetrics(self._free_space.statfs, self.operations, view.counters, writing, view.health)
         view.errors_text, view.request_count = errors.text, self.operations.raw_handler.count
         if writing is not None:

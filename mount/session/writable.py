@@ -23,6 +23,7 @@ from scoutfs.mount.ioctl.table import HANDLERS
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.options import COMPACT_DELAY
 from scoutfs.mount.readwrite.files import ReadWriteFiles
+from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.mount.session.free_space import OwnSpace
 from scoutfs.mount.session.metrics import Commits
 from scoutfs.storage.volume import Volume
@@ -105,10 +106,15 @@ class WritableVolume:
         )
         return self._files
 
+    @property
+    def runner(self) -> OperationRunner:
+        """Runner for operations on file data; `files` must have been called."""
+        assert self._files is not None
+        return self._files.runner
+
     async def serve_programs(self, sock: socket.socket, reports: Reports, in_progress: InflightRequests) -> None:
         """Serve ioctl requests on a listening socket until cancelled; `files` must have been called."""
-        assert self._files is not None
-        await IoctlListener(self._files.runner, self._client.client, HANDLERS, reports, in_progress).serve(sock)
+        await IoctlListener(self.runner, self._client.client, HANDLERS, reports, in_progress).serve(sock)
 
     def option_changed(self, name: str) -> None:
         """Apply the new value of an option."""

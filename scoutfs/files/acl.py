@@ -29,16 +29,16 @@ class Access(IntFlag):
 
 
 def may_access(
-    inode: Inode, want: int, uid: int, groups: Container[int], acl: Sequence[AclEntry] | None = None
+    inode: Inode, want: int, uid: int, groups: Container[int], acl: Sequence[AclEntry] | None = None, root: int = 0
 ) -> bool:
     """Return True if a user has all permissions in `want`.
 
-    User 0 may read and write every file, and execute directories and files with any execute bit.
+    The user `root` may read and write every file, and execute directories and files with any execute bit.
 
     groups: groups of the user, the effective one included
     acl: access control list of the inode, None if it has none
     """
-    if uid == 0:
+    if uid == root:
         return not want & Access.EXECUTE or inode.is_directory or bool(stat.S_IMODE(inode.mode) & 0o111)
     if acl is None:
         return want & ~_mode_permissions(inode, uid, groups) == 0

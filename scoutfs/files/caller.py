@@ -14,9 +14,11 @@ class Capability(IntFlag):
     FOWNER = 2
     FSETID = 4
     SYS_ADMIN = 8
+    DAC_OVERRIDE = 16
+    DAC_READ_SEARCH = 32
 
 
-ALL_CAPABILITIES = Capability.CHOWN | Capability.FOWNER | Capability.FSETID | Capability.SYS_ADMIN
+ALL_CAPABILITIES = ~Capability(0)
 
 
 class Caller(NamedTuple):

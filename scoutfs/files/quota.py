@@ -7,15 +7,14 @@ from typing import NamedTuple
 
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller, Capability
-from scoutfs.files.errors import Exists, NotFound, NotPermitted, QuotaExceeded, Refused, Unsupported
+from scoutfs.files.errors import Exists, NotFound, NotPermitted, QuotaExceeded, Unsupported
 from scoutfs.files.items import NUMBER_MAX, key_fields, key_of
-from scoutfs.files.quota_rules import Rule, rank, read_rules
+from scoutfs.files.quota_rules import Rule, encode_rule, rank, read_rules
 from scoutfs.files.store import QUOTA_LOCK, QUOTA_READ_LOCK
 from scoutfs.files.xattr.indexes import Total
-from scoutfs.format.block import build
 from scoutfs.format.hashes import hash64
 from scoutfs.format.keys import QUOTA_RULE_TYPE, Zone
-from scoutfs.format.quota import QuotaNameFlag, QuotaOp, QuotaRule, QuotaRuleFlag, QuotaSource
+from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 
 
 class Attributes(NamedTuple):
@@ -93,24 +92,6 @@ def delete_rule(batch: WriteBatch, rule: Rule, caller: Caller) -> None:
         raise NotFound("the rule does not exist")
     batch.delete_under(QUOTA_LOCK, found)
     batch.quotas.forget()
-
-
-def encode_rule(rule: Rule) -> bytes:
-    """Return the value of a rule's item.  Raises Refused for an invalid rule, FormatError for a number out of range."""
-    selected: dict[int, int] = {}
-    for value, source, select in rule.names:
-        if select and (not source or selected.setdefault(source, value) != value):
-            raise Refused("a rule can only select users, groups and projects, each by one number")
-    fields = {
-        "name_val": [name.value for name in rule.names],
-        "name_source": [int(name.source) for name in rule.names],
-        "name_flags": [int(QuotaNameFlag.SELECT) if name.select else 0 for name in rule.names],
-        "limit": rule.limit,
-        "prio": rule.prio,
-        "op": int(rule.op),
-        "rule_flags": int(rule.rule_flags),
-    }
-    return build(QuotaRule, fields, "quota rule")
 
 
 def _find(batch: WriteBatch, rule: Rule, caller: Caller) -> tuple[bytes, bytes | None, bytes]:

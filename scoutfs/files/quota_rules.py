@@ -1,4 +1,4 @@
-"""Quota rules: reading and text format (spec 06 §9.1, §9.2)."""
+"""Quota rules: reading, encoding and text format (spec 06 §9.1, §9.2)."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from scoutfs.files.errors import Refused
-from scoutfs.files.items import NUMBER_MAX, Items, damaged, key_of
+from scoutfs.files.items import NUMBER_MAX, Items, damaged, key_fields, key_of
+from scoutfs.format.block import build
 from scoutfs.format.keys import QUOTA_RULE_TYPE, Zone
-from scoutfs.format.quota import QuotaNameFlag, QuotaOp, QuotaRuleFlag, QuotaSource
+from scoutfs.format.quota import QuotaNameFlag, QuotaOp, QuotaRule, QuotaRuleFlag, QuotaSource
 
 _RULE = struct.Struct("<4Q9B7x")
 
@@ -36,20 +37,51 @@ class Rule(NamedTuple):
 
 def read_rules(items: Items) -> Iterator[Rule]:
     """Yield all quota rules, ordered by hash.  Raises DamagedItem for an invalid rule, and as reading items does."""
-    low = key_of(Zone.QUOTA, 0, QUOTA_RULE_TYPE, 0, 0, 0)
+    return (rule for _, rule in placed_rules(items, (0, 0)))
+
+
+def placed_rules(items: Items, first: tuple[int, int]) -> Iterator[tuple[tuple[int, int], Rule]]:
+    """Yield the rules from a position on, each after its position: hash and collision number.  See `read_rules`."""
+    low = key_of(Zone.QUOTA, 0, QUOTA_RULE_TYPE, *first, 0)
     for key, value in items.items(low, key_of(Zone.QUOTA, 0, QUOTA_RULE_TYPE, NUMBER_MAX, NUMBER_MAX, 255)):
-        if len(value) != _RULE.size:
-            damaged(items, key, f"quota rule of {len(value)} bytes")
-        *numbers, limit, prio, op, rule_flags, source0, source1, source2, flags0, flags1, flags2 = _RULE.unpack(value)
-        sources, flags = (source0, source1, source2), (flags0, flags1, flags2)
-        if op > max(QuotaOp) or rule_flags > QuotaRuleFlag.TOTL_COUNT:
-            damaged(items, key, "unknown operation or flags in a quota rule")
-        if max(sources) > max(QuotaSource) or max(flags) > QuotaNameFlag.SELECT:
-            damaged(items, key, "unknown sources or flags in a quota rule")
-        first, second, third = (
-            RuleName(number, QuotaSource(source), bool(flag)) for number, source, flag in zip(numbers, sources, flags)
-        )
-        yield Rule(prio, (first, second, third), QuotaOp(op), limit, QuotaRuleFlag(rule_flags))
+        try:
+            yield key_fields(key)[3:5], decode_rule(value)
+        except Refused as error:
+            damaged(items, key, str(error))
+
+
+def encode_rule(rule: Rule) -> bytes:
+    """Return the value of a rule's item.  Raises Refused for an invalid rule, FormatError for a number out of range."""
+    selected: dict[int, int] = {}
+    for value, source, select in rule.names:
+        if select and (not source or selected.setdefault(source, value) != value):
+            raise Refused("a rule can only select users, groups and projects, each by one number")
+    fields = {
+        "name_val": [name.value for name in rule.names],
+        "name_source": [int(name.source) for name in rule.names],
+        "name_flags": [int(QuotaNameFlag.SELECT) if name.select else 0 for name in rule.names],
+        "limit": rule.limit,
+        "prio": rule.prio,
+        "op": int(rule.op),
+        "rule_flags": int(rule.rule_flags),
+    }
+    return build(QuotaRule, fields, "quota rule")
+
+
+def decode_rule(value: bytes) -> Rule:
+    """Return the rule in the value of an item.  Raises Refused."""
+    if len(value) != _RULE.size:
+        raise Refused(f"quota rule of {len(value)} bytes")
+    *numbers, limit, prio, op, rule_flags, source0, source1, source2, flags0, flags1, flags2 = _RULE.unpack(value)
+    sources, flags = (source0, source1, source2), (flags0, flags1, flags2)
+    if op > max(QuotaOp) or rule_flags > QuotaRuleFlag.TOTL_COUNT:
+        raise Refused("unknown operation or flags in a quota rule")
+    if max(sources) > max(QuotaSource) or max(flags) > QuotaNameFlag.SELECT:
+        raise Refused("unknown sources or flags in a quota rule")
+    first, second, third = (
+        RuleName(number, QuotaSource(source), bool(flag)) for number, source, flag in zip(numbers, sources, flags)
+    )
+    return Rule(prio, (first, second, third), QuotaOp(op), limit, QuotaRuleFlag(rule_flags))
 
 
 FORM = "PRIO VALUE,SOURCE,SELECT VALUE,SOURCE,SELECT VALUE,SOURCE,SELECT OP LIMIT FLAGS"

@@ -40,6 +40,11 @@ def memfd_create(name: str) -> int:
     return _call("memfd_create", name.encode(), _MFD_CLOEXEC)
 
 
+def syncfs(fd: int) -> None:
+    """Write the changes of the filesystem of a descriptor to stable storage."""
+    _call("syncfs", fd)
+
+
 def prctl(option: int, value: int) -> None:
     """Set an option of the calling thread, see prctl(2)."""
     _call("prctl", option, value, 0, 0, 0)

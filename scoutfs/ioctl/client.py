@@ -62,7 +62,7 @@ class MountedVolume:
     @classmethod
     def at(cls, path: str | os.PathLike[str]) -> Self:
         """Connect to the mount of a path.  Raises NotMounted, or ScoutfsError if the path does not exist."""
-        with _explained(os.fspath(path)):
+        with explained(os.fspath(path)):
             socket_path = socket_of(path)
         try:
             sock = connected_socket(Path(socket_path), CONNECT_TIMEOUT)
@@ -143,17 +143,6 @@ class MountedFile(NamedTuple):
     size: int
 
 
-def open_file(path: str) -> MountedFile:
-    """Connect to the mount of a file.  Follows symbolic links.  Raises as `MountedVolume.at`."""
-    volume = MountedVolume.at(path)
-    try:
-        status = os.stat(path)
-    except OSError as error:
-        volume.close()
-        raise ScoutfsError(f"{path}: {error.strerror}", error.errno or errno.EIO) from error
-    return MountedFile(volume, status.st_ino, status.st_size)
-
-
 def socket_of(path: str | os.PathLike[str]) -> str:
     """Return the path of the socket of a path's mount.  Raises as `MountedVolume.at`."""
     try:
@@ -171,14 +160,14 @@ def _without_socket(path: str) -> str:
     except OSError:
         mount = None
     if mount is not None and mount.type == "scoutfs":
-        return "this is a mount of the kernel module, which has its own commands"
+        return "the kernel module takes this request only for regular files and directories"
     if mount is None or not mount.is_scoutfs:
         return "no ScoutFS volume is mounted here"
     return "the volume is mounted read-only, or its mount could not create a socket in the run directory: see its log"
 
 
 @contextlib.contextmanager
-def _explained(path: str) -> Iterator[None]:
+def explained(path: str) -> Iterator[None]:
     """Report on standard error why a system call on a path is blocked: a mount without a server blocks lookups."""
 
     def explain() -> None:

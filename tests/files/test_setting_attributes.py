@@ -19,8 +19,8 @@ from scoutfs.files.namespace.create import create, create_unlinked, symlink
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.linking import link, rmdir, unlink
 from scoutfs.files.namespace.rename import Kinship, Names, rename
-from scoutfs.files.quota import Attributes, add_rule, delete_rule, encode_rule, matching_rule
-from scoutfs.files.quota_rules import Rule, RuleName, rank, read_rules
+from scoutfs.files.quota import Attributes, add_rule, delete_rule, matching_rule
+from scoutfs.files.quota_rules import Rule, RuleName, encode_rule, rank, read_rules
 from scoutfs.files.xattr.indexes import Total
 from scoutfs.files.xattr.reading import find_xattr, list_xattrs
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME, AclEntry, AclTag, build_acl

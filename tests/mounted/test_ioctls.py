@@ -225,7 +225,7 @@ def test_requests_without_a_mount_that_serves_them(cluster: Cluster, volume: Vol
         assert caught.value.errno in (errno.ENOTCONN, errno.EPIPE, errno.ECONNRESET)
     assert cluster.links() == []
     mount = cluster.mount(volume, 0, *FAST, "ro")
-    assert "the volume is mounted read-only" in scoutfs("quota-list", "-p", mount.directory, status=1)
+    assert "the volume is mounted read-only" in scoutfs("sync", "-p", mount.directory, status=1)
 
 
 def contents_of(count: int) -> bytes:

@@ -12,8 +12,7 @@ from scoutfs.files.data.extents import DataExtent
 from scoutfs.files.data.truncate import EXTENTS_MAX
 from scoutfs.files.data.writing import write_blocks
 from scoutfs.files.errors import BadRange, NotPermitted, Refused, Stale, WrongType
-from scoutfs.files.inode import BLOCK_SIZE
-from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.inode import BLOCK_SIZE, AnyInode
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.extent import ExtentFlag
@@ -82,11 +81,7 @@ def stage(
     version, NoSpace, CommitNeeded, DeviceError, and as `WriteBatch` does.
     """
     inode = batch.open(ino)
-    _check_regular(inode)
-    end = offset + len(data)
-    if offset < 0 or offset % BLOCK_SIZE or end > inode.size or (end % BLOCK_SIZE and end != inode.size):
-        raise Refused(f"{len(data)} bytes from {offset} on are not whole blocks of inode {ino}")
-    _check_version(inode, data_version)
+    check_stage(inode, offset, len(data), data_version)
     if not data:
         return 0
     batch.need_space()
@@ -94,6 +89,15 @@ def stage(
     inode.version = (inode.version + 1) & NUMBER_MAX
     batch.set(inode)
     return count
+
+
+def check_stage(inode: AnyInode, offset: int, length: int, data_version: int) -> None:
+    """Raise Refused, WrongType or Stale if `stage` would for `length` bytes."""
+    _check_regular(inode)
+    end = offset + length
+    if offset < 0 or offset % BLOCK_SIZE or end > inode.size or (end % BLOCK_SIZE and end != inode.size):
+        raise Refused(f"{length} bytes from {offset} on are not whole blocks of inode {inode.ino}")
+    _check_version(inode, data_version)
 
 
 def punch_offline(batch: WriteBatch, ino: int, offset: int, length: int, data_version: int) -> int:
@@ -130,14 +134,14 @@ def punch_offline(batch: WriteBatch, ino: int, offset: int, length: int, data_ve
 
 
 def _unaligned(offset: int, length: int) -> bool:
-    return offset < 0 or length < 0 or offset + length > NUMBER_MAX or bool((offset | length) % BLOCK_SIZE)
+    return offset < 0 or length < 0 or offset + length - 1 > NUMBER_MAX or bool((offset | length) % BLOCK_SIZE)
 
 
-def _check_regular(inode: InodeItem) -> None:
+def _check_regular(inode: AnyInode) -> None:
     if not inode.is_regular:
         raise WrongType(f"inode {inode.ino} is not a regular file")
 
 
-def _check_version(inode: InodeItem, data_version: int) -> None:
+def _check_version(inode: AnyInode, data_version: int) -> None:
     if inode.data_version != data_version:
         raise Stale(f"inode {inode.ino} has contents of version {inode.data_version}, not {data_version}")

@@ -57,7 +57,7 @@ def move_blocks(batch: WriteBatch, move: Move) -> int:
     """
     if not move.length:
         return 0
-    if max(move.from_offset, move.to_offset) + move.length > NUMBER_MAX or min(move) < 0:
+    if max(move.from_offset, move.to_offset) + move.length - 1 > NUMBER_MAX or min(move) < 0:
         raise BadRange(f"{move.length} bytes from {move.from_offset} to {move.to_offset}")
     if move.from_ino == move.to_ino:
         raise Refused(f"inode {move.from_ino} cannot move blocks to itself")
@@ -116,7 +116,7 @@ def _move(batch: WriteBatch, source: InodeItem, target: InodeItem, move: Move) -
         at = to_first + start - first
         moved = DataExtent(at, stop - start, found.blkno + start - found.start, found.flags)
         if move.stage:
-            _check_staged(batch, target.ino, moved)
+            _vacate(batch, target.ino, moved)
             set_extent(batch, target, moved)
         else:
             try:
@@ -133,11 +133,13 @@ def _move(batch: WriteBatch, source: InodeItem, target: InodeItem, move: Move) -
     return move.length if done else (block - first) * BLOCK_SIZE
 
 
-def _check_staged(batch: WriteBatch, ino: int, moved: DataExtent) -> None:
-    """Raise NotFound or Refused unless the target's blocks are in one offline extent."""
+def _vacate(batch: WriteBatch, ino: int, moved: DataExtent) -> None:
+    """Free the preallocated blocks of a target.  Raises NotFound or Refused unless all is one offline extent."""
     there = extent_at(batch, ino, moved.start)
     if there is None:
         raise NotFound(f"inode {ino} has no extent at block {moved.start}")
     inside = there.start <= moved.start and moved.end <= there.end
-    if not inside or there.flags != ExtentFlag.OFFLINE:
+    if not inside or not there.flags & ExtentFlag.OFFLINE:
         raise Refused(f"inode {ino}: blocks from {moved.start} on are not in one offline extent")
+    if there.blkno:
+        batch.free(there.blkno + moved.start - there.start, moved.length)

@@ -8,12 +8,11 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import TypeVar
 
-from scoutfs.ioctl.client import MountedVolume
 from scoutfs.tools.arguments import BadValue, parse_number, parse_size
 from scoutfs.tools.reading.arguments import Parser, add_operand
 
 MOUNT_HELP = """\
-The volume must be mounted read-write on this host by mount.scoutfs.
+The volume must be mounted on this host, by mount.scoutfs or by the kernel module.
 """
 
 _NANOSECONDS = 1_000_000_000
@@ -57,11 +56,6 @@ def add_range(parser: argparse.ArgumentParser, *, length: str) -> None:
     parser.add_argument(
         "-l", "--length", metavar="SIZE", type=size, help=f"length of the range in bytes; {length} by default"
     )
-
-
-def open_mount(args: argparse.Namespace) -> MountedVolume:
-    """Connect to the mount given by `args`. Raises the errors of `MountedVolume.at`."""
-    return MountedVolume.at(args.path)
 
 
 def number(text: str) -> int:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.tools.mounted.arguments import OPERATIONS, add_mount, add_version, mount_parser, number, open_mount, size
+from scoutfs.ioctl.mounts import Mount
+from scoutfs.tools.mounted.arguments import OPERATIONS, add_mount, add_version, mount_parser, number, size
 
 _DESCRIPTION = """\
 Return an error to the operations of this mount that are blocked on offline data.  Requires root.
@@ -33,7 +34,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with open_mount(args) as volume:
+    with Mount(args.path) as volume:
         found = volume.ask(
             "data_wait_err",
             ino=args.inode,

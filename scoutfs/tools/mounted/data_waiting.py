@@ -6,8 +6,9 @@ import argparse
 from collections.abc import Sequence
 
 from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.json_output import json_line
-from scoutfs.tools.mounted.arguments import OPERATIONS, add_mount, mount_parser, number, open_mount
+from scoutfs.tools.mounted.arguments import OPERATIONS, add_mount, mount_parser, number
 from scoutfs.tools.reading.arguments import add_json
 
 _DESCRIPTION = """\
@@ -31,7 +32,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with open_mount(args) as volume:
+    with Mount(args.path) as volume:
         for answer in volume.answers("data_waiting", ino=args.inode, block=args.block):
             for found in answer["waiting"]:
                 ops = [name for name, bit in OPERATIONS.items() if found["ops"] & bit]

@@ -5,8 +5,9 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
+from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.json_output import json_line
-from scoutfs.tools.mounted.arguments import add_mount, mount_parser, number, open_mount
+from scoutfs.tools.mounted.arguments import add_mount, mount_parser, number
 from scoutfs.tools.reading.arguments import add_json
 
 _DESCRIPTION = """\
@@ -27,7 +28,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with open_mount(args) as volume:
+    with Mount(args.path) as volume:
         for ino in volume.ask("allocated_inos", ino=args.ino)["inos"]:
             if not args.single or ino == args.ino:
                 print(json_line({"ino": ino}) if args.json else f"{ino}\n", end="")

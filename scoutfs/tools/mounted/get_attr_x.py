@@ -7,7 +7,7 @@ import errno
 from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.ioctl.client import open_file
+from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.json_output import json_line, json_time
 from scoutfs.tools.mounted.arguments import mount_parser
 from scoutfs.tools.mounted.attributes import ATTRIBUTES, TIMES
@@ -36,9 +36,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(args: argparse.Namespace) -> int:
     asked = [name for name, *_ in ATTRIBUTES if getattr(args, name)]
-    volume, ino, _ = open_file(args.file)
-    with volume:
-        found = volume.ask("get_attr_x", ino=ino)
+    with Mount(args.file) as volume:
+        found = volume.ask("get_attr_x")
     missing = [name for name in asked if name not in found]
     if missing:
         text = f"volumes of format version 1 do not support {' and '.join(missing)}"

@@ -7,8 +7,9 @@ import sys
 from collections.abc import Sequence
 
 from scoutfs.ioctl.framing import name_bytes
+from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.json_output import entry_type, json_line, json_name
-from scoutfs.tools.mounted.arguments import add_mount, mount_parser, number, open_mount
+from scoutfs.tools.mounted.arguments import add_mount, mount_parser, number
 from scoutfs.tools.reading.arguments import add_json
 from scoutfs.tools.reading.names import quoting
 
@@ -31,7 +32,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(args: argparse.Namespace) -> int:
     out, quote = sys.stdout.buffer, quoting()
-    with open_mount(args) as volume:
+    with Mount(args.path) as volume:
         for answer in volume.answers("referring_entries", ino=args.ino):
             for found in answer["entries"]:
                 name = name_bytes(found.pop("name"))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.ioctl.client import open_file
 from scoutfs.ioctl.framing import name_bytes
+from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.json_output import json_line, json_name
 from scoutfs.tools.mounted.arguments import mount_parser
 from scoutfs.tools.reading.arguments import add_json
@@ -27,9 +27,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    volume, ino, _ = open_file(args.file)
-    with volume:
-        for answer in volume.answers("listxattr_hidden", ino=ino):
+    with Mount(args.file) as volume:
+        for answer in volume.answers("listxattr_hidden"):
             for name in map(name_bytes, answer["names"]):
                 print(json_line(json_name("name", name)) if args.json else _printable(name) + "\n", end="")
     return 0

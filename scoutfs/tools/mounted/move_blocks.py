@@ -7,7 +7,7 @@ import errno
 from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.ioctl.client import open_file, socket_of
+from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.mounted.arguments import mount_parser, size
 
 _DESCRIPTION = """\
@@ -32,18 +32,15 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    if socket_of(args.source) != socket_of(args.target):
-        raise ScoutfsError(f"{args.source} and {args.target} are on different mounts", errno.EXDEV)
-    source = open_file(args.source)
-    source.volume.close()
-    volume, ino, _ = open_file(args.target)
-    with volume:
+    with Mount(args.source) as source, Mount(args.target) as volume:
+        if source.status.st_dev != volume.status.st_dev:
+            raise ScoutfsError(f"{args.source} and {args.target} are on different mounts", errno.EXDEV)
         volume.ask(
             "move_blocks",
-            from_ino=source.ino,
+            source=args.source,
+            from_ino=source.status.st_ino,
             from_offset=args.from_offset,
             length=args.length,
-            ino=ino,
             offset=args.to_offset,
         )
     return 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.ioctl.client import open_file
+from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.mounted.arguments import add_version, mount_parser, size
 
 _DESCRIPTION = """\
@@ -28,7 +28,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    volume, ino, _ = open_file(args.file)
-    with volume:
-        volume.ask("punch_offline", ino=ino, offset=args.offset, length=args.length, data_version=args.data_version)
+    with Mount(args.file) as volume:
+        volume.ask("punch_offline", offset=args.offset, length=args.length, data_version=args.data_version)
     return 0

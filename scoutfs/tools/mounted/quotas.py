@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Sequence
 
 from scoutfs.files.quota_rules import FORM, parse_rule, rank, rule_text
 from scoutfs.format.quota import QuotaRuleFlag
-from scoutfs.ioctl.client import MountedVolume
+from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.json_output import json_line
-from scoutfs.tools.mounted.arguments import add_mount, mount_parser, open_mount
+from scoutfs.tools.mounted.arguments import add_mount, mount_parser
 from scoutfs.tools.reading.arguments import add_json
 
 _RULE_HELP = f"""\
@@ -69,7 +69,7 @@ def _change_rule(command: str, verb: str, argv: Sequence[str]) -> int:
 
     def run(args: argparse.Namespace) -> int:
         rule = rule_text(parse_rule(args.rule))
-        with open_mount(args) as volume:
+        with Mount(args.path) as volume:
             volume.ask(command.replace("-", "_"), rule=rule)
         return 0
 
@@ -87,13 +87,13 @@ def _for_all_rules(
 
 
 def _list(args: argparse.Namespace) -> int:
-    with open_mount(args) as volume:
+    with Mount(args.path) as volume:
         _print_rules(_read_rules(volume, unsorted=args.unsorted), json_lines=args.json)
     return 0
 
 
 def _wipe(args: argparse.Namespace) -> int:
-    with open_mount(args) as volume:
+    with Mount(args.path) as volume:
         for rule in _read_rules(volume, unsorted=args.unsorted):
             # Print first: if the command is interrupted, every deleted rule can be restored.
             _print_rules([rule], json_lines=args.json)
@@ -103,14 +103,14 @@ def _wipe(args: argparse.Namespace) -> int:
 
 def _restore(args: argparse.Namespace) -> int:
     rules = [rule_text(parse_rule(line)) for line in sys.stdin if line.strip()]
-    with open_mount(args) as volume:
+    with Mount(args.path) as volume:
         for rule in rules if args.unsorted else _in_order(rules):
             volume.ask("quota_add", rule=rule)
             _print_rules([rule], json_lines=args.json)
     return 0
 
 
-def _read_rules(volume: MountedVolume, *, unsorted: bool) -> list[str]:
+def _read_rules(volume: Mount, *, unsorted: bool) -> list[str]:
     """Return the lines of all rules."""
     rules = [rule for answer in volume.answers("quota_get") for rule in answer["rules"]]
     return rules if unsorted else _in_order(rules)

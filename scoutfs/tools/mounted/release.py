@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Sequence
 
 from scoutfs.files.inode import BLOCK_SIZE
-from scoutfs.ioctl.client import open_file
+from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.mounted.arguments import add_range, add_version, mount_parser
 
 _DESCRIPTION = """\
@@ -27,8 +27,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    volume, ino, size = open_file(args.file)
-    length = -(-size // BLOCK_SIZE) * BLOCK_SIZE if args.length is None else args.length
-    with volume:
-        volume.ask("release", ino=ino, offset=args.offset, length=length, data_version=args.data_version)
+    with Mount(args.file) as volume:
+        length = -(-volume.status.st_size // BLOCK_SIZE) * BLOCK_SIZE if args.length is None else args.length
+        volume.ask("release", offset=args.offset, length=length, data_version=args.data_version)
     return 0

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
-from scoutfs.tools.mounted.arguments import add_mount, mount_parser, open_mount, size
+from scoutfs.ioctl.mounts import Mount
+from scoutfs.tools.mounted.arguments import add_mount, mount_parser, size
 from scoutfs.tools.sizes import size_text
 
 _DESCRIPTION = """\
@@ -29,7 +30,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with open_mount(args) as volume:
+    with Mount(args.path) as volume:
         if args.meta_size is not None or args.data_size is not None:
             volume.ask(
                 "resize",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.ioctl.client import open_file
+from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.mounted.arguments import mount_parser, number, size, time
 
 _DESCRIPTION = """\
@@ -33,11 +33,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    volume, ino, _ = open_file(args.file)
-    with volume:
+    with Mount(args.file) as volume:
         volume.ask(
             "set_attr_x",
-            ino=ino,
             ctime=args.ctime,
             crtime=args.crtime,
             size=args.size,

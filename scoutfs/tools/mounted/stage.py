@@ -9,8 +9,8 @@ import stat
 from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.ioctl.client import open_file
 from scoutfs.ioctl.framing import PAYLOAD_MAX
+from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.mounted.arguments import add_range, add_version, mount_parser
 
 _DESCRIPTION = """\
@@ -37,8 +37,7 @@ def _run(args: argparse.Namespace) -> int:
             length, status = args.length, os.fstat(archive.fileno())
             if length is None and stat.S_ISREG(status.st_mode):
                 length = status.st_size
-            volume, ino, _ = open_file(args.file)
-            with volume:
+            with Mount(args.file) as volume:
                 at = 0
                 # The length of a pipe or a tape is unknown: read to its end.
                 while length is None or at < length:
@@ -48,7 +47,7 @@ def _run(args: argparse.Namespace) -> int:
                         raise ScoutfsError(f"{args.archive}: it has only {at + len(data)} of {length} bytes", errno.EIO)
                     if not data:
                         break
-                    volume.ask("stage", data, ino=ino, offset=args.offset + at, data_version=args.data_version)
+                    volume.ask("stage", data, offset=args.offset + at, data_version=args.data_version)
                     at += len(data)
     except OSError as error:
         raise ScoutfsError(f"{args.archive}: {error.strerror}", error.errno or errno.EIO) from error

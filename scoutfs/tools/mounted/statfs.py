@@ -5,8 +5,9 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
+from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.json_output import json_id, json_line
-from scoutfs.tools.mounted.arguments import add_mount, mount_parser, open_mount
+from scoutfs.tools.mounted.arguments import add_mount, mount_parser
 from scoutfs.tools.reading.arguments import add_json
 
 FIELDS = ("fsid", "rid", "committed_seq", "total_meta_blocks", "total_data_blocks")
@@ -33,7 +34,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with open_mount(args) as volume:
+    with Mount(args.path) as volume:
         answer = volume.ask("statfs")
     found = {name: answer[name] for name in FIELDS} | {name: json_id(answer[name]) for name in ("fsid", "rid")}
     if args.single_field:

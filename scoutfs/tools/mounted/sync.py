@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.tools.mounted.arguments import add_mount, mount_parser, open_mount
+from scoutfs.ioctl.mounts import Mount
+from scoutfs.tools.mounted.arguments import add_mount, mount_parser
 
 _DESCRIPTION = """\
 Write all changes of a mount to stable storage, and return when that is done.  sync(1) does this only for mounts of
@@ -23,6 +24,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with open_mount(args) as volume:
+    with Mount(args.path) as volume:
         volume.ask("sync")
     return 0

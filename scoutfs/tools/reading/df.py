@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import fields
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
+from scoutfs.format.ioctl import RESERVED_META_BLOCKS
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
@@ -20,11 +21,6 @@ and its clients count as used, as in the original.
 _EXAMPLES = """\
   scoutfs df /mnt/scoutfs
   scoutfs df -h -m meta.img -p data.img"""
-
-_SERVER_RESERVE = 16370
-"""Metadata blocks reserved for the server."""
-_CLIENT_RESERVE = 18311
-"""Metadata blocks reserved for each client; this tool assumes one client."""
 
 
 def _count(args: argparse.Namespace) -> Statfs:
@@ -50,7 +46,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     def body() -> int:
         free = _count(args)
-        usable = max(0, free.free_meta_blocks - _SERVER_RESERVE - _CLIENT_RESERVE)
+        usable = max(0, free.free_meta_blocks - RESERVED_META_BLOCKS)
         if args.json:
             found = {
                 "meta_block_size": LARGE_BLOCK_SIZE,

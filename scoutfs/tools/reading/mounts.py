@@ -13,7 +13,7 @@ from typing import NamedTuple
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import MountEntry, metadata_path, mount_of, mount_table
 from scoutfs.host.paths import absolute
-from scoutfs.ioctl.client import MountedVolume
+from scoutfs.ioctl.mounts import Mount
 
 COMMIT_TIMEOUT = 5.0
 """Seconds that a command waits for a mount to commit its changes, before it shows an older state."""
@@ -81,7 +81,7 @@ def on_mount(first: str, others: Sequence[bytes] = ()) -> Mounted | None:
 def commit(mounted: Mounted) -> None:
     """Commit what this mount has changed, and what other mounts have changed in the named files.
 
-    Reports on standard error if that takes too long.  Mounts that write nothing, and those of the kernel, are left out.
+    Reports on standard error if that takes too long.  Mounts that write nothing are left out.
     """
     thread = threading.Thread(target=_commit, args=(mounted,), daemon=True)
     thread.start()
@@ -95,7 +95,7 @@ def commit(mounted: Mounted) -> None:
 
 
 def _commit(mounted: Mounted) -> None:
-    with contextlib.suppress(ScoutfsError), MountedVolume.at(mounted.point) as volume:
+    with contextlib.suppress(ScoutfsError), Mount(mounted.point) as volume:
         for operand in mounted.operands:
             # This takes a lock, for which other mounts commit.
             with contextlib.suppress(OSError):

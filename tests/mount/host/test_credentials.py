@@ -48,7 +48,7 @@ def test_groups_and_capabilities_of_a_user():
 @root_only
 def test_a_superuser_without_capabilities():
     with process("setpriv", "--bounding-set=-sys_admin,-fsetid", "--inh-caps=-sys_admin,-fsetid") as pid:
-        assert known_caller(request(pid, 0, 0)).capabilities == Capability.CHOWN | Capability.FOWNER
+        assert known_caller(request(pid, 0, 0)).capabilities == ~(Capability.SYS_ADMIN | Capability.FSETID)
     with process() as pid:
         assert known_caller(request(pid, 0, 0)).capabilities == ALL_CAPABILITIES
 

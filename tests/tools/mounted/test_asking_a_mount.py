@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from scoutfs import cli
-from scoutfs.ioctl.client import MountedFile
 from scoutfs.tools.mounted.arguments import time
 
 
@@ -32,20 +31,20 @@ class Mount:
 
 def test_staging_from_a_pipe_reads_to_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     mount: Any = Mount()
-    monkeypatch.setattr("scoutfs.tools.mounted.stage.open_file", lambda path: MountedFile(mount, 5, 10))
+    monkeypatch.setattr("scoutfs.tools.mounted.stage.Mount", lambda path: mount)
     reading, writing = os.pipe()
     os.write(writing, b"from a tape")
     os.close(writing)
     assert cli.main(["stage", "-V", "3", "-o", "4K", f"/dev/fd/{reading}", "file"]) == 0
     os.close(reading)
-    assert mount.asked == [("stage", b"from a tape", {"ino": 5, "offset": 4096, "data_version": 3})]
+    assert mount.asked == [("stage", b"from a tape", {"offset": 4096, "data_version": 3})]
 
 
 def test_a_size_of_less_than_a_block_is_refused(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     mount = Mount()
-    monkeypatch.setattr("scoutfs.tools.mounted.resize_devices.open_mount", lambda args: mount)
+    monkeypatch.setattr("scoutfs.tools.mounted.resize_devices.Mount", lambda path: mount)
     assert cli.main(["resize-devices", "-m", "80"]) == 1
     assert "80 bytes for metadata are less than one block of 65536\n" in capsys.readouterr().err
     assert mount.asked == []
@@ -54,7 +53,7 @@ def test_a_size_of_less_than_a_block_is_refused(
 @pytest.mark.parametrize("sizes", [["-m", "0", "-d", "0"], ["-m", "0"], ["-d", "0"]])
 def test_a_size_of_zero_keeps_the_size(monkeypatch: pytest.MonkeyPatch, sizes: list[str]) -> None:
     mount = Mount()
-    monkeypatch.setattr("scoutfs.tools.mounted.resize_devices.open_mount", lambda args: mount)
+    monkeypatch.setattr("scoutfs.tools.mounted.resize_devices.Mount", lambda path: mount)
     assert cli.main(["resize-devices", *sizes]) == 0
     assert mount.asked == [("resize", b"", {"meta_blocks": 0, "data_blocks": 0})]
 

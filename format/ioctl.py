@@ -1,0 +1,126 @@
+"""Request numbers and structures of ioctl(2), on little-endian hosts (spec 06 §6).
+
+A field has the name of the same argument on the socket of a mount.  `rows` is the address of the buffer for results,
+and `room` its size: in entries, or in bytes where a request says so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from construct import Array, Int8ul, Int16ul, Int32sl, Int32ul, Int64sl, Int64ul, Padding
+
+from scoutfs.format.fixed import FixedStruct
+from scoutfs.format.quota import QuotaRule
+
+IN, OUT = 1 << 30, 1 << 31
+"""Direction bits of a request number."""
+
+RESERVED_META_BLOCKS = 16370 + 18311
+"""Metadata blocks that are reserved for the server and for one client."""
+
+_NANOSECONDS, _U64_MAX = 1_000_000_000, (1 << 64) - 1
+
+
+class Ioctl(NamedTuple):
+    """Request: its whole number, and the structure of its argument."""
+
+    number: int
+    argument: FixedStruct
+
+    def build(self, fields: Mapping[str, Any]) -> bytes:
+        """Encode an argument; missing fields are 0, unknown ones are ignored.  Raises ConstructError."""
+        return self.argument.build({**self.argument.parse(bytes(self.argument.sizeof())), **fields})
+
+
+def _request(nr: int, direction: int, *fields: Any) -> Ioctl:
+    argument = FixedStruct(*fields)
+    return Ioctl(direction | argument.sizeof() << 16 | 0xE8 << 8 | nr, argument)
+
+
+def _u64(names: str) -> list[Any]:
+    return [name / Int64ul for name in names.split()]
+
+
+def _pad(size: int) -> Any:
+    return "pad" / Padding(size)
+
+
+WalkEntry = FixedStruct(*_u64("seq ino"), _pad(8))
+PathHead = FixedStruct(*_u64("dir_ino pos"), "path_bytes" / Int16ul, _pad(6))
+"""Start of the result of INO_PATH; the path and a zero byte follow, and `path_bytes` counts both."""
+WaitingEntry = FixedStruct(*_u64("ino block"), "ops" / Int8ul, _pad(7))
+InoEntry = FixedStruct("ino" / Int64ul)
+AllocEntry = FixedStruct(*_u64("id blocks"), _pad(1), "flags" / Int8ul, _pad(6))
+TotalEntry = FixedStruct("name" / Array(3, Int64ul), "total" / Int64sl, "count" / Int64sl)
+LinkHead = FixedStruct(
+    *_u64("dir_ino pos ino"), "entry_bytes" / Int16ul, "is_last" / Int8ul, "type" / Int8ul, "name_bytes" / Int8ul
+)
+"""Start of an entry of GET_REFERRING_ENTRIES; the name and a zero byte follow, padded to `LINK_ALIGNMENT`."""
+IndexEntry = FixedStruct(*_u64("minor ino"), "major" / Int8ul, _pad(7))
+
+LINK_ALIGNMENT = 16
+ALLOC_META, ALLOC_AVAIL = 1, 2
+"""`flags` of an `AllocEntry`."""
+
+_SEQS = "meta_seq data_seq data_version online_blocks offline_blocks"
+_TIMES = ("ctime_sec" / Int64ul, "ctime_nsec" / Int32ul, "crtime_nsec" / Int32ul, "crtime_sec" / Int64ul)
+_ATTR_X = (*_u64(f"mask flags {_SEQS}"), *_TIMES, *_u64("size retention project_id"))
+
+ATTRIBUTE_ENDS: Mapping[str, int] = MappingProxyType(
+    dict(zip(f"{_SEQS} ctime crtime size retention project_id".split(), (24, 32, 40, 48, 56, 68, 80, 88, 96, 104)))
+)
+"""Attributes in the order of their bits in `mask`, with the offset at which each ends in the argument."""
+
+WALK_INODES = _request(
+    1, IN, "first" / WalkEntry, "last" / WalkEntry, "rows" / Int64ul, "room" / Int32ul, "index" / Int8ul, _pad(11)
+)
+INO_PATH = _request(2, IN, *_u64("ino dir_ino pos rows"), "room" / Int16ul, _pad(6))
+"""`room` is in bytes."""
+RELEASE = _request(3, IN, *_u64("offset length data_version"))
+STAGE = _request(4, IN, *_u64("data_version data offset"), "length" / Int32sl, _pad(4))
+STAT_MORE = _request(5, OUT, *_u64(f"{_SEQS} crtime_sec"), "crtime_nsec" / Int32ul, _pad(4))
+DATA_WAITING = _request(6, IN, *_u64("flags ino block rows"), "room" / Int16ul, _pad(6))
+SETATTR_MORE = _request(7, IN, *_u64("data_version size flags"), *_TIMES)
+LISTXATTR_HIDDEN = _request(8, IN | OUT, *_u64("id rows"), "room" / Int32ul, "hash" / Int32ul)
+"""`room` is in bytes."""
+SEARCH_XATTRS = _request(9, IN, *_u64("first last name rows is_end room"), "name_bytes" / Int16ul, _pad(6))
+IS_END_OFFSET = 32
+STATFS_MORE = _request(10, OUT, *_u64("fsid rid committed_seq total_meta_blocks total_data_blocks reserved"))
+DATA_WAIT_ERR = _request(11, IN, *_u64("ino data_version offset count ops"), "err" / Int64sl)
+ALLOC_DETAIL = _request(12, IN, *_u64("rows room"))
+MOVE_BLOCKS = _request(13, IN, "from_fd" / Int32ul, _pad(4), *_u64("from_offset length offset data_version flags"))
+RESIZE_DEVICES = _request(14, IN, *_u64("meta_blocks data_blocks"))
+READ_XATTR_TOTALS = _request(15, IN, "first" / Array(3, Int64ul), *_u64("rows room"))
+"""`room` is in bytes."""
+GET_ALLOCATED_INOS = _request(16, IN, *_u64("ino rows room"))
+"""`room` is in bytes."""
+GET_REFERRING_ENTRIES = _request(17, IN, *_u64("ino dir_ino pos rows room"))
+"""`room` is in bytes."""
+GET_ATTR_X = _request(18, IN, *_ATTR_X)
+SET_ATTR_X = _request(19, IN, *_ATTR_X)
+GET_QUOTA_RULES = _request(20, OUT, *_u64("hash number rows room"))
+ADD_QUOTA_RULE = _request(21, IN, *QuotaRule.subcons)
+DEL_QUOTA_RULE = _request(22, IN, *QuotaRule.subcons)
+READ_XATTR_INDEX = _request(23, OUT, _pad(8), "first" / IndexEntry, "last" / IndexEntry, *_u64("rows room"))
+PUNCH_OFFLINE = _request(24, IN, *_u64("offset length data_version flags"))
+INJECT_TOTL_DELTA = _request(25, IN, *TotalEntry.subcons)
+
+
+def attribute_fields(attributes: Mapping[str, int]) -> dict[str, int]:
+    """Return `mask` and the fields of an argument for attributes, whose times are nanoseconds since the epoch."""
+    fields = {**attributes, "mask": sum(1 << bit for bit, name in enumerate(ATTRIBUTE_ENDS) if name in attributes)}
+    for name in attributes.keys() & {"ctime", "crtime"}:
+        seconds, fields[f"{name}_nsec"] = divmod(attributes[name], _NANOSECONDS)
+        fields[f"{name}_sec"] = seconds & _U64_MAX
+    return fields
+
+
+def masked_attributes(fields: Mapping[str, int]) -> dict[str, Any]:
+    """Return the attributes that the `mask` of an argument selects; the reverse of `attribute_fields`."""
+    found: dict[str, Any] = {**fields, "retention": bool(fields.get("retention", 0) & 1)}
+    for name in ("ctime", "crtime"):
+        found[name] = fields[f"{name}_sec"] * _NANOSECONDS + fields[f"{name}_nsec"]
+    return {name: found[name] for bit, name in enumerate(ATTRIBUTE_ENDS) if fields["mask"] >> bit & 1}

@@ -1,0 +1,402 @@
+"""Hostile callers of ioctl(2): each gets the kernel's error number, delays nobody else, and gains no right."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import mmap
+import os
+import random
+import re
+import signal
+import struct
+import subprocess
+import sys
+import textwrap
+from collections.abc import Iterator
+from errno import EACCES, EBADF, EFAULT, EINVAL, EIO, EPERM, EROFS, EXDEV
+from pathlib import Path
+
+import pytest
+
+from scoutfs.mount.ioctl.limits import USER_REQUESTS_MAX
+from tests.budget import SEED, budget, only_soak, soak
+from tests.mounted import ioctl_calls as calls
+from tests.mounted.cluster import BIN, Cluster, Mount, cluster_in, wait_until
+from tests.mounted.ioctl_calls import (
+    GET_ATTR_X,
+    INO_PATH,
+    MOVE,
+    NOBODY,
+    ONES,
+    RELEASE,
+    SET_ATTR_X,
+    STAGE,
+    WALK,
+    address,
+    as_user,
+    call,
+    ioctl,
+    opened,
+    stalling_page,
+    started,
+    stat_more,
+    write_pages,
+)
+from tests.mounted.test_ioctl_vectors import recorded
+from tests.mounted.test_ioctls import FAST, scoutfs
+from tests.mounted.test_writing import PROJECT, assert_undamaged
+
+MIB = 1 << 20
+
+
+@pytest.fixture(scope="module")
+def mounts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Mount]]:
+    """A writable and a read-only mount of one volume, which is checked for damage at the end."""
+    with contextlib.contextmanager(cluster_in)(tmp_path_factory.mktemp("callers")) as cluster:
+        made = cluster.volume(1, loop=False)
+        both = [cluster.mount(made, 0, *FAST), cluster.mount(made, None, "wait=30", "ro")]
+        yield both
+        assert [mount.read("errors") for mount in both] == ["", ""]
+        cluster.umount_all(both)
+        assert_undamaged(made)
+
+
+@pytest.fixture
+def top(mounts: list[Mount], request: pytest.FixtureRequest) -> Path:
+    (path := mounts[0].directory / request.node.name).mkdir()
+    return path
+
+
+@contextlib.contextmanager
+def released(path: Path, data: bytes = b"x" * 4096) -> Iterator[tuple[int, int]]:
+    """Yield a descriptor of a new offline file, and its data version."""
+    path.write_bytes(data)
+    with opened(path, os.O_RDWR) as fd:
+        version = stat_more(fd)[0]
+        assert call(fd, RELEASE, 0, 1 << 40, version) == 0
+        yield fd, version
+
+
+def walk(fd: int, buffer: int, room: int = 1) -> int:
+    return call(fd, WALK, 0, 0, 0, ONES, ONES, 0, buffer, room)
+
+
+def free_blocks(fd: int, buffer: int) -> int:
+    return call(fd, calls.ALLOC_DETAIL, buffer, 99)
+
+
+def python(code: str, *arguments: object) -> list[str]:
+    """Return a command that runs code with the names of `ioctl_calls`."""
+    start = f"import sys; sys.path.insert(0, {str(PROJECT)!r}); from tests.mounted.ioctl_calls import *\n"
+    return [sys.executable, "-c", start + code, *map(str, arguments)]
+
+
+def blocked_for(mount: Mount) -> list[float]:
+    return [float(seconds) for seconds in re.findall(r"^([\d.]+) s: ioctl", mount.read("requests"), re.MULTILINE)]
+
+
+def test_bad_and_read_only_addresses(top: Path):
+    pages = mmap.mmap(-1, 3 * mmap.PAGESIZE)
+    writable, read_only, absent = (address(pages) + number * mmap.PAGESIZE for number in range(3))
+    pages[mmap.PAGESIZE] = 1
+    for at, protection in ((read_only, mmap.PROT_READ), (absent, 0)):
+        assert calls.LIBC.mprotect(calls.ctypes.c_void_p(at), mmap.PAGESIZE, protection) == 0
+    with released(top / "file", bytes(8192)) as (fd, version):
+        for at in (0, 8, read_only, read_only - 8, absent, 1 << 63, ONES - 7, ONES):
+            assert free_blocks(fd, at) == -EFAULT
+        assert free_blocks(fd, writable) == 2
+        # the number of GET_ATTR_X says that it has no output, and that of GET_QUOTA_RULES that it has no input
+        assert ioctl(fd, GET_ATTR_X, read_only) == ioctl(fd, 0x8020E814, absent) == -EFAULT
+        assert pages[mmap.PAGESIZE : 2 * mmap.PAGESIZE].rstrip(b"\0") == b"\1"
+        assert call(fd, STAGE, version, absent - 4096, 0, 8192) == -EFAULT
+        assert stat_more(fd) == (version, 0, 2)
+        assert call(fd, STAGE, version, absent - 4096, 0, 4096) == 4096
+
+
+def test_buffers_in_mappings_of_this_mount(top: Path):
+    data = random.Random(1).randbytes(2 * MIB + 5)
+    (top / "archive").write_bytes(data)
+    with released(top / "file", data) as (fd, version), opened(top / "archive", os.O_RDWR) as archive:
+        os.fsync(archive)
+        mapped = mmap.mmap(archive, len(data))
+        os.posix_fadvise(archive, 0, 0, os.POSIX_FADV_DONTNEED)
+        assert started(call, fd, STAGE, version, address(mapped), 0, len(data)).result(60) == len(data)
+        assert os.pread(fd, 4 * MIB, 0) == data
+        mapped.madvise(mmap.MADV_DONTNEED)
+        os.posix_fadvise(archive, 0, 0, os.POSIX_FADV_DONTNEED)
+        ino = os.fstat(archive).st_ino
+        assert started(call, fd, INO_PATH, ino, 0, 0, address(mapped) + MIB, 999).result(60) == 0
+        mapped.close()
+    assert (top / "archive").read_bytes()[MIB + 24 :].startswith(f"{top.name}/archive\0".encode())
+
+
+def test_buffers_that_stall_delay_only_their_user_and_outlast_signals(mounts: list[Mount], top: Path):
+    buffer = bytearray(4096)
+    old = signal.signal(signal.SIGURG, lambda *_: None)
+    with opened(top) as fd:
+        with stalling_page() as page:
+            stalled = [started(free_blocks, fd, page, uid=NOBODY) for _ in range(USER_REQUESTS_MAX + 4)]
+            stalled += [started(free_blocks, fd, page) for _ in range(USER_REQUESTS_MAX + 4)]
+            wait_until(lambda: len(blocked_for(mounts[0])) == len(stalled), "the stalled calls")
+            for each in stalled:
+                signal.pthread_kill(each.thread.ident, signal.SIGURG)
+            signalled = max(blocked_for(mounts[0]))
+            assert as_user(1234, free_blocks, fd, address(buffer)) == free_blocks(fd, address(buffer)) == 2
+            write_pages(top / "file", b"others go on")
+            os.fsync(fd)
+            # other requests end a second after a signal
+            wait_until(lambda: min(blocked_for(mounts[0])) > signalled + 1.6, "the time for interrupts")
+            assert not any(each.done() for each in stalled)
+        assert [each.result(60) for each in stalled] == [2] * len(stalled)
+    signal.signal(signal.SIGURG, old)
+
+
+STALLS = "with stalling_page() as page: call(os.open(sys.argv[1], 0), ALLOC_DETAIL, page, 99)"
+
+
+def test_a_caller_whose_buffer_stalls_can_be_killed(mounts: list[Mount], top: Path):
+    process = mounts[0].cluster.start(*python(STALLS, top))
+    wait_until(lambda: blocked_for(mounts[0]), "the stalled call")
+    process.kill()
+    assert process.wait(30) == -signal.SIGKILL
+
+
+def test_a_forced_unmount_does_not_wait_for_a_buffer(cluster: Cluster):
+    mount = cluster.mount(cluster.volume(1, loop=False), 0, *FAST)
+    with opened(mount.directory) as fd, stalling_page() as page:
+        stalled = started(free_blocks, fd, page)
+        wait_until(lambda: blocked_for(mount), "the stalled call")
+        mount.umount("-f", "-l")
+        assert stalled.result(30) < 0
+        wait_until(mount.processes_gone, "the end of the mount")
+
+
+def test_huge_counts(top: Path):
+    buffer = mmap.mmap(-1, 4 * MIB)
+    with released(top / "file", bytes(2 * MIB)) as (fd, version):
+        os.setxattr(fd, "scoutfs.hide.srch.huge", b"")
+        calls.LIBC.syncfs(fd)
+        ino, name = os.fstat(fd).st_ino, bytearray(b"scoutfs.hide.srch.huge")
+        assert walk(fd, address(buffer), 2**32 - 1) >= 3
+        assert call(fd, calls.SEARCH, 0, ONES, address(name), address(buffer), 0, ONES, len(name)) == 1
+        assert call(fd, calls.ENTRIES, ino, 0, 0, address(buffer), ONES) == 1
+        assert call(fd, calls.HIDDEN, 0, address(buffer), 2**32 - 1) == len(name) + 1
+        # the first pieces would fit the file
+        assert call(fd, STAGE, version, address(buffer), 0, 2**31 - 4096) == -EINVAL
+        assert stat_more(fd) == (version, 0, 512)
+
+
+def test_flags_count_as_they_are_at_the_time_of_the_call(top: Path):
+    data = bytearray(4096)
+    with released(top / "file") as (fd, version):
+        for flags, result in ((os.O_APPEND, -EINVAL), (os.O_DIRECT, -EINVAL), (0, 4096)):
+            fcntl.fcntl(fd, fcntl.F_SETFL, flags)
+            assert call(fd, STAGE, version, address(data), 0, 4096) == result
+
+
+def test_descriptors_of_other_mounts_and_read_only_bind_mounts(mounts: list[Mount], top: Path, tmp_path: Path):
+    for name, data in (("source", b"a" * 8192), ("target", b"")):
+        write_pages(top / name, data)
+    with opened(top) as fd:
+        os.fsync(fd)
+    other = mounts[1].directory / top.name / "source"
+    wait_until(other.exists, "the file on the other mount")
+    with contextlib.ExitStack() as stack:
+        target, source = (stack.enter_context(opened(top / name)) for name in ("target", "source"))
+        pipe, writing = os.pipe()
+        os.close(writing)
+        for foreign in (stack.enter_context(opened(other)), stack.enter_context(open(pipe, "rb")).fileno()):
+            assert call(target, MOVE, foreign, 0, 4096, 0) == -EXDEV
+        assert call(target, MOVE, 2**32 - 1, 0, 4096, 0) == -EBADF
+        subprocess.run(["mount", "-i", "--bind", "-o", "ro", top, tmp_path], check=True, timeout=30)
+        try:
+            bound, bound_source = (stack.enter_context(opened(tmp_path / name)) for name in ("target", "source"))
+        finally:
+            # the descriptors are in no mount table then
+            subprocess.run(["umount", "-i", "-l", tmp_path], check=True, timeout=30)
+        assert call(bound, MOVE, source, 0, 4096, 0) == call(bound, SET_ATTR_X, 512) == -EROFS
+        assert call(bound_source, RELEASE, 0, 4096, 2) == as_user(NOBODY, call, bound, SET_ATTR_X, 512) == -EROFS
+        assert call(target, MOVE, 7 << 32 | source, 0, 4096, 0) == 0
+        assert call(target, MOVE, bound_source, 4096, 4096, 4096) == -EROFS
+    assert (top / "target").read_bytes() == b"a" * 4096
+
+
+def test_capabilities_count_for_every_user_and_nothing_else_does(top: Path):
+    buffer = bytearray(999)
+    with released(top / "file") as (fd, version):
+        os.fchown(fd, 1234, 1234)
+        os.fchmod(fd, 0o600)
+        path = fd, INO_PATH, os.fstat(fd).st_ino, 0, 0, address(buffer), 999
+        for uid in (0, NOBODY):
+            assert as_user(uid, call, *path, caps=calls.SYS_ADMIN) == -EPERM
+            assert as_user(uid, call, *path, caps=calls.DAC_READ_SEARCH) == 0
+            assert as_user(uid, call, fd, SET_ATTR_X, 512, caps=calls.DAC_READ_SEARCH) == -EPERM
+            assert as_user(uid, call, fd, SET_ATTR_X, 512, caps=calls.SYS_ADMIN) == 0
+            assert as_user(uid, call, fd, calls.PUNCH, 0, 4096, version, caps=calls.SYS_ADMIN) == -EACCES
+        assert call(fd, SET_ATTR_X, 256, *[0] * 10, 1) == 0
+        # otherwise the owner could replace retained contents
+        assert as_user(1234, call, fd, STAGE, version, address(bytearray(4096)), 0, 4096) == -EPERM
+
+
+TRIES = """fd, buffer = os.open(sys.argv[1], 0), bytearray(99)
+print(call(fd, STAT_MORE), call(fd, ALLOC_DETAIL, address(buffer), 2), call(fd, SET_ATTR_X, 512))"""
+
+
+@pytest.mark.parametrize(
+    ("unshare", "results"),
+    [(["--user", "--map-root-user"], [0, 2, -EPERM]), (["--pid", "--fork"], [0, 2, 0])],
+    ids=["user", "pid"],
+)
+def test_callers_in_other_namespaces(mounts: list[Mount], top: Path, unshare: list[str], results: list[int]):
+    assert mounts[0].cluster.run("unshare", *unshare, *python(TRIES, top)).stdout.split() == list(map(str, results))
+
+
+def test_callers_that_are_out_of_reach_use_the_socket(cluster: Cluster):
+    cluster.prefix = ["setpriv", "--bounding-set=-sys_ptrace"]
+    mount = cluster.mount(cluster.volume(1, loop=False), 0, *FAST)
+    cluster.prefix = []
+    _check_out_of_reach(mount.directory)
+    assert mount.log().count("the mount needs CAP_SYS_PTRACE") == 1
+    scoutfs("set-attr-x", "-p", "7", mount.directory)
+    assert scoutfs("get-attr-x", "-p", mount.directory) == "7\n"
+
+
+@only_soak
+def test_callers_outside_of_the_pid_namespace_of_the_mount(cluster: Cluster):
+    volume = cluster.volume(1, loop=False)
+    (directory := cluster.directory / "m").mkdir()
+    words = ["mount.scoutfs", "-f", "-o", volume.options(0, *FAST), volume.device, str(directory)]
+    cluster.start("unshare", "--pid", "--kill-child", *words)
+    wait_until((directory / ".scoutfs").exists, "the mount")
+    _check_out_of_reach(directory)
+
+
+def _check_out_of_reach(directory: Path) -> None:
+    buffer = bytearray(99)
+    with opened(directory) as fd:
+        assert stat_more(fd) == (0, 0, 0)
+        assert free_blocks(fd, address(buffer)) == call(fd, calls.ADD_RULE) == call(fd, SET_ATTR_X, 512) == -EPERM
+
+
+def test_a_read_only_mount_answers_queries(mounts: list[Mount], top: Path):
+    write_pages(top / "file", bytes(4096))
+    os.setxattr(top / "file", "scoutfs.hide.read", b"")
+    scoutfs("sync", top)
+    path, buffer = mounts[1].directory / top.name / "file", bytearray(999)
+    wait_until(path.exists, "the file on the other mount")
+    with opened(path) as fd:
+        assert (stat_more(fd), walk(fd, address(buffer)), call(fd, calls.STATFS_MORE)) == ((1, 1, 0), 1, 0)
+        assert call(fd, INO_PATH, os.fstat(fd).st_ino, 0, 0, address(buffer), 999) == 0
+        assert buffer[24:].startswith(f"{top.name}/file\0".encode())
+        for number, *values in (
+            (RELEASE, 0, 4096, 1), (STAGE, 1, 8, 0, 4096), (MOVE, fd, 0, 4096), (calls.PUNCH, 0, 4096, 1),
+            (SET_ATTR_X, 512), (calls.ADD_RULE,), (calls.INJECT,), (0x4010E80E,), (0x4028E806,),
+        ):  # fmt: skip
+            assert call(fd, number, *values) == -EROFS, hex(number)
+    assert scoutfs("list-hidden-xattrs", path) == "scoutfs.hide.read\n"
+    assert "mounted read-only" in scoutfs("release", "-V", "1", path, status=1)
+
+
+def test_commands_need_no_socket(mounts: list[Mount], top: Path, tmp_path: Path):
+    """So it is on mounts of the kernel module."""
+    socket = Path(os.fsdecode(os.getxattr(top, "scoutfs.ctl.socket")))
+    file, rule = top / "file", "  7 13,L,- 15,U,S 17,P,- I 33 C\n"
+    for path in (file, tmp_path / "copy"):
+        write_pages(path, b"a" * 8192)
+    os.setxattr(file, "scoutfs.hide.one", b"")
+    (top / "new").touch()
+    ino = file.stat().st_ino
+    socket.rename(hidden := socket.with_suffix(".hidden"))
+    try:
+        assert "another data version" in scoutfs("release", "-V", "9", file, status=1)
+        scoutfs("release", "-V", "2", file)
+        reader = started(file.read_bytes)
+        wait_until(lambda: "read(" in mounts[0].read("requests"), "a blocked read")
+        assert scoutfs("data-waiting", "-p", top, "-I", "0", "-B", "0") == f"ino {ino} iblock 0 ops read\n"
+        failing = "-I", ino, "-V", "2", "-F", "0", "-C", "1M", "-O", "read", "-E", -EIO
+        assert "found 1 waiters" in scoutfs("data-wait-err", "-p", top, *failing)
+        assert reader.exception(30).errno == EIO
+        scoutfs("stage", "-V", "2", tmp_path / "copy", file)
+        scoutfs("setattr", "-V", "7", "-s", "8K", "-o", "-t", "1000.5", top / "new")
+        scoutfs("punch-offline", "-V", "7", "-o", "0", "-l", "8K", top / "new")
+        found = json.loads(scoutfs("get-attr-x", "--json", top / "new"))
+        assert (found["size"], found["offline_blocks"], found["retention"]) == (8192, 0, False)
+        assert (top / "new").stat().st_ctime_ns == 1000 * 10**9 + 5
+        scoutfs("move-blocks", file, "-f", "0", "-l", "4K", top / "new", "-t", "4K")
+        assert (top / "new").read_bytes() == bytes(4096) + b"a" * 4096
+        assert scoutfs("list-hidden-xattrs", file) == "scoutfs.hide.one\n"
+        assert scoutfs("get-referring-entries", "-p", top, ino) == f"dir {top.stat().st_ino} pos 2 type 8 name file\n"
+        assert scoutfs("get-allocated-inos", "-p", top, "-s", "-i", ino) == f"{ino}\n"
+        assert scoutfs("statfs", "-s", "rid", top) == f"{mounts[0].rid}\n"
+        scoutfs("quota-add", "-p", top, "-r", rule)
+        assert (scoutfs("quota-wipe", "-p", top), scoutfs("quota-list", "-p", top)) == (rule, "")
+        scoutfs("resize-devices", "-p", top, "-d", "0")
+    finally:
+        hidden.rename(socket)
+
+
+def test_ctrl_c_ends_a_command_that_waits_in_an_ioctl(mounts: list[Mount], top: Path):
+    code = "from scoutfs.ioctl.mounts import Mount, abi\nwith stalling_page() as page:\n"
+    code += " Mount(sys.argv[1]).call(abi.ALLOC_DETAIL, {'rows': page})"
+    process = mounts[0].cluster.start("env", "--default-signal=INT", *python(code, top))
+    wait_until(lambda: blocked_for(mounts[0]), "the stalled call")
+    process.send_signal(signal.SIGINT)
+    assert process.wait(30) == -signal.SIGINT
+
+
+@pytest.mark.parametrize("language", ["c", "python"])
+def test_the_examples_of_the_guide(top: Path, tmp_path: Path, language: str):
+    chapter = (PROJECT / "docs/user-guide.md").read_text().partition("\n## Programs for ScoutFS\n")[2]
+    code = textwrap.dedent(re.search(rf"```{language}\n(.*?)```", chapter, re.DOTALL)[1])
+    command = [BIN / "python", "-c", code]
+    if language == "c":
+        command = [tmp_path / "example"]
+        subprocess.run(["cc", "-Wall", "-Werror", "-xc", "-", "-o", *command], input=code, text=True, check=True)
+    (file := top / "file").write_bytes(b"contents" * 1000)
+    scoutfs("sync", top)
+    done = subprocess.run([*command, file], capture_output=True, text=True, timeout=60, check=True)
+    if language == "c":
+        assert done.stdout == "released: 0 blocks online, 2 offline\nstaged: 2 blocks online, 0 offline\n"
+        assert file.read_bytes() == b"contents" * 1000
+    else:
+        assert re.search(rf"^\d+ {re.escape(top.name)}/file$", done.stdout, re.MULTILINE)
+
+
+@soak
+def test_arbitrary_arguments(mounts: list[Mount], top: Path):
+    """Recorded calls with other numbers in some words.  Afterwards the mount has had no error, and fsck finds none."""
+    rng, vectors = random.Random(SEED), recorded("utility") + recorded("edges")
+    memory = mmap.mmap(-1, 4 * MIB)
+    assert calls.LIBC.mprotect(calls.ctypes.c_void_p(address(memory) + 3 * MIB), MIB, 0) == 0
+    pointers = [address(memory) + at for at in (0, 0, 0, 0, 0, 0, 1, 3 * MIB - 8)] + [0, ONES]
+    edges = [0, 1, 2, 3, 255, 4096, 8192, 10**9, ONES, ONES - 4, ONES - 4095, 2**63 - 4096]
+    edges += [2**bits - less for bits in (16, 31, 32, 52, 63) for less in (0, 1)]
+    for round in range(budget(6, 600)):
+        with contextlib.ExitStack() as stack:
+            paths = [top / f"{round}.{blocks}" for blocks in (0, 2, 3)]
+            for path in paths:
+                write_pages(path, bytes(4096 * int(path.suffix[1:])))
+            fds = [stack.enter_context(opened(path, flags)) for path in paths for flags in (os.O_RDWR, os.O_RDONLY)]
+            fds.append(stack.enter_context(opened(top)))
+            inos = [os.fstat(fd).st_ino for fd in fds]
+            for vector in rng.choices(vectors, k=200):
+                number, argument = int(vector["request"], 16), bytearray.fromhex(vector["argument_in"])
+                nr, name = number & 0xFF, bytes.fromhex(vector.get("buffer_in", ""))
+                memory[: len(name)] = name
+                values = [rng.choice(inos) if 11264 <= v < 11300 else v for (v,) in struct.iter_unpack("<Q", argument)]
+                for _ in range(rng.randrange(4)):
+                    values[rng.randrange(len(values))] = rng.choice([*edges, rng.getrandbits(64)])
+                for at in {calls.OUTPUT_AT.get(nr), calls.INPUT_AT.get(nr)} - {None}:
+                    values[at // 8] = rng.choice(pointers)
+                if number == MOVE:
+                    values[0] = rng.choice(fds)
+                fd = rng.choice(fds)
+                result = as_user(NOBODY, call, fd, number, *values) if rng.random() < 0.1 else call(fd, number, *values)
+                assert result != -EIO, (vector["name"], values, mounts[0].read("errors"))
+                # totals must match the attributes, and rules could forbid the next files
+                if result == 0 and number == calls.INJECT:
+                    assert call(fd, number, *values[:3], -values[3] & ONES, -values[4] & ONES) == 0
+                if result == 0 and number == calls.ADD_RULE:
+                    assert call(fd, number + 1, *values) == 0
