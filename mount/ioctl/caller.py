@@ -13,6 +13,7 @@ import select
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 from typing import Any, TypeVar
@@ -30,6 +31,8 @@ from scoutfs.mount.host import callers
 from scoutfs.mount.host.credentials import proven_caller
 from scoutfs.mount.ioctl.limits import CALLS_MAX, USER_REQUESTS_MAX, Permits
 
+SHORT_WAIT = 0.0005
+"""Seconds for which the event loop itself waits for a worker: most copies take less time than suspending a request."""
 POLL_INTERVAL = 0.001
 """Seconds between two checks whether a thread has begun to sleep."""
 
@@ -99,9 +102,8 @@ class CallingThread:
     def __init__(self, host: Callers, request: Request) -> None:
         self._host, self._request = host, request
         self._tid = request.pid if host.has_proc else 0
-        self._has_left = self._is_working = False
-        self._copier = 0
-        self._after_work: Callable[[], None] = lambda: None
+        self._has_left, self._copier = False, 0
+        self._job: Future[Any] | None = None
 
     @cached_property
     def caller(self) -> Caller:
@@ -158,10 +160,10 @@ class CallingThread:
         before the reply, which frees the number: then it sleeps in the system call that copies.
         """
         self._has_left = True
-        if not self._is_working:
+        if self._job is None or self._job.done():
             release()
             return
-        self._after_work = release
+        _call_after(self._job, release)
         with trio.CancelScope(shield=True), suppress(OSError):
             while (copier := self._copier) and callers.first_argument(copier) != self._tid:
                 await trio.sleep(POLL_INTERVAL)
@@ -169,24 +171,16 @@ class CallingThread:
     async def _work(self, function: Callable[[], _Result]) -> _Result:
         if not self._tid:
             raise self._host.out_of_reach()
-        token, done = trio.lowlevel.current_trio_token(), trio.Event()
-        outcomes = []
-
-        def finish() -> None:
-            self._is_working = False
-            self._after_work()
-            done.set()
-
-        def deliver(outcome: Any) -> None:
-            outcomes.append(outcome)
-            with suppress(trio.RunFinishedError):
-                token.run_sync_soon(finish)
-
-        self._host.pool.start_thread_soon(function, deliver)
-        self._is_working = True
-        await done.wait()
+        self._job = job = Future[Any]()
+        self._host.pool.start_thread_soon(function, job.set_result)
         try:
-            result: _Result = outcomes.pop().unwrap()
+            job.result(SHORT_WAIT)
+        except TimeoutError:
+            done = trio.Event()
+            _call_after(job, done.set)
+            await done.wait()
+        try:
+            result: _Result = job.result().unwrap()
         except PermissionError as error:
             raise self._host.out_of_reach() from error
         self._need_waiting()
@@ -217,3 +211,14 @@ class CallingThread:
 def _check_writable(file: callers.Descriptor) -> None:
     if file.is_read_only:
         raise ScoutfsError("the file is on a read-only mount", errno.EROFS)
+
+
+def _call_after(job: Future[Any], function: Callable[[], None]) -> None:
+    """Call a function in this event loop when a job is done."""
+    token = trio.lowlevel.current_trio_token()
+
+    def deliver(job: Future[Any]) -> None:
+        with suppress(trio.RunFinishedError):
+            token.run_sync_soon(function)
+
+    job.add_done_callback(deliver)

@@ -12,6 +12,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
+import trio
+
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import Access
 from scoutfs.files.batch import WriteBatch
@@ -143,6 +145,8 @@ async def _stage(call: NativeCall, fields: _Fields) -> int:
         # before the first piece changes anything
         check_stage(await call.inode(call.ino), offset, length, fields["data_version"])
     for at in range(0, length, PAYLOAD_MAX):
+        if at:
+            await trio.lowlevel.checkpoint()  # lets other tasks run
         size = min(PAYLOAD_MAX, length - at)
         call.payload = await call.thread.read(fields["data"] + at, size, 0 if at else _NOT_FOR_STAGING)
         await call.run(archive.stage, fields | {"offset": offset + at})

@@ -94,7 +94,13 @@ class Mount:
             if number == errno.ENOTTY:
                 raise
             raise refusal from None
-        yield from socket.answers(request, payload, **fields)
+        try:
+            yield from socket.answers(request, payload, **fields)
+        except ScoutfsError as error:
+            # the socket knows only the capabilities of root
+            if error.errno == errno.EPERM and number not in (errno.ENOTTY, errno.EPERM, errno.EACCES):
+                raise refusal from None
+            raise
         self._uses_socket = True
 
     def descriptor(self, access: int = os.O_RDONLY, path: str | None = None) -> int:

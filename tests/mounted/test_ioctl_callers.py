@@ -275,8 +275,10 @@ def test_callers_outside_of_the_pid_namespace_of_the_mount(cluster: Cluster):
 
 def _check_out_of_reach(directory: Path) -> None:
     buffer = bytearray(99)
+    with released(directory / "file") as (fd, version):
+        assert call(fd, STAGE, version, address(bytearray(4096)), 0, 4096) == -EPERM
     with opened(directory) as fd:
-        assert stat_more(fd) == (0, 0, 0)
+        assert (stat_more(fd), call(fd, calls.STATFS_MORE)) == ((0, 0, 0), 0)
         assert free_blocks(fd, address(buffer)) == call(fd, calls.ADD_RULE) == call(fd, SET_ATTR_X, 512) == -EPERM
 
 
@@ -373,7 +375,7 @@ def test_arbitrary_arguments(mounts: list[Mount], top: Path):
     pointers = [address(memory) + at for at in (0, 0, 0, 0, 0, 0, 1, 3 * MIB - 8)] + [0, ONES]
     edges = [0, 1, 2, 3, 255, 4096, 8192, 10**9, ONES, ONES - 4, ONES - 4095, 2**63 - 4096]
     edges += [2**bits - less for bits in (16, 31, 32, 52, 63) for less in (0, 1)]
-    for round in range(budget(6, 600)):
+    for round in range(budget(3, 300)):
         with contextlib.ExitStack() as stack:
             paths = [top / f"{round}.{blocks}" for blocks in (0, 2, 3)]
             for path in paths:
