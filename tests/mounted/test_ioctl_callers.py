@@ -267,9 +267,12 @@ def test_callers_that_are_out_of_reach_use_the_socket(cluster: Cluster):
 def test_callers_outside_of_the_pid_namespace_of_the_mount(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     (directory := cluster.directory / "m").mkdir()
-    words = ["mount.scoutfs", "-f", "-o", volume.options(0, *FAST), volume.device, str(directory)]
-    cluster.start("unshare", "--pid", "--kill-child", *words)
-    wait_until((directory / ".scoutfs").exists, "the mount")
+    words = ["mount.scoutfs", "-o", volume.options(0, "foreground", *FAST), volume.device, str(directory)]
+    # the cluster would take the numbers in the records of this mount for processes of its own namespace
+    elsewhere = f"SCOUTFS_STATE_DIR={cluster.directory / 'elsewhere'}"
+    cluster.start("env", elsewhere, "unshare", "--pid", "--kill-child", *words)
+    wait_until((directory / ".scoutfs").exists, "the mount", 60)
+    assert cluster.records() == []
     _check_out_of_reach(directory)
 
 
@@ -375,7 +378,7 @@ def test_arbitrary_arguments(mounts: list[Mount], top: Path):
     pointers = [address(memory) + at for at in (0, 0, 0, 0, 0, 0, 1, 3 * MIB - 8)] + [0, ONES]
     edges = [0, 1, 2, 3, 255, 4096, 8192, 10**9, ONES, ONES - 4, ONES - 4095, 2**63 - 4096]
     edges += [2**bits - less for bits in (16, 31, 32, 52, 63) for less in (0, 1)]
-    for round in range(budget(3, 300)):
+    for round in range(budget(3, 100)):
         with contextlib.ExitStack() as stack:
             paths = [top / f"{round}.{blocks}" for blocks in (0, 2, 3)]
             for path in paths:

@@ -138,7 +138,7 @@ def test_invalid_archive_operations() -> None:
     for operation, arguments, expected in (
         (release, (ino, 0, BLOCK, 1), errno.ESTALE),
         (release, (ino, 1, BLOCK, 2), errno.EINVAL),
-        (release, (ino, huge, BLOCK, 2), errno.EINVAL),
+        (release, (ino, huge, 2 * BLOCK, 2), errno.EINVAL),
         (release, (pipe, 0, BLOCK, 0), errno.EINVAL),
         (stage, (ino, 0, b"x" * BLOCK, 1), errno.ESTALE),
         (stage, (ino, 1, b"x", 2), errno.EINVAL),
@@ -147,7 +147,7 @@ def test_invalid_archive_operations() -> None:
         (stage, (pipe, 0, b"", 0), errno.EINVAL),
         (punch_offline, (ino, 0, BLOCK, 1), errno.ESTALE),
         (punch_offline, (ino, 1, BLOCK, 2), errno.EOVERFLOW),
-        (punch_offline, (ino, huge, BLOCK, 2), errno.EOVERFLOW),
+        (punch_offline, (ino, huge, 2 * BLOCK, 2), errno.EOVERFLOW),
         (punch_offline, (ino, 0, BLOCK, 2), errno.EINVAL),
         (punch_offline, (pipe, 0, BLOCK, 0), errno.EINVAL),
     ):
