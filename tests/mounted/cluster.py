@@ -363,8 +363,9 @@ class Cluster:
         return records
 
     def live_pids(self) -> list[int]:
-        """Return the registered processes that run."""
-        processes = [process for record in self.records() for process in record.processes]
+        """Return the registered processes that run.  Numbers from another pid namespace name other processes here."""
+        own = os.stat("/proc/self/ns/pid").st_ino
+        processes = [p for record in self.records() if record.host.pid_namespace == own for p in record.processes]
         return [p.pid for p in processes if Process.of(p.pid) == p and is_running(p.pid)]
 
     def links(self) -> list[str]:
