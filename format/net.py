@@ -46,6 +46,7 @@ class Command(IntEnum):
     GET_HEALTH = 133
     PROGRESS = 136
     MEMBERS = 137
+    FILE_LOCKS = 140
 
 
 _COMMANDS = frozenset(Command)
@@ -81,6 +82,7 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    FILE_LOCKS = 1 << 58
     MEMBERS = 1 << 59
     PROGRESS = 1 << 60
     HAND_OVER = 1 << 61
@@ -90,7 +92,7 @@ class GreetingFlag(IntFlag):
 
 EXTENSIONS = (
     GreetingFlag.PROOFS | GreetingFlag.LEASES | GreetingFlag.PROGRESS | GreetingFlag.HAND_OVER | GreetingFlag.MEMBERS
-)
+) | GreetingFlag.FILE_LOCKS
 """Extensions that a client offers in its greeting; a server answers with those that it shares (spec 07 §3)."""
 
 

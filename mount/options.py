@@ -173,6 +173,7 @@ _OTHER_NAMES = (
     "noallow_other",
     "nofail",
     "norecovery",
+    "local_lock",
 )
 
 _NEEDED: Mapping[str, str] = MappingProxyType(
@@ -208,6 +209,7 @@ class MountOptions:
     allow_other: None if it was not given
     nofail: a missing device is not an error
     norecovery: the volume is read without a cluster
+    local_lock: file locks exclude only the programs of this mount
     security: SELinux options for the kernel
     recorded: options that only userspace records
     """
@@ -226,6 +228,7 @@ class MountOptions:
     allow_other: bool | None = None
     nofail: bool = False
     norecovery: bool = False
+    local_lock: bool = False
     flags: MountFlag = MountFlag.NONE
     security: tuple[str, ...] = ()
     recorded: tuple[str, ...] = ()
@@ -336,6 +339,8 @@ def option_string(options: MountOptions, numbers: Mapping[str, int] | None = Non
             items[name] = f'{name}="{path}"' if "," in path else f"{name}={path}"
     if options.norecovery:
         items["norecovery"] = "norecovery"
+    if options.local_lock:
+        items["local_lock"] = "local_lock"
     if not options.local_fencing:
         items["fence"] = "fence=agent"
     return ",".join(items[name] for name in sorted(items))
@@ -360,6 +365,8 @@ def _own_option(name: str, value: str | None) -> dict[str, Any] | None:
             return {"nofail": True}
         case "norecovery", None:
             return {"norecovery": True}
+        case "local_lock", None:
+            return {"local_lock": True}
         case "wait", None:
             return {"wait": float("inf")}
         case "wait", str(text):

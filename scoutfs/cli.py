@@ -35,6 +35,7 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
             "quorum": "show the quorum slots of a volume, its leader and members; `quorum watch` follows them live",
             "metrics": "print numbers about volumes and mounts for Prometheus, or serve them",
             "counters": "print the statistics counters of a mount",
+            "locks": "list the holders and waiters of file locks on all hosts",
             "confirm-dead": "confirm that lost mounts are dead, when fencing does not work",
         },
         "Check and repair": {

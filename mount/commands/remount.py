@@ -108,6 +108,8 @@ def _others(
         yield _switch("acl", on=options.acl), _switch("acl", on=running.acl)
     if given & {"allow_other", "noallow_other"}:
         yield _switch("allow_other", on=options.allow_other is True), _switch("allow_other", on=others_may)
+    if "local_lock" in given and not running.local_lock:
+        yield "local_lock", "not set"
     if "fence" in given:
         yield _fence(options), _fence(running)
     if options.metadev_path is not None:

@@ -128,7 +128,7 @@ class ControlHandlers:
         # root ignores the mode, so the mode alone does not protect files without a writer
         if flags & os.O_ACCMODE != os.O_RDONLY and node.write is None:
             raise OSError(errno.EACCES, os.strerror(errno.EACCES))
-        return ControlFile(node), OpenReply(direct_io=True, keep_cache=True)
+        return ControlFile(node), OpenReply(direct_io=True, keep_cache=True, noflush=True)
 
     def opendir(self, ino: int) -> ControlDirectory:
         parent = self._tree.parent(ino)

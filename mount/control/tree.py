@@ -7,12 +7,13 @@ for a few seconds at most: they are read from the device and changed by the serv
 from __future__ import annotations
 
 import errno
+import json
 import logging
 import os
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Literal, NoReturn, Protocol, TypeAlias
+from typing import Any, Literal, NoReturn, Protocol, TypeAlias
 
 from scoutfs.client.volume.inodes import INO_MAX
 from scoutfs.counters import COUNTER_NAMES
@@ -130,6 +131,8 @@ class Mount(Protocol):
     def member(self) -> Member | None: ...
     @property
     def leaving(self) -> bool: ...
+    @property
+    def list_locks(self) -> Callable[[], Awaitable[dict[str, Any]]] | None: ...
     def now(self) -> float: ...
     def counters(self) -> Mapping[str, int]: ...
     def log(self, level: int, text: str, /) -> None: ...
@@ -290,6 +293,7 @@ def _own_files(mount: Mount) -> dict[str, Node]:
         # Requests are shown with names of files, which may be in private directories.
         # The lambdas look the functions up late: the mount replaces them after it has created these files.
         "errors": _private_file(lambda: mount.errors_text()),
+        "locks": _locks_file(mount),
         "log": _private_file(mount.log_text),
         "metrics": File(lambda: os.fsencode(mount.metrics_text()), refresh=lambda: mount.refresh_metrics()),
         "options": _text_file(lambda: mount.options.text + "\n"),
@@ -297,6 +301,17 @@ def _own_files(mount: Mount) -> dict[str, Node]:
         "requests": _private_file(lambda: mount.requests_text()),
         "waiting": _text_file(mount.waiting_text),
     }
+
+
+def _locks_file(mount: Mount) -> File:
+    """File locks of all mounts as JSON; null if those of this mount are local."""
+    found: list[object] = [None]
+
+    async def refresh() -> None:
+        if mount.list_locks is not None:
+            found[0] = await mount.list_locks()
+
+    return File(lambda: f"{json.dumps(found[0])}\n".encode(), refresh=refresh, private=True)
 
 
 def _counters(mount: Mount) -> Directory:

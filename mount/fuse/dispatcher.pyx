@@ -87,6 +87,10 @@ TABLE = {
     FUSE_LSEEK: ("lseek", OFFSET),
     FUSE_IOCTL: ("ioctl", RETURNED),
     FUSE_FSYNC: ("fsync", NOTHING),
+    FUSE_GETLK: ("getlk", DATA),
+    FUSE_SETLK: ("setlk", NOTHING),
+    FUSE_SETLKW: ("setlkw", NOTHING),
+    FUSE_FLUSH: ("flush", NOTHING),
     FUSE_RELEASE: ("release", NOTHING),
     FUSE_OPENDIR: ("opendir", OPENED),
     FUSE_READDIRPLUS: ("readdir", DATA),
@@ -97,10 +101,7 @@ TABLE = {
     FUSE_SETXATTR: ("setxattr", NOTHING),
     FUSE_REMOVEXATTR: ("removexattr", NOTHING),
 }
-"""Handler and its kind of result, by opcode.  Other requests get ENOSYS, after which the kernel does without them.
-
-That includes FLUSH: a WRITE is complete when it is answered.
-"""
+"""Handler and its kind of result, by opcode.  Other requests get ENOSYS, after which the kernel does without them."""
 
 BOUNDS = (
     50e-6, 100e-6, 250e-6, 500e-6, 1e-3, 2.5e-3, 5e-3, 10e-3, 25e-3, 50e-3, 100e-3, 250e-3, 500e-3, 1.0, 2.5, 5.0, 10.0
@@ -290,6 +291,12 @@ cdef class Dispatcher:
         elif opcode == FUSE_IOCTL:
             ioctl = <fuse_ioctl_in*>self._take(sizeof(fuse_ioctl_in))
             return ino, ioctl.cmd, ioctl.fh, ioctl.arg, self._take(ioctl.in_size)[: ioctl.in_size]
+        elif opcode == FUSE_FLUSH:
+            return ino, (<fuse_flush_in*>self._take(sizeof(fuse_flush_in))).lock_owner
+        elif opcode in (FUSE_GETLK, FUSE_SETLK, FUSE_SETLKW):
+            lock = <fuse_lk_in*>self._take(sizeof(fuse_lk_in))
+            is_flock = lock.lk_flags & FUSE_LK_FLOCK != 0
+            return lock.fh, lock.owner, is_flock, lock.lk.type, lock.lk.start, lock.lk.end, lock.lk.pid
         elif opcode in (FUSE_GETXATTR, FUSE_LISTXATTR):
             request.size = (<fuse_getxattr_in*>self._take(sizeof(fuse_getxattr_in))).size
             return (ino, self._name()) if opcode == FUSE_GETXATTR else (ino,)

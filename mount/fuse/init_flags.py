@@ -7,6 +7,8 @@ import struct
 from mmap import PAGESIZE
 
 ASYNC_READ, ATOMIC_O_TRUNC, BIG_WRITES, DO_READDIRPLUS, MAX_PAGES = 1 << 0, 1 << 3, 1 << 5, 1 << 13, 1 << 22
+LOCKS = 1 << 1 | 1 << 10
+"""The kernel passes on the locks of fcntl(2) and flock(2)."""
 EXPORT_SUPPORT = 1 << 4
 """The kernel may look up `.` and `..`, for file handles."""
 DONT_MASK = 1 << 6
@@ -44,15 +46,16 @@ Requests in the kernel's queue have their pages locked too.  A revoked lock woul
 _INIT_OUT = struct.Struct("=IIIIHHIIH34x")
 
 
-def init_reply(major: int, readahead: int, offered: int, *, acl: bool, keeps_pages: bool) -> bytes:
+def init_reply(major: int, readahead: int, offered: int, *, acl: bool, keeps_pages: bool, locks: bool = False) -> bytes:
     """Return the struct fuse_init_out for the kernel's offer.  Raises OSError (EPROTO) for another protocol.
 
     keeps_pages: the kernel may cache pages until it is told to drop them
+    locks: the mount handles file locks
     """
     if major != MAJOR or not offered & DO_READDIRPLUS:
         raise OSError(errno.EPROTO, "the kernel has an unknown version of FUSE")
     wanted = ASYNC_READ | ATOMIC_O_TRUNC | BIG_WRITES | DO_READDIRPLUS | MAX_PAGES | EXPORT_SUPPORT | DONT_MASK
     wanted |= ASYNC_DIO | PARALLEL_DIROPS | HANDLE_KILLPRIV_V2
-    wanted |= (POSIX_ACL if acl else 0) | (0 if keeps_pages else AUTO_INVAL_DATA)
+    wanted |= (POSIX_ACL if acl else 0) | (0 if keeps_pages else AUTO_INVAL_DATA) | (LOCKS if locks else 0)
     limits = MAX_BACKGROUND, MAX_BACKGROUND, MAX_WRITE, 1, MAX_WRITE // PAGESIZE  # 1: times have nanoseconds
     return _INIT_OUT.pack(MAJOR, MINOR, readahead, offered & wanted, *limits)

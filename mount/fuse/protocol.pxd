@@ -10,6 +10,7 @@ cdef extern from "<linux/fuse.h>":
         FUSE_FSYNC, FUSE_SETXATTR, FUSE_GETXATTR, FUSE_LISTXATTR, FUSE_REMOVEXATTR, FUSE_INIT, FUSE_OPENDIR
         FUSE_RELEASEDIR, FUSE_FSYNCDIR, FUSE_CREATE, FUSE_INTERRUPT, FUSE_DESTROY, FUSE_BATCH_FORGET, FUSE_FALLOCATE
         FUSE_READDIRPLUS, FUSE_RENAME2, FUSE_LSEEK, FUSE_SYNCFS, FUSE_IOCTL
+        FUSE_GETLK, FUSE_SETLK, FUSE_SETLKW, FUSE_FLUSH, FUSE_LK_FLOCK
         FATTR_MODE, FATTR_UID, FATTR_GID, FATTR_SIZE, FATTR_ATIME, FATTR_MTIME, FATTR_KILL_SUIDGID
         FUSE_WRITE_CACHE, FUSE_WRITE_LOCKOWNER, FUSE_WRITE_KILL_SUIDGID, FUSE_READ_LOCKOWNER, FUSE_OPEN_KILL_SUIDGID
         FOPEN_DIRECT_IO, FOPEN_KEEP_CACHE, FOPEN_NOFLUSH, FUSE_COMPAT_SETXATTR_IN_SIZE, FUSE_NAME_OFFSET
@@ -51,6 +52,15 @@ cdef extern from "<linux/fuse.h>":
     struct fuse_lseek_in:
         uint64_t offset
         uint32_t whence
+    struct fuse_file_lock:
+        uint64_t start, end
+        uint32_t type, pid
+    struct fuse_lk_in:
+        uint64_t fh, owner
+        fuse_file_lock lk
+        uint32_t lk_flags
+    struct fuse_flush_in:
+        uint64_t lock_owner
     struct fuse_ioctl_in:
         uint64_t fh, arg
         uint32_t cmd, in_size

@@ -48,6 +48,8 @@ class ReadWriteFiles(FileLookup):
     """Handlers of all requests for files.  They raise ScoutfsError or OSError.
 
     The kernel has checked the permissions, also those to change attributes.
+
+    needs_flush: the kernel has to report each close(2), for the POSIX locks that end with it
     """
 
     def __init__(
@@ -60,7 +62,9 @@ class ReadWriteFiles(FileLookup):
         *,
         acl: bool,
         preallocation: Callable[[], Preallocation] = Preallocation,
+        needs_flush: bool = False,
     ) -> None:
+        self._needs_flush = needs_flush
         self.runner = OperationRunner(client, cache, log, preallocation)
         super().__init__(client, cache, self.runner.staging, root, report, acl=acl)
 
@@ -209,7 +213,7 @@ class ReadWriteFiles(FileLookup):
             if flags & os.O_EXCL:
                 raise
         else:
-            file, info = self._opened(entry.st_ino, flags, request)
+            file, info = self._opened(entry.st_ino, flags, request, False)
             return file, info, entry
         entry = await self.lookup(dir_ino, name, request)
         try:
@@ -232,7 +236,7 @@ class ReadWriteFiles(FileLookup):
         inode = await self._client.run(create_unlinked, dir_ino, ino, mode, creator(request), request.umask, self._acl)
         entry = self._entry(inode, dir_ino, 0.0)
         self._cache.known(ino).contents().is_linkable = not flags & os.O_EXCL
-        file, info = self._opened(ino, flags, request)
+        file, info = self._opened(ino, flags, request, False)
         return file, info, entry
 
     async def open(self, ino: int, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
@@ -253,7 +257,7 @@ class ReadWriteFiles(FileLookup):
         found = self._cache.known(ino)
         # pages that were read under a READ lock must not be stored to through a mapping
         drops = flags & os.O_ACCMODE == os.O_RDWR and not found.has_writers and found.has_pages
-        file, info = self._opened(ino, flags, request)
+        file, info = self._opened(ino, flags, request, inode.offline_blocks > 0)
         try:
             if drops:
                 await self._cache.pages.drop(ino)
@@ -288,11 +292,13 @@ class ReadWriteFiles(FileLookup):
         """
         await self._client.sync(ino)
 
-    def _opened(self, ino: int, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
+    def _opened(self, ino: int, flags: int, request: Request, is_offline: bool) -> tuple[ReadWriteOpenFile, OpenReply]:
         file = ReadWriteOpenFile(self.runner, ino, flags, request.pid)
         # keep_cache: the kernel's own invalidation would block on the pages of requests that wait for staging
-        # noflush: with Linux 6.1, close(2) and the end of the process would block on writes in progress
-        return file, OpenReply(file.direct_io, True, not file.may_be_mapped)
+        # noflush: with Linux 6.1, close(2) and the end of the process would block on writes in progress, which for
+        # an offline file may wait for the very process that closes it
+        flushes = file.may_be_mapped or (self._needs_flush and not is_offline)
+        return file, OpenReply(file.direct_io, True, not flushes)
 
     def _created(self, dir_ino: int, name: bytes, inode: InodeItem) -> Entry:
         """Return the reply for a new name."""

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 import trio
 
+from scoutfs.client.connection.file_locks import FileLocks
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import Capability
 from scoutfs.format.checksum import Buffer
@@ -26,6 +27,7 @@ from scoutfs.mount.fuse.init_flags import MAX_WRITE, init_reply
 from scoutfs.mount.fuse.protocol import DirectoryReply, OpenReply, Request
 from scoutfs.mount.fuse.statfs import Statfs, statvfs_of
 from scoutfs.mount.host.credentials import known_caller
+from scoutfs.mount.readwrite.file_locks import LockHandlers
 from scoutfs.mount.session.inflight import InflightRequests
 from scoutfs.mount.session.syncing import commit_in_time
 from scoutfs.storage.device import DeviceError
@@ -110,6 +112,7 @@ class Operations:
     waiting_for: returns what blocked requests wait for, as far as that is known
     ioctl_path: socket for the ioctls of the original; every inode has it as an attribute
     before_unmount: called with a function that commits everything; umount(2) blocks until this returns
+    file_locks: None if the kernel keeps file locks itself
     """
 
     def __init__(
@@ -129,10 +132,12 @@ class Operations:
         waiting_for: Callable[[], str] = str,
         ioctl_path: str = "",
         before_unmount: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]] = _call,
+        file_locks: FileLocks | None = None,
     ) -> None:
         self.files, self.errors = files, errors
         self._statfs, self._waiting_for, self._log, self._before_unmount = statfs, waiting_for, log, before_unmount
-        self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages)
+        self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages, locks=file_locks is not None)
+        self._locks = None if file_locks is None else LockHandlers(file_locks, connection_lost)
         self._ioctl_path = os.fsencode(ioctl_path)
         self._control = ControlHandlers(tree, owner, root_ctime, files.lookup_probed)
         self.initialized = trio.Event()
@@ -150,6 +155,11 @@ class Operations:
 
     def _handlers(self, name: str) -> tuple[Any, Any]:
         """Return the handlers of a request: for inodes of the volume, and for control files."""
+        if name in ("getlk", "setlk", "setlkw", "flush"):
+            # after ENOSYS the kernel sends no further FLUSH
+            missing = partial(_refuse, errno.ENOSYS)
+            handler = getattr(self._locks, "flush" if name == "flush" else "lock", missing)
+            return handler, handler
         if (own := getattr(self, name, None)) is not None:
             return own, own
         refuse = partial(_refuse, _CONTROL_ERRORS.get(name, errno.EPERM))
@@ -211,6 +221,8 @@ class Operations:
         return self.ioctls[number](file if hasattr(file, "read") else None, address, argument, request)
 
     def release(self, fh: int, request: Request) -> None:
+        if self._locks is not None:
+            self._locks.release(request.ino, fh)
         self._open.pop(fh).close()
 
     async def opendir(self, ino: int, request: Request) -> tuple[OpenedDirectory, OpenReply]:

@@ -35,6 +35,9 @@ LOG_AFTER = 30.0
 SHOWN_MAX = 200
 """Maximum number of requests that `text` lists."""
 
+_LOCK_WAIT = "setlkw"
+"""Wait for a file lock.  It is no sign of a fault, and any signal ends it: the kernel may restart the call."""
+
 
 @dataclass(slots=True)
 class _Waiting:
@@ -83,6 +86,8 @@ class InflightRequests:
         """Record that the caller of a request has got a signal.  An unknown request is answered already."""
         if (waiting := self._requests.get(unique)) is not None:
             waiting.is_watched = True
+            if waiting.request.name == _LOCK_WAIT:
+                waiting.request.scope.cancel()
 
     @contextmanager
     def request(self, name: str, arguments: tuple[Any, ...], pid: int) -> Iterator[None]:
@@ -115,7 +120,8 @@ class InflightRequests:
         return "".join(f"{line}\n" for line in lines)
 
     def _blocked(self, now: float) -> list[_Waiting]:
-        return [request for request in self._requests.values() if now - request.since >= POLL_INTERVAL]
+        requests = self._requests.values()
+        return [it for it in requests if now - it.since >= POLL_INTERVAL and it.request.name != _LOCK_WAIT]
 
     async def watch(self) -> None:
         """Poll the blocked requests until cancelled."""
@@ -135,7 +141,7 @@ class InflightRequests:
                 break
             if lost or self._is_unwanted(waiting, age, now):
                 waiting.request.scope.cancel()
-            if age >= LOG_AFTER and not waiting.is_logged:
+            if age >= LOG_AFTER and not waiting.is_logged and waiting.request.name != _LOCK_WAIT:
                 waiting.is_logged = True
                 why = self._waiting_for()
                 text = f"{_described(waiting.request)} has waited for {age:.0f} s"

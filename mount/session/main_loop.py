@@ -270,11 +270,17 @@ class RunningMount:
             waiting_for=lambda: view.waiting_text().strip() if writing is None else writing.waiting_for,
             ioctl_path=view.ioctl_path,
             before_unmount=self._before_unmount,
+            file_locks=None if writing is None else writing.file_locks,
         )
         # a read-only mount asks its client only for the free space
         runner = None if writing is None else writing.runner
         parts = Mount(runner, cast(Cluster, client), reader, view.rid, attached.is_fuseblk)
         self.operations.ioctls.update(handlers(parts, Callers(attached.fuse, attached.device, self._log)))
+        if writing is not None and writing.file_locks is not None:
+            view.list_locks = writing.file_locks.listing
+            unread = select.poll()
+            unread.register(attached.fuse, select.POLLIN)
+            writing.file_locks.is_behind = lambda: bool(unread.poll(0))
         view.metrics = MountMetrics(self._free_space.statfs, self.operations, view.counters, writing, view.health)
         view.errors_text, view.request_count = errors.text, self.operations.raw_handler.count
         if writing is not None:

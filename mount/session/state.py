@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
 
 from scoutfs.counters import Counters
 from scoutfs.keys.current import CurrentKeys
@@ -68,6 +68,7 @@ class MountView:
     leaving: set when the mount begins to leave
     failing_text: returns the reason if commits fail
     request_count: returns the number of answered FUSE requests of a kind
+    list_locks: returns the file locks of all mounts; None if those of this mount are local
     """
 
     volume: Volume
@@ -84,6 +85,7 @@ class MountView:
     requests_text: Callable[[], str] = str
     failing_text: Callable[[], str] = str
     request_count: Callable[[str], int] = lambda name: 0
+    list_locks: Callable[[], Awaitable[dict[str, Any]]] | None = None
     metrics: Metrics | None = None
     health: ClusterHealth | None = None
     keys: CurrentKeys = field(default_factory=CurrentKeys)

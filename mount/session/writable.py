@@ -55,6 +55,7 @@ class WritableVolume:
         is_synced: bool = False,
     ) -> None:
         self._options, self._log, self._is_synced = options, log, is_synced
+        self.file_locks = None if options.given.local_lock else client.share_file_locks()
         self._client = VolumeClient(volume, client, log)
         self._background = Background(self._client, log)
         self.cache = KernelInodeCache(self._client, notifications)
@@ -102,7 +103,14 @@ class WritableVolume:
     def files(self, root: RootDirectory, report: Report, *, acl: bool) -> ReadWriteFiles:
         """Return the handlers of requests for files."""
         self._files = ReadWriteFiles(
-            self._client, self.cache, root, report, self._log, acl=acl, preallocation=self._preallocation
+            self._client,
+            self.cache,
+            root,
+            report,
+            self._log,
+            acl=acl,
+            preallocation=self._preallocation,
+            needs_flush=self.file_locks is not None,
         )
         return self._files
 

@@ -34,6 +34,9 @@ Spawn = Callable[..., None]
 
 _SENT_BY_SERVERS = frozenset({Command.SYNC_LOG_TREES, Command.LOCK_RECOVER, Command.PROGRESS})
 
+_ANY_SIZE = object()
+"""Payload whose size the handler checks."""
+
 _Read = TypeVar("_Read")
 
 
@@ -115,6 +118,7 @@ class RequestDispatcher:
             Command.GET_HEALTH: _Route(health),
             Command.RENEW: _Route(renew),
             Command.MEMBERS: _Route(task(members), NetMembers),
+            Command.FILE_LOCKS: _Route(locks.file_lock_messages, _ANY_SIZE),
         }
 
     def dispatch(self, rid: int, session: ServerSession, request: Request) -> None:
@@ -132,7 +136,7 @@ class RequestDispatcher:
         if route is None:
             session.respond(request, error=NetError.EINVAL)
             return
-        expected = 0 if route.payload is None else route.payload.sizeof()
+        expected = size if route.payload is _ANY_SIZE else 0 if route.payload is None else route.payload.sizeof()
         if size == expected:
             route.handler(rid, session, request)
         else:

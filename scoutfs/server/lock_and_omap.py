@@ -1,12 +1,17 @@
 """Messages between a server and its mounts that do not concern the volume: locks, open inodes, commit requests.
 
-Thin shell around the pure cores `LockServer` and `OpenInoMaps`: it finds the sessions that their messages go to.
+Thin shell around the pure cores `LockServer`, `ServerLocks` and `OpenInoMaps`: it finds the sessions that their
+messages go to.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Iterable
+from functools import partial
 
+from scoutfs.file_locks.server_side import ServerLocks
+from scoutfs.file_locks.stream import Stream
+from scoutfs.format.file_locks import Message, parse_messages
 from scoutfs.format.keys import Key
 from scoutfs.format.net import Command
 from scoutfs.locks.messages import LockMessage, parse_recovered
@@ -36,6 +41,8 @@ class LockAndOmapService:
         self, seqs: SequenceNumbers, recovering: Collection[int], session: Callable[[int], ServerSession | None]
     ) -> None:
         self.locks = LockServer(seqs.next, seqs.raise_to, recovering)
+        self.file_locks = ServerLocks(recovering)
+        self._streams: dict[int, Stream] = {}
         self._recovering = recovering
         self._maps = OpenInoMaps()
         self._session = session
@@ -45,8 +52,15 @@ class LockAndOmapService:
         self._revoked_since: dict[tuple[int, int], float] = {}
         self._late: set[int] = set()
 
-    def greeted(self, rid: int) -> None:
-        """Take note of a mount that has greeted this server for the first time."""
+    def greeted(self, rid: int, address: str | None = None) -> None:
+        """Take note of a mount that has greeted this server for the first time.
+
+        address: its IP address if it has offered FILE_LOCKS
+        """
+        if address is not None and (session := self._session(rid)) is not None:
+            self._streams[rid] = Stream(partial(session.request, Command.FILE_LOCKS))
+        self.file_locks.greeted(rid, address)
+        self._send_file_locks()
         self._send_locks(self.locks.greeted(rid))
         self._send_maps(self._maps.greeted(rid))
 
@@ -54,6 +68,13 @@ class LockAndOmapService:
         """Handle LOCK.  Raises FormatError: close the connection."""
         if self._keep(rid, session, request):
             self._send_locks(self.locks.request(rid, request.id, LockMessage.parse(request.payload)))
+
+    def file_lock_messages(self, rid: int, session: ServerSession, request: Request) -> None:
+        """Handle FILE_LOCKS; ignored if the mount has left.  Raises FormatError: close the connection."""
+        session.respond(request)
+        for message in parse_messages(request.payload) if rid in self._streams else ():
+            self.file_locks.received(rid, message)
+        self._send_file_locks()
 
     def open_ino_map(self, rid: int, session: ServerSession, request: Request) -> None:
         """Handle OPEN_INO_MAP.  Raises FormatError: close the connection."""
@@ -82,6 +103,9 @@ class LockAndOmapService:
             raise SessionError(f"{response.command.name} was answered with {response.error.name}")
         if response.command is Command.LOCK:
             self._released(rid, response.id, LockMessage.parse(response.payload))
+        elif response.command is Command.FILE_LOCKS:
+            if rid in self._streams:
+                self._streams[rid].acknowledged(response.id)
         elif response.command is Command.LOCK_RECOVER:
             self._send_locks(self.locks.recovered(rid, parse_recovered(response.payload)))
         else:
@@ -94,6 +118,9 @@ class LockAndOmapService:
     def leave(self, rid: int) -> None:
         """Remove a mount from which no message can arrive any more."""
         self._send_locks(self.locks.leave(rid))
+        self._streams.pop(rid, None)
+        self.file_locks.leave(rid)
+        self._send_file_locks()
         self._send_maps(self._maps.leave(rid))
         for key in [key for key in self._requests if key[0] == rid]:
             del self._requests[key]
@@ -103,7 +130,8 @@ class LockAndOmapService:
     def waits(self) -> list[tuple[int, Hashable]]:
         """Return the responses that other mounts wait for, each with the rid of the mount that owes it."""
         wanted = [(rid, id) for (rid, id), lock in self._revocations.items() if self.locks.is_wanted(lock.key, rid)]
-        return [*wanted, *((rid, (Command.OPEN_INO_MAP, id)) for rid, id in self._maps.waits())]
+        maps = [(rid, (Command.OPEN_INO_MAP, id)) for rid, id in self._maps.waits()]
+        return [*wanted, *maps, *self.file_locks.waits()]
 
     def newly_late(self, now: float) -> set[int]:
         """Return mounts that hold a revoked lock for `REVOKE_WARNING` seconds, and were not returned before.
@@ -140,6 +168,14 @@ class LockAndOmapService:
                 self._revoke(send.rid, send.lock)
             else:
                 self._ask(send.rid, Command.LOCK_RECOVER, Key.from_sort_bytes(send.key).build())
+
+    def _send_file_locks(self) -> None:
+        batches: dict[int, list[Message]] = {}
+        for rid, message in self.file_locks.outgoing:
+            batches.setdefault(rid, []).append(message)
+        self.file_locks.outgoing.clear()
+        for rid in batches.keys() & self._streams.keys():
+            self._streams[rid].send(batches[rid])
 
     def _send_maps(self, sends: Iterable[omap.Send]) -> None:
         for send in sends:

@@ -275,7 +275,7 @@ class Service:
         answer = Greeting(clients.fsid, clients.fmt_vers, clients.term, rid, shared)
         connection.greet(greeting_response(frame.header, answer.build()))
         if welcome.first_contact:
-            self._locks.greeted(rid)
+            self._locks.greeted(rid, connection.peer.address if GreetingFlag.FILE_LOCKS in shared else None)
             if clients.is_closing:
                 self._locks.ask_to_commit(rid)
         session.attach()

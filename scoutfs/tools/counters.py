@@ -7,9 +7,8 @@ import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from scoutfs.host.paths import absolute
 from scoutfs.tools.json_output import json_line
-from scoutfs.tools.quorum.control import NAME, control_directory, read_counters
+from scoutfs.tools.quorum.control import control_above, read_counters
 from scoutfs.tools.reading.arguments import Parser, add_json
 
 _DESCRIPTION = """\
@@ -40,7 +39,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    found = read_counters(_control(Path(args.directory)))
+    found = read_counters(control_above(Path(args.directory)))
     if args.nonzero:
         found = {name: value for name, value in found.items() if value}
     if args.json:
@@ -49,13 +48,6 @@ def _run(args: argparse.Namespace) -> int:
         width = shutil.get_terminal_size().columns if args.table else 0
         print("".join(f"{line}\n" for line in columns(found, width)), end="")
     return 0
-
-
-def _control(directory: Path) -> Path:
-    """Return the control directory of the mount of a directory.  Raises ControlError."""
-    above = Path(absolute(str(directory)))
-    point = next(path for path in (above, *above.parents) if path.is_mount() or path == path.parent)
-    return control_directory(point if (point / NAME).is_dir() else directory)
 
 
 def columns(found: Mapping[str, int], width: int) -> list[str]:

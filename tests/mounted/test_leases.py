@@ -118,7 +118,8 @@ def a_pause_loses_nothing(hosts: Hosts) -> None:
     path.parent.mkdir()
     path.write_bytes(b"a" * SIZE)
     with programs_on(hosts) as start:
-        reader, last, status, lister, killed = (start(path) for _ in range(5))
+        reader, last, status, lister = (start(path) for _ in range(4))
+        killed = start(path, os.O_PATH)  # any other close waits for the write-back of the mapping
         writer = start(path, os.O_RDWR)
         assert reader(f"len(os.pread(fd, {SIZE}, 0))") == str(SIZE)
         assert lister("os.listdir(os.path.dirname(path))") == "['file']"

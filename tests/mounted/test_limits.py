@@ -16,11 +16,16 @@ def test_the_limits_are_those_of_the_guide(cluster: Cluster):
     first, second = (cluster.mount(volume, slot, "wait=30").directory for slot in (0, None))
 
     assert not (second / "lock").exists()
-    with (first / "lock").open("x") as held, (first / "lock").open() as beside, (second / "lock").open() as elsewhere:
+    (first / "lock").touch(exist_ok=False)
+    held, beside, elsewhere = (os.open(directory, os.O_RDONLY) for directory in (first, first, second))
+    try:
         fcntl.flock(held, fcntl.LOCK_EX)
         with pytest.raises(BlockingIOError):
             fcntl.flock(beside, fcntl.LOCK_EX | fcntl.LOCK_NB)
         fcntl.flock(elsewhere, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    finally:
+        for fd in (held, beside, elsewhere):
+            os.close(fd)
     with pytest.raises(FileExistsError):
         (second / "lock").open("x")
 

@@ -29,6 +29,7 @@ from scoutfs.client.connection.discovery import (
     read_quorum,
     refused_text,
 )
+from scoutfs.client.connection.file_locks import FileLocks
 from scoutfs.client.connection.proofs import Proofs
 from scoutfs.client.connection.renewals import MountEnded, Renewals
 from scoutfs.client.connection.requests import Requests, request_error
@@ -89,6 +90,8 @@ class Client:
     """False: other mounts may write to the volume."""
     is_confirmed_dead: Callable[[], bool] | None = None
     """Blocking check for a confirmation of the death of this mount (spec 07 §2.4); set it before `run`."""
+    file_locks: FileLocks | None = None
+    """File locks of the mount, after `share_file_locks`."""
 
     def __init__(
         self,
@@ -200,6 +203,11 @@ class Client:
             self._member = member
             if self._connection is not None:
                 self._connection.close("this mount has taken a quorum slot" if member else "this mount is a client now")
+
+    def share_file_locks(self) -> FileLocks:
+        """Offer the extension FILE_LOCKS to all servers; call it before `run`."""
+        self.file_locks = FileLocks(self._rid, self._requests, self.renewals, self._log)
+        return self.file_locks
 
     def leased(self, volume: Volume) -> Volume:
         """Return a volume with its I/O under the lease of this mount."""
@@ -361,12 +369,16 @@ class Client:
             with self._life:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self.renewals.watch, self._check_fenced)
+                    if self.file_locks is not None:
+                        nursery.start_soon(self.file_locks.run)
                     if self.is_confirmed_dead is not None:
                         nursery.start_soon(self._obey_confirmation, self.is_confirmed_dead)
                     await self._connect_until_left()
                     nursery.cancel_scope.cancel()
         finally:
             self.renewals.end("the mount has ended")
+            if self.file_locks is not None:
+                self.file_locks.server_changed(is_served=False)
 
     async def _connect_until_left(self) -> None:
         delay = 0.0
@@ -485,18 +497,29 @@ class Client:
 
     def _flags(self) -> GreetingFlag:
         flags = EXTENSIONS | GreetingFlag.QUORUM if self._member else EXTENSIONS
+        if self.file_locks is None:
+            flags ^= GreetingFlag.FILE_LOCKS
         return flags | GreetingFlag.FAREWELL if self._leaving else flags
 
     def _received(self, connection: Connection, greeting: Greeting, frame: Frame) -> None:
         if frame.header.command is Command.GREETING:
             if self._session.greeted(frame, greeting):
                 self.conversation.server_changed()
+                if self.file_locks is not None:
+                    self.file_locks.server_changed(is_served=GreetingFlag.FILE_LOCKS in self._session.extensions)
             connection.attach(self._session)
             self._log(logging.INFO, f"client connected {connection}")
             self._found()
             return
         received = connection.receive(frame)
-        if isinstance(received, Request):
+        if received is not None and received.command is Command.FILE_LOCKS and self.file_locks is not None:
+            if isinstance(received, Request):
+                self.answer(received, b"")
+                self.file_locks.received(received.payload)
+            else:
+                self._requests.deliver(received)
+                self.file_locks.acknowledged(received.id)
+        elif isinstance(received, Request):
             payload = self._stall() if received.command is Command.PROGRESS else self.conversation.asked(received)
             if payload is not None:
                 self._session.respond(received, payload)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import trio
 
@@ -104,10 +104,18 @@ class Requests:
         self._waiters[self._session.request(command, payload)] = _Waiter(False, ignored=True)
         self._wake()
 
-    def send(self, command: Command, payload: bytes) -> None:
-        """Send a request whose response `deliver` leaves to its caller."""
-        self._sent[self._session.request(command, payload)] = trio.current_time()
+    def send(self, command: Command, payload: bytes) -> int:
+        """Send a request whose response `deliver` leaves to its caller; return its id."""
+        id = self._session.request(command, payload)
+        self._sent[id] = trio.current_time()
         self._wake()
+        return id
+
+    def forget(self, ids: Iterable[int]) -> None:
+        """Drop requests from `send`, so that no later server gets them."""
+        for id in ids:
+            self._session.forget(id)
+            del self._sent[id]
 
     def deliver(self, response: Response) -> bool:
         """Pass a response to the task that waits for it; return False if its request came from `send`."""

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.daemon import address_file
-from scoutfs.host.paths import mount_name, walked_once
+from scoutfs.host.paths import absolute, mount_name, walked_once
 from scoutfs.quorum.status_parser import parse_status
 from scoutfs.tools.quorum.live import FenceRequest, MountView
 
@@ -37,6 +37,13 @@ def control_directory(directory: Path) -> Path:
         raise _failed(directory, error) from error
     text = "no ScoutFS is mounted here (for a kernel mount, give its directory in /sys/fs/scoutfs)"
     raise ControlError(f"{directory}: {text}", errno.ENOENT)
+
+
+def control_above(directory: Path) -> Path:
+    """Return the control directory of the mount of a directory.  Raises ControlError."""
+    above = Path(absolute(str(directory)))
+    point = next(path for path in (above, *above.parents) if path.is_mount() or path == path.parent)
+    return control_directory(point if (point / NAME).is_dir() else directory)
 
 
 @contextlib.contextmanager

@@ -20,9 +20,9 @@ from scoutfs.quorum.status import Exchange, QuorumStatus, Role
 from tests.mount.fakes import FakeMember, FakeMount
 
 RECORDED = Path(__file__).parents[2] / "data" / "kernel" / "sysfs"
-OURS = {"connection", "control", "errors", "log", "metrics", "options", "pids", "requests", "waiting"}
+OURS = {"connection", "control", "errors", "locks", "log", "metrics", "options", "pids", "requests", "waiting"}
 OUR_OPTION = "mount_options/evict_timeout_ms"
-PRIVATE = {"errors", "log", "requests"}
+PRIVATE = {"errors", "locks", "log", "requests"}
 """Files that show names of files, which other users may not be allowed to see."""
 
 

@@ -211,7 +211,7 @@ async def test_replies(opcode, body, result, reply, suspends):
 
 async def test_a_value_that_does_not_fit_and_unknown_requests():
     await refused(errno.ERANGE, Recorder(b"abc").send(op.GETXATTR, 7, struct.pack("=II", 2, 0) + b"n\0"))
-    for opcode in (op.FLUSH, 52, 4096):
+    for opcode in (52, 4096):
         await refused(errno.ENOSYS, Recorder().send(opcode, 7))
 
 

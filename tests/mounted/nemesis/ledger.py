@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 import os
+import sqlite3
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.mounted.nemesis.worker import BYSTANDERS, DIRECTORIES, LOG, RECORD_SIZE, contents, read, record
+from tests.mounted.nemesis.worker import (
+    BYSTANDERS,
+    COUNTERS,
+    DATABASE,
+    DIRECTORIES,
+    LOG,
+    RECORD_SIZE,
+    contents,
+    database,
+    read,
+    record,
+)
 
 
 @dataclass
@@ -47,6 +59,7 @@ class Ledger:
         self._present = set(BYSTANDERS)
         self._absent: set[str] = set()
         self._records: set[bytes] = set()
+        self._counted: dict[str, set[int]] = {name: {0} for name in (*COUNTERS, DATABASE)}
         self._compared: set[str] = set()
 
     @staticmethod
@@ -56,6 +69,10 @@ class Ledger:
             (top / name).mkdir()
         for path in BYSTANDERS:
             (top / path).write_bytes(contents(path))
+        for name in COUNTERS:
+            (top / name).write_text("0")
+        with database(str(top / DATABASE), 0.0) as rows:
+            rows.execute("CREATE TABLE rows (number INTEGER PRIMARY KEY, data BLOB UNIQUE)")
         with (top / LOG).open("x") as log:
             os.fsync(log)
 
@@ -81,6 +98,11 @@ class Ledger:
             elif event == "removing":
                 journal.unsynced.pop(text, None)
                 self._present.discard(text)
+            elif event == "counted":
+                name, number = text.split()
+                if int(number) in self._counted[name]:
+                    yield Complaint(float(at), journal.host, True, f"two holders of a lock have counted {text}")
+                self._counted[name].add(int(number))
             elif event in ("error", "wrong"):
                 yield Complaint(float(at), journal.host, event == "wrong", text)
             else:
@@ -121,7 +143,19 @@ class Ledger:
                 wrong.append(f"{path} has bytes that were never written to it")
             elif path in self._present:
                 wrong.append(f"{path} was synced, but has only {len(data)} bytes")
+        wrong += self._compare_counters(top)
         return [path for path in missing if path in self._present], wrong + self._compare_log(read(str(top / LOG)))
+
+    def _compare_counters(self, top: Path) -> list[str]:
+        found = {name: int(read(str(top / name))) for name in COUNTERS}
+        try:
+            with database(str(top / DATABASE), 50.0) as rows:
+                ((verdict,),) = rows.execute("PRAGMA integrity_check(1)")
+                ((found[DATABASE],),) = rows.execute("SELECT count(*) FROM rows")
+        except sqlite3.Error as error:
+            verdict = str(error)
+        wrong = [f"{name} has lost counts" for name, number in found.items() if number < max(self._counted[name])]
+        return wrong if verdict == "ok" else [f"{DATABASE} is damaged: {verdict}"]
 
     def _compare_log(self, log: bytes) -> list[str]:
         records = [log[at : at + RECORD_SIZE] for at in range(0, len(log), RECORD_SIZE)]

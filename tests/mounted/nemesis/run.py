@@ -91,6 +91,7 @@ class Summary:
             "of these": f"{counts['for all']:,} on all hosts, {counts['overlapping']:,} during a fault or its recovery",
             "changes of members": f"{counts['changed']:,} done, {counts['unchanged']:,} refused or ended by a fault",
             "load": f"{counts['written']:,} files written, {counts['synced'] + counts['appended']:,} syncs",
+            "under file locks": f"{counts['counted']:,} increments of counters and commits of SQLite",
             "hosts fenced": f"{counts['fences']:,} times; {counts['unfenced']:,} got their write access back too early",
             "all hosts wrote again": f"after {statistics.median(times):.1f} s (median), at most {max(times):.1f} s",
             "status and metrics": f"compared {counts['reports']:,} times",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -53,6 +54,7 @@ JOURNAL = """\
 4 removed a/removed
 5 appended 7
 6 written a/unsynced
+7 counted flock 1
 """
 DAMAGE: dict[str, Callable[[Path], object]] = {
     "": lambda top: (top / "a/unsynced").write_bytes(contents("a/unsynced")[:-1]),
@@ -61,6 +63,8 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
     "a/removed is back": lambda top: (top / "a/removed").touch(),
     "a/unsynced has bytes": lambda top: (top / "a/unsynced").write_bytes(bytes(8)),
     f"{BYSTANDERS[3]} has bytes": lambda top: (top / BYSTANDERS[3]).write_bytes(contents(BYSTANDERS[4])),
+    "flock has lost counts": lambda top: (top / "flock").write_text("0"),
+    "sqlite is damaged": lambda top: os.truncate(top / "sqlite", 4096),
     "log lacks": lambda top: (top / LOG).write_bytes(record("0", 6)),
     "log has the record": lambda top: (top / LOG).write_bytes(record("0", 7) * 2),
     "log has bytes": lambda top: (top / LOG).write_bytes(record("0", 7) + bytes(32)),
@@ -77,6 +81,7 @@ def test_the_ledger_finds_damage(tmp_path: Path, finding: str):
     assert list(ledger.update(journal)) == []
     (top / "a/synced").write_bytes(contents("a/synced"))
     (top / LOG).write_bytes(record("0", 7))
+    (top / "flock").write_text("1")
     DAMAGE[finding](top)
     missing, wrong = ledger.compare(top, everything=True)
     assert [text[: len(finding)] for text in missing + wrong] == ([finding] if finding else [])

@@ -8,6 +8,7 @@ lines of the time and one of these:
     removed PATH        covered like `written`
     synced
     appended NUMBER     its record of that number is in the shared log, and is synced
+    counted FILE NUMBER it has raised a counter to that number under a lock, and synced it
     error TEXT          a system call has failed
     wrong TEXT          a read has returned wrong or stale data
 
@@ -17,10 +18,12 @@ Uses only the standard library, to start quickly.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import hashlib
 import itertools
 import os
 import random
+import sqlite3
 import sys
 import time
 from collections import deque
@@ -31,6 +34,10 @@ BYSTANDERS = tuple(f"bystanders/{number}" for number in range(40))
 """Files that nothing changes after the start."""
 LOG = "log"
 RECORD_SIZE = 32
+COUNTERS = {"flock": fcntl.flock, "fcntl": fcntl.lockf}
+"""Files with a number, and the call that locks each."""
+DATABASE = "sqlite"
+"""Database whose rows are numbered without a gap."""
 
 _SIZES = (1, 700, 4096, 20_000, 70_000, 300_000)
 _KEPT = 12
@@ -66,6 +73,11 @@ def opened(path: str, flags: int) -> Iterator[int]:
         os.close(fd)
 
 
+def database(path: str, timeout: float) -> contextlib.closing[sqlite3.Connection]:
+    """Return a connection to the database, with a rollback journal; it waits `timeout` seconds for locks."""
+    return contextlib.closing(sqlite3.connect(path, timeout, isolation_level=None))
+
+
 class Worker:
     """The load, in the working directory."""
 
@@ -79,10 +91,11 @@ class Worker:
 
     def run(self) -> None:
         """Work without end."""
-        for step in itertools.cycle((self._append, self._create, self._remove, self._append, self._read)):
+        steps = self._append, self._create, self._remove, self._count, self._append, self._read, self._insert
+        for step in itertools.cycle(steps):
             try:
                 step()
-            except OSError as error:
+            except (OSError, sqlite3.Error) as error:
                 self._report(f"error {step.__name__[1:]}: {error}")
                 time.sleep(_PAUSE)
             time.sleep(_PAUSE * self._random.random())
@@ -93,6 +106,27 @@ class Worker:
             os.write(fd, record(self._name, number))
             os.fsync(fd)
             self._report(f"appended {number}")
+
+    def _count(self) -> None:
+        for name, lock in COUNTERS.items():
+            with opened(name, os.O_RDWR) as fd:
+                lock(fd, fcntl.LOCK_EX)
+                number = int(os.pread(fd, RECORD_SIZE, 0)) + 1
+                time.sleep(_PAUSE * self._random.random() / 4)  # so that faults hit holders
+                os.pwrite(fd, b"%d" % number, 0)
+                os.fsync(fd)
+                self._report(f"counted {name} {number}")
+
+    def _insert(self) -> None:
+        try:
+            with database(DATABASE, 2.0) as rows:
+                rows.executescript("PRAGMA synchronous = EXTRA; BEGIN IMMEDIATE")
+                number = rows.execute("INSERT INTO rows (data) VALUES (randomblob(500))").lastrowid
+                rows.execute("COMMIT")
+                self._report(f"counted {DATABASE} {number}")
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
+                raise
 
     def _create(self) -> None:
         directory = self._random.choice(DIRECTORIES)

@@ -1,0 +1,128 @@
+"""Messages about the locks of flock(2) and fcntl(2), the payload of FILE_LOCKS (spec 07 §8.1)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntEnum
+from typing import NamedTuple
+
+from construct import Int8ul, Int32ul, Int64ul, Padding
+
+from scoutfs.format.block import FormatError
+from scoutfs.format.fixed import FixedStruct
+from scoutfs.format.net import MAX_DATA_LEN
+
+OFFSET_MAX = (1 << 63) - 1
+"""Last byte of a lock that has no end."""
+
+SHARED, EXCLUSIVE, UNLOCKED = range(3)
+"""Modes of a lock: the numbers of F_RDLCK, F_WRLCK and F_UNLCK."""
+
+
+class Op(IntEnum):
+    """Kind of a message."""
+
+    TRY = 0
+    WAIT = 1
+    TEST = 2
+    CANCEL = 3
+    ANSWER = 4
+    DELEGATE = 5
+    RECALL = 6
+    HELD = 7
+    WAITING = 8
+    RETURN = 9
+    REPORTED = 10
+    PING = 11
+    PONG = 12
+    LIST = 13
+    HOST = 14
+    LISTED_HELD = 15
+    LISTED_WAITING = 16
+    LISTED = 17
+
+
+class Result(IntEnum):
+    """Result of a request; the names are those of the error numbers."""
+
+    OK = 0
+    EAGAIN = 1
+    EINTR = 2
+    EDEADLK = 3
+    ENOLCK = 4
+
+
+class Owner(NamedTuple):
+    """Process or open file of a mount, by the number that its kernel gives it.  flock(2) has owners of its own."""
+
+    rid: int
+    id: int = 0
+    is_flock: bool = False
+
+
+class Lock(NamedTuple):
+    """Lock on the bytes from `start` to `end` of a file, both included; `pid` and `uid` are those of its caller."""
+
+    ino: int
+    owner: Owner
+    mode: int = UNLOCKED
+    start: int = 0
+    end: int = OFFSET_MAX
+    pid: int = 0
+    uid: int = 0
+
+
+class Message(NamedTuple):
+    """Message of a mount or of the server; an answer has the `id` of its request."""
+
+    op: Op
+    lock: Lock
+    id: int = 0
+    result: Result = Result.OK
+
+
+NetFileLock = FixedStruct(
+    "op" / Int8ul,
+    "result" / Int8ul,
+    "mode" / Int8ul,
+    "is_flock" / Int8ul,
+    "pad" / Padding(4),
+    "id" / Int64ul,
+    "ino" / Int64ul,
+    "rid" / Int64ul,
+    "owner" / Int64ul,
+    "start" / Int64ul,
+    "end" / Int64ul,
+    "pid" / Int32ul,
+    "uid" / Int32ul,
+)
+"""64 bytes: one message."""
+
+MESSAGES_MAX = MAX_DATA_LEN // NetFileLock.sizeof()
+"""Maximum number of messages in a payload: 17."""
+
+
+def build_messages(messages: Iterable[Message]) -> bytes:
+    """Encode a payload."""
+    return b"".join(
+        NetFileLock.build(
+            lock._asdict() | lock.owner._asdict() | {"op": op, "result": result, "id": id, "owner": lock.owner.id}
+        )
+        for op, lock, id, result in messages
+    )
+
+
+def parse_messages(payload: bytes) -> list[Message]:
+    """Decode a payload.  Raises FormatError."""
+    size, messages = NetFileLock.sizeof(), []
+    if len(payload) % size:
+        raise FormatError(f"FILE_LOCKS: payload of {len(payload)} bytes, expected a multiple of {size}")
+    for at in range(0, len(payload), size):
+        raw = NetFileLock.parse(payload[at : at + size])
+        has_range = raw.op == Op.HOST or raw.start <= raw.end <= OFFSET_MAX
+        if raw.op > Op.LISTED or raw.result > Result.ENOLCK or raw.mode > UNLOCKED or not has_range:
+            raise FormatError(f"FILE_LOCKS: invalid message {payload[at : at + size].hex()}")
+        owner = Owner(raw.rid, raw.owner, bool(raw.is_flock))
+        lock = Lock(raw.ino, owner, raw.mode, raw.start, raw.end, raw.pid, raw.uid)
+        messages.append(Message(Op(raw.op), lock, raw.id, Result(raw.result)))
+    return messages

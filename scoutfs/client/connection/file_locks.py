@@ -1,0 +1,216 @@
+"""File locks of a mount for the tasks of its event loop: thin shell around `MountLocks` (spec 07 §8)."""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import logging
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import trio
+
+from scoutfs.client.connection.renewals import Renewals
+from scoutfs.client.connection.requests import Requests
+from scoutfs.file_locks.mount_side import MountLocks
+from scoutfs.file_locks.stream import Stream
+from scoutfs.format.file_locks import EXCLUSIVE, OFFSET_MAX, UNLOCKED, Lock, Message, Op, Owner, Result, parse_messages
+from scoutfs.format.net import Command
+from scoutfs.log import Log
+
+CALLER_INTERVAL = 0.1
+"""Seconds between two checks if the caller of a cancelled request still needs its answer."""
+LIST_TIMEOUT = 3.0
+"""Seconds after which a listing does without the mounts that have not answered."""
+CATCH_UP_TURNS = 100
+"""Maximum number of turns of the event loop for which a PING waits behind requests of the kernel."""
+
+_UNSERVED = (
+    "the server is a kernel mount or an older version, so flock and fcntl locks fail with ENOLCK: let a mount of "
+    "this version lead, or mount with local_lock for locks that exclude only the programs of one mount"
+)
+
+
+@dataclass(slots=True)
+class _Call:
+    answer: Message | None = None
+    done: trio.Event = field(default_factory=trio.Event)
+
+
+@dataclass(slots=True)
+class _Listing:
+    id: int
+    hosts: dict[int, str] = field(default_factory=dict)
+    missing: set[int] = field(default_factory=set)
+    locks: list[Message] = field(default_factory=list)
+    done: trio.Event = field(default_factory=trio.Event)
+
+
+class FileLocks:
+    """File locks of the mount `rid`.  Use it in one trio loop.
+
+    is_behind: returns True while requests of the kernel are unread; one of them may release a lock
+    """
+
+    def __init__(self, rid: int, requests: Requests, renewals: Renewals, log: Log) -> None:
+        self.rid, self._requests, self._renewals, self._log = rid, requests, renewals, log
+        self.is_behind: Callable[[], bool] = lambda: False
+        self.state = MountLocks(rid)
+        self._stream = Stream(partial(requests.send, Command.FILE_LOCKS))
+        self._calls: dict[int, _Call] = {}
+        self._pings: list[Message] = []
+        self._pinged = trio.Event()
+        self._listing, self._listing_turn = _Listing(0), trio.Lock()
+        self._has_complained = False
+
+    async def request(self, op: Op, lock: Lock, is_gone: Callable[[], bool] = lambda: False) -> Lock:
+        """Execute TRY, WAIT or TEST, and return the lock of the answer.  Raises OSError or MountEnded.
+
+        A call that is cancelled has no effect, or returns normally.  For that it has to wait for the server, unless
+        `is_gone` returns True: the caller is killed, and its files are about to be closed.
+        """
+        needs_lease = lock.mode != UNLOCKED or op is Op.TEST
+        if needs_lease:
+            await self._renewals.wait_valid()
+        request = self.state.request(op, lock)
+        answer = next((each for each in self.state.answers if each.id == request.id), None)
+        self._flush()
+        answer = answer or await self._answer(request, is_gone)
+        if answer.result is Result.OK:
+            return answer.lock
+        if not (self.state.is_served or self._has_complained):
+            self._has_complained = True
+            self._log(logging.WARNING, _UNSERVED)
+        number = getattr(errno, answer.result.name)
+        raise OSError(number, os.strerror(number))
+
+    def release(self, ino: int, owner: Owner) -> None:
+        """Release the locks of an owner on a file."""
+        if self.state.involves(lock := Lock(ino, owner)):
+            self.state.request(Op.TRY, lock)
+            self._flush()
+
+    async def listing(self) -> dict[str, Any]:
+        """Return the locks and waiters of all mounts, and the mounts that have not answered in time."""
+        async with self._listing_turn:
+            listing = self._listing = _Listing(self._listing.id + 1, missing={self.rid})
+            if self.state.is_served:
+                self.state.outgoing.append(Message(Op.LIST, Lock(0, Owner(self.rid)), listing.id))
+                self._flush()
+                with trio.move_on_after(LIST_TIMEOUT):
+                    await listing.done.wait()
+            self._listing = _Listing(listing.id)
+
+        def mount(rid: int) -> dict[str, Any]:
+            return {"rid": f"{rid:016x}", "host": listing.hosts.get(rid)}
+
+        return {
+            "locks": [_described(each) | mount(each.lock.owner.rid) for each in listing.locks],
+            "missing": [mount(rid) for rid in sorted(listing.missing)],
+        }
+
+    async def run(self) -> None:
+        """Answer each PING after the requests that the kernel had sent before it, until cancelled."""
+        while True:
+            await self._pinged.wait()
+            self._pinged = trio.Event()
+            pings, self._pings, stream = self._pings, [], self._stream
+            for _ in range(CATCH_UP_TURNS):
+                if not self.is_behind():
+                    break
+                await trio.lowlevel.checkpoint()
+            if stream is self._stream:
+                self.state.outgoing += [ping._replace(op=Op.PONG) for ping in pings]
+                self._flush()
+
+    # -- events of the connection ------------------------------------------------------------------------------------
+
+    def server_changed(self, *, is_served: bool) -> None:
+        """Handle a new server, before anything is sent to it; or the end of the client, which is not served."""
+        self._requests.forget(self._stream.in_flight)
+        self._stream = Stream(partial(self._requests.send, Command.FILE_LOCKS))
+        self._pings.clear()
+        self._has_complained = False
+        self.state.server_changed(is_served=is_served)
+        self._flush()
+
+    def received(self, payload: bytes) -> None:
+        """Handle a FILE_LOCKS request.  Raises FormatError."""
+        for message in parse_messages(payload):
+            if message.op is Op.PING:
+                self._pings.append(message)
+                self._pinged.set()
+            elif message.op < Op.HOST:
+                self.state.received(message)
+            elif message.id == self._listing.id:
+                self._listed(message)
+        self._flush()
+
+    def acknowledged(self, id: int) -> None:
+        """Handle the response to a FILE_LOCKS request."""
+        self._stream.acknowledged(id)
+
+    async def _answer(self, request: Message, is_gone: Callable[[], bool]) -> Message:
+        call = self._calls[request.id] = _Call()
+        try:
+            return await self._under_lease(call)
+        except trio.Cancelled:
+            self.state.cancel(request)
+            self._flush()
+            while not is_gone():
+                with trio.CancelScope(relative_deadline=CALLER_INTERVAL, shield=True):
+                    if (answer := await self._under_lease(call)).result is Result.OK:
+                        return answer
+                    break
+            raise
+        finally:
+            del self._calls[request.id]
+
+    async def _under_lease(self, call: _Call) -> Message:
+        """Wait for an answer.  A grant counts only with a lease: without one, the mount may have been fenced."""
+        await call.done.wait()
+        assert call.answer is not None
+        if call.answer.result is Result.OK or not self.state.is_served:
+            await self._renewals.wait_valid()
+        return call.answer
+
+    def _flush(self) -> None:
+        state = self.state
+        if state.outgoing:
+            self._stream.send(state.outgoing)
+            state.outgoing.clear()
+        for answer in state.answers:
+            if (call := self._calls.get(answer.id)) is not None:
+                call.answer = answer
+                call.done.set()
+        state.answers.clear()
+
+    def _listed(self, message: Message) -> None:
+        listing, rid = self._listing, message.lock.owner.rid
+        if message.op is Op.HOST:
+            address = ipaddress.IPv6Address(message.lock.start << 64 | message.lock.end)
+            listing.hosts[rid] = str(address.ipv4_mapped or address)
+            listing.missing.add(rid)
+        elif message.op is not Op.LISTED:
+            listing.locks.append(message)
+        else:
+            listing.missing.discard(rid)
+            if not listing.missing:
+                listing.done.set()
+
+
+def _described(message: Message) -> dict[str, Any]:
+    lock = message.lock
+    return {
+        "ino": lock.ino,
+        "state": "held" if message.op is Op.LISTED_HELD else "waiting",
+        "kind": "flock" if lock.owner.is_flock else "fcntl",
+        "mode": "exclusive" if lock.mode == EXCLUSIVE else "shared",
+        "start": lock.start,
+        "end": None if lock.end == OFFSET_MAX else lock.end,
+        "pid": lock.pid,
+        "uid": lock.uid,
+    }

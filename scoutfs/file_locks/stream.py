@@ -1,0 +1,37 @@
+"""Messages about file locks on their way to one peer (spec 07 §8.1).  Pure."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from scoutfs.format.file_locks import MESSAGES_MAX, Message, build_messages
+
+WINDOW = 32
+"""Maximum number of requests without a response: a peer closes the connection if there are thousands."""
+
+
+class Stream:
+    """Messages for one session, which delivers each request once and in order.
+
+    send: sends a FILE_LOCKS request with a payload, and returns its id
+    in_flight: ids of the requests without a response
+    """
+
+    def __init__(self, send: Callable[[bytes], int]) -> None:
+        self._send = send
+        self._queued = deque[Message]()
+        self.in_flight: set[int] = set()
+
+    def send(self, messages: Iterable[Message] = ()) -> None:
+        """Send messages, now or after responses."""
+        queued = self._queued
+        queued += messages
+        while queued and len(self.in_flight) < WINDOW:
+            batch = [queued.popleft() for _ in range(min(len(queued), MESSAGES_MAX))]
+            self.in_flight.add(self._send(build_messages(batch)))
+
+    def acknowledged(self, id: int) -> None:
+        """Handle the response to a request."""
+        self.in_flight.discard(id)
+        self.send()

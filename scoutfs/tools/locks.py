@@ -1,0 +1,57 @@
+"""`scoutfs locks`: holders and waiters of the file locks of a volume, on all hosts."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.tools.json_output import json_line
+from scoutfs.tools.quorum.control import control_above, reading
+from scoutfs.tools.reading.arguments import Parser, add_json
+
+_DESCRIPTION = """\
+List the locks of flock(2) and fcntl(2) that programs hold or wait for on all mounts of a volume, with host and process.
+Only root and the owner of the mount may do that.  `scoutfs ino-path` prints the paths of an inode.
+"""
+_WHERE = """\
+DIRECTORY is any directory on a mount of mount.scoutfs.
+"""
+_EXAMPLES = """\
+  scoutfs locks /mnt/scoutfs
+  scoutfs locks --json /mnt/scoutfs | jq '.locks[] | select(.state == "waiting")'"""
+_COLUMNS = ("ino", "state", "kind", "mode", "start", "end", "host", "pid", "uid", "rid")
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command; return the exit status."""
+    status = "0 on success, 1 if the list cannot be read or is incomplete, 64 for a wrong command line"
+    parser = Parser("scoutfs locks", description=_DESCRIPTION, examples=_EXAMPLES, status=status, where=_WHERE)
+    add_json(parser)
+    parser.add_argument("directory", metavar="DIRECTORY", nargs="?", default=".", help="the current one by default")
+    return parser.run(argv, _run)
+
+
+def _run(args: argparse.Namespace) -> int:
+    with reading(control_above(Path(args.directory))) as control:
+        found = json.loads((control / "locks").read_bytes()) if (control / "locks").exists() else None
+    if found is None:
+        raise ScoutfsError(f"{args.directory}: the file locks of this mount are local: run lslocks", errno.ENOLCK)
+    found["locks"].sort(key=lambda lock: (lock["ino"], lock["state"], lock["start"]))
+    if args.json:
+        print(json_line(found), end="")
+    elif found["locks"]:
+        rows = [[name.upper() for name in _COLUMNS]]
+        rows += [["-" if lock[name] is None else str(lock[name]) for name in _COLUMNS] for lock in found["locks"]]
+        widths = [max(map(len, column)) for column in zip(*rows)]
+        for row in rows:
+            print("  ".join(map(str.ljust, row, widths)).rstrip())
+    for mount in found["missing"]:
+        silent = f"mount {mount['rid']} at {mount['host']}" if mount["host"] else "no server with file locks"
+        text = "does not answer, so its locks are missing" if mount["host"] else "answers"
+        print(f"scoutfs locks: {silent} {text}: run scoutfs status", file=sys.stderr)
+    return int(bool(found["missing"]))

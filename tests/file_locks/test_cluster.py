@@ -1,0 +1,121 @@
+"""File locks of clients and servers in memory: failover, fencing, leases, and peers without the extension."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from scoutfs.client.connection.file_locks import FileLocks
+from scoutfs.fencing.requests import FenceReason
+from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, Lock, Op, Owner
+from scoutfs.format.net import EXTENSIONS, GreetingFlag
+from scoutfs.server import service
+from tests.client.memory_cluster import MemoryCluster, MemoryMount, cluster_on, new_images
+from tests.memory import MemoryIO
+
+
+async def mounted(cluster: MemoryCluster, rid: int) -> tuple[MemoryMount, FileLocks]:
+    mount = MemoryMount(cluster, rid, works=False)
+    locks = mount.client.share_file_locks()
+    await cluster.start(mount)
+    await mount.client.renewals.wait_valid()
+    return mount, locks
+
+
+async def result(locks: FileLocks, ino: int, mode: int = EXCLUSIVE, op: Op = Op.TRY, at: int = 0) -> int:
+    try:
+        await locks.request(op, Lock(ino, Owner(locks.rid), mode, at, at))
+    except OSError as error:
+        return error.errno
+    return 0
+
+
+async def fail_over(cluster: MemoryCluster, *mounts: MemoryMount) -> None:
+    await cluster.kill_server()
+    await cluster.serve()
+    for mount in mounts:
+        while (mount.client.server or (None, 0))[1] != cluster.server.clients.term:
+            await trio.sleep(0.1)
+
+
+async def test_locks_and_waiters_survive_a_failover_and_end_with_the_farewell():
+    async with cluster_on(MemoryIO(new_images())) as cluster, trio.open_nursery() as nursery:
+        (first, one), (second, two) = await mounted(cluster, 1), await mounted(cluster, 2)
+        await cluster.mount(3, works=False)  # it lacks the extension
+        for at in range(0, 1400, 2):  # more than the window
+            assert await result(one, 7, at=at) == 0
+        assert await result(one, 8) == 0
+        nursery.start_soon(result, two, 8, EXCLUSIVE, Op.WAIT)
+        await wait_all_tasks_blocked()
+        await fail_over(cluster, first, second)
+        assert await result(two, 7, at=1398) == errno.EAGAIN
+        listed = await two.listing()
+        assert (len(listed["locks"]), listed["missing"]) == (702, [])
+        await first.files.leave(print)
+    assert two.state.table.of_file(8)
+
+
+async def test_the_locks_of_a_lost_mount_go_only_after_its_fence():
+    async with cluster_on(MemoryIO(new_images())) as cluster, trio.open_nursery() as nursery:
+        (first, one), (second, two) = await mounted(cluster, 1), await mounted(cluster, 2)
+        assert await result(one, 7) == 0
+        first.kill()
+        await fail_over(cluster, second)
+        nursery.start_soon(result, two, 7)
+        cluster.server.fences.start(1, "127.0.0.1", FenceReason.CLIENT_RECOVERY)
+        await wait_all_tasks_blocked(0.02)
+        assert two.state.uses(7)
+        assert not two.state.table.held
+        cluster.server.fences.answer(1, "fenced")
+    assert two.state.table.held
+
+
+async def test_a_delegation_needs_no_server_but_a_lease():
+    async with cluster_on(MemoryIO(new_images())) as cluster:
+        mount, locks = await mounted(cluster, 1)
+        assert await result(locks, 7) == 0
+        await cluster.kill_server()
+        assert await result(locks, 7, at=2) == 0
+        await wait_all_tasks_blocked()
+        mount.client.lease.until = 0.0
+        with trio.move_on_after(0) as waited:
+            await result(locks, 7, at=4)
+        assert waited.cancelled_caught
+        assert await result(locks, 7, UNLOCKED) == 0
+        assert [lock.start for lock in locks.state.table.of_file(7)] == [2]
+
+
+async def test_a_server_without_the_extension_grants_nothing_and_held_locks_stay(monkeypatch: pytest.MonkeyPatch):
+    async with cluster_on(MemoryIO(new_images())) as cluster:
+        (first, one), (second, two) = await mounted(cluster, 1), await mounted(cluster, 2)
+        assert [await result(one, 7), await result(one, 8)] == [0, 0]
+        with monkeypatch.context() as patch:
+            patch.setattr(service, "EXTENSIONS", EXTENSIONS ^ GreetingFlag.FILE_LOCKS)
+            patch.setattr(service.LockAndOmapService, "file_lock_messages", lambda *_: pytest.fail("it was sent"))
+            await fail_over(cluster, first, second)
+            assert [await result(locks, 7) for locks in (one, two, two)] == [errno.ENOLCK] * 3
+            assert await result(one, 8, UNLOCKED) == 0
+        assert sum("local_lock" in text for text in second.log.lines) == 1
+        await fail_over(cluster, first, second)
+        assert [await result(two, 7), await result(two, 8)] == [errno.EAGAIN, 0]
+
+
+async def test_a_call_that_is_cancelled_while_its_grant_is_on_the_way_succeeds():
+    async def wait(scope: trio.CancelScope) -> None:
+        with scope:
+            await result(two, 7, op=Op.WAIT)
+
+    async with cluster_on(MemoryIO(new_images())) as cluster:
+        (_, one), (_, two) = await mounted(cluster, 1), await mounted(cluster, 2)
+        assert await result(one, 7) == 0
+        for is_released in (False, True):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(wait, scope := trio.CancelScope())
+                await wait_all_tasks_blocked()
+                if is_released:
+                    cluster.server.service._locks.leave(1)
+                scope.cancel()
+            assert (not scope.cancelled_caught, bool(two.state.table.held)) == (is_released, is_released)

@@ -1,0 +1,194 @@
+"""Mounts and servers of file locks, with messages in any order that their sessions allow, failovers and fences."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter, deque
+
+import pytest
+
+from scoutfs.file_locks import mount_side, server_side
+from scoutfs.file_locks.mount_side import MountLocks
+from scoutfs.file_locks.server_side import ServerLocks
+from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, Lock, Message, Op, Owner, Result
+from tests.budget import SEED, budget, soak
+
+BYTES = 4
+
+
+class World:
+    """Three mounts whose programs have one thread each.
+
+    believed: mode of each byte, by inode and owner, as the programs know it from their answers
+    """
+
+    def __init__(self) -> None:
+        self.mounts = {rid: MountLocks(rid) for rid in (1, 2, 3)}
+        self.calls: dict[Owner, Message] = {}
+        self.believed: dict[tuple[int, Owner], dict[int, int]] = {}
+        self.results: list[Result] = []
+        self.sent = Counter[Op]()
+        self.fail_over()
+
+    def fail_over(self) -> None:
+        self.server = ServerLocks(self.mounts)
+        self.up: dict[int, deque[Message]] = {}
+        self.down: dict[int, deque[Message]] = {}
+
+    def fence(self, rid: int) -> None:
+        """Replace a mount by a new one."""
+        self.calls = {owner: call for owner, call in self.calls.items() if owner.rid != rid}
+        self.believed = {key: modes for key, modes in self.believed.items() if key[1].rid != rid}
+        new = max(self.mounts) + 1
+        self.mounts[new] = MountLocks(new)
+        for each in (self.mounts, self.up, self.down):
+            each.pop(rid, None)
+        self.server.leave(rid)
+        self.step(new, is_up=True)
+
+    def call(self, op: Op, lock: Lock) -> None:
+        modes = self.believed.get((lock.ino, lock.owner), {})
+        if lock.owner.is_flock and lock.mode == EXCLUSIVE and SHARED in modes.values():
+            modes.clear()  # a conversion is not atomic
+        self.calls[lock.owner] = self.mounts[lock.owner.rid].request(op, lock)
+        self.collect()
+
+    def step(self, rid: int, *, is_up: bool) -> None:
+        """Connect a mount, or deliver one message."""
+        mount = self.mounts[rid]
+        if rid not in self.up:
+            self.up[rid], self.down[rid] = deque(), deque()
+            self.server.greeted(rid, "::1")
+            mount.server_changed(is_served=True)
+        elif is_up and self.up[rid]:
+            self.server.received(rid, self.up[rid].popleft())
+        elif not is_up and self.down[rid]:
+            message = self.down[rid].popleft()
+            self.sent[message.op] += 1
+            if message.op is Op.PING:
+                mount.outgoing.append(message._replace(op=Op.PONG))
+            else:
+                mount.received(message)
+        self.collect()
+
+    def settle(self) -> None:
+        while len(self.up) < len(self.mounts) or any(self.up.values()) or any(self.down.values()):
+            for rid in self.mounts:
+                self.step(rid, is_up=True)
+                self.step(rid, is_up=False)
+
+    def collect(self) -> None:
+        for rid, message in self.server.outgoing:
+            self.down[rid].append(message)
+        self.server.outgoing.clear()
+        for rid, mount in self.mounts.items():
+            self.up.get(rid, deque()).extend(mount.outgoing)
+            for answer in mount.answers:
+                call = self.calls.get(answer.lock.owner)
+                if call is not None and call.id == answer.id:
+                    self._answered(self.calls.pop(answer.lock.owner), answer.result)
+            mount.outgoing.clear()
+            mount.answers.clear()
+
+    def _answered(self, call: Message, result: Result) -> None:
+        self.results.append(result)
+        lock = call.lock
+        if result is Result.OK and call.op is not Op.TEST:
+            modes = dict.fromkeys(range(lock.start, min(lock.end + 1, BYTES)), lock.mode)
+            self.believed.setdefault((lock.ino, lock.owner), {}).update(modes)
+
+    def check_exclusion(self) -> None:
+        holders: dict[tuple[int, bool, int], list[int]] = {}
+        for (ino, owner), modes in self.believed.items():
+            call = self.calls.get(owner)
+            for at, mode in modes.items():
+                is_asked = call and call.op is not Op.TEST and call.lock.ino == ino
+                weakens = is_asked and call.lock.mode == SHARED and call.lock.start <= at <= call.lock.end
+                if mode != UNLOCKED:
+                    holders.setdefault((ino, owner.is_flock, at), []).append(SHARED if weakens else mode)
+        assert all(len(modes) == 1 or EXCLUSIVE not in modes for modes in holders.values())
+
+
+@soak
+@pytest.mark.parametrize("seed", range(SEED, SEED + budget(4, 2000)))
+def test_locks_exclude_each_other_and_none_is_left(seed: int, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(mount_side, "DELEGATIONS_MAX", 2)
+    monkeypatch.setattr(server_side, "STREAK", 2)
+    monkeypatch.setattr(server_side, "SHARED_MAX", 2)
+    chance, world = random.Random(seed), World()
+    world.settle()
+    for _ in range(4000):
+        rid, number, ino = chance.choice(list(world.mounts)), chance.random(), chance.randrange(1 + seed % 4)
+        owner = Owner(rid, chance.randrange(2), chance.random() < 0.2)
+        if number < 0.01:
+            world.fail_over()
+        elif number < 0.012:
+            world.fence(rid)
+        elif number > 0.3:
+            world.step(rid, is_up=chance.random() < 0.5)
+        elif owner in world.calls:
+            world.mounts[rid].cancel(world.calls[owner])
+            world.collect()
+        elif number < 0.15:
+            world.call(Op.TRY, Lock(ino, owner))
+        else:
+            bounds = () if owner.is_flock else sorted(chance.choices(range(BYTES), k=2))
+            world.call(chance.choice((Op.TRY, Op.WAIT, Op.TEST)), Lock(ino, owner, chance.randrange(3), *bounds))
+        world.check_exclusion()
+    assert all((world.sent[Op.RECALL], world.sent[Op.PING], Result.EINTR in world.results))
+    for _ in range(len(world.calls) + 1):
+        for ino, owner in list(world.believed):
+            world.mounts[owner.rid].request(Op.TRY, Lock(ino, owner))
+        world.collect()
+        world.settle()
+    assert not world.calls
+    for ino, owner in world.believed:
+        world.call(Op.TRY, Lock(ino, owner))
+    world.settle()
+    for table in (world.server.table, *(mount.table for mount in world.mounts.values())):
+        assert (table.held, table.waiting, table.usage) == ({}, {}, {})
+    assert not world.server.waits()
+
+
+def test_a_file_returns_to_its_only_user():
+    world = World()
+    world.settle()
+    for rid in (1, 2, *[1] * server_side.STREAK):
+        world.call(Op.TRY, Lock(7, Owner(rid), EXCLUSIVE))
+        world.settle()
+        world.call(Op.TRY, Lock(7, Owner(rid)))
+        world.settle()
+    assert (world.sent[Op.DELEGATE], world.sent[Op.RECALL]) == (2, 1)
+    world.call(Op.TRY, Lock(7, Owner(1), EXCLUSIVE))
+    assert (world.calls, list(world.up[1])) == ({}, [])
+
+
+def test_a_release_that_is_on_its_way_counts():
+    world = World()
+    world.settle()
+    for rid in (2, 1):
+        world.call(Op.TRY, Lock(7, Owner(rid), SHARED))
+        world.settle()
+    world.call(Op.TRY, Lock(7, Owner(1)))
+    world.call(Op.TRY, Lock(7, Owner(2), EXCLUSIVE))
+    world.step(2, is_up=True)
+    world.settle()
+    assert world.results == [Result.OK] * 4
+
+
+def test_a_downgrade_whose_answer_is_lost_goes_first_after_a_failover():
+    world = World()
+    world.settle()
+    for op, rid, mode in ((Op.TRY, 1, EXCLUSIVE), (Op.WAIT, 2, SHARED)):
+        world.call(op, Lock(7, Owner(rid), mode, 0, 0))
+        world.settle()
+    world.call(Op.TRY, Lock(7, Owner(1), SHARED, 0, 1))
+    world.step(1, is_up=True)
+    world.step(2, is_up=False)
+    world.fail_over()
+    world.call(Op.TRY, Lock(7, Owner(3), EXCLUSIVE, 1, 1))
+    for _ in range(3):
+        world.step(3, is_up=True)
+    world.settle()
+    world.check_exclusion()
+    assert world.results[-2:] == [Result.OK, Result.EAGAIN]

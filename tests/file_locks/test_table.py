@@ -1,0 +1,157 @@
+"""The table of file locks: the same results as the kernel, and the order of waiters."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import random
+import struct
+from contextlib import ExitStack
+
+import pytest
+
+from scoutfs.file_locks import mount_side
+from scoutfs.file_locks.mount_side import MountLocks
+from scoutfs.file_locks.table import LockTable
+from scoutfs.format.block import FormatError
+from scoutfs.format.file_locks import (
+    EXCLUSIVE,
+    OFFSET_MAX,
+    SHARED,
+    UNLOCKED,
+    Lock,
+    Message,
+    Op,
+    Owner,
+    Result,
+    build_messages,
+    parse_messages,
+)
+from tests.budget import SEED, budget, soak
+
+FLOCK = struct.Struct("hhqqi4x")
+FLOCK_MODES = {SHARED: fcntl.LOCK_SH, EXCLUSIVE: fcntl.LOCK_EX, UNLOCKED: fcntl.LOCK_UN}
+
+
+def delegate(*inos: int) -> MountLocks:
+    mount = MountLocks(1)
+    mount.server_changed(is_served=True)
+    for ino in inos:
+        mount.received(Message(Op.DELEGATE, Lock(ino, Owner(1))))
+    return mount
+
+
+def ask(mount: MountLocks, op: Op, lock: Lock) -> Message:
+    mount.request(op, lock)
+    return mount.answers[-1]
+
+
+def kernel_locks(fd: int) -> list[tuple[bool, int, int, int]]:
+    """Return the locks that were taken through a descriptor."""
+    with open(f"/proc/self/fdinfo/{fd}") as info:
+        rows = [line.split() for line in info if line.startswith("lock:")]
+    ends = [OFFSET_MAX if row[-1] == "EOF" else int(row[-1]) for row in rows]
+    return sorted((row[2] == "FLOCK", int(row[4] == "WRITE"), int(row[-2]), end) for row, end in zip(rows, ends))
+
+
+@soak
+@pytest.mark.parametrize("seed", range(SEED, SEED + budget(4, 400)))
+def test_random_calls_have_the_results_of_the_kernel_on_tmpfs(seed: int):
+    """Owner 0 is this process, with POSIX locks; the others are open files, with OFD locks."""
+    chance, mount = random.Random(seed), delegate(7)
+    with ExitStack() as stack:
+        first = stack.enter_context(open(os.memfd_create("locks"), "r+b")).fileno()
+        fds = [first, *(stack.enter_context(open(f"/proc/self/fd/{first}", "r+b")).fileno() for _ in range(3))]
+        for _ in range(1000):
+            nr, mode, is_flock = chance.randrange(4), chance.randrange(3), chance.random() < 0.2
+            start, length = (0, 0) if is_flock else (chance.randrange(30), chance.randrange(8))
+            lock = Lock(7, Owner(1, nr, is_flock), mode, start, start + length - 1 if length else OFFSET_MAX)
+            packed = FLOCK.pack(mode, 0, start, length, 0)
+            if not is_flock and mode != UNLOCKED:
+                found = FLOCK.unpack(fcntl.fcntl(fds[nr], fcntl.F_OFD_GETLK if nr else fcntl.F_GETLK, packed))
+                ours = ask(mount, Op.TEST, lock).lock
+                assert (ours.mode, ours.start, (ours.end + 1 - ours.start) * (ours.end < OFFSET_MAX)) == (
+                    found[0],
+                    *found[2:4],
+                )
+            expected = Result.OK
+            try:
+                if is_flock:
+                    fcntl.flock(fds[nr], FLOCK_MODES[mode] | fcntl.LOCK_NB)
+                else:
+                    fcntl.fcntl(fds[nr], fcntl.F_OFD_SETLK if nr else fcntl.F_SETLK, packed)
+            except BlockingIOError:
+                expected = Result.EAGAIN
+            assert ask(mount, Op.TRY, lock).result is expected
+            held = mount.table.of_file(7)
+            assert sorted((it.owner.is_flock, *it[2:5]) for it in held if it.owner.id == nr) == kernel_locks(fds[nr])
+            assert mount.table.usage.total() == len(held)
+
+
+def run(table: LockTable, op: Op, id: int, owner: int, mode: int, start=0, end=9, ino=7) -> dict[int, Result]:
+    answers = table.execute(Message(op, Lock(ino, Owner(1, owner), mode, start, end), id))
+    return {each.id: each.result for each in answers}
+
+
+def test_waiters_are_served_in_order_and_before_later_requests():
+    table = LockTable()
+    for id, mode in enumerate((EXCLUSIVE, EXCLUSIVE, SHARED, EXCLUSIVE, SHARED)):
+        run(table, Op.WAIT, id, id, mode)
+    assert list(run(table, Op.TRY, 10, 0, UNLOCKED)) == [10, 1]
+    assert run(table, Op.TRY, 11, 0, SHARED) == {11: Result.EAGAIN}
+    assert list(run(table, Op.TRY, 12, 1, SHARED)) == [12, 2, 4]
+    assert run(table, Op.CANCEL, 3, 3, EXCLUSIVE) == {3: Result.EINTR}
+    assert not run(table, Op.CANCEL, 4, 4, SHARED)
+    assert not table.waiting
+
+
+def test_a_granted_downgrade_admits_an_earlier_waiter():
+    table = LockTable()
+    run(table, Op.TRY, 1, 1, EXCLUSIVE, 0, 4)
+    run(table, Op.TRY, 2, 2, EXCLUSIVE, 5, 9)
+    assert not run(table, Op.WAIT, 3, 3, SHARED, 0, 4) | run(table, Op.WAIT, 4, 1, SHARED)
+    assert list(run(table, Op.TRY, 5, 2, UNLOCKED)) == [5, 4, 3]
+
+
+def test_a_cycle_over_three_files_is_a_deadlock():
+    table = LockTable()
+    for nr in range(3):
+        run(table, Op.TRY, nr, nr, EXCLUSIVE, ino=nr)
+    assert not run(table, Op.WAIT, 3, 0, SHARED, ino=1) | run(table, Op.WAIT, 4, 1, SHARED, ino=2)
+    assert not run(table, Op.WAIT, 5, 9, SHARED, ino=0)
+    assert run(table, Op.WAIT, 6, 2, SHARED, ino=0) == {6: Result.EDEADLK}
+
+
+def test_a_cycle_over_a_delegated_and_a_shared_file_is_a_deadlock():
+    mount = delegate(1)
+    mount.request(Op.TRY, Lock(1, Owner(1, 1), EXCLUSIVE))
+    mount.received(mount.request(Op.TRY, Lock(2, Owner(1, 2), EXCLUSIVE))._replace(op=Op.ANSWER))
+    mount.request(Op.WAIT, Lock(2, Owner(1, 1), EXCLUSIVE))
+    assert ask(mount, Op.WAIT, Lock(1, Owner(1, 2), EXCLUSIVE)).result is Result.EDEADLK
+
+
+def test_a_user_at_the_limit_can_only_release(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(mount_side, "USER_MAX", 3)
+    monkeypatch.setattr(mount_side, "MOUNT_MAX", 4)
+    mount = delegate(7)
+
+    def works(uid: int, mode: int, start: int, end: int) -> bool:
+        return ask(mount, Op.TRY, Lock(7, Owner(1, uid), mode, start, end, uid=uid)).result is Result.OK
+
+    assert [works(5, SHARED, at, at + 5) for at in (0, 10, 20, 30)] == [True, True, True, False]
+    assert not works(5, UNLOCKED, 2, 2)
+    assert [works(uid, SHARED, 0, 0) for uid in (6, 7, 0)] == [True, False, True]
+    assert works(5, UNLOCKED, 0, 15)
+    assert works(5, SHARED, 30, 35)
+    assert works(6, UNLOCKED, 0, 0)
+    mount.request(Op.WAIT, Lock(7, Owner(1, 6), EXCLUSIVE, uid=6))
+    assert not works(6, SHARED, 0, 0)
+
+
+def test_the_bytes_of_a_message_are_those_of_the_specification():
+    message = Message(Op.ANSWER, Lock(2, Owner(3, 4, True), EXCLUSIVE, 5, 6, 7, 8), 1, Result.EDEADLK)
+    payload = struct.pack("<4B4x6Q2I", 4, 3, 1, 1, *range(1, 9))
+    assert (build_messages([message]), parse_messages(payload * 2)) == (payload, [message] * 2)
+    for wrong in (payload[1:], b"\x63" + payload[1:], payload[:40] + b"\x07" + payload[41:]):
+        with pytest.raises(FormatError):
+            parse_messages(wrong)
