@@ -284,7 +284,14 @@ def test_constants_have_the_values_of_the_specification() -> None:
     }
     assert [command.name for command in sorted(net.Command) if command < 128] == COMMANDS.split()
     extensions = {command.name: command.value for command in net.Command if command >= 128}
-    assert extensions == {"RENEW": 128, "PROVE_DEAD": 132, "GET_HEALTH": 133, "PROGRESS": 136, "MEMBERS": 137}
+    assert extensions == {
+        "RENEW": 128,
+        "PROVE_DEAD": 132,
+        "GET_HEALTH": 133,
+        "PROGRESS": 136,
+        "MEMBERS": 137,
+        "FILE_LOCKS": 140,
+    }
     assert [int(command) for command in net.Command if command < 128] == list(range(20))
 
 
