@@ -8,6 +8,8 @@ from contextlib import asynccontextmanager
 import trio
 
 from scoutfs.files.acl import Access
+from scoutfs.files.attributes import has_privileges, prepare_write
+from scoutfs.files.caller import Capability
 from scoutfs.files.data import archive
 from scoutfs.files.data.move_blocks import Move, move_blocks
 from scoutfs.files.errors import NotFound, Refused, Stale, WrongType
@@ -41,6 +43,7 @@ async def stage(call: Call) -> Answer:
     """Write the payload, data from the archive; requests that wait for it continue immediately."""
     ino, offset, data_version = await _file(call), call.number("offset"), call.number("data_version")
     runner, rest = call.runner, memoryview(call.payload)
+    await _drop_privileges(call, ino)
     # the kernel may have cached zeros for a hole
     async with _changing(call, ino, start=offset, end=offset + len(rest)):
         while True:
@@ -59,6 +62,7 @@ async def punch_offline(call: Call) -> Answer:
     data_version, end = call.number("data_version"), offset + length
     if call.number("flags", 0):
         raise Refused("'flags' has to be 0")
+    await _drop_privileges(call, ino)
     async with _changing(call, ino, start=offset, end=end):
         while True:
             offset = await call.runner.run(archive.punch_offline, ino, offset, end - offset, data_version)
@@ -78,6 +82,7 @@ async def move(call: Call) -> Answer:
         from_ino, call.number("from_offset"), length, ino, call.number("offset"), staged, call.number("data_version", 0)
     )
     for each in (from_ino, ino):
+        await _drop_privileges(call, each)
         await cache.pages.drop(each)
     async with _changing(call, from_ino, ino):
         while done < length:
@@ -143,6 +148,17 @@ async def _changing(call: Call, *inos: int, start: int = 0, end: int = SIZE_MAX)
     finally:
         for ino in inos:
             cache.changed(ino)
+
+
+async def _drop_privileges(call: Call, ino: int) -> None:
+    """Remove the set-id bits and capabilities of a file whose contents a caller without CAP_FSETID is about to replace.
+
+    This is a step of its own: the kernel must have dropped the old mode before it can read the new contents.
+    """
+    is_privileged = await call.ask(ino, has_privileges, ino, call.fmt_vers)
+    if is_privileged and Capability.FSETID not in call.caller.capabilities:
+        await call.runner.run(prepare_write, ino, call.caller)
+        call.runner.cache.changed(ino)
 
 
 async def _file(call: Call) -> int:

@@ -54,7 +54,7 @@ class Call:
         cluster: Cluster,
         caller: Callable[[], Caller],
         fields: Mapping[str, Any],
-        payload: bytes | bytearray,
+        payload: bytes,
         more: Callable[[Answer], Awaitable[None]],
     ) -> None:
         self._runner, self.cluster = runner, cluster

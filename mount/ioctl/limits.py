@@ -19,7 +19,7 @@ USER_REQUESTS_MAX = 16
 REQUESTS_MAX = 64
 """The same for all users."""
 CALLS_MAX = 256
-"""The same for the calls of ioctl(2) of all users; each may block a thread, and have 1 MiB of data."""
+"""The same for the calls of ioctl(2) of all users; each may block a worker, and have 1 MiB of data."""
 USER_PAYLOADS_MAX = 8
 """Maximum number of large messages of a user in memory, each up to 1 MiB; later ones wait in their sockets."""
 PAYLOADS_MAX = 32

@@ -102,7 +102,7 @@ async def _answer(
             _need(call, row.capability)
         if row.ioctl in (abi.GET_QUOTA_RULES, abi.READ_XATTR_INDEX):
             # their numbers say that they have no input
-            argument = bytes(await thread.read(address, row.ioctl.argument.sizeof()))
+            argument = await thread.read(address, row.ioctl.argument.sizeof())
         return await row.serve(call, dict(row.ioctl.argument.parse(argument)) if argument else {}), call.output
 
 
@@ -298,7 +298,7 @@ async def _search_xattrs(call: NativeCall, fields: _Fields) -> int:
     room = min(fields["room"], ENTRIES_MAX)
     if not room or fields["last"] < fields["first"]:
         return 0
-    name = bytes(await call.thread.read(fields["name"], fields["name_bytes"]))
+    name = await call.thread.read(fields["name"], fields["name_bytes"])
 
     def query(forest: Forest) -> Iterator[int]:
         return search_xattrs(forest.run, name, fields["first"], fields["last"], members_max=2 * ENTRIES_MAX)

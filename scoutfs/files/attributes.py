@@ -10,9 +10,11 @@ from scoutfs.files.acl import change_mode
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller, Capability
 from scoutfs.files.errors import NotPermitted, Unsupported
-from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.inode_item import InodeItem, read_inode_item
+from scoutfs.files.items import Items
 from scoutfs.files.namespace.entries import set_changed
-from scoutfs.files.xattr.writing import take_capabilities
+from scoutfs.files.xattr.reading import locate_xattr
+from scoutfs.files.xattr.writing import CAPABILITIES, take_capabilities
 
 
 class NewAttributes(NamedTuple):
@@ -79,6 +81,15 @@ def without_privileges(inode: InodeItem, caller: Caller) -> int:
     if mode & stat.S_IXGRP or not caller.may_set_group_id(inode.gid):
         mode &= ~stat.S_ISGID
     return mode
+
+
+def has_privileges(items: Items, ino: int, fmt_vers: int) -> bool:
+    """Return True for a regular file with set-id bits or capabilities.  Raises as reading items does."""
+    inode = read_inode_item(items, ino, fmt_vers)
+    if inode is None or not inode.is_regular:
+        return False
+    has_capabilities = inode.next_xattr_id != 0 and locate_xattr(items, ino, CAPABILITIES) is not None
+    return has_capabilities or inode.mode & (stat.S_ISUID | stat.S_ISGID) != 0
 
 
 def written_by(batch: WriteBatch, inode: InodeItem, caller: Caller) -> None:

@@ -163,6 +163,48 @@ def test_a_caller_whose_buffer_stalls_can_be_killed(mounts: list[Mount], top: Pa
     assert process.wait(30) == -signal.SIGKILL
 
 
+WRITES_LATE = """fd = os.open(sys.argv[1], os.O_RDWR)
+mapped = mmap.mmap(fd, 4096)
+assert call(fd, RELEASE, 0, 4096, stat_more(fd)[0]) == 0
+call(fd, ALLOC_DETAIL, address(mapped), 99)"""
+
+
+def test_the_copy_of_a_killed_caller_ends_with_it(mounts: list[Mount], top: Path):
+    """It would keep the mount busy, and write into the file when that is staged."""
+    (top / "file").write_bytes(data := b"x" * 4096)
+    process = mounts[0].cluster.start(*python("import mmap\n" + WRITES_LATE, top / "file"))
+    wait_until(lambda: " read(" in mounts[0].read("requests"), "the page fault of the copy")
+    process.kill()
+    assert process.wait(30) == -signal.SIGKILL
+    wait_until(lambda: not mounts[0].read("requests"), "the end of the copy", 20)
+    with opened(top / "file", os.O_RDWR) as fd:
+        assert call(fd, STAGE, stat_more(fd)[0], address(buffer := bytearray(data)), 0, len(buffer)) == 4096
+        assert os.pread(fd, 9999, 0) == data
+
+
+@pytest.mark.parametrize("change", ["stage", "punch", "move into", "move out"])
+def test_other_contents_end_the_privileges_of_a_program(top: Path, change: str):
+    """As a write does.  An archiver with CAP_FSETID restores the program as it was."""
+    buffer, capability = bytearray(b"y" * 4096), struct.pack("<5I", 0x02000000, 1 << 13, 0, 0, 0)
+    for uid, mode, names in ((0, 0o6777, ["security.capability"]), (NOBODY, 0o777, [])):
+        (top / "other").write_bytes(buffer)
+        (top / "other").chmod(0o666)
+        with released(top / f"program{uid}") as (fd, version), opened(top / "other", os.O_RDWR) as other:
+            if change == "move out":
+                assert call(fd, STAGE, version, address(buffer), 0, 4096) == 4096
+            os.fchmod(fd, 0o6777)
+            os.setxattr(fd, "security.capability", capability)
+            assert os.fstat(fd).st_mode & 0o7777 == 0o6777
+            arguments = {
+                "stage": (fd, STAGE, version, address(buffer), 0, 4096),
+                "punch": (fd, calls.PUNCH, 0, 4096, version),
+                "move into": (fd, MOVE, other, 0, 4096, 0, version, 1),
+                "move out": (other, MOVE, fd, 0, 4096, 4096, 0, 0),
+            }[change]
+            assert (as_user(uid, call, *arguments) if uid else call(*arguments)) >= 0
+            assert (os.fstat(fd).st_mode & 0o7777, os.listxattr(fd)) == (mode, names)
+
+
 def test_a_forced_unmount_does_not_wait_for_a_buffer(cluster: Cluster):
     mount = cluster.mount(cluster.volume(1, loop=False), 0, *FAST)
     with opened(mount.directory) as fd, stalling_page() as page:

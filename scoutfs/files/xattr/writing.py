@@ -28,7 +28,7 @@ from scoutfs.format.xattr import HEADER_SIZE, NAME_MAX, VALUE_MAX, IndxEntry, Xa
 
 _PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")
 _RETAINED_PREFIX = b"user."
-_CAPABILITIES = b"security.capability"
+CAPABILITIES = b"security.capability"
 
 
 def set_xattr(
@@ -125,9 +125,9 @@ def delete_xattr(batch: WriteBatch, ino: int, name: bytes, found: StoredXattr) -
 
 def take_capabilities(batch: WriteBatch, inode: InodeItem) -> None:
     """Remove the file capabilities of an inode, see capabilities(7)."""
-    found = locate_xattr(batch, inode.ino, _CAPABILITIES) if inode.next_xattr_id else None
+    found = locate_xattr(batch, inode.ino, CAPABILITIES) if inode.next_xattr_id else None
     if found is not None:
-        delete_xattr(batch, inode.ino, _CAPABILITIES, found)
+        delete_xattr(batch, inode.ino, CAPABILITIES, found)
 
 
 def delete_parts(batch: WriteBatch, ino: int, limit: int) -> bool:
