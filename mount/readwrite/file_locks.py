@@ -40,13 +40,16 @@ class LockHandlers:
         ino, op, owner = request.ino, _OPS[request.name], Owner(self._locks.rid, id, is_flock)
         if ino >= FIRST_INO:
             raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
-        if op is not Op.TEST and mode != UNLOCKED:
-            self._handles.setdefault(ino, {})[owner] = fh
-        found = await self._locks.request(
-            op,
-            Lock(ino, owner, mode, start, end, pid, request.uid),
-            lambda: pending_signal(request.pid) is PendingSignal.FATAL or self._connection_lost(),
-        )
+        try:
+            found = await self._locks.request(
+                op,
+                Lock(ino, owner, mode, start, end, pid, request.uid),
+                lambda: pending_signal(request.pid) is PendingSignal.FATAL or self._connection_lost(),
+            )
+        finally:
+            # not earlier: another thread may close the descriptor during the wait.  RELEASE follows the reply.
+            if op is not Op.TEST and mode != UNLOCKED:
+                self._handles.setdefault(ino, {})[owner] = fh
         return _LK_OUT.pack(found.start, found.end, found.mode, found.pid)
 
     def flush(self, ino: int, id: int, request: Request) -> None:

@@ -67,10 +67,10 @@ class MountLocks:
         return ino in self.table.held or ino in self._pending
 
     def involves(self, lock: Lock) -> bool:
-        """Return True if the owner of `lock` has a lock on its file, or may get one."""
-        pending = self._pending.get(lock.ino, {}).values()
-        return bool(self.table.of_owner(lock)) or any(
-            each.lock.owner == lock.owner and each.lock.mode != UNLOCKED for each in pending
+        """Return True if the owner of `lock` holds some of its bytes, or may get a lock that it has given up on."""
+        pending = self._pending.get(lock.ino, {}).values() if self._cancelled else ()
+        return self.table.overlaps(lock) or any(
+            each.lock.owner == lock.owner and each.id in self._cancelled for each in pending
         )
 
     def cancel(self, request: Message) -> None:
@@ -83,7 +83,8 @@ class MountLocks:
         """Give up all delegations, and report to a new server.  Under one without the extension, held locks stay."""
         self.is_served = is_served
         self._delegated.clear()
-        self.table.waiting.clear()
+        for ino in list(self.table.waiting):
+            self.table.take_waiters(ino)
         self.outgoing.clear()
         if not is_served:
             for request in list(self._requests()):
@@ -162,7 +163,7 @@ class MountLocks:
     def _return(self, ino: int) -> None:
         del self._delegated[ino]
         self.outgoing += [Message(Op.HELD, lock) for lock in self.table.of_file(ino)]
-        self.outgoing += [each._replace(op=Op.WAITING) for each in self.table.waiting.pop(ino, {}).values()]
+        self.outgoing += [each._replace(op=Op.WAITING) for each in self.table.take_waiters(ino)]
         self.outgoing.append(Message(Op.RETURN, Lock(ino, self._mount)))
 
 

@@ -31,6 +31,11 @@ class Stream:
             batch = [queued.popleft() for _ in range(min(len(queued), MESSAGES_MAX))]
             self.in_flight.add(self._send(build_messages(batch)))
 
+    @property
+    def is_full(self) -> bool:
+        """True if a further message would have to wait for a response."""
+        return len(self.in_flight) >= WINDOW
+
     def acknowledged(self, id: int) -> None:
         """Handle the response to a request."""
         self.in_flight.discard(id)

@@ -6,10 +6,14 @@ before any later request.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 
 from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, Lock, Message, Op, Owner, Result
+
+_START, _END = attrgetter("start"), attrgetter("end")
 
 
 class LockTable:
@@ -24,6 +28,10 @@ class LockTable:
         self.held: dict[int, dict[Owner, list[Lock]]] = {}
         self.waiting: dict[int, dict[tuple[int, int], Message]] = {}
         self.usage = Counter[int]()
+        self._exclusive: dict[tuple[int, Owner], list[Lock]] = {}
+        """By inode and owner, the exclusive ones among `held`, unless they have changed since they were needed."""
+        self._blockers: dict[tuple[int, int], Owner] = {}
+        """By rid and id of a waiter, the owner that excluded it last."""
 
     def execute(self, request: Message) -> list[Message]:
         """Handle TRY, WAIT, TEST or CANCEL."""
@@ -54,12 +62,13 @@ class LockTable:
         """Yield the first lock of each other owner that excludes `lock`."""
         if lock.mode == UNLOCKED:
             return
-        for owner, locks in self.held.get(lock.ino, {}).items():
-            if owner != lock.owner and owner.is_flock == lock.owner.is_flock:
-                for held in locks:
-                    if held.start <= lock.end and lock.start <= held.end and EXCLUSIVE in (held.mode, lock.mode):
-                        yield held
-                        break
+        for owner in self.held.get(lock.ino, ()):
+            if (held := self._conflict(lock, owner)) is not None:
+                yield held
+
+    def overlaps(self, lock: Lock) -> bool:
+        """Return True if the owner of `lock` holds any of its bytes."""
+        return _first_within(self.of_owner(lock), lock) is not None
 
     def deadlocks(self, lock: Lock, requests: Iterable[Message]) -> bool:
         """Return True if the owner of `lock` would wait for itself, given other requests; never for flock(2)."""
@@ -77,13 +86,12 @@ class LockTable:
     def put(self, lock: Lock) -> None:
         """Give a range its mode, without a check: split the other locks of the owner, and merge those of that mode."""
         owners = self.held.setdefault(lock.ino, {})
+        locks = owners.setdefault(lock.owner, [])
+        self._exclusive.pop((lock.ino, lock.owner), None)
+        touched = slice(bisect_left(locks, lock.start - 1, key=_END), bisect_right(locks, lock.end + 1, key=_START))
         before, after, start, end = [], [], lock.start, lock.end
-        for old in owners.get(lock.owner, ()):
-            if old.end < lock.start - 1:
-                before.append(old)
-            elif old.start > lock.end + 1:
-                after.append(old)
-            elif old.mode == lock.mode:
+        for old in locks[touched]:
+            if old.mode == lock.mode:
                 start, end = min(start, old.start), max(end, old.end)
                 self.count(old.uid, -1)
             else:
@@ -95,8 +103,8 @@ class LockTable:
         if lock.mode != UNLOCKED:
             before.append(lock if (start, end) == (lock.start, lock.end) else lock._replace(start=start, end=end))
             self.count(lock.uid, 1)
-        owners[lock.owner] = before + after
-        if not owners[lock.owner]:
+        locks[touched] = before + after
+        if not locks:
             del owners[lock.owner]
         if not owners:
             del self.held[lock.ino]
@@ -104,6 +112,13 @@ class LockTable:
     def enqueue(self, request: Message) -> None:
         """Add a waiter, without a check."""
         self.waiting.setdefault(request.lock.ino, {})[request.lock.owner.rid, request.id] = request
+
+    def take_waiters(self, ino: int) -> list[Message]:
+        """Remove the waiters of a file without an answer, and return them."""
+        waiters = list(self.waiting.get(ino, {}).values())
+        for request in waiters:
+            self._dequeue(request)
+        return waiters
 
     def remove(self, rid: int, inos: Iterable[int]) -> list[Message]:
         """Remove the locks and waiters that a mount has on some files."""
@@ -124,17 +139,36 @@ class LockTable:
 
     def _test(self, lock: Lock) -> Lock:
         """Return the result of F_GETLK; for the mode UNLOCKED, F_OFD_GETLK looks for a lock of the caller."""
-        own = (held for held in self.of_owner(lock) if held.start <= lock.end and lock.start <= held.end)
-        found = next(own if lock.mode == UNLOCKED else self.conflicts(lock), lock._replace(mode=UNLOCKED))
+        found = _first_within(self.of_owner(lock), lock) if lock.mode == UNLOCKED else next(self.conflicts(lock), None)
+        found = found or lock._replace(mode=UNLOCKED)
         # a process of another host has no number here
         return found._replace(owner=lock.owner, pid=found.pid if found.owner.rid == lock.owner.rid else 0)
+
+    def _conflict(self, lock: Lock, owner: Owner) -> Lock | None:
+        """Return the first lock of an owner that excludes `lock`."""
+        locks = self.held.get(lock.ino, {}).get(owner)
+        if not locks or owner == lock.owner or owner.is_flock != lock.owner.is_flock:
+            return None
+        if lock.mode != EXCLUSIVE:
+            if (lock.ino, owner) not in self._exclusive:
+                self._exclusive[lock.ino, owner] = [held for held in locks if held.mode == EXCLUSIVE]
+            locks = self._exclusive[lock.ino, owner]
+        return _first_within(locks, lock)
+
+    def _is_blocked(self, key: tuple[int, int], lock: Lock) -> bool:
+        """Return True if a waiter has to go on waiting.  Each change of a file asks this for all its waiters."""
+        if key in self._blockers and self._conflict(lock, self._blockers[key]):
+            return True
+        if (held := next(self.conflicts(lock), None)) is not None:
+            self._blockers[key] = held.owner
+        return held is not None
 
     def _grant(self, ino: int) -> list[Message]:
         answers, again = [], ino in self.waiting
         while again:
             again = False
-            for request in list(self.waiting.get(ino, {}).values()):
-                if not any(self.conflicts(request.lock)):
+            for key, request in list(self.waiting.get(ino, {}).items()):
+                if not self._is_blocked(key, request.lock):
                     # a lock that becomes shared may admit an earlier waiter
                     again |= bool(self.of_owner(request.lock))
                     self._dequeue(request)
@@ -144,6 +178,7 @@ class LockTable:
 
     def _dequeue(self, request: Message) -> bool:
         waiters = self.waiting.get(request.lock.ino, {})
+        self._blockers.pop((request.lock.owner.rid, request.id), None)
         found = waiters.pop((request.lock.owner.rid, request.id), None)
         if not waiters:
             self.waiting.pop(request.lock.ino, None)
@@ -153,3 +188,9 @@ class LockTable:
 def answer(request: Message, result: Result = Result.OK) -> Message:
     """Return the answer to a request."""
     return Message(Op.ANSWER, request.lock, request.id, result)
+
+
+def _first_within(locks: list[Lock], wanted: Lock) -> Lock | None:
+    """Return the first of the sorted locks of one owner that has bytes of `wanted`."""
+    at = bisect_left(locks, wanted.start, key=_END)
+    return locks[at] if at < len(locks) and locks[at].start <= wanted.end else None

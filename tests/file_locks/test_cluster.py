@@ -10,6 +10,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from scoutfs.client.connection.file_locks import FileLocks
 from scoutfs.fencing.requests import FenceReason
+from scoutfs.file_locks.stream import WINDOW
 from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, Lock, Op, Owner
 from scoutfs.format.net import EXTENSIONS, GreetingFlag
 from scoutfs.server import service
@@ -119,3 +120,19 @@ async def test_a_call_that_is_cancelled_while_its_grant_is_on_the_way_succeeds()
                     cluster.server.service._locks.leave(1)
                 scope.cancel()
             assert (not scope.cancelled_caught, bool(two.state.table.held)) == (is_released, is_released)
+
+
+async def test_unlocks_do_not_pile_up_for_a_silent_server():
+    async with cluster_on(MemoryIO(new_images())) as cluster:
+        (_, locks), (_, other) = [await mounted(cluster, rid) for rid in (1, 2)]
+        await locks.request(Op.TRY, Lock(7, Owner(locks.rid), EXCLUSIVE, 0, 999))
+        assert await result(other, 7) == errno.EAGAIN
+        await cluster.kill_server()
+        with trio.move_on_after(0) as waited:
+            for _ in range(10 * WINDOW):
+                await result(locks, 7, UNLOCKED, at=5000)
+        assert not waited.cancelled_caught, "bytes that are not locked need no message"
+        with trio.move_on_after(0):
+            for at in range(1000):
+                await result(locks, 7, UNLOCKED, at=at)
+        assert 0 < locks.state.table.of_file(7)[0].start <= WINDOW

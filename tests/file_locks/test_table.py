@@ -11,6 +11,7 @@ from contextlib import ExitStack
 import pytest
 
 from scoutfs.file_locks import mount_side
+from scoutfs.file_locks import table as tables
 from scoutfs.file_locks.mount_side import MountLocks
 from scoutfs.file_locks.table import LockTable
 from scoutfs.format.block import FormatError
@@ -103,6 +104,20 @@ def test_waiters_are_served_in_order_and_before_later_requests():
     assert run(table, Op.CANCEL, 3, 3, EXCLUSIVE) == {3: Result.EINTR}
     assert not run(table, Op.CANCEL, 4, 4, SHARED)
     assert not table.waiting
+
+
+def test_a_change_does_not_compare_each_waiter_with_each_owner(monkeypatch: pytest.MonkeyPatch):
+    table, searches = LockTable(), list[Lock]()
+    for owner in range(1, 101):
+        run(table, Op.TRY, owner, owner, SHARED, 2 * owner, 2 * owner)
+    run(table, Op.TRY, 0, 0, EXCLUSIVE, 1000, 1999)
+    for owner in range(200, 250):
+        run(table, Op.WAIT, owner, owner, SHARED, 0, 1999)
+    run(table, Op.TRY, 0, 0, UNLOCKED, 1000, 1000)
+    first_within = tables._first_within
+    monkeypatch.setattr(tables, "_first_within", lambda locks, lock: searches.append(lock) or first_within(locks, lock))
+    assert list(run(table, Op.TRY, 0, 0, UNLOCKED, 1001, 1001)) == [0]
+    assert len(searches) == 50
 
 
 def test_a_granted_downgrade_admits_an_earlier_waiter():

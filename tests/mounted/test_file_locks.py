@@ -115,12 +115,30 @@ for _ in range(10):
     assert there.read_bytes()[::4096] == bytes([20, 20])
 
 
+CLOSES_WHILE_IT_WAITS = """import threading
+waiter = threading.Thread(target=lambda: lockf(fd, LOCK_EX)); threading.excepthook = lambda error: None; waiter.start()
+input(); os.close(fd); print(); waiter.join()"""
+
+
+def a_lock_for_a_closed_descriptor_ends(here: Path, there: Path) -> None:
+    with here.open("ab") as file:
+        TAKE["posix"](file)
+        with program(there, CLOSES_WHILE_IT_WAITS) as process:
+            wait_until(lambda: "waiting" in (here.parent / ".scoutfs/locks").read_text(), "a waiter")
+            print(file=process.stdin, flush=True)
+            process.stdout.readline()
+            file.close()
+            assert process.wait(30) == 0
+    wait_until(lambda: not is_refused("posix", here), "the end of the lock", 10)
+
+
 def test_locks_hold_between_mounts(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     here, there = (cluster.mount(volume, slot, "wait=30").directory / "file" for slot in (0, None))
     local = cluster.mount(volume, None, "wait=30", "local_lock", name="local").directory / "file"
     locks_end_with_the_right_close(here, there)
     waits_end_by_signals_and_exits(cluster, here, there)
+    a_lock_for_a_closed_descriptor_ends(here, there)
     the_next_holder_sees_all_changes(here, there)
 
     with local.open("ab") as file:

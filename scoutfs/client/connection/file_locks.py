@@ -62,7 +62,7 @@ class FileLocks:
         self._stream = Stream(partial(requests.send, Command.FILE_LOCKS))
         self._calls: dict[int, _Call] = {}
         self._pings: list[Message] = []
-        self._pinged = trio.Event()
+        self._pinged, self._room = trio.Event(), trio.lowlevel.ParkingLot()
         self._listing, self._listing_turn = _Listing(0), trio.Lock()
         self._has_complained = False
 
@@ -75,6 +75,9 @@ class FileLocks:
         needs_lease = lock.mode != UNLOCKED or op is Op.TEST
         if needs_lease:
             await self._renewals.wait_valid()
+        while not needs_lease and self._stream.is_full:
+            # an unlock does not wait for its answer, so a program could send any number ahead of the lease's renewals
+            await self._room.park()
         request = self.state.request(op, lock)
         answer = next((each for each in self.state.answers if each.id == request.id), None)
         self._flush()
@@ -133,6 +136,7 @@ class FileLocks:
         self._requests.forget(self._stream.in_flight)
         self._stream = Stream(partial(self._requests.send, Command.FILE_LOCKS))
         self._pings.clear()
+        self._room.unpark_all()
         self._has_complained = False
         self.state.server_changed(is_served=is_served)
         self._flush()
@@ -152,6 +156,7 @@ class FileLocks:
     def acknowledged(self, id: int) -> None:
         """Handle the response to a FILE_LOCKS request."""
         self._stream.acknowledged(id)
+        self._room.unpark_all()
 
     async def _answer(self, request: Message, is_gone: Callable[[], bool]) -> Message:
         call = self._calls[request.id] = _Call()
