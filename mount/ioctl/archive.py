@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 import trio
 
 from scoutfs.files.acl import Access
-from scoutfs.files.attributes import has_privileges, prepare_write
+from scoutfs.files.attributes import has_privileges
 from scoutfs.files.caller import Capability
 from scoutfs.files.data import archive
 from scoutfs.files.data.move_blocks import Move, move_blocks
-from scoutfs.files.errors import NotFound, Refused, Stale, WrongType
+from scoutfs.files.errors import NotFound, NotPermitted, Refused, Stale, WrongType
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.mount.ioctl.call import Answer, Call
@@ -43,7 +43,7 @@ async def stage(call: Call) -> Answer:
     """Write the payload, data from the archive; requests that wait for it continue immediately."""
     ino, offset, data_version = await _file(call), call.number("offset"), call.number("data_version")
     runner, rest = call.runner, memoryview(call.payload)
-    await _drop_privileges(call, ino)
+    await _check_privileges(call, ino)
     # the kernel may have cached zeros for a hole
     async with _changing(call, ino, start=offset, end=offset + len(rest)):
         while True:
@@ -62,7 +62,7 @@ async def punch_offline(call: Call) -> Answer:
     data_version, end = call.number("data_version"), offset + length
     if call.number("flags", 0):
         raise Refused("'flags' has to be 0")
-    await _drop_privileges(call, ino)
+    await _check_privileges(call, ino)
     async with _changing(call, ino, start=offset, end=end):
         while True:
             offset = await call.runner.run(archive.punch_offline, ino, offset, end - offset, data_version)
@@ -82,7 +82,7 @@ async def move(call: Call) -> Answer:
         from_ino, call.number("from_offset"), length, ino, call.number("offset"), staged, call.number("data_version", 0)
     )
     for each in (from_ino, ino):
-        await _drop_privileges(call, each)
+        await _check_privileges(call, each)
         await cache.pages.drop(each)
     async with _changing(call, from_ino, ino):
         while done < length:
@@ -150,15 +150,14 @@ async def _changing(call: Call, *inos: int, start: int = 0, end: int = SIZE_MAX)
             cache.changed(ino)
 
 
-async def _drop_privileges(call: Call, ino: int) -> None:
-    """Remove the set-id bits and capabilities of a file whose contents a caller without CAP_FSETID is about to replace.
+async def _check_privileges(call: Call, ino: int) -> None:
+    """Raise NotPermitted if a caller without CAP_FSETID would replace the contents of a privileged program.
 
-    This is a step of its own: the kernel must have dropped the old mode before it can read the new contents.
+    To remove the privileges, as a write does, is not enough: these requests can also change a program that is running.
     """
     is_privileged = await call.ask(ino, has_privileges, ino, call.fmt_vers)
     if is_privileged and Capability.FSETID not in call.caller.capabilities:
-        await call.runner.run(prepare_write, ino, call.caller)
-        call.runner.cache.changed(ino)
+        raise NotPermitted(f"inode {ino} has set-id bits or capabilities: remove them first, or use CAP_FSETID")
 
 
 async def _file(call: Call) -> int:

@@ -183,10 +183,10 @@ def test_the_copy_of_a_killed_caller_ends_with_it(mounts: list[Mount], top: Path
 
 
 @pytest.mark.parametrize("change", ["stage", "punch", "move into", "move out"])
-def test_other_contents_end_the_privileges_of_a_program(top: Path, change: str):
-    """As a write does.  An archiver with CAP_FSETID restores the program as it was."""
+def test_only_an_archiver_changes_a_privileged_program(top: Path, change: str):
+    """It has CAP_FSETID, and restores the program as it was."""
     buffer, capability = bytearray(b"y" * 4096), struct.pack("<5I", 0x02000000, 1 << 13, 0, 0, 0)
-    for uid, mode, names in ((0, 0o6777, ["security.capability"]), (NOBODY, 0o777, [])):
+    for uid in (0, NOBODY):
         (top / "other").write_bytes(buffer)
         (top / "other").chmod(0o666)
         with released(top / f"program{uid}") as (fd, version), opened(top / "other", os.O_RDWR) as other:
@@ -201,8 +201,8 @@ def test_other_contents_end_the_privileges_of_a_program(top: Path, change: str):
                 "move into": (fd, MOVE, other, 0, 4096, 0, version, 1),
                 "move out": (other, MOVE, fd, 0, 4096, 4096, 0, 0),
             }[change]
-            assert (as_user(uid, call, *arguments) if uid else call(*arguments)) >= 0
-            assert (os.fstat(fd).st_mode & 0o7777, os.listxattr(fd)) == (mode, names)
+            assert as_user(uid, call, *arguments) == -EPERM if uid else call(*arguments) >= 0
+            assert (os.fstat(fd).st_mode & 0o7777, os.listxattr(fd)) == (0o6777, ["security.capability"])
 
 
 def test_a_forced_unmount_does_not_wait_for_a_buffer(cluster: Cluster):
