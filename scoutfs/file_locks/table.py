@@ -9,9 +9,13 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from operator import attrgetter
 
 from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, Lock, Message, Op, Owner, Result
+
+DEADLOCK_STEPS = 20_000
+"""Number of comparisons after which the search for a deadlock gives up, as that of Linux does after ten owners."""
 
 _START, _END = attrgetter("start"), attrgetter("end")
 
@@ -72,15 +76,19 @@ class LockTable:
 
     def deadlocks(self, lock: Lock, requests: Iterable[Message]) -> bool:
         """Return True if the owner of `lock` would wait for itself, given other requests; never for flock(2)."""
-        holders = [] if lock.owner.is_flock else [held.owner for held in self.conflicts(lock)]
+        if lock.owner.is_flock or not any(self.conflicts(lock)):
+            return False
         wanted: dict[Owner, list[Lock]] = {}
-        for request in requests if holders else ():
+        for request in requests:
             if request.op is Op.WAIT:
                 wanted.setdefault(request.lock.owner, []).append(request.lock)
-        while holders:
-            if (holder := holders.pop()) == lock.owner:
+        reached, steps = [lock], 0
+        while reached and steps < DEADLOCK_STEPS:
+            if self._conflict(each := reached.pop(), lock.owner):
                 return True
-            holders += [held.owner for each in wanted.pop(holder, ()) for held in self.conflicts(each)]
+            steps += len(wanted) + 1
+            for holder in [owner for owner in wanted if self._conflict(each, owner)]:
+                reached += wanted.pop(holder)
         return False
 
     def put(self, lock: Lock) -> None:
@@ -155,20 +163,26 @@ class LockTable:
             locks = self._exclusive[lock.ino, owner]
         return _first_within(locks, lock)
 
-    def _is_blocked(self, key: tuple[int, int], lock: Lock) -> bool:
-        """Return True if a waiter has to go on waiting.  Each change of a file asks this for all its waiters."""
+    def _is_blocked(self, key: tuple[int, int], lock: Lock, likely: set[Owner]) -> bool:
+        """Return True if a waiter has to go on waiting.  Each change of a file asks this for all its waiters.
+
+        likely: owners that have taken over as blockers of other waiters; they are tried first, and a new one is added
+        """
         if key in self._blockers and self._conflict(lock, self._blockers[key]):
             return True
-        if (held := next(self.conflicts(lock), None)) is not None:
-            self._blockers[key] = held.owner
-        return held is not None
+        for owner in chain(likely, self.held.get(lock.ino, ())):
+            if self._conflict(lock, owner):
+                self._blockers[key] = owner
+                likely.add(owner)
+                return True
+        return False
 
     def _grant(self, ino: int) -> list[Message]:
-        answers, again = [], ino in self.waiting
+        answers, again, likely = [], ino in self.waiting, set[Owner]()
         while again:
             again = False
             for key, request in list(self.waiting.get(ino, {}).items()):
-                if not self._is_blocked(key, request.lock):
+                if not self._is_blocked(key, request.lock, likely):
                     # a lock that becomes shared may admit an earlier waiter
                     again |= bool(self.of_owner(request.lock))
                     self._dequeue(request)

@@ -132,7 +132,9 @@ async def test_unlocks_do_not_pile_up_for_a_silent_server():
             for _ in range(10 * WINDOW):
                 await result(locks, 7, UNLOCKED, at=5000)
         assert not waited.cancelled_caught, "bytes that are not locked need no message"
+        polls = iter([False, False, True])
         with trio.move_on_after(0):
             for at in range(1000):
-                await result(locks, 7, UNLOCKED, at=at)
+                await locks.request(Op.TRY, Lock(7, Owner(locks.rid), UNLOCKED, at, at), lambda: next(polls))
         assert 0 < locks.state.table.of_file(7)[0].start <= WINDOW
+        assert not list(polls), "a signal ends the wait only if it kills the caller"

@@ -118,6 +118,24 @@ def test_a_change_does_not_compare_each_waiter_with_each_owner(monkeypatch: pyte
     monkeypatch.setattr(tables, "_first_within", lambda locks, lock: searches.append(lock) or first_within(locks, lock))
     assert list(run(table, Op.TRY, 0, 0, UNLOCKED, 1001, 1001)) == [0]
     assert len(searches) == 50
+    # another owner takes over as the blocker of all waiters
+    run(table, Op.TRY, 0, 999, EXCLUSIVE, 1000, 1000)
+    searches.clear()
+    assert list(run(table, Op.TRY, 0, 0, UNLOCKED, 0, 1999)) == [0]
+    assert len(searches) < 200
+
+
+def test_the_search_for_a_deadlock_is_bounded(monkeypatch: pytest.MonkeyPatch):
+    """A ring of owners, each of which waits for the byte of the next one."""
+    table, searches = LockTable(), list[Lock]()
+    for owner in range(400):
+        table.put(Lock(7, Owner(1, owner), EXCLUSIVE, owner, owner))
+    ring = [Message(Op.WAIT, Lock(7, Owner(1, it), EXCLUSIVE, it + 1, it + 1), it) for it in range(399)]
+    assert table.deadlocks(Lock(7, Owner(1, 399), EXCLUSIVE, 380, 380), ring)
+    first_within = tables._first_within
+    monkeypatch.setattr(tables, "_first_within", lambda locks, lock: searches.append(lock) or first_within(locks, lock))
+    assert not table.deadlocks(Lock(7, Owner(1, 399), EXCLUSIVE, 0, 0), ring)
+    assert len(searches) < 25_000
 
 
 def test_a_granted_downgrade_admits_an_earlier_waiter():

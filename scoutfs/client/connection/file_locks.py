@@ -76,8 +76,10 @@ class FileLocks:
         if needs_lease:
             await self._renewals.wait_valid()
         while not needs_lease and self._stream.is_full:
-            # an unlock does not wait for its answer, so a program could send any number ahead of the lease's renewals
-            await self._room.park()
+            # An unlock does not wait for its answer, so a program could send any number ahead of the lease's renewals.
+            # Programs do not repeat an unlock after EINTR.
+            with trio.CancelScope(relative_deadline=CALLER_INTERVAL, shield=not is_gone()):
+                await self._room.park()
         request = self.state.request(op, lock)
         answer = next((each for each in self.state.answers if each.id == request.id), None)
         self._flush()
