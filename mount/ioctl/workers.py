@@ -21,6 +21,7 @@ from typing import Any
 
 import trio
 
+from scoutfs.host import linux
 from scoutfs.mount.host import callers
 
 SHORT_WAIT_MS = 1
@@ -36,7 +37,7 @@ class Worker:
 
     def __init__(self) -> None:
         self._socket, other = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with other, open(os.memfd_create("ioctl"), "wb") as memory:
+        with other, open(linux.memfd_create("ioctl"), "wb") as memory:
             memory.truncate(callers.SHARED_SIZE)
             self.shared = mmap.mmap(memory.fileno(), callers.SHARED_SIZE)
             files: list[Any] = [(os.POSIX_SPAWN_DUP2, other.fileno(), 0), (os.POSIX_SPAWN_DUP2, memory.fileno(), 1)]
