@@ -6,6 +6,7 @@ import os
 import socket
 import struct
 from array import array
+from collections.abc import Callable
 from contextlib import suppress
 
 import trio
@@ -46,6 +47,21 @@ class _SetIdGroups:
         return isinstance(gid, int) and known_caller(self._request).may_set_group_id(gid)
 
 
+class _LazyCapabilities:
+    """Capabilities of a caller, which `find` returns.  Few operations ask, and only then is /proc read."""
+
+    __slots__ = ("_find", "_request")
+
+    def __init__(self, find: Callable[[Request], Capability], request: Request) -> None:
+        self._find, self._request = find, request
+
+    def __contains__(self, capability: Capability) -> bool:
+        return capability in self._find(self._request)
+
+    def __and__(self, capabilities: Capability) -> Capability:
+        return self._find(self._request) & capabilities
+
+
 def creator(request: Request) -> Caller:
     """Return the credentials for creating a file.  The superuser is assumed to have all capabilities."""
     if request.uid == 0:
@@ -65,9 +81,17 @@ def chowner(request: Request) -> Caller:
 
 def changer(request: Request) -> Caller:
     """Return the credentials for a change that the kernel has permitted: only CAP_FSETID is still to be checked."""
-    known = known_caller(request)
-    capabilities = _WITHOUT_FSETID | known.capabilities
-    return ROOT._replace(groups=known.groups, capabilities=capabilities, mapped_groups=known.mapped_groups)
+    return Caller(0, 0, _SetIdGroups(request), _LazyCapabilities(_of_changer, request))
+
+
+def attribute_changer(request: Request, is_acl: bool) -> Caller:
+    """Return the credentials for setting or removing an extended attribute.
+
+    is_acl: it is an access control list, for which the kernel has checked the ownership, also for root of a user
+        namespace
+    """
+    capabilities = _LazyCapabilities(_of_acl_changer if is_acl else _capabilities, request)
+    return Caller(request.uid, request.gid, _SetIdGroups(request), capabilities)
 
 
 def known_caller(request: Request) -> Caller:
@@ -135,6 +159,18 @@ def peer_of(sock: socket.socket | trio.socket.SocketType) -> tuple[Caller, int]:
     groups = array("I", sock.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_MAX * 4))
     capabilities = ALL_CAPABILITIES if uid == os.geteuid() else NO_CAPABILITIES
     return Caller(uid, gid, frozenset(groups) | {gid}, capabilities), pid
+
+
+def _capabilities(request: Request) -> Capability:
+    return known_caller(request).capabilities & ALL_CAPABILITIES
+
+
+def _of_changer(request: Request) -> Capability:
+    return _capabilities(request) | _WITHOUT_FSETID
+
+
+def _of_acl_changer(request: Request) -> Capability:
+    return _capabilities(request) | (Capability.FOWNER if may_override(request, Capability.FOWNER) else 0)
 
 
 def _status(pid: int, uid: int) -> tuple[frozenset[int], Capability | None, tuple[range, ...]]:

@@ -16,7 +16,7 @@ import trio
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.acl import ACL_NAMES, remove_attribute, set_attribute
 from scoutfs.files.attributes import NO_ATTRIBUTES, NewAttributes, prepare_write, set_attributes
-from scoutfs.files.caller import ROOT, Caller, Capability
+from scoutfs.files.caller import ROOT, Capability
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extents import check_online
 from scoutfs.files.errors import Exists, IsADirectory, NotPermitted, Stale, Unsupported, WrongType
@@ -28,7 +28,15 @@ from scoutfs.log import Log
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
-from scoutfs.mount.host.credentials import changer, chowner, creator, known_caller, may_override, may_write, writer
+from scoutfs.mount.host.credentials import (
+    attribute_changer,
+    changer,
+    chowner,
+    creator,
+    may_override,
+    may_write,
+    writer,
+)
 from scoutfs.mount.kernel_cache.file_size import ATTEMPTS
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.lookup import FileLookup, read_lock
@@ -194,13 +202,13 @@ class ReadWriteFiles(FileLookup):
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, request: Request) -> None:
         self._check_attribute(name)
-        caller = _attribute_changer(name, request)
+        caller = attribute_changer(request, name in ACL_NAMES)
         create, replace = bool(flags & os.XATTR_CREATE), bool(flags & os.XATTR_REPLACE)
         await self._client.run(set_attribute, ino, name, value, caller, create=create, replace=replace)
 
     async def removexattr(self, ino: int, name: bytes, request: Request) -> None:
         self._check_attribute(name)
-        await self._client.run(remove_attribute, ino, name, _attribute_changer(name, request))
+        await self._client.run(remove_attribute, ino, name, attribute_changer(request, name in ACL_NAMES))
 
     async def create(
         self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request
@@ -324,17 +332,6 @@ async def _as_owner(
             if not may_override(request, capability):
                 raise
     return await run(*arguments)
-
-
-def _attribute_changer(name: bytes, request: Request) -> Caller:
-    """Return the caller that sets or removes an attribute.
-
-    For access control lists the kernel has checked the ownership, also for root of a user namespace.
-    """
-    caller = known_caller(request)
-    if name in ACL_NAMES and may_override(request, Capability.FOWNER):
-        return caller._replace(capabilities=caller.capabilities | Capability.FOWNER)
-    return caller
 
 
 def _may_open_own(entry: Entry, flags: int, request: Request) -> bool:

@@ -172,7 +172,7 @@ def set_acl(batch: WriteBatch, ino: int, name: bytes, value: bytes | None, calle
     batch.need_space()
     if name == ACCESS_NAME and acl is not None:
         mode = inode.mode & ~0o777 | permissions(acl)
-        if not caller.may_set_group_id(inode.gid):
+        if mode & stat.S_ISGID and not caller.may_set_group_id(inode.gid):
             mode &= ~stat.S_ISGID
         inode.mode = mode
         acl = acl if len(acl) > BASE_ENTRIES else None

@@ -58,7 +58,7 @@ def set_attributes(
     if mode is not None and (new.mode is not None or mode != inode.mode):
         if inode.is_symlink:
             raise Unsupported(f"inode {ino} is a symbolic link: its mode cannot change")
-        if not caller.may_set_group_id(gid):
+        if mode & stat.S_ISGID and not caller.may_set_group_id(gid):
             mode &= ~stat.S_ISGID
         change_mode(batch, inode, mode)
     inode.gid = gid
@@ -78,7 +78,7 @@ def without_privileges(inode: InodeItem, caller: Caller) -> int:
     S_ISGID stays on a file that its group may not execute, if the caller may set the bit.
     """
     mode = inode.mode & ~stat.S_ISUID
-    if mode & stat.S_IXGRP or not caller.may_set_group_id(inode.gid):
+    if mode & stat.S_ISGID and (mode & stat.S_IXGRP or not caller.may_set_group_id(inode.gid)):
         mode &= ~stat.S_ISGID
     return mode
 

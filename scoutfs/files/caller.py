@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 from enum import IntFlag
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 
 class Capability(IntFlag):
@@ -21,8 +21,15 @@ class Capability(IntFlag):
 ALL_CAPABILITIES = ~Capability(0)
 
 
+class Capabilities(Protocol):
+    """Capabilities of a process: a `Capability`, or an object that looks them up when it is asked."""
+
+    def __contains__(self, capability: Capability, /) -> bool: ...
+    def __and__(self, capabilities: Capability, /) -> Capability: ...
+
+
 class Caller(NamedTuple):
-    """Credentials of a process.
+    """Credentials of a process.  To look up groups or capabilities may be slow: ask only if the outcome depends on it.
 
     uid: owner of new files
     gid: group of new files
@@ -33,7 +40,7 @@ class Caller(NamedTuple):
     uid: int
     gid: int
     groups: Container[int]
-    capabilities: Capability
+    capabilities: Capabilities
     mapped_groups: tuple[range, ...] = ()
 
     def owns(self, uid: int) -> bool:

@@ -176,8 +176,7 @@ def _check_name(name: bytes) -> None:
 
 
 def _check_rights(batch: WriteBatch, inode: InodeItem, name: bytes, tags: Tags, caller: Caller) -> None:
-    admin = caller.capabilities & Capability.SYS_ADMIN
-    if not admin and (tags != NO_TAGS or name.startswith(b"trusted.")):
+    if (tags != NO_TAGS or name.startswith(b"trusted.")) and Capability.SYS_ADMIN not in caller.capabilities:
         raise NotPermitted(f"attribute {name!r} requires CAP_SYS_ADMIN")
     if tags.totl:
         totl_name(name)
