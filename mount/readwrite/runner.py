@@ -91,15 +91,16 @@ class OperationRunner:
         """
 
         async def change(through: Executor) -> InodeItem:
-            old_size = await self.run_through(through, _resize, ino, size, caller)
+            old_size, inode = await self.run_through(through, _resize, ino, size, caller)
             self.cache.sizes.truncated(ino, old_size, size)
             # the kernel's own truncation blocks on the pages of readers that wait for data behind the new end
             self.cache.pages.wake_waiters(ino)
             self.cache.written(ino)
-            await self._finish_truncate(through, ino)
+            if size <= old_size:
+                await self._finish_truncate(through, ino)
             if and_then is not None:
                 return await and_then(through)
-            return await through.run(WriteBatch.open, ino)
+            return inode if size > old_size else await through.run(WriteBatch.open, ino)
 
         locks = KernelLocks(pid, (0, SIZE_MAX), inode=True)
         try:
@@ -135,11 +136,10 @@ class OperationRunner:
             await trio.lowlevel.checkpoint()  # lets other tasks run, and the caller be interrupted
 
 
-def _resize(batch: WriteBatch, ino: int, size: int, caller: Caller) -> int:
-    """Run `set_size`; return the size before it."""
+def _resize(batch: WriteBatch, ino: int, size: int, caller: Caller) -> tuple[int, InodeItem]:
+    """Run `set_size`; return the size before it, and the inode."""
     old_size = batch.open(ino).size
-    set_size(batch, ino, size, caller)
-    return old_size
+    return old_size, set_size(batch, ino, size, caller)
 
 
 def _preallocate(
