@@ -12,10 +12,11 @@ import tarfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
-from tests.mounted.cluster import Cluster, Mount, Volume, wait_until
+from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
 
 _DATA, _PIECE = 4 << 30, 1 << 20
 """Sizes in bytes of an allocated data device, and of the writes that fill it."""
@@ -77,6 +78,35 @@ def rate(count: int, work: Callable[[int], object]) -> float:
     for number in range(count):
         work(number)
     return count / (time.perf_counter() - begun)
+
+
+def rates(seconds: float, works: list[Callable[[int], object]]) -> list[float]:
+    """Run all kinds of work concurrently, each with 0, 1 and so on; return their calls per second."""
+    counts = [0] * len(works)
+    until = time.monotonic() + seconds
+
+    def repeat(index: int) -> None:
+        while time.monotonic() < until:
+            works[index](counts[index])
+            counts[index] += 1
+
+    at_once(*(partial(repeat, index) for index in range(len(works))))
+    return [count / seconds for count in counts]
+
+
+def creator(top: Path, kind: str) -> Callable[[int], object]:
+    """Return a function that creates the file with a given number."""
+    return lambda number: (top / f"{kind}-{number}").touch()
+
+
+def turn(paths: list[Path], number: int) -> None:
+    """Write to a file through one mount, and read it through another."""
+    writer, reader = paths[number % 2], paths[(number + 1) % 2]
+    text = b"%08d" % number
+    with writer.open("r+b", buffering=0) as file:
+        file.write(text)
+    if reader.read_bytes() != text:
+        raise AssertionError(f"{reader} has not what {writer} was given")
 
 
 def operation_rates(top: Path, files: int) -> dict[str, float]:
