@@ -24,7 +24,7 @@ covers.  Replies carry a long timeout (`inodes.KEPT`); the end of validity is a 
 
 The server revokes a lock when another mount needs it.  The steps, in this order:
 
-1. Expire the dentries (`KernelInodeCache.forget_names`) while the lock still serves requests.
+1. Expire the dentries (`KernelInodeCache.forget_names`) while the lock still serves requests, also during its tenure.
 2. Lower the mode and wait until no local request holds the lock in an incompatible mode.
 3. Invalidate the pages (`PageCacheInvalidator.give_up`).  Dirty pages of mappings return as WRITE requests.
 4. Expire the dentries that were cached since step 1, then invalidate the attributes.

@@ -73,7 +73,11 @@ class CachedDentries:
 
     def has_any(self, dir_inos: Sequence[int]) -> bool:
         """Return True if the kernel may have dentries in any of these directories."""
-        return any(not names.keys().isdisjoint(dir_inos) for names in (self._recent, self._older, self._surplus))
+        for names in (self._recent, self._older, self._surplus):
+            fewer, more = (names, dir_inos) if len(names) < len(dir_inos) else (dir_inos, names)
+            if any(ino in more for ino in fewer):
+                return True
+        return False
 
     def names(self, dir_ino: int) -> list[bytes]:
         """Return the names of the dentries in a directory."""

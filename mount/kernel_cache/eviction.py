@@ -99,7 +99,8 @@ class InodeEviction:
                 await self._woken.wait()
                 self._woken = trio.Event()
                 unused, self._unused = self._unused, []
-                await self._blocking_notifications.prune_inodes(unused)
+                if unused:
+                    await self._blocking_notifications.prune_inodes(unused)
 
     async def _evict_remaining(self) -> None:
         """Evict unlinked inodes that PRUNE has not evicted.  To find them takes locks from the mount that deletes."""

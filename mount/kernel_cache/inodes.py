@@ -63,7 +63,7 @@ class _Group:
     lost_at: last revocation
     taken_at: last grant for which another mount had to release the lock
     named_at: last reply with a cacheable dentry
-    names_lost_at: last expiry of the dentries
+    names_lost_at: last request to expire the dentries
     """
 
     def __init__(self) -> None:
@@ -354,16 +354,19 @@ class KernelInodeCache:
         return self._names.has_any(_inos_under(start))
 
     async def forget_names(self, start: bytes) -> None:
-        """Expire the dentries under a lock that is about to be revoked.
+        """Expire the dentries under a lock that is about to be revoked, and let the kernel cache no further ones.
 
         Blocks on requests that hold the inode lock of a directory, so call it while the lock still serves requests.
         After a timeout all dentries of the mount are expired instead, which also detaches mounts below it.
         """
+        inos = _inos_under(start)
+        if not inos:
+            return
+        group = self._group(inos.start)
+        group.names_lost_at = trio.current_time()
         if not self.has_names(start):
             return
-        inos = _inos_under(start)
-        names, group = self._names.take(inos), self._group(inos.start)
-        group.names_lost_at = trio.current_time()
+        names = self._names.take(inos)
         if group.names_lost_at - group.named_at < CONSUMED:
             # a LOOKUP that revalidates a dentry does not hold the inode lock, so its reply may come later
             self._repeat_later(_Repeated(names=names))

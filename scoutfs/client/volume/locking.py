@@ -120,10 +120,14 @@ class Locking:
         """Process an invalidation: now, or in the background if the lock is in use or the kernel has dentries."""
         self.revocations += 1
         self._count("lock_invalidate_request")
-        is_late = trio.current_time() >= self._tenures.end(message.key)
-        has_names = not may_read(message.new_mode) and self.kernel.has_names(message.key)
-        if self.background is not None and (has_names or not is_late):
-            self.background.start_soon(self._invalidate_later, request, message, self._server_changes)
+        start, now = message.key, trio.current_time()
+        is_kept = now < self._tenures.end(start)
+        if is_kept and not self.locks.in_use(start) and self._tenures.has_stopped(start):
+            self._tenures.paused(start, now)
+            is_kept = False
+        has_names = not may_read(message.new_mode) and self.kernel.has_names(start)
+        if self.background is not None and (has_names or is_kept):
+            self.background.start_soon(self._invalidate_later, request, message, self._server_changes, is_kept)
         else:
             self._act(self.locks.invalidate(request, message))
 
@@ -152,22 +156,29 @@ class Locking:
             elif action.holder in self._waits:
                 self._waits[action.holder].set()
 
-    async def _invalidate_later(self, request: Request, message: LockMessage, server: int) -> None:
-        """Process an invalidation when the lock is unused or its tenure ends.
+    async def _invalidate_later(self, request: Request, message: LockMessage, server: int, is_kept: bool) -> None:
+        """Process an invalidation when the dentries have expired.
 
         server: value of `_server_changes` at the request; after a failover the request is void
+        is_kept: also wait until the lock is unused or its tenure ends
         """
-        start, used = message.key, (True, 0)
+        if not may_read(message.new_mode):
+            # first, because it may take longer than the tenure; the kernel caches no further ones
+            await self.kernel.forget_names(message.key)
+        if is_kept:
+            await self._keep(message.key)
+        if server == self._server_changes:
+            self._act(self.locks.invalidate(request, message))
+
+    async def _keep(self, start: bytes) -> None:
+        """Wait until a lock was not used for a pause, or its tenure ends."""
+        used = (True, 0)
         while (left := self._tenures.end(start) - trio.current_time()) > 0:
             before, used = used, (self.locks.in_use(start), self.locks.uses(start))
             if used == before and not used[0]:
                 self._tenures.paused(start, trio.current_time())
                 break
             await trio.sleep(min(self._tenures.pause(start), left))
-        if not may_read(message.new_mode):
-            await self.kernel.forget_names(message.key)
-        if server == self._server_changes:
-            self._act(self.locks.invalidate(request, message))
 
     async def _downgrade(self, downgrade: Downgrade) -> None:
         begin = trio.current_time()

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-SHORTEST, LONGEST = 0.05, 0.2
+SHORTEST, LONGEST = 0.05, 0.15
 """Limits for a tenure in seconds."""
 
 COSTS = 8.0
 """Length of a tenure, as a multiple of the cost of a hand-over."""
 
 PAUSE = 0.003
-"""Seconds without a use after which a lock is released before its tenure ends."""
+"""Seconds without a use after which a lock that was in use at the request is released before its tenure ends."""
 
 LONGEST_PAUSE = 0.03
 """Upper limit for this time, in seconds, if the lock was needed again right after such a release."""
@@ -95,13 +95,21 @@ class Tenures:
         tenure = self._tenures.get(start)
         return 0.0 if tenure is None else tenure.end
 
+    def has_stopped(self, start: bytes) -> bool:
+        """Return True if a lock that is unused when it is requested back is released without a pause.
+
+        It is, unless the first use is still to come, or the last release before the end of a tenure was too early.
+        """
+        tenure = self._tenures.get(start)
+        return tenure is None or (tenure.granted is None and not tenure.is_busy)
+
     def pause(self, start: bytes) -> float:
         """Return the time in seconds without a use after which a lock is released before its tenure ends."""
         tenure = self._tenures.get(start)
         return PAUSE if tenure is None or not tenure.is_busy else min(max(self.cost, PAUSE), LONGEST_PAUSE)
 
     def paused(self, start: bytes, now: float) -> None:
-        """Record that a lock is released after such a pause."""
+        """Record that a lock is released before its tenure ends."""
         tenure = self._tenures.get(start)
         if tenure is not None:
             tenure.paused_at = now

@@ -68,6 +68,21 @@ def test_pauses_are_longer_after_a_release_that_was_too_early() -> None:
     assert tenures.pause(LOCK) == PAUSE
 
 
+def test_an_unused_lock_is_released_without_a_pause_until_that_was_too_early() -> None:
+    tenures = Tenures()
+    tenures.released(0.02)
+    tenures.granted(LOCK, 0.0)
+    assert not tenures.has_stopped(LOCK), "the first use is still to come"
+    tenures.used(LOCK, 0.001)
+    assert tenures.has_stopped(LOCK)
+    tenures.paused(LOCK, 0.01)
+    tenures.requested(LOCK, 0.012)
+    assert not tenures.has_stopped(LOCK)
+    tenures.paused(LOCK, 5.0)
+    tenures.requested(LOCK, 7.0)
+    assert tenures.has_stopped(LOCK)
+
+
 def test_the_oldest_tenures_are_forgotten() -> None:
     tenures = Tenures()
     tenures.granted(LOCK, 0.0)
@@ -150,6 +165,51 @@ async def test_an_invalidation_of_the_previous_server_is_dropped(tmp_path: Path)
         while files.locks.is_free(file):
             await trio.sleep(PAUSE)
         assert files.locks.is_free(directory)
+
+
+@pytest.fixture
+def endless_tenures(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("SHORTEST", "LONGEST", "PAUSE", "LONGEST_PAUSE"):
+        monkeypatch.setattr(tenures, name, 1e6)
+
+
+def request_back(mount: Mount, lock: LockRequest) -> None:
+    """Revoke a lock on a connection that does not exist, so that no server waits for the response."""
+    mount.files.asked(Request(Command.LOCK, 1, LockMessage(lock.start, LockMode.WRITE, LockMode.NULL).build(), -1))
+
+
+UNUSED = inode_request(1 << 30, LockMode.WRITE)
+"""Lock that no background work takes."""
+
+
+@pytest.mark.usefixtures("endless_tenures")
+async def test_a_lock_that_is_not_used_any_more_is_given_up_at_once(tmp_path: Path) -> None:
+    async with mounted(tmp_path) as cluster:
+        mount = cluster.mounts[0]
+        async with mount.files.locked(UNUSED):
+            pass
+        assert mount.files.locks.is_free(UNUSED)
+        request_back(mount, UNUSED)
+        assert not mount.files.locks.is_free(UNUSED)
+
+
+@pytest.mark.usefixtures("endless_tenures")
+async def test_a_lock_in_use_is_kept_while_its_dentries_expire(tmp_path: Path) -> None:
+    expiring = trio.Event()
+
+    class Kernel(NoKernel):
+        async def forget_names(self, start: bytes) -> None:
+            expiring.set()
+
+    async with mounted(tmp_path) as cluster:
+        mount = cluster.mounts[0]
+        mount.files.serve_kernel(Kernel())
+        async with mount.files.locked(UNUSED):
+            pass
+        async with mount.files.locked(UNUSED):
+            request_back(mount, UNUSED)
+        await expiring.wait()
+        assert mount.files.locks.is_free(UNUSED)
 
 
 async def test_the_kernel_side_learns_that_another_mount_was_using_a_lock(tmp_path: Path) -> None:

@@ -114,6 +114,12 @@ async def test_dentries_stay_when_another_lock_is_revoked(world):
     assert world.names(root) == KEPT
 
 
+async def test_no_dentry_is_cached_under_a_lock_that_was_requested_back(world):
+    """A CREATE that waits for the lock would keep it from expiring, until a timeout expires all dentries."""
+    await world.cache.forget_names(inode_request(DIRECTORY // LOCK_GROUP).start)
+    assert world.names() == 0
+
+
 async def test_dentries_expire_one_by_one_unless_a_request_locks_their_directory(world):
     assert world.names(name=b"a") == world.names(name=b"b") == KEPT
     assert await world.lose(DIRECTORY, LockMode.READ) == []
