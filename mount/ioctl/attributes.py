@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
-from scoutfs.files.inode import Inode
+from scoutfs.files.inode import AnyInode
 from scoutfs.mount.ioctl.call import Answer, Call
 
 TIME_MAX = (1 << 63) - 1
@@ -39,7 +39,7 @@ async def change(call: Call) -> Answer:
     return {}
 
 
-def attributes_x(inode: Inode, fmt_vers: int) -> dict[str, int | bool]:
+def attributes_x(inode: AnyInode, fmt_vers: int) -> dict[str, int | bool]:
     """Return the attributes in the order of the original."""
     found: dict[str, int | bool] = {
         "meta_seq": inode.meta_seq,

@@ -11,16 +11,17 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import Access, may_access, read_acl
 from scoutfs.files.caller import Caller, Capability
 from scoutfs.files.errors import NotFound, NotPermitted, Refused
-from scoutfs.files.inode import Inode, read_inode
+from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import NUMBER_MAX, Items
 from scoutfs.files.namespace.links import links
-from scoutfs.files.store import LockRequest, inode_request
+from scoutfs.files.store import LockRequest
 from scoutfs.format.acl import ACCESS_NAME
+from scoutfs.format.checksum import Buffer
 from scoutfs.format.net import Command
-from scoutfs.format.payloads import LockMode, NetSeq, parse_payload
+from scoutfs.format.payloads import NetSeq, parse_payload
 from scoutfs.format.superblock import ROOT_INO
-from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.metadata.free_space import Statfs
+from scoutfs.mount.readwrite.lookup import read_lock
 from scoutfs.mount.readwrite.runner import OperationRunner
 
 Answer = Mapping[str, Any]
@@ -54,7 +55,7 @@ class Call:
         cluster: Cluster,
         caller: Callable[[], Caller],
         fields: Mapping[str, Any],
-        payload: bytes,
+        payload: Buffer,
         more: Callable[[Answer], Awaitable[None]],
     ) -> None:
         self._runner, self.cluster = runner, cluster
@@ -130,7 +131,7 @@ class Call:
         if not self.caller.capabilities & (Capability.SYS_ADMIN | instead):
             raise NotPermitted("this request needs CAP_SYS_ADMIN")
 
-    async def inode(self, ino: int, want: int = 0) -> Inode:
+    async def inode(self, ino: int, want: int = 0) -> InodeItem:
         """Return an inode that the caller could open by one of its paths, with the `Access` bits in `want`.
 
         Raises NotFound, and NotPermitted if the caller could not.
@@ -160,27 +161,28 @@ class Call:
             dir_ino = above[0]
         return False
 
-    async def _permitted(self, ino: int, want: int) -> tuple[Inode, bool]:
-        return await self.ask(ino, self._read_permitted, ino, want)
+    def _permitted(self, ino: int, want: int) -> Awaitable[tuple[InodeItem, bool]]:
+        return self.ask(ino, self._read_permitted, ino, want)
 
     async def _directories(self, ino: int) -> tuple[int, ...]:
         return await self.ask(ino, _directories_of, ino)
 
-    async def ask(self, ino: int, question: Callable[..., Any], *arguments: Any) -> Any:
+    def ask(self, ino: int, question: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:
         """Return `question(items, *arguments)` under the read lock of an inode."""
-        return await self.ask_under(inode_request(ino // LOCK_GROUP, LockMode.READ), question, *arguments)
+        return self.ask_under(read_lock(ino), question, *arguments)
 
-    async def ask_under(self, lock: LockRequest, question: Callable[..., Any], *arguments: Any) -> Any:
+    def ask_under(self, lock: LockRequest, question: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:
         """Return `question(items, *arguments)` under a lock."""
-        async with self.client.locked(lock) as held:
-            return await held.ask(question, *arguments)
+        return self.client.ask(lock, question, *arguments)
 
-    def _read_permitted(self, items: Items, ino: int, want: int) -> tuple[Inode, bool]:
-        inode = read_inode(items, ino, self.fmt_vers)
+    def _read_permitted(self, items: Items, ino: int, want: int) -> tuple[InodeItem, bool]:
+        inode = read_inode_item(items, ino, self.fmt_vers)
         if inode is None:
             raise NotFound(f"inode {ino} does not exist")
+        if not want:
+            return inode, True
         overriding = Capability.DAC_OVERRIDE | (0 if want & Access.WRITE else Capability.DAC_READ_SEARCH)
-        if not want or self.caller.capabilities & overriding:
+        if self.caller.capabilities & overriding:
             return inode, True
         acl = read_acl(items, ino, ACCESS_NAME) if inode.next_xattr_id else None
         return inode, may_access(inode, want, self.caller.uid, self.caller.groups, acl, root=-1)

@@ -20,6 +20,7 @@ import trio
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import Caller
 from scoutfs.files.errors import NotPermitted
+from scoutfs.format.checksum import Buffer
 from scoutfs.log import Log
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.host import callers
@@ -97,11 +98,11 @@ class CallingThread:
             raise self._host.out_of_reach()
         return found
 
-    async def read(self, address: int, size: int, refused_flags: int = 0) -> bytes:
+    async def read(self, address: int, size: int, refused_flags: int = 0) -> Buffer:
         """Return up to 1 MiB of its memory.  Raises EINVAL if the descriptor of the call has one of `refused_flags`."""
         async with self._worker() as worker:
             await worker.run("copy", self._tid, address, size, False, refused_flags)
-            return worker.shared[:size]
+            return worker.copied(size)
 
     async def write(self, address: int, data: bytes) -> None:
         """Write into its memory."""

@@ -51,7 +51,7 @@ async def referring_entries(call: Call) -> Answer:
 
 async def stat(call: Call) -> Answer:
     """Return all fields of an inode item."""
-    return {"inode": (await call.inode(call.number("ino")))._asdict()}
+    return {"inode": (await call.inode(call.number("ino"))).frozen()._asdict()}
 
 
 async def paths(call: Call) -> Answer:

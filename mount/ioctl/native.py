@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import FileError
-from scoutfs.files.inode import Inode
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items
 from scoutfs.files.store import LockRequest
 from scoutfs.format.fixed import FixedStruct
@@ -50,7 +50,7 @@ class NativeCall(Call):
 
     def __init__(self, mount: Mount, thread: CallingThread, ino: int, flags: int, address: int) -> None:
         super().__init__(mount.runner, mount.cluster, lambda: thread.caller, {}, b"", _no_more)
-        self.mount, self.thread, self.ino, self.address = mount, thread, ino, address
+        self.mount, self.thread, self.ino, self.flags, self.address = mount, thread, ino, flags, address
         self.may_read = flags & os.O_ACCMODE in (os.O_RDONLY, os.O_RDWR)
         self.may_write = flags & os.O_ACCMODE in (os.O_WRONLY, os.O_RDWR)
         self.checks_permissions = True
@@ -96,21 +96,21 @@ class NativeCall(Call):
             return await super().last_seq()
         return await self.mount.reader.ask_in_thread(read_stable_seq, self.mount.reader.files.volume)
 
-    async def inode(self, ino: int, want: int = 0) -> Inode:
+    async def inode(self, ino: int, want: int = 0) -> InodeItem:
         """Return an inode.  Raises NotFound, and PermissionDenied without the `Access` bits in `want`."""
         inode, allowed = await self._permitted(ino, want if self.checks_permissions else 0)
         if not allowed:
             raise PermissionDenied(f"inode {ino}: permission denied")
         return inode
 
-    async def ask_under(self, lock: LockRequest, question: Callable[..., Any], *arguments: Any) -> Any:
+    def ask_under(self, lock: LockRequest, question: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:
         if self.mount.runner is not None:
-            return await super().ask_under(lock, question, *arguments)
+            return super().ask_under(lock, question, *arguments)
 
         def ask(items: Items) -> Any:
             return question(items, *arguments)
 
-        return await self.mount.reader.ask(self.mount.reader.files.forest.run, ask)
+        return self.mount.reader.ask(self.mount.reader.files.forest.run, ask)
 
 
 async def _no_more(answer: Answer) -> None:

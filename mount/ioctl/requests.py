@@ -102,7 +102,7 @@ async def _answer(
             _need(call, row.capability)
         if row.ioctl in (abi.GET_QUOTA_RULES, abi.READ_XATTR_INDEX):
             # their numbers say that they have no input
-            argument = await thread.read(address, row.ioctl.argument.sizeof())
+            argument = bytes(await thread.read(address, row.ioctl.argument.sizeof()))
         return await row.serve(call, dict(row.ioctl.argument.parse(argument)) if argument else {}), call.output
 
 
@@ -148,7 +148,8 @@ async def _stage(call: NativeCall, fields: _Fields) -> int:
         if at:
             await trio.lowlevel.checkpoint()  # lets other tasks run
         size = min(PAYLOAD_MAX, length - at)
-        call.payload = await call.thread.read(fields["data"] + at, size, 0 if at else _NOT_FOR_STAGING)
+        # only /proc shows whether a flag of open(2) was cleared since
+        call.payload = await call.thread.read(fields["data"] + at, size, 0 if at else call.flags & _NOT_FOR_STAGING)
         await call.run(archive.stage, fields | {"offset": offset + at})
     return length
 
@@ -298,7 +299,7 @@ async def _search_xattrs(call: NativeCall, fields: _Fields) -> int:
     room = min(fields["room"], ENTRIES_MAX)
     if not room or fields["last"] < fields["first"]:
         return 0
-    name = await call.thread.read(fields["name"], fields["name_bytes"])
+    name = bytes(await call.thread.read(fields["name"], fields["name_bytes"]))
 
     def query(forest: Forest) -> Iterator[int]:
         return search_xattrs(forest.run, name, fields["first"], fields["last"], members_max=2 * ENTRIES_MAX)

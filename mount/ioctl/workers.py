@@ -7,6 +7,7 @@ nothing further once it has SIGKILL pending.
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import marshal
 import mmap
@@ -21,8 +22,10 @@ from typing import Any
 
 import trio
 
+from scoutfs.format.checksum import Buffer
 from scoutfs.host import linux
 from scoutfs.mount.host import callers
+from scoutfs.storage.device import ALIGNMENT
 
 SHORT_WAIT_MS = 1
 """Time for which the event loop itself waits for a worker: most jobs take less time than suspending a request."""
@@ -30,6 +33,8 @@ BUSY_TIMEOUT = 0.01
 """Seconds for which a job waits for a busy worker before it starts another one."""
 IDLE_MAX = 2
 """Number of workers that are kept without a job; each takes 10 MiB."""
+ALIGNED_MIN = 1 << 17
+"""Size in bytes from which an aligned copy is worth the memory that it wastes."""
 
 
 class Worker:
@@ -50,18 +55,33 @@ class Worker:
         """False while a job has no answer."""
 
     async def run(self, *job: Any) -> Any:
-        """Return the result of a job, or raise its OSError."""
+        """Return the result of a job, or raise its OSError; EIO if the worker ends."""
         self.is_ready = False
-        self._socket.send(marshal.dumps(job))
-        if not self._answered.poll(SHORT_WAIT_MS):
-            await trio.lowlevel.wait_readable(self._socket)
-        if not (answer := self._socket.recv(callers.MESSAGE_MAX)):
+        try:
+            self._socket.send(marshal.dumps(job))
+            if not self._answered.poll(SHORT_WAIT_MS):
+                await trio.lowlevel.wait_readable(self._socket)
+            answer = self._socket.recv(callers.MESSAGE_MAX)
+        except ConnectionError:
+            # it has ended before it read the job
+            answer = b""
+        if not answer:
             raise OSError(errno.EIO, "the worker of an ioctl has ended")
         self.is_ready = True
         number, result = marshal.loads(answer)
         if number:
             raise OSError(number, os.strerror(number))
         return result
+
+    def copied(self, size: int) -> Buffer:
+        """Return a copy of the first `size` bytes of `shared`; a device can write a large one from where it is."""
+        if size < ALIGNED_MIN:
+            return self.shared[:size]
+        memory = bytearray(size + ALIGNMENT)
+        start = -ctypes.addressof(ctypes.c_char.from_buffer(memory)) % ALIGNMENT
+        copy = memoryview(memory)[start : start + size]
+        copy[:] = memoryview(self.shared)[:size]
+        return copy.toreadonly()
 
     def is_alive(self) -> bool:
         """Return False if a worker without a job has ended."""

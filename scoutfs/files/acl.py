@@ -10,7 +10,7 @@ from typing import NamedTuple
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
 from scoutfs.files.errors import DamagedItem, Exists, NoAttribute, NotPermitted, Refused, Unsupported
-from scoutfs.files.inode import Inode
+from scoutfs.files.inode import AnyInode
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items
 from scoutfs.files.namespace.entries import set_changed
@@ -29,7 +29,7 @@ class Access(IntFlag):
 
 
 def may_access(
-    inode: Inode, want: int, uid: int, groups: Container[int], acl: Sequence[AclEntry] | None = None, root: int = 0
+    inode: AnyInode, want: int, uid: int, groups: Container[int], acl: Sequence[AclEntry] | None = None, root: int = 0
 ) -> bool:
     """Return True if a user has all permissions in `want`.
 
@@ -45,13 +45,13 @@ def may_access(
     return _acl_allows(acl, inode, want, uid, groups)
 
 
-def _mode_permissions(inode: Inode, uid: int, groups: Container[int]) -> int:
+def _mode_permissions(inode: AnyInode, uid: int, groups: Container[int]) -> int:
     if uid == inode.uid:
         return inode.mode >> 6 & 7
     return (inode.mode >> 3 if inode.gid in groups else inode.mode) & 7
 
 
-def _acl_allows(acl: Sequence[AclEntry], inode: Inode, want: int, uid: int, groups: Container[int]) -> bool:
+def _acl_allows(acl: Sequence[AclEntry], inode: AnyInode, want: int, uid: int, groups: Container[int]) -> bool:
     """Return True if the list grants `want`.
 
     The first matching class decides; of several matching groups, one must grant all of `want`.

@@ -230,12 +230,14 @@ def test_huge_counts(top: Path):
         assert stat_more(fd) == (version, 0, 512)
 
 
-def test_flags_count_as_they_are_at_the_time_of_the_call(top: Path):
+def test_flags_that_forbid_staging_can_be_cleared(top: Path):
     data = bytearray(4096)
-    with released(top / "file") as (fd, version):
-        for flags, result in ((os.O_APPEND, -EINVAL), (os.O_DIRECT, -EINVAL), (0, 4096)):
-            fcntl.fcntl(fd, fcntl.F_SETFL, flags)
-            assert call(fd, STAGE, version, address(data), 0, 4096) == result
+    with released(top / "file") as (_, version):
+        for flag in (os.O_APPEND, os.O_DIRECT):
+            with opened(top / "file", os.O_WRONLY | os.O_NONBLOCK | flag) as fd:
+                assert call(fd, STAGE, version, address(data), 0, 4096) == -EINVAL
+                fcntl.fcntl(fd, fcntl.F_SETFL, 0)
+                assert call(fd, STAGE, version, address(data), 0, 4096) == 4096
 
 
 def test_descriptors_of_other_mounts_and_read_only_bind_mounts(mounts: list[Mount], top: Path, tmp_path: Path):
