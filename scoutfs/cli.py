@@ -73,8 +73,9 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
             "list-hidden-xattrs": "print the hidden extended attributes of a mounted file",
         },
         "Archive": {
-            "release": "free the blocks of a mounted file whose data is archived",
-            "stage": "write archived data back to a mounted file",
+            "data-versions": "list mounted files with the versions of their data",
+            "release": "free the blocks of mounted files whose data is archived",
+            "stage": "write archived data back to mounted files",
             "punch-offline": "turn offline extents of a mounted file into holes",
             "setattr": "set size, times and offline data of a new file on a mount",
             "data-waiting": "list tasks on a mount that wait for offline data",

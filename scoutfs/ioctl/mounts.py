@@ -110,8 +110,12 @@ class Mount:
             # opening a device or a FIFO has effects, and its ioctls go elsewhere
             if stat.S_IFMT(os.stat(key[0]).st_mode) not in (stat.S_IFREG, stat.S_IFDIR):
                 raise OSError(errno.ENOTTY, os.strerror(errno.ENOTTY))
-            self._descriptors[key] = os.open(key[0], access | os.O_CLOEXEC | os.O_NOCTTY)
-            self._open.callback(os.close, self._descriptors[key])
+            fd = os.open(key[0], access | os.O_CLOEXEC | os.O_NOCTTY)
+            self._open.callback(os.close, fd)
+            # all requests concern the file of `status`, even if another one gets its name
+            if path is None and not os.path.samestat(os.fstat(fd), self.status):
+                raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+            self._descriptors[key] = fd
         return self._descriptors[key]
 
     def call(self, ioctl: abi.Ioctl, fields: _Fields, access: int = os.O_RDONLY) -> tuple[int, _Fields, bytes]:

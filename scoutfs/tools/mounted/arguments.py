@@ -15,6 +15,8 @@ MOUNT_HELP = """\
 The volume must be mounted on this host, by mount.scoutfs or by the kernel module.
 """
 
+_STATUS = "0 on success, 1 if the request fails or the mount cannot be reached, 64 for a wrong command line"
+
 _NANOSECONDS = 1_000_000_000
 
 _DECIMALS = 9
@@ -22,10 +24,11 @@ _DECIMALS = 9
 _Value = TypeVar("_Value")
 
 
-def mount_parser(program: str, *, description: str, examples: str) -> Parser:
+def mount_parser(
+    program: str, *, description: str, examples: str, status: str = _STATUS, usage: str | None = None
+) -> Parser:
     """Return the parser for a command that sends requests to a mount."""
-    status = "0 on success, 1 if the request fails or the mount cannot be reached, 64 for a wrong command line"
-    return Parser(program, description=description, examples=examples, status=status, where=MOUNT_HELP)
+    return Parser(program, description=description, examples=examples, status=status, where=MOUNT_HELP, usage=usage)
 
 
 def add_mount(parser: argparse.ArgumentParser, *, operand: bool = False) -> None:
@@ -44,10 +47,10 @@ def add_mount(parser: argparse.ArgumentParser, *, operand: bool = False) -> None
         add_operand(parser, "path", "PATH", "like -p PATH")
 
 
-def add_version(parser: argparse.ArgumentParser) -> None:
+def add_version(parser: argparse.ArgumentParser, *, required: bool = True) -> None:
     """Add the option `-V`."""
     text = "expected version of the contents, see get-attr-x -v"
-    parser.add_argument("-V", "--data-version", metavar="VERSION", type=_version, required=True, help=text)
+    parser.add_argument("-V", "--data-version", metavar="VERSION", type=_version, required=required, help=text)
 
 
 def add_range(parser: argparse.ArgumentParser, *, length: str) -> None:

@@ -1,33 +1,63 @@
-"""`scoutfs release`: free the data blocks of an archived file (spec 06 §6.1, §7)."""
+"""`scoutfs release`: free the data blocks of archived files (spec 06 §6.1, §7)."""
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from functools import partial
+from typing import Any
 
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.mounted.arguments import add_range, add_version, mount_parser
+from scoutfs.tools.mounted.many_files import STATUS, Entry, add_any_version, add_list, for_each_file, is_single
+from scoutfs.tools.progress import Advance
+from scoutfs.tools.reading.arguments import Parser
 
+_USAGE = """\
+%(prog)s -V VERSION [-o SIZE] [-l SIZE] FILE
+       %(prog)s [--any-version] [-0] [--json] --files-from LIST
+       %(prog)s --any-version [--json] FILE..."""
 _DESCRIPTION = """\
-Free the data blocks of a file whose contents are in an archive.  The file keeps its size and times; a read blocks until
-the data is staged.  The command fails if the contents changed since VERSION.
+Free the data blocks of files whose contents are in an archive.  A file keeps its size and times; a read blocks until
+the data is staged.  A file whose contents changed since VERSION is refused.
+
+LIST has a line VERSION<tab>FILE for each file, as data-versions prints it.  A file that fails does not stop the others.
+With --any-version, contents that the archive does not have are lost.
 """
 _EXAMPLES = """\
-  scoutfs release -V $(scoutfs get-attr-x -v FILE) FILE"""
+  scoutfs release -V $(scoutfs get-attr-x -v FILE) FILE
+  scoutfs data-versions films/* >list && cp --parents films/* /tape && sync && scoutfs release --files-from list"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
-    parser = mount_parser("scoutfs release", description=_DESCRIPTION, examples=_EXAMPLES)
-    add_version(parser)
+    parser = mount_parser("scoutfs release", description=_DESCRIPTION, examples=_EXAMPLES, status=STATUS, usage=_USAGE)
+    add_version(parser, required=False)
     add_range(parser, length="the whole file")
-    parser.add_argument("file", metavar="FILE", help="a file on the mount")
-    return parser.run(argv, _run)
+    add_list(parser)
+    add_any_version(parser)
+    parser.add_argument("operands", metavar="FILE", nargs="*", default=[], help="a file on a mount")
+    return parser.run(argv, partial(_run, parser))
 
 
-def _run(args: argparse.Namespace) -> int:
-    with Mount(args.file) as volume:
-        length = -(-volume.status.st_size // BLOCK_SIZE) * BLOCK_SIZE if args.length is None else args.length
-        volume.ask("release", offset=args.offset, length=length, data_version=args.data_version)
+def _run(parser: Parser, args: argparse.Namespace) -> int:
+    if not is_single(parser, args, ["FILE"]):
+        return for_each_file(parser, args, ["FILE"] if args.any_version else ["VERSION", "FILE"], _release_whole)
+    with Mount(args.operands[0]) as mount:
+        length = _whole_blocks(mount) if args.length is None else args.length
+        mount.ask("release", offset=args.offset, length=length, data_version=args.data_version)
     return 0
+
+
+def _release_whole(entry: Entry, mount: Mount, advance: Advance) -> dict[str, Any]:
+    version = mount.ask("get_attr_x")["data_version"] if entry.version is None else entry.version
+    # for an empty file too: a request without a length checks nothing
+    mount.ask("release", offset=0, length=_whole_blocks(mount) or BLOCK_SIZE, data_version=version)
+    advance(0, mount.status.st_size)
+    return {"data_version": version, "size": mount.status.st_size}
+
+
+def _whole_blocks(mount: Mount) -> int:
+    """Return the size of the file in bytes, rounded up to blocks."""
+    return -(-mount.status.st_size // BLOCK_SIZE) * BLOCK_SIZE

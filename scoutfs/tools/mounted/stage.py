@@ -1,4 +1,4 @@
-"""`scoutfs stage`: restore released contents of a file from an archive (spec 06 §6.1, §7)."""
+"""`scoutfs stage`: restore released contents of files from an archive (spec 06 §6.1, §7)."""
 
 from __future__ import annotations
 
@@ -6,49 +6,104 @@ import argparse
 import errno
 import os
 import stat
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, BinaryIO
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.ioctl.framing import PAYLOAD_MAX
 from scoutfs.ioctl.mounts import Mount
 from scoutfs.tools.mounted.arguments import add_range, add_version, mount_parser
+from scoutfs.tools.mounted.many_files import STATUS, Entry, add_any_version, add_list, for_each_file, is_single
+from scoutfs.tools.progress import Advance
+from scoutfs.tools.reading.arguments import Parser
+from scoutfs.tools.reading.names import shown
 
+_USAGE = """\
+%(prog)s -V VERSION [-o SIZE] [-l SIZE] ARCHIVE FILE
+       %(prog)s [--any-version] [--archive-dir DIR] [-0] [--json] --files-from LIST
+       %(prog)s --any-version --archive-dir DIR [--json] FILE..."""
 _DESCRIPTION = """\
-Write released contents back into a file.  ARCHIVE is always read from its start, regardless of the offset in FILE.
+Write released contents back into files.  ARCHIVE is always read from its start, regardless of the offset in FILE.
 Operations that are blocked on the data continue immediately.  The data version and all times do not change.
+
+LIST has a line VERSION<tab>ARCHIVE<tab>FILE for each file; with --archive-dir, VERSION<tab>FILE as data-versions prints
+it.  Without -V, each ARCHIVE must be a regular file of the size of its FILE, and a FILE without offline contents is
+left as it is.  A file that fails does not stop the others.
 """
 _EXAMPLES = """\
-  scoutfs stage -V 3 copy-in-the-archive /mnt/scoutfs/file"""
+  scoutfs stage -V 3 copy-in-the-archive /mnt/scoutfs/file
+  scoutfs stage --archive-dir /tape --files-from list"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
-    parser = mount_parser("scoutfs stage", description=_DESCRIPTION, examples=_EXAMPLES)
-    add_version(parser)
+    parser = mount_parser("scoutfs stage", description=_DESCRIPTION, examples=_EXAMPLES, status=STATUS, usage=_USAGE)
+    add_version(parser, required=False)
     add_range(parser, length="the whole of ARCHIVE")
-    parser.add_argument("archive", metavar="ARCHIVE", help="file with the contents")
-    parser.add_argument("file", metavar="FILE", help="a file on the mount")
-    return parser.run(argv, _run)
+    add_list(parser)
+    add_any_version(parser)
+    parser.add_argument("--archive-dir", metavar="DIR", help="the ARCHIVE of each FILE is DIR/FILE")
+    text = "a file on a mount; with -V, after the ARCHIVE with its contents"
+    parser.add_argument("operands", metavar="FILE", nargs="*", default=[], help=text)
+    return parser.run(argv, partial(_run, parser))
 
 
-def _run(args: argparse.Namespace) -> int:
-    try:
-        with open(args.archive, "rb") as archive:
-            length, status = args.length, os.fstat(archive.fileno())
-            if length is None and stat.S_ISREG(status.st_mode):
-                length = status.st_size
-            with Mount(args.file) as volume:
-                at = 0
-                # The length of a pipe or a tape is unknown: read to its end.
-                while length is None or at < length:
-                    wanted = PAYLOAD_MAX if length is None else min(PAYLOAD_MAX, length - at)
-                    data = archive.read(wanted)
-                    if length is not None and len(data) < wanted:
-                        raise ScoutfsError(f"{args.archive}: it has only {at + len(data)} of {length} bytes", errno.EIO)
-                    if not data:
-                        break
-                    volume.ask("stage", data, offset=args.offset + at, data_version=args.data_version)
-                    at += len(data)
-    except OSError as error:
-        raise ScoutfsError(f"{args.archive}: {error.strerror}", error.errno or errno.EIO) from error
+def _run(parser: Parser, args: argparse.Namespace) -> int:
+    if not is_single(parser, args, ["ARCHIVE", "FILE"]):
+        if args.operands and not args.archive_dir:
+            parser.error("without -V, operands need --any-version and --archive-dir")
+        names = [*["VERSION"] * (not args.any_version), *["ARCHIVE"] * (not args.archive_dir), "FILE"]
+        return for_each_file(parser, args, names, partial(_stage_whole, args.archive_dir))
+    path, file = args.operands
+    with _errors_of(path), open(path, "rb") as archive, Mount(file) as mount:
+        length, status = args.length, os.fstat(archive.fileno())
+        if length is None and stat.S_ISREG(status.st_mode):
+            length = status.st_size
+        _copy(archive, mount, args.offset, length, args.data_version, lambda count, size: None)
     return 0
+
+
+def _stage_whole(directory: str | None, entry: Entry, mount: Mount, advance: Advance) -> dict[str, Any]:
+    found = mount.ask("get_attr_x")
+    size, version = found["size"], found["data_version"] if entry.version is None else entry.version
+    # a request would overwrite online contents, such as those of an archive that was given in place of the file
+    if not found["offline_blocks"]:
+        return {"data_version": found["data_version"], "size": size, "staged": False}
+    path = f"{directory.rstrip('/')}/{entry.file.lstrip('/')}" if directory else entry.archive
+    with _errors_of(path):
+        status = os.stat(path)
+        if not stat.S_ISREG(status.st_mode):
+            raise OSError(errno.EINVAL, "the archive is not a regular file")
+        if os.path.samestat(status, mount.status):
+            raise OSError(errno.EINVAL, "the archive is the file itself")
+        if status.st_size != size:
+            raise OSError(errno.EINVAL, f"the archive has {status.st_size} bytes, but the file has {size}")
+        with open(path, "rb") as archive:
+            _copy(archive, mount, 0, size, version, advance)
+    return {"data_version": version, "size": size, "staged": True}
+
+
+def _copy(archive: BinaryIO, mount: Mount, offset: int, length: int | None, version: int, advance: Advance) -> None:
+    """Stage `length` bytes, or all up to the end of a pipe or a tape.  Raises ScoutfsError, OSError for the archive."""
+    at = 0
+    while length is None or at < length:
+        wanted = PAYLOAD_MAX if length is None else min(PAYLOAD_MAX, length - at)
+        data = archive.read(wanted)
+        if length is not None and len(data) < wanted:
+            raise OSError(errno.EIO, f"it has only {at + len(data)} of {length} bytes")
+        if not data:
+            break
+        mount.ask("stage", data, offset=offset + at, data_version=version)
+        at += len(data)
+        advance(0, len(data))
+
+
+@contextmanager
+def _errors_of(path: str) -> Iterator[None]:
+    """Raise an OSError as a ScoutfsError that names the archive."""
+    try:
+        yield
+    except OSError as error:
+        raise ScoutfsError(f"{shown(os.fsencode(path))}: {error.strerror}", error.errno or errno.EIO) from error

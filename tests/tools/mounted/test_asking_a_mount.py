@@ -40,6 +40,32 @@ def test_staging_from_a_pipe_reads_to_the_end(monkeypatch: pytest.MonkeyPatch) -
     assert mount.asked == [("stage", b"from a tape", {"offset": 4096, "data_version": 3})]
 
 
+@pytest.mark.parametrize(
+    "line",
+    [
+        "release a",
+        "release -V 1",
+        "release -V 1 a b",
+        "release -V 1 --files-from list",
+        "release -V 1 --any-version a",
+        "release --any-version",
+        "release --any-version -l 4K a",
+        "release --files-from list a",
+        "stage a b",
+        "stage -V 1 a",
+        "stage -V 1 a b c d",
+        "stage -V 1 --archive-dir tape a b",
+        "stage --any-version a b",
+        "stage --archive-dir tape a",
+        "stage -o 4K --files-from list",
+        "data-versions",
+    ],
+)
+def test_command_lines_that_leave_a_version_or_an_archive_in_doubt(line: str) -> None:
+    with pytest.raises(SystemExit, match="64"):
+        cli.main(line.split())
+
+
 def test_a_size_of_less_than_a_block_is_refused(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

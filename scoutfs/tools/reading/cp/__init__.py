@@ -15,9 +15,9 @@ from scoutfs.files.inode import Inode
 from scoutfs.files.rebuild import LOST_FOUND, LOST_FOUND_INO
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.tools.json_output import json_line
+from scoutfs.tools.progress import shown_progress
 from scoutfs.tools.reading.arguments import Parser, add_device, open_location, operand, operands_on_mount
 from scoutfs.tools.reading.cp.copier import Copier, Settings, TargetError
-from scoutfs.tools.reading.cp.progress import shown_progress
 from scoutfs.tools.reading.cp.report import Report
 from scoutfs.tools.reading.mounts import on_mount
 from scoutfs.tools.reading.problems import Problems
@@ -65,7 +65,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _copy_all(files: Filesystem, sources: Sequence[bytes], args: argparse.Namespace, report: Report) -> int:
-    with shown_progress(files, sources) as progress:
+    with shown_progress(lambda: _expected(files, sources)) as progress:
         copier = Copier(files, Settings.of(args), report, progress)
         try:
             for source in sources:
@@ -82,6 +82,16 @@ def _copy_all(files: Filesystem, sources: Sequence[bytes], args: argparse.Namesp
             for hole in files.damage.holes if files.damage else ():
                 report.damaged(hole)
     return 1 if report.count else 0
+
+
+def _expected(files: Filesystem, sources: Sequence[bytes]) -> int | None:
+    """Return the number of files on the volume if all are copied, else None."""
+    if any(source.strip(b"/.") for source in sources):
+        return None
+    try:
+        return files.statfs().inode_count
+    except ScoutfsError:
+        return None
 
 
 def _parse(argv: Sequence[str] | None) -> argparse.Namespace:

@@ -18,8 +18,8 @@ from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX, Inode
 from scoutfs.files.rebuild import LOST_FOUND_INO
 from scoutfs.files.walk import Visited, join, walk
 from scoutfs.format.dirent import is_possible_name
+from scoutfs.tools.progress import Advance
 from scoutfs.tools.reading.cp import attributes
-from scoutfs.tools.reading.cp.progress import Advance
 from scoutfs.tools.reading.cp.report import Report
 from scoutfs.tools.reading.describe import type_name
 from scoutfs.tools.reading.names import shown

@@ -1,0 +1,143 @@
+"""Commands for many files of mounts: their options, the format of lists, and the report for each file.
+
+An entry of a list has the fields VERSION, ARCHIVE and FILE, or those of them that the command needs.  Tabs separate the
+fields and a newline ends the entry; or a zero byte ends each field.
+"""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import os
+import re
+import stat
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.files.items import NUMBER_MAX
+from scoutfs.ioctl.mounts import Mount
+from scoutfs.tools.json_output import json_line, json_name
+from scoutfs.tools.progress import Advance, shown_progress
+from scoutfs.tools.reading.arguments import Parser, add_json
+from scoutfs.tools.reading.problems import Problems
+
+STATUS = "0 on success, 1 if any file fails, 64 for a wrong command line, 130 if interrupted"
+
+_VERSION = re.compile(r"(0|[1-9][0-9]{0,19})(?:@([1-9][0-9]{0,19}))?")
+_FIELD_MAX = 1 << 16
+"""Maximum number of bytes without a line end or zero byte: more than any entry has."""
+
+
+class Entry(NamedTuple):
+    """File to process.  `version` and `ino` are those that the caller expects, None for any."""
+
+    file: str
+    archive: str = ""
+    version: int | None = None
+    ino: int | None = None
+
+
+Action = Callable[[Entry, Mount, Advance], dict[str, Any]]
+"""Work on a regular file.  It reports its bytes, and returns fields for `--json`.  Raises ScoutfsError."""
+
+
+def add_list(parser: Parser) -> None:
+    """Add the options `--files-from`, `-0` and `--json`."""
+    parser.add_argument("--files-from", metavar="LIST", help="read the files from LIST, - for standard input")
+    parser.add_argument("-0", "--null", action="store_true", help="each field of a list ends with a zero byte")
+    add_json(parser)
+
+
+def add_any_version(parser: Parser) -> None:
+    """Add the option `--any-version`."""
+    text = "trust that the archive has the present contents; LIST then has no VERSION"
+    parser.add_argument("--any-version", action="store_true", help=text)
+
+
+def is_single(parser: Parser, args: argparse.Namespace, operands: Sequence[str]) -> bool:
+    """Return True for the original's command line, which has these `operands`.  Exits if the two forms are mixed."""
+    if args.data_version is None:
+        if not args.any_version and args.files_from is None:
+            parser.error("give the version of the archived contents with -V, or a list of versions with --files-from")
+        if args.offset or args.length is not None:
+            parser.error("-o and -l need -V: without it, whole files are processed")
+        return False
+    if args.any_version or args.files_from is not None or args.null or args.json or getattr(args, "archive_dir", None):
+        parser.error("-V is for one file, and goes only with -o and -l")
+    if len(args.operands) != len(operands):
+        parser.error(f"-V needs exactly {' and '.join(operands)}: each file has its own version, see --files-from")
+    return True
+
+
+def for_each_file(
+    parser: Parser, args: argparse.Namespace, names: Sequence[str], action: Action, *, prints: bool = False
+) -> int:
+    """Run an action for the operands, or for each entry of a list as it arrives; return the exit status.
+
+    names: fields of an entry
+    prints: the action writes to standard output
+
+    A file that fails gets one line, and the others go on.  Raises ScoutfsError if the list cannot be read to its end.
+    """
+    if bool(args.operands) == (args.files_from is not None):
+        parser.error("give the files either as operands or with --files-from")
+    problems, count = Problems(parser.prog.removeprefix("scoutfs ")), len(args.operands)
+    rows = ([file] for file in args.operands) if count else _rows(args.files_from, len(names), null=args.null)
+    with shown_progress(lambda: count or None, wanted=not ((prints or args.json) and sys.stdout.isatty())) as advance:
+        for row in rows:
+            try:
+                result = _process(_entry(row, names), action, advance)
+            except ScoutfsError as error:
+                result = {"error": str(error).removeprefix(f"{row[-1]}: ")}
+                problems(os.fsencode(row[-1]), result["error"])
+            if args.json:
+                print(json_line(json_name("file", row[-1]) | result), end="")
+            sys.stdout.flush()
+            advance(1, 0)
+    return problems.status
+
+
+def _process(entry: Entry, action: Action, advance: Advance) -> dict[str, Any]:
+    with Mount(entry.file) as mount:
+        if not stat.S_ISREG(mount.status.st_mode):
+            raise ScoutfsError("not a regular file", errno.EINVAL)
+        # a new file under the same name often has the same version
+        if entry.ino not in (None, mount.status.st_ino):
+            raise ScoutfsError(f"it was replaced: its inode is {mount.status.st_ino}, not {entry.ino}", errno.ESTALE)
+        return action(entry, mount, advance)
+
+
+def _entry(row: Sequence[str], names: Sequence[str]) -> Entry:
+    """Return the entry with these fields.  Raises ScoutfsError."""
+    if len(row) != len(names) or any("\0" in field for field in row):
+        raise ScoutfsError(f"a line of the list must be {'<tab>'.join(names)}; -0 allows any name", errno.EINVAL)
+    fields = dict(zip(names, row))
+    entry = Entry(fields["FILE"], fields.get("ARCHIVE", ""))
+    if "VERSION" not in fields:
+        return entry
+    found = _VERSION.fullmatch(fields["VERSION"])
+    if not found or int(found[1]) > NUMBER_MAX:
+        raise ScoutfsError(f"{fields['VERSION']!r} is not a version, see scoutfs data-versions", errno.EINVAL)
+    return entry._replace(version=int(found[1]), ino=int(found[2]) if found[2] else None)
+
+
+def _rows(path: str, width: int, *, null: bool) -> Iterator[list[str]]:
+    """Yield the fields of each entry of a list.  Raises ScoutfsError."""
+    rest, row = b"", list[str]()
+    try:
+        with open(0 if path == "-" else path, "rb", buffering=0, closefd=path != "-") as source:
+            while len(rest) < _FIELD_MAX and (data := os.read(source.fileno(), _FIELD_MAX)):
+                *pieces, rest = (rest + data).split(b"\0" if null else b"\n")
+                for piece in map(os.fsdecode, pieces):
+                    row += [piece] if null or width == 1 else piece.split("\t")
+                    if len(row) == width or not null:
+                        yield row
+                        row = []
+    except OSError as error:
+        raise ScoutfsError(f"{path}: {error.strerror}", error.errno or errno.EIO) from error
+    # a name that is cut off could be that of another file
+    if rest or row:
+        end = "a zero byte after each field" if null else "a newline, or the list needs -0"
+        raise ScoutfsError(f"{path}: the last entry is incomplete, and was left out: it lacks {end}", errno.EINVAL)
