@@ -301,11 +301,12 @@ async def test_no_reply_changes_the_size_before_the_end_of_an_append(kernel: Ker
         assert kernel.version > version
 
 
-@pytest.mark.parametrize(("pid", "probes"), [(7, []), (8, [True])])
-async def test_attributes_are_cached_again_after_the_end_of_an_append(kernel: Kernel, pid: int, probes: list[bool]):
+@pytest.mark.parametrize(("pid", "is_probed"), [(7, False), (8, True)])
+async def test_attributes_are_cached_again_after_the_end_of_an_append(kernel: Kernel, pid: int, is_probed: bool):
     await kernel.append(10_000, pid=7)
     await kernel.fstat(pid)
-    assert kernel.probes[:1] == probes
+    # each probe has a thread, so they arrive in any order
+    assert bool(kernel.probes) == any(kernel.probes) == is_probed
     version = kernel.version
     assert (await kernel.fstat(), kernel.size, kernel.version) == (10_003, 10_003, version)
 
