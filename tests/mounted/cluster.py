@@ -39,10 +39,13 @@ def wait_until(condition: Callable[[], object], what: str, timeout: float = DEAD
     start = time.monotonic()
     pause = 0.02
     while True:
-        with contextlib.suppress(OSError):
+        failure = ""
+        try:
             if condition():
                 return time.monotonic() - start
-        assert time.monotonic() - start < timeout, f"{what} did not happen within {timeout:.0f} s"
+        except OSError as error:
+            failure = f": {error}"
+        assert time.monotonic() - start < timeout, f"{what} did not happen within {timeout:.0f} s{failure}"
         time.sleep(pause)
         # most conditions ask several mounts, and long waits would keep the processor busy with questions
         pause = min(pause * 1.2, 0.2)

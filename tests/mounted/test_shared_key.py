@@ -55,7 +55,7 @@ def repeating(step: Callable[[], object], host: SeparateHost | None = None) -> I
             yield
         finally:
             ended.set()
-        running.result()
+            running.result()
 
 
 def in_network_of(host: SeparateHost) -> ThreadPoolExecutor:
@@ -104,14 +104,18 @@ class Stranger:
     def __init__(self, datagrams: list[Packet], streams: list[bytes], servers: list[Address]) -> None:
         self._datagrams, self._streams, self._servers = cycle(datagrams), cycle(streams), servers
         self._open: deque[socket.socket] = deque()
+        self._senders: dict[Address, socket.socket] = {}
         self.connections = 0
 
     def step(self) -> None:
         for _, packet in zip(range(4), self._datagrams):
-            with socket.socket(type=socket.SOCK_DGRAM) as sock, contextlib.suppress(OSError):
+            # bound only once: a child process of the test may have a copy of the socket
+            if packet.source not in self._senders:
+                sock = self._senders[packet.source] = socket.socket(type=socket.SOCK_DGRAM)
                 sock.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
                 sock.bind(packet.source)
-                sock.sendto(packet.payload, packet.target)
+            with contextlib.suppress(OSError):
+                self._senders[packet.source].sendto(packet.payload, packet.target)
         data = next(self._streams)
         for server in self._servers:
             with contextlib.suppress(OSError):
@@ -122,7 +126,7 @@ class Stranger:
             self._open.popleft().close()
 
     def close(self) -> None:
-        for sock in self._open:
+        for sock in (*self._open, *self._senders.values()):
             sock.close()
 
 
