@@ -7,7 +7,7 @@ cdef unsigned int _SET_IDS
 
 cdef class FileState:
     cdef public int opens, writers, changers, writes, writer, failed_writer, provisional, unread, resizer
-    cdef public unsigned long long resizes
+    cdef public unsigned long long resizes, additions, bypasses
     cdef public bint is_unreachable, is_linkable, extends
     cdef public object moves, page_start, page_end, write_start, write_end, own_doubts, settled_size, size_of_pages
     cdef public object reading, writing, staging, unwritten, page_reads, readers, lookers, held_end

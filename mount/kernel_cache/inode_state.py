@@ -127,6 +127,8 @@ class FileState:
 
     opens, writers, changers: number of open handles: all, those that can be mapped for writing, any with write access
     page_start, page_end: range that contains all cached pages
+    additions: number of times that pages were added
+    bypasses: number of writes with O_DIRECT since then
     held_end: end of the pages that were cached since the last grace period: readers may hold them, even if invalidated
     reading: ranges of pending reads, whose pages are locked and hold no data yet
     writing: ranges of pending writes, whose pages may be locked
@@ -165,14 +167,14 @@ class FileState:
         self.page_reads: tuple[tuple[int, int], ...] = ()
         self.readers: tuple[int, ...] = ()
         self.settled_size: int | None = None
-        self.held_end = self.resizer = 0
+        self.held_end = self.resizer = self.additions = self.bypasses = 0
         self.is_unreachable = self.is_linkable = self.extends = False
         self.size_of_pages: int | None = None
         self.lookers: dict[int, bytes] | None = None
 
     def add_pages(self, start: int, end: int) -> None:
         """Record that the kernel may have cached these bytes."""
-        self.held_end = max(self.held_end, end)
+        self.held_end, self.additions, self.bypasses = max(self.held_end, end), self.additions + 1, 0
         if self.page_start == self.page_end:
             self.page_start, self.page_end = start, end
         else:

@@ -31,6 +31,8 @@ INVALIDATION_TIMEOUT = 0.002
 """Seconds that an invalidation may take before pending requests are admitted under the revoked lock."""
 LONGEST_RESERVE = 0.5
 """Maximum delay in seconds before readers are admitted again: their pages come back each time."""
+BYPASSES = 64
+"""Number of writes with O_DIRECT, without a new page in between, after which the pages of a file are dropped."""
 
 _Result = TypeVar("_Result")
 
@@ -93,15 +95,16 @@ class PageCacheInvalidator:
         """Hold the lock of a file for a read that keeps no pages locked."""
         return self._client.locked(inode_request(ino // LOCK_GROUP, LockMode.READ))
 
-    @asynccontextmanager
-    async def locked(self, ino: int, start: int, end: int) -> AsyncIterator[HeldLock]:
+    def locked(self, ino: int, start: int, end: int) -> AbstractAsyncContextManager[HeldLock]:
         """Hold the lock of a file for a READ whose pages the kernel keeps locked."""
-        file = self._known(ino).contents()
         request = self._request(ino)
         if self._client.is_free(request):
-            async with self._client.locked(request) as held:
-                yield held
-            return
+            return self._client.locked(request)
+        return self._awaited(request, ino, start, end)
+
+    @asynccontextmanager
+    async def _awaited(self, request: LockRequest, ino: int, start: int, end: int) -> AsyncIterator[HeldLock]:
+        file = self._known(ino).contents()
         with _pending_read(file, start, end):
             self._wake()
             normally = self._client.locked(request)
@@ -307,6 +310,26 @@ class PageCacheInvalidator:
         if is_held:
             await wait_for_progress(file.readers)
         file.size_of_pages = None
+
+    def bypassed(self, ino: int) -> None:
+        """Record a write with O_DIRECT that had to invalidate pages; drop all pages after `BYPASSES` such writes.
+
+        The kernel does not report that pages have left its cache.  Without this, each write to a file that was once
+        read through the cache would need an invalidation.
+        """
+        found = self._known(ino)
+        file = found.contents()
+        additions = file.additions
+
+        async def drop_all() -> None:
+            await self.drop(ino)
+            if file.additions == additions:
+                file.page_start = file.page_end = 0
+                self.begin_grace_period([found])
+
+        file.bypasses += 1
+        if file.bypasses == BYPASSES:
+            self._defer(drop_all)
 
     def begin_grace_period(self, inodes: Iterable[CachedInode]) -> None:
         """Keep the kernel's sizes of open files from growing while readers may hold their invalidated last pages."""

@@ -118,6 +118,8 @@ class Write:
             with trio.CancelScope(shield=True):
                 await cache.pages.drop(self.ino)
         await cache.pages.invalidate_older_pages(self.ino, self)
+        if self.request.flags & os.O_DIRECT and self.file.page_end:
+            cache.pages.bypassed(self.ino)
         return done
 
     async def _shrink_before_append(self) -> None:
