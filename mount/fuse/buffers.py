@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import trio
 
+from scoutfs.host.waiting import Promptly
 from scoutfs.storage.device import AlignedBuffers
 
 LARGEST_KEPT, MOST_KEPT = 1 << 20, 16
@@ -27,7 +28,7 @@ class ReplyBuffers:
     def __init__(self) -> None:
         self._buffers = AlignedBuffers(kept_size_max=LARGEST_KEPT, kept_per_size=MOST_KEPT)
         self._handed_out: list[memoryview] = []
-        self.few = trio.Semaphore(AT_ONCE)
+        self.few = Promptly(trio.Semaphore(AT_ONCE))
 
     def take(self, length: int) -> memoryview:
         """Return a buffer of at least `length` bytes."""

@@ -1,13 +1,11 @@
 """Prefetch of file data for the READ requests that a sequential reader is about to cause.
 
-The kernel's readahead sends requests of at most 1 MiB, and each of them would wait for a thread that reads the device.
-That takes more processor time than copying the data twice.  Here one thread reads the data of several future requests,
-which are then answered without waiting.  See docs/decisions/prefetch.md.
+The kernel's readahead sends requests of at most 1 MiB, and each of them would suspend until the device has answered.
+Here the data of future requests is read in advance, so they are answered at once.  See docs/decisions/prefetch.md.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -20,23 +18,21 @@ from scoutfs.files.data.extent_map import ExtentMap, Piece
 from scoutfs.files.errors import OfflineError
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.mount.fuse.buffers import LARGEST_KEPT, ReplyBuffers
+from scoutfs.storage.device import DeviceError
+from scoutfs.storage.transfers import Transfer
 
 SMALLEST, LARGEST = (128 << 10) // BLOCK_SIZE, LARGEST_KEPT // BLOCK_SIZE
 """Sizes in blocks of the requests that are prefetched; the first is the default readahead of the kernel."""
 WARM_UP = 8
 """Number of consecutive requests after which prefetch begins."""
-BATCH = 4
-"""Number of requests whose data one thread reads."""
 AHEAD = 12
 """Maximum number of prefetched requests of one open file."""
 STREAMS = 4
 """Maximum number of open files with prefetched data, which takes up to 48 MiB then."""
-THREADS = STREAMS * AHEAD // BATCH
-"""Maximum number of threads, including those whose data is not wanted any more: a device may hang."""
 IDLE = 1.0
 """Seconds without a request after which an open file loses its prefetch to another one."""
 
-ReadPieces = Callable[[Sequence[Piece], memoryview], None]
+ReadPieces = Callable[[Sequence[Piece], memoryview], Transfer]
 
 
 class FileView(NamedTuple):
@@ -55,7 +51,7 @@ class FileView(NamedTuple):
 class Prefetcher:
     """Prefetched data of the open files of a mount.  To be used in one event loop.
 
-    read: fills a buffer with consecutive pieces of a file; called in other threads, without any lock
+    read: starts to fill a buffer with consecutive pieces of a file, without any lock
     """
 
     def __init__(self, buffers: ReplyBuffers, read: ReadPieces) -> None:
@@ -63,7 +59,6 @@ class Prefetcher:
         self._streams: dict[object, _Stream] = {}
         self._admitted: list[_Stream] = []
         """Streams that may have chunks."""
-        self._threads = 0
 
     async def take(self, file: object, view: FileView, first: int, pieces: Sequence[Piece]) -> memoryview | None:
         """Record a request, and return a buffer of `ReplyBuffers` that begins with its blocks.
@@ -87,23 +82,25 @@ class Prefetcher:
             self._fill(stream, view, count)
         if chunk is None:
             return None
-        # the thread sets `is_read` before it looks for a waiter
-        chunk.waiter = trio.Event()
-        if not (chunk.is_read or chunk.is_over):
-            await chunk.waiter.wait()
-        return chunk.buffer if chunk.is_read else None
+        try:
+            await chunk.transfer.wait()
+        except DeviceError:
+            # a failing disk takes long for each attempt, so it only gets the requests of programs from now on
+            stream.has_failed = True
+            return None
+        return chunk.buffer
 
     def forget(self, file: object) -> None:
         """Drop the data of a file that is closed."""
         if (stream := self._streams.pop(file, None)) is not None:
-            stream.chunks.clear()
+            stream.drop()
 
     def _admit(self, stream: _Stream) -> bool:
         """Return True if a stream may have prefetched data; idle streams lose theirs to make room."""
         if stream not in self._admitted:
             for other in self._admitted:
                 if stream.used_at - other.used_at >= IDLE:
-                    other.chunks.clear()
+                    other.drop()
             self._admitted = [other for other in self._admitted if other.chunks]
             if len(self._admitted) == STREAMS:
                 return False
@@ -112,61 +109,25 @@ class Prefetcher:
 
     def _fill(self, stream: _Stream, view: FileView, count: int) -> None:
         """Begin to read the next requests of `count` blocks each, as far as the limits allow."""
-        while len(stream.chunks) <= AHEAD - BATCH and self._threads < THREADS and not stream.has_failed:
-            first = stream.chunks[-1].end if stream.chunks else stream.next_block
-            batch = [
-                _Chunk(pieces, end, self._buffers.take(count * BLOCK_SIZE))
-                for pieces, end in islice(_requests(view, first, count), BATCH)
-            ]
-            if not batch:
-                return
-            self._start(stream, batch)
-            stream.chunks += batch
-
-    def _start(self, stream: _Stream, batch: Sequence[_Chunk]) -> None:
-        """Read chunks in a thread."""
-        token = trio.lowlevel.current_trio_token()
-
-        def in_loop(function: Callable[[], None]) -> None:
-            with contextlib.suppress(trio.RunFinishedError):
-                token.run_sync_soon(function)
-
-        def read() -> None:
-            for chunk in batch:
-                self._read(chunk.pieces, chunk.buffer[: sum(piece.length for piece in chunk.pieces) * BLOCK_SIZE])
-                chunk.is_read = True
-                if chunk.waiter is not None:
-                    in_loop(chunk.waiter.set)
-
-        def ended() -> None:
-            self._threads -= 1
-            # a failing disk takes long for each attempt, so it only gets the requests of programs from now on
-            stream.has_failed |= not batch[-1].is_read
-            for chunk in batch:
-                chunk.is_over = True
-                if chunk.waiter is not None:
-                    chunk.waiter.set()
-
-        trio.lowlevel.start_thread_soon(read, lambda outcome: in_loop(ended))
-        self._threads += 1
+        if stream.has_failed:
+            return
+        first = stream.chunks[-1].end if stream.chunks else stream.next_block
+        for pieces, end in islice(_requests(view, first, count), AHEAD - len(stream.chunks)):
+            buffer = self._buffers.take(count * BLOCK_SIZE)
+            stream.chunks.append(_Chunk(pieces, end, buffer, self._read(pieces, buffer[: (end - first) * BLOCK_SIZE])))
+            first = end
 
 
-@dataclass(slots=True)
-class _Chunk:
-    """Data of one future request.  The buffer of a dropped chunk is not reused: its thread may still write into it.
+class _Chunk(NamedTuple):
+    """Data of one future request.  The buffer of a dropped chunk is not reused: the device may still write into it.
 
     end: first block of the file behind the request
-    is_read: the buffer has the data
-    is_over: the thread has ended, perhaps with an error
-    waiter: wakes the request, once that has arrived
     """
 
     pieces: Sequence[Piece]
     end: int
     buffer: memoryview
-    is_read: bool = False
-    is_over: bool = False
-    waiter: trio.Event | None = None
+    transfer: Transfer
 
 
 @dataclass(slots=True, eq=False)
@@ -184,6 +145,11 @@ class _Stream:
         """Return True for the request that is expected next."""
         is_next = first == self.next_block and version == self.version
         return is_next and (not self.chunks or self.chunks[0].pieces == pieces)
+
+    def drop(self) -> None:
+        """Drop all chunks."""
+        while self.chunks:
+            self.chunks.pop().transfer.cancel()
 
 
 def _requests(view: FileView, first: int, count: int) -> Iterator[tuple[list[Piece], int]]:

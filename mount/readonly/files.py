@@ -7,11 +7,9 @@ import os
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing, suppress
-from functools import partial
 from itertools import islice
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.data.extent_map import read_pieces
 from scoutfs.files.errors import DamagedItem, NoAttribute, NotFound
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import BLOCK_SIZE, Inode
@@ -62,7 +60,7 @@ class ReadOnlyFiles(RefusingChanges):
         super().__init__(log)
         self._reader, self._root, self._log, self._report, self._acl = reader, root, log, report, acl
         self._notifications, self._buffers = notifications, ReplyBuffers()
-        self._prefetcher = Prefetcher(self._buffers, partial(read_pieces, reader.files.volume.data))
+        self._prefetcher = Prefetcher(self._buffers, reader.read)
         self._versions: dict[int, tuple[int, int, int]] = {}
         self._sizes: dict[int, KernelFileSize] = {}
 

@@ -8,9 +8,7 @@ import os
 from collections.abc import Callable
 from typing import NamedTuple
 
-import trio
-
-from scoutfs.files.data.extent_map import ExtentMap, KnownExtents, Piece, read_map, read_pieces
+from scoutfs.files.data.extent_map import ExtentMap, KnownExtents, Piece, read_map
 from scoutfs.files.errors import NotFound, OfflineError
 from scoutfs.files.inode import BLOCK_SIZE, read_inode
 from scoutfs.files.items import Items
@@ -140,12 +138,7 @@ class OpenFile:
     async def _read_pieces(self, pieces: list[Piece]) -> memoryview:
         """Return a buffer that begins with the blocks of the pieces."""
         length = sum(piece.length for piece in pieces) * BLOCK_SIZE
-        device = self._reader.files.volume.data
         async with self._buffers.few:
             buffer = self._buffers.take(length)
-            contents = buffer[:length]
-            # an abandoned thread continues to write into the buffer, which is not reused then
-            await trio.to_thread.run_sync(
-                read_pieces, device, pieces, contents, limiter=self._reader.data_threads, abandon_on_cancel=True
-            )
+            await self._reader.read(pieces, buffer[:length]).wait()
         return buffer

@@ -8,15 +8,17 @@ mount without one.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
 import trio
 
+from scoutfs.files.data.extent_map import Piece, spans_of
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.log import Log
 from scoutfs.metadata.blocks import NotCached
 from scoutfs.metadata.snapshot import Roots
+from scoutfs.storage.transfers import Transfer, Transfers
 from scoutfs.storage.volume import Volume
 
 LOOK_INTERVAL = 1.0
@@ -27,9 +29,6 @@ UNCHANGING_TIMEOUT = 3600.0
 
 SOON = 0.2
 """Seconds in which a working server responds, even under load."""
-
-DATA_THREADS = 16
-"""Maximum number of concurrent reads of file data."""
 
 CACHE_BYTES = 48 << 20
 """Size in bytes of a mount's metadata cache."""
@@ -66,8 +65,7 @@ class VolumeReader:
         )
         self.generation = 0
         """Number of changes of the roots: data that was read in an earlier generation may be stale."""
-        self.data_threads = trio.CapacityLimiter(DATA_THREADS)
-        """Threads for file data, separate because a data device that hangs must not use up those for metadata."""
+        self._transfers = Transfers(volume.data)
         self._source, self._log = source, log
         self._unchanging = source.unchanging
         self._roots: Roots | None = None
@@ -128,6 +126,10 @@ class VolumeReader:
         with trio.move_on_after(SOON):
             return await self.ask(question, *arguments)
         return None
+
+    def read(self, pieces: Sequence[Piece], buffer: memoryview) -> Transfer:
+        """Start to fill `buffer` with consecutive pieces of a file, which must have the same total size."""
+        return self._transfers.read(spans_of(pieces, buffer))
 
     async def fresh(self) -> int:
         """Poll the roots if that is due; return the generation."""

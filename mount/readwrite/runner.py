@@ -51,7 +51,7 @@ class OperationRunner:
     ) -> None:
         self.client, self.cache, self.preallocation = client, cache, preallocation
         self.staging, self.buffers = StagingWaits(client, cache, log), ReplyBuffers()
-        self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read_into)
+        self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read)
 
     async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
         """Run an operation on the client."""

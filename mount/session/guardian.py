@@ -15,12 +15,15 @@ from pathlib import Path
 from typing import BinaryIO
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.registration import Process
 from scoutfs.host import linux
 from scoutfs.host.mount_table import mount_table
 from scoutfs.mount.host import syscalls
 
 _PR_SET_PDEATHSIG = 1
 _DEATH_SIGNAL = signal.SIGUSR1
+_POLL_INTERVAL = 1.0
+"""Seconds between two looks at the mount process: its exit waits for asynchronous I/O before it sends the signal."""
 _NAME = "scoutfs-guard"
 """Process name in ps and top."""
 _MINOR_BITS = 20
@@ -87,8 +90,11 @@ def _wait_for_death(parent: int, reading_end: int) -> None:
         return
     # Opened in advance: later, another mount may have the same device number, but not the same file.
     with open_abort(device) as abort:
-        if os.getppid() == parent:
-            signal.sigwait({_DEATH_SIGNAL})
+        # /proc may belong to another pid namespace
+        process = Process.of(int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[1]))
+        while os.getppid() == parent and not (process and process.is_ending):
+            if signal.sigtimedwait({_DEATH_SIGNAL}, _POLL_INTERVAL):
+                break
         abort.write(b"1")
 
 

@@ -57,6 +57,8 @@ from scoutfs.storage.volume import Volume
 
 MAX_TASKS = 1 << 20
 """Maximum number of pending FUSE requests.  It is out of reach: at the limit, not even an interrupt would be read."""
+IDLE_TASKS = 32
+"""Number of tasks that are kept for further requests."""
 
 READAHEAD_KB = 4096
 """Readahead of the kernel in KiB: four requests of the maximum size."""
@@ -428,7 +430,7 @@ class RunningMount:
 
     async def _serve_kernel(self) -> None:
         """Answer the kernel until the session is over."""
-        await pyfuse3.main(max_tasks=MAX_TASKS)
+        await pyfuse3.main(min_tasks=IDLE_TASKS, max_tasks=MAX_TASKS)
         # An aborted connection had pending requests, or is still mounted.  Without pending requests, only the missing
         # request for the end of a fuseblk mount tells an abort from a normal unmount.
         aborted = self._aborted or self._attached.is_mounted()

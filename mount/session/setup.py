@@ -223,6 +223,8 @@ class _MountProcess:
             try:
                 stack.enter_context(self._log.running())
                 WorkerPool(RESERVE_THREADS, self._log).install()
+                if registration is not None:
+                    registration.cover_aio()
                 attached = self._attach()
             except ScoutfsError:
                 if member is not None:

@@ -12,6 +12,7 @@ import contextlib
 import errno
 import fcntl
 import json
+import mmap
 import os
 import re
 import signal
@@ -200,6 +201,7 @@ class Registration:
         self.path = path
         self.record = record
         self._fd = fd
+        self._mapping: mmap.mmap | None = None
 
     @classmethod
     def create(
@@ -253,6 +255,18 @@ class Registration:
         """Return the descriptor that holds the lock."""
         return self._fd
 
+    def cover_aio(self) -> None:
+        """Keep the lock until the asynchronous writes of this process have ended too.  Raises ScoutfsError.
+
+        The kernel waits for them when it frees the address space, before it removes the mappings.  That is after the
+        descriptors are closed if another process, such as ps(1), is looking at this one.  So a mapping holds the lock.
+        Call this after the last fork.
+        """
+        try:
+            self._mapping = mmap.mmap(self._fd, _RECORD_SIZE, access=mmap.ACCESS_COPY)
+        except OSError as error:
+            raise ScoutfsError(f"cannot map {self.path}: {error.strerror}", error.errno or errno.EIO) from error
+
     def set_children(self, *pids: int) -> None:
         """Record the other processes of this mount, which have inherited the descriptor.  Raises OSError."""
         children = filter(None, map(Process.of, pids))
@@ -275,6 +289,8 @@ class Registration:
         if clean:
             with contextlib.suppress(OSError):
                 os.unlink(self.path)
+        if self._mapping is not None:
+            self._mapping.close()
         os.close(self._fd)
         self._fd = -1
 

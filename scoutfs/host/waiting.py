@@ -8,6 +8,7 @@ import select
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, TypeVar
 
 import trio
@@ -22,7 +23,7 @@ _THREADS_MAX = 40
 """Maximum number of threads of one `Offload`."""
 
 _thread = threading.local()
-"""State of a thread of `run_in_thread`: `cancelled` is not empty once its task is cancelled."""
+"""State of a thread of `start_in_thread`: `cancelled` is not empty once its task is cancelled."""
 
 
 def await_readable(file: int, timeout: float | None = None) -> bool:
@@ -73,26 +74,36 @@ async def run_in_thread(function: Callable[..., _Result], *arguments: Any) -> _R
     The function may give up with EINTR if `is_cancelled`; the caller then gets Cancelled.
     """
     await trio.lowlevel.checkpoint_if_cancelled()
-    task, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()
     cancelled: list[object] = []
-
-    def deliver(result: Any) -> None:
-        with contextlib.suppress(trio.RunFinishedError):
-            token.run_sync_soon(trio.lowlevel.reschedule, task, result)
-
-    def run() -> _Result:
-        _thread.cancelled = cancelled
-        try:
-            return function(*arguments)
-        finally:
-            _thread.cancelled = ()
 
     def abort(raise_cancel: object) -> trio.lowlevel.Abort:
         cancelled.append(raise_cancel)
         return trio.lowlevel.Abort.FAILED
 
-    trio.lowlevel.start_thread_soon(run, deliver)
+    ended = partial(trio.lowlevel.reschedule, trio.lowlevel.current_task())
+    start_in_thread(partial(function, *arguments), ended, cancelled)
     return await _unless_given_up(trio.lowlevel.wait_task_rescheduled(abort))
+
+
+def start_in_thread(function: Callable[[], object], ended: Callable[[Any], object], cancelled: list[object]) -> None:
+    """Start a blocking function in a thread; `ended` gets its outcome in the event loop.
+
+    cancelled: the function `is_cancelled` once this is not empty
+    """
+    token = trio.lowlevel.current_trio_token()
+
+    def deliver(result: Any) -> None:
+        with contextlib.suppress(trio.RunFinishedError):
+            token.run_sync_soon(ended, result)
+
+    def run() -> object:
+        _thread.cancelled = cancelled
+        try:
+            return function()
+        finally:
+            _thread.cancelled = ()
+
+    trio.lowlevel.start_thread_soon(run, deliver)
 
 
 async def run_in_pool(function: Callable[..., _Result], *arguments: Any) -> _Result:
@@ -118,6 +129,22 @@ async def _unless_given_up(running: Awaitable[_Result]) -> _Result:
         if error.errno == errno.EINTR:
             await trio.lowlevel.checkpoint_if_cancelled()
         raise
+
+
+class Promptly:
+    """Context that holds a lock or a semaphore, without a checkpoint if that is free."""
+
+    def __init__(self, lock: trio.Lock | trio.Semaphore) -> None:
+        self._lock = lock
+
+    async def __aenter__(self) -> None:
+        try:
+            self._lock.acquire_nowait()
+        except trio.WouldBlock:
+            await self._lock.acquire()
+
+    async def __aexit__(self, *exception: object) -> None:
+        self._lock.release()
 
 
 class Offload:

@@ -80,7 +80,7 @@ class Device:
     """The volume, if this is its metadata device."""
 
     def __init__(self, file: _OpenFile, start: int, size: int | None, lease: Lease | None = None) -> None:
-        self._file, self._lease = file, lease
+        self._file, self.lease = file, lease
         self.path, self.health = file.path, file.health
         self.start = start
         self._size = size
@@ -130,6 +130,11 @@ class Device:
         return self._file.direct
 
     @property
+    def aio_descriptor(self) -> int | None:
+        """Descriptor for asynchronous I/O; None for a regular file, whose filesystem may block the submitter."""
+        return self._file._fd if self.is_block_device and self.is_direct else None
+
+    @property
     def major_minor(self) -> tuple[int, int]:
         """Major and minor number of the block device, or of the device that holds a regular file."""
         number = self._file.status.st_rdev if self.is_block_device else self._file.status.st_dev
@@ -166,7 +171,7 @@ class Device:
             )
         if size is None and self._size is not None:
             size = self._size - start
-        return Device(self._file, self.start + start, size, self._lease)
+        return Device(self._file, self.start + start, size, self.lease)
 
     def under(self, lease: Lease) -> Device:
         """Return the same device with all I/O under a lease; both share the open file.
@@ -179,7 +184,7 @@ class Device:
     def read(self, offset: int, length: int) -> bytes:
         """Return exactly `length` bytes from `offset`, both multiples of `ALIGNMENT`; raises DeviceError."""
         self._check("reading", offset, length)
-        return self._file.read(self.start + offset, length, self._lease)
+        return self._file.read(self.start + offset, length, self.lease)
 
     def read_into(self, offset: int, buffer: memoryview) -> None:
         """Fill `buffer` with the bytes from `offset` on; raises DeviceError.
@@ -189,10 +194,10 @@ class Device:
         """
         self._check("reading", offset, len(buffer))
         if isinstance(buffer.obj, mmap.mmap):
-            self._file.read_into(self.start + offset, buffer, self._lease)
+            self._file.read_into(self.start + offset, buffer, self.lease)
         else:
             # O_DIRECT fails with EINVAL for unaligned memory, which looks like a file without support for O_DIRECT.
-            buffer[:] = self._file.read(self.start + offset, len(buffer), self._lease)
+            buffer[:] = self._file.read(self.start + offset, len(buffer), self.lease)
 
     def blocks_with_data(self, block_size: int, first: int = 0, end: int | None = None) -> Iterator[int]:
         """Yield the numbers of the blocks from `first` to before `end`, without those in holes of an image file."""
@@ -213,7 +218,7 @@ class Device:
         """
         length = sum(map(len, parts))
         self._check("writing", offset, length)
-        self._file.write(self.start + offset, parts, length, durable, self._lease)
+        self._file.write(self.start + offset, parts, length, durable, self.lease)
 
     def discard(self, offset: int, length: int) -> None:
         """Release the storage of bytes, whose contents are undefined afterwards; see `read` for the arguments.
@@ -221,14 +226,14 @@ class Device:
         Raises DeviceError, with EOPNOTSUPP if the device or the filesystem of an image cannot do that.
         """
         self._check("discarding", offset, length)
-        self._file.discard(self.start + offset, length, self._lease)
+        self._file.discard(self.start + offset, length, self.lease)
 
     def flush(self, *, since: int | None = None) -> None:
         """Flush all writes so far to stable storage.  After a DeviceError any of them may be lost.
 
         since: see `check_flushes`; needed if other threads flush the device too
         """
-        self._file.flush(self._lease)
+        self._file.flush(self.lease)
         if since is not None:
             self.check_flushes(since=since)
 
@@ -406,7 +411,7 @@ class _OpenFile:
             done += count
 
     def write(self, offset: int, parts: Sequence[Buffer], length: int, durable: bool, lease: Lease | None) -> None:
-        if self.direct and all(map(_is_aligned, parts)):
+        if self.direct and all(map(is_aligned, parts)):
             with contextlib.suppress(OSError):
                 if self._call(lease, partial(self._io.pwritev, self._fd, parts, offset, durable=durable)) == length:
                     return
@@ -573,7 +578,7 @@ class _BufferView(ctypes.Structure):
     _fields_ = (("address", ctypes.c_void_p), ("others", ctypes.c_char * 128))
 
 
-def _is_aligned(part: Buffer) -> bool:
+def is_aligned(part: Buffer) -> bool:
     """Return True if O_DIRECT can write a part from where it is in memory, and the part does not change meanwhile."""
     if len(part) % ALIGNMENT or not isinstance(part, memoryview) or not part.readonly:
         return False

@@ -9,7 +9,7 @@ import time
 class Health:
     """State of the I/O on one open device.  Thread-safe.
 
-    pending: monotonic start of the system call of each thread that is in one
+    pending: monotonic start of each system call and asynchronous transfer in progress, by thread or transfer
     """
 
     def __init__(self) -> None:

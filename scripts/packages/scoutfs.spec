@@ -19,9 +19,9 @@ Version:        %(awk -F '"' '/^version = / { print $2 }' pyproject.toml)
 Release:        1%{?dist}
 Summary:        Clustered shared-block-device filesystem in user space
 License:        GPL-2.0-only
-BuildRequires:  %{python_package}-devel gcc patch pkgconf fuse3-devel systemd-rpm-macros
+BuildRequires:  %{python_package}-devel gcc patch pkgconf fuse3-devel libaio-devel systemd-rpm-macros
 Requires:       python(abi) = %{abi}
-Requires:       fuse3 fuse3-libs util-linux
+Requires:       fuse3 fuse3-libs libaio util-linux
 Suggests:       fence-agents-all
 
 %description

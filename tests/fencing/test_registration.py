@@ -360,3 +360,17 @@ def test_a_copy_of_the_volume_does_not_remove_the_records_of_the_original(direct
     assert fencer(directory).dead_mounts() == {RID}
     fencer(directory).forget(RID, ("meta", "data"))
     assert list(directory.iterdir()) == []
+
+
+def test_the_lock_lasts_as_long_as_the_address_space(tmp_path: Path) -> None:
+    registration = Registration.create(fsid=1, rid=2, directory=tmp_path)
+    fencer = LocalFencer(fsid=1, own_rid=3, directory=tmp_path)
+    registration.cover_aio()
+    # as an exit closes them, but their numbers stay in use
+    with open(os.devnull) as null:
+        for name in os.listdir("/proc/self/fd"):
+            if os.path.realpath(f"/proc/self/fd/{name}") == str(registration.path):
+                os.dup2(null.fileno(), int(name))
+    assert not fencer.look(2).dead
+    registration.release(clean=False)
+    assert fencer.look(2).dead

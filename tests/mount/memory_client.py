@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from scoutfs.files.batch import run_operation
-from scoutfs.files.data.extent_map import Piece
+from scoutfs.files.data.extent_map import Piece, spans_of
 from scoutfs.files.errors import NoSpace
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.links import parent
@@ -20,6 +20,7 @@ from scoutfs.files.store import CommitNeeded, LocksNeeded, OperationContext, ino
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import serves
 from scoutfs.locks.ranges import LOCK_GROUP, inode_lock
+from scoutfs.storage.transfers import Transfer
 from tests.files.world import BLOCK, World
 
 
@@ -259,9 +260,9 @@ class Held:
         return question(self._client.world.reader(), *arguments)
 
     async def read_blocks(self, pieces: Sequence[Piece], buffer: memoryview) -> bool:
-        """Run a read in another thread, as for a device."""
+        """Suspend, as for a device."""
         await trio.lowlevel.checkpoint()
-        self._client.dirty_data.read_into(pieces, buffer)
+        self._client.dirty_data.read(pieces, buffer)
         return True
 
     def are_current(self, pieces: Sequence[Piece]) -> bool:
@@ -275,13 +276,13 @@ class Data:
     def __init__(self, world: World) -> None:
         self._world = world
 
-    def read_into(self, pieces: Sequence[Piece], buffer: memoryview) -> None:
+    def read(self, pieces: Sequence[Piece], buffer: memoryview) -> Transfer:
         """Fill `buffer` with consecutive pieces of a file."""
-        at = 0
-        for blkno, length in pieces:
-            size = length * BLOCK
-            buffer[at : at + size] = self._world.space.read(blkno, length) if blkno else bytes(size)
-            at += size
+        for offset, part in spans_of(pieces, buffer):
+            part[:] = self._world.space.read(offset // BLOCK, len(part) // BLOCK)
+        transfer = Transfer((), lambda: None, writes=False)
+        transfer.end(None)
+        return transfer
 
 
 class Losing:

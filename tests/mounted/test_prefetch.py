@@ -12,15 +12,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from scoutfs.mount.fuse.prefetch import AHEAD, BATCH, WARM_UP
+from scoutfs.mount.fuse.prefetch import AHEAD, WARM_UP
 from tests.mounted.cluster import Cluster, wait_until
 
 PIECE = 128 << 10
 PIECES = WARM_UP + 2 * AHEAD
 OLD = random.Random(1).randbytes(PIECES * PIECE)
 STOP = WARM_UP + 1
-"""Number of pieces after which the reader pauses.  It has waited for the first batch, which has further pieces."""
-CHANGED = (WARM_UP + BATCH - 1) * PIECE
+"""Number of pieces after which the reader pauses.  The reads of the next ones have begun long before."""
+CHANGED = (STOP + 2) * PIECE
 
 
 def read(fd: int, pieces: int) -> bytes:

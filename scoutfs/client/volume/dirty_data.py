@@ -5,23 +5,27 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from itertools import islice
+from functools import partial
+from itertools import chain, islice
 
 import trio
 
 from scoutfs.client.volume.block_runs import BlockRuns, Contents, Run
-from scoutfs.files.data.extent_map import Piece, read_pieces
+from scoutfs.files.data.extent_map import Piece, spans_of
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format.checksum import Buffer
-from scoutfs.host.threads import for_each
+from scoutfs.host.waiting import Promptly, run_in_thread
 from scoutfs.storage.device import Device, DeviceError
+from scoutfs.storage.transfers import Transfer, Transfers
 
 WRITE_MAX = 1024
-"""Maximum number of consecutive blocks in one write to the device: 4 MiB."""
+"""Maximum number of blocks in one transfer to the device: 4 MiB."""
+
+EXTENTS_MAX = 32
+"""Maximum number of ranges of consecutive blocks in one transfer."""
 
 WRITERS = 2
-"""Number of concurrent writes to the device while there is more than one to do."""
+"""Number of concurrent transfers to the device while there is more than one to do."""
 
 FREED_MAX = 4096
 """Number of freed block ranges that are remembered, the latest ones."""
@@ -30,15 +34,15 @@ FREED_MAX = 4096
 class DirtyData:
     """Blocks of 4 KiB that are newer in memory than on `device`; all reads of file data pass through this class.
 
-    Thread-safe.  Blocks stay in memory until the device is flushed, not only written: after a failed flush, Linux
-    reports no error again, though some of the blocks may never have reached the device.
+    Thread-safe, except for `read` and the coroutines.  Blocks stay in memory until the device is flushed, not only
+    written: after a failed flush, Linux reports no error again, though some of them may never have reached the device.
 
     A commit calls `flush`, and then either `settle`, or `settled` or `unsettled` if the server has flushed the device.
     Between commits, `write_back` and `settle_early` do the same work in advance, and may run concurrently.
     """
 
     def __init__(self, device: Device) -> None:
-        self._device = device
+        self._device, self._transfers = device, Transfers(device)
         self._dirty = BlockRuns()
         self._taken = BlockRuns()
         """Blocks that the device has received since its last flush began."""
@@ -51,8 +55,7 @@ class DirtyData:
         """Number of calls of `forget` and `moved`."""
         self._is_committing = False
         self._changing = threading.Lock()
-        self._writing = threading.Lock()
-        self._flushing = threading.Lock()
+        self._writing, self._flushing = Promptly(trio.Lock()), Promptly(trio.Lock())
 
     @property
     def count(self) -> int:
@@ -92,6 +95,8 @@ class DirtyData:
 
     def may_be_freed(self, pieces: Sequence[Piece], since: int) -> bool:
         """Return True if some of these blocks may have been freed or moved since `times_freed` was `since`."""
+        if self.times_freed == since:
+            return False
         with self._changing:
             times = self.times_freed - since
             return times > len(self._freed) or any(
@@ -100,11 +105,17 @@ class DirtyData:
                 for blkno, length in pieces
             )
 
-    def read_into(self, pieces: Sequence[Piece], buffer: memoryview) -> None:
-        """Fill `buffer` with consecutive pieces of a file, which must have the same total size.  Raises DeviceError."""
+    def read(self, pieces: Sequence[Piece], buffer: memoryview) -> Transfer:
+        """Start to fill `buffer` with consecutive pieces of a file, which must have the same total size."""
         newer, size = self._newer(pieces)
-        if size < len(buffer):
-            read_pieces(self._device, pieces, buffer)
+        spans = spans_of(pieces, buffer) if size < len(buffer) else []
+        return self._transfers.read(spans, partial(_copy, newer, buffer) if newer else None)
+
+    def read_into(self, pieces: Sequence[Piece], buffer: memoryview) -> None:
+        """Read as `read` does, for an operation that runs in a thread.  Raises DeviceError."""
+        newer, _ = self._newer(pieces)
+        for offset, part in spans_of(pieces, buffer):
+            self._device.read_into(offset, part)
         _copy(newer, buffer)
 
     def read_from_memory(self, pieces: Sequence[Piece], buffer: memoryview) -> bool:
@@ -115,20 +126,19 @@ class DirtyData:
         _copy(newer, buffer)
         return True
 
-    def flush(self) -> None:
+    async def flush(self) -> None:
         """Write all dirty blocks for a commit.  Raises DeviceError; the next call writes the remaining blocks."""
-        with self._flushing:
+        async with self._flushing:
             self._is_committing = True
-        self.write_back()
+        await self.write_back()
 
     def settle(self) -> None:
-        """Flush the device, so that all blocks that it has received are on stable storage.
+        """Flush the device after `flush`, so that all blocks that it has received are on stable storage.
 
-        Raises DeviceError; these blocks are dirty again then.
+        Blocks.  Raises DeviceError; these blocks are dirty again then.
         """
-        with self._flushing:
-            self._settle()
-            self._is_committing = False
+        self._settle()
+        self._is_committing = False
 
     def settled(self) -> None:
         """Record that the device was flushed after the last `flush`.  No block may have been written since."""
@@ -144,27 +154,42 @@ class DirtyData:
                     self._dirty.put_missing(run)
             self._taken, self._settling, self._failures = BlockRuns(), BlockRuns(), None
 
-    def write_back(self) -> None:
+    async def write_back(self) -> None:
         """Write all blocks that are dirty at the time of the call.  Raises DeviceError as `flush` does."""
-        with self._writing:
+        errors: list[DeviceError] = []
+
+        async def write_all() -> None:
+            try:
+                while transfers and not errors:
+                    await self._write(transfers.popleft())
+            except DeviceError as error:
+                errors.append(error)
+
+        async with self._writing:
             with self._changing:
                 runs = list(self._dirty)
-            is_small = sum(run.end - run.start for run in runs) <= WRITE_MAX
-            for_each(self._write, iter(_pieces(runs)), 1 if is_small else WRITERS)
+            transfers = deque(_transfers(runs))
+            if len(transfers) > 1:
+                async with trio.open_nursery() as nursery:
+                    for _ in range(WRITERS):
+                        nursery.start_soon(write_all)
+            await write_all()
+        if errors:
+            raise errors[0]
 
-    def settle_early(self) -> None:
-        """Call `settle` to free memory.  Does nothing during a commit, which has to get the errors of the device."""
-        with self._flushing:
+    async def settle_early(self) -> None:
+        """Do as `settle` to free memory.  Does nothing during a commit, which has to get the errors of the device."""
+        async with self._flushing:
             if not self._is_committing:
-                self._settle()
+                await run_in_thread(self._settle)
 
-    def _write(self, piece: Sequence[Run]) -> None:
-        """Write consecutive blocks."""
+    async def _write(self, extents: Sequence[Sequence[Run]]) -> None:
+        """Write ranges of consecutive blocks."""
         failures = self._device.health.failed_flushes
-        self._device.write(piece[0].start * BLOCK_SIZE, *(run.data for run in piece))
+        await self._transfers.write([(runs[0].start * BLOCK_SIZE, [run.data for run in runs]) for runs in extents])
         with self._changing:
             self._failures = failures if self._failures is None else min(failures, self._failures)
-            for run in piece:
+            for run in chain.from_iterable(extents):
                 # blocks may have been written again or freed meanwhile
                 for now in self._dirty.find(run.start, run.end):
                     if now.contents is run.contents:
@@ -201,20 +226,24 @@ class DirtyData:
         return found, size
 
 
-def _pieces(runs: Sequence[Run]) -> Iterator[list[Run]]:
-    """Yield consecutive blocks together, at most `WRITE_MAX`."""
-    piece: list[Run] = []
+def _transfers(runs: Sequence[Run]) -> Iterator[list[list[Run]]]:
+    """Yield the blocks of each transfer, as ranges of consecutive ones."""
+    extents: list[list[Run]] = []
+    room = WRITE_MAX
     for run in runs:
         start = run.start
         while start < run.end:
-            if piece and (piece[-1].end != start or start - piece[0].start == WRITE_MAX):
-                yield piece
-                piece = []
-            end = min(run.end, (piece[0].start if piece else start) + WRITE_MAX)
-            piece.append(run.part(start, end))
-            start = end
-    if piece:
-        yield piece
+            continues = bool(extents) and extents[-1][-1].end == start
+            if not room or (len(extents) == EXTENTS_MAX and not continues):
+                yield extents
+                extents, room, continues = [], WRITE_MAX, False
+            if not continues:
+                extents.append([])
+            end = min(run.end, start + room)
+            extents[-1].append(run.part(start, end))
+            start, room = end, room - (end - start)
+    if extents:
+        yield extents
 
 
 def _copy(newer: Sequence[tuple[int, memoryview]], buffer: memoryview) -> None:
@@ -228,13 +257,12 @@ class InflightReads:
     def __init__(self) -> None:
         self._ends: set[trio.Event] = set()
 
-    @contextmanager
-    def begun(self) -> Iterator[None]:
-        """Count as a pending read for the time of a `with`."""
+    async def wait(self, read: Transfer) -> None:
+        """Wait for a read, which counts as pending meanwhile.  Raises DeviceError."""
         end = trio.Event()
         self._ends.add(end)
         try:
-            yield
+            await read.wait()
         finally:
             self._ends.discard(end)
             end.set()

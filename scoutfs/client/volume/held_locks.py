@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
@@ -15,7 +15,6 @@ from scoutfs.files.batch import ItemChange, WriteBatch
 from scoutfs.files.data.extent_map import Piece
 from scoutfs.files.store import LockRequest
 from scoutfs.format.payloads import LockMode
-from scoutfs.host.waiting import run_in_pool
 from scoutfs.locks.messages import serves
 
 P = ParamSpec("P")
@@ -28,6 +27,14 @@ class ItemAccess(Protocol):
 
     dirty_data: DirtyData
     reads: InflightReads
+
+    @property
+    def take(self) -> Callable[[Holder, LockRequest], Awaitable[None]]:
+        """`Locking.take`."""
+
+    @property
+    def release(self) -> Callable[[Holder], None]:
+        """`Locking.release`."""
 
     async def read(self, starts: Sequence[bytes], question: Callable[[ItemCache], Result]) -> Result:
         """Return the result of `question(items)` under locks that are held."""
@@ -108,17 +115,32 @@ class HeldLock:
         """Fill `buffer` with the latest contents of consecutive pieces of a file, which must have the same total size.
 
         Returns False unless the pieces `are_current`: their contents may be lost, and the caller must look up the
-        extents again.
+        extents again.  After a cancellation the device may still write into `buffer`.
         """
-        data = self._client.dirty_data
-        if not data.read_from_memory(pieces, buffer):
-            with self._client.reads.begun():
-                await run_in_pool(data.read_into, pieces, buffer)
+        await self._client.reads.wait(self._client.dirty_data.read(pieces, buffer))
         return self.are_current(pieces)
 
     def are_current(self, pieces: Sequence[Piece]) -> bool:
         """Return False if some of these blocks may have been freed, or moved to another file, since the last `ask`."""
         return not self._client.dirty_data.may_be_freed(pieces, self._times_freed)
+
+
+class Holding:
+    """Context that holds a lock."""
+
+    def __init__(self, client: ItemAccess, request: LockRequest) -> None:
+        self._client, self._request, self._holder = client, request, Holder()
+
+    async def __aenter__(self) -> HeldLock:
+        try:
+            await self._client.take(self._holder, self._request)
+        except BaseException:
+            self._client.release(self._holder)
+            raise
+        return HeldLock(self._client, self._request.start)
+
+    async def __aexit__(self, *exception: object) -> None:
+        self._client.release(self._holder)
 
 
 class RevokedLock:

@@ -10,8 +10,7 @@ import errno
 import logging
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, ParamSpec, Protocol, TypeVar
 
@@ -21,7 +20,7 @@ from scoutfs.client.connection.client import Client
 from scoutfs.client.connection.renewals import MountEnded
 from scoutfs.client.volume.attempts import KERNEL_CLOCK, Attempts
 from scoutfs.client.volume.held_locks import (
-    HeldLock,
+    Holding,
     KernelSide,
     NoKernel,
     OperationLocks,
@@ -201,15 +200,9 @@ class VolumeClient:
 
     # -- operations ------------------------------------------------------------------------------------------------
 
-    @asynccontextmanager
-    async def locked(self, request: LockRequest) -> AsyncIterator[HeldLock]:
+    def locked(self, request: LockRequest) -> Holding:
         """Hold a lock for the time of an `async with`; the task must hold no other lock."""
-        holder = Holder()
-        try:
-            await self.take(holder, request)
-            yield HeldLock(self, request.start)
-        finally:
-            self.release(holder)
+        return Holding(self, request)
 
     async def ask_locked(self, request: LockRequest, question: Callable[..., Result], *arguments: Any) -> Result:
         """Make the second attempt of `ask`."""
@@ -218,6 +211,12 @@ class VolumeClient:
 
     async def read(self, starts: Sequence[bytes], question: Callable[[ItemCache], Result]) -> Result:
         """Return the result of `question(items)` under locks that are held; `question` may be called more than once."""
+        if self.is_leased():
+            try:
+                self._roots.check(starts)
+                return self._mutex.try_run(question, (self._cache,))
+            except (trio.WouldBlock, RootsNeeded, StaleBlockError):
+                pass
         while True:
             await self.client.renewals.wait_valid()
             try:

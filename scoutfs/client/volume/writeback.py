@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -81,10 +81,10 @@ class Writeback:
         await self._attempt(self._data.settle_early)
         self._flushed.set()
 
-    async def _attempt(self, step: Callable[[], None]) -> None:
-        """Run a step in a thread.  After a failure, log it, and pause before the next attempt."""
+    async def _attempt(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Run a step.  After a failure, log it, and pause before the next attempt."""
         try:
-            await trio.to_thread.run_sync(step)
+            await step()
         except DeviceError as error:
             await trio.lowlevel.checkpoint_if_cancelled()  # the end of the lease is no news
             text = f"writing data failed, retrying every {RETRY_PAUSE:.0f} s: {error}"

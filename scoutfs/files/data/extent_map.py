@@ -12,7 +12,6 @@ from scoutfs.files.data.extents import BLOCK_MAX, DataExtent, read_extents
 from scoutfs.files.errors import OfflineError
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.items import Items
-from scoutfs.storage.device import Device
 
 EXTENTS_MAX = 1024
 """Maximum number of extents read at once."""
@@ -102,16 +101,20 @@ def read_map(
     return ExtentMap(ino, first, BLOCK_MAX, extents)
 
 
-def read_pieces(device: Device, pieces: Sequence[Piece], buffer: memoryview) -> None:
-    """Read the data of consecutive pieces of a file into `buffer`, which must have their total size."""
-    at = 0
+def spans_of(pieces: Sequence[Piece], buffer: memoryview) -> list[tuple[int, memoryview]]:
+    """Return the offset on the device and the part of `buffer` for each piece with data, and zero the other parts.
+
+    `buffer` must have the total size of these consecutive pieces of a file.
+    """
+    spans, at = [], 0
     for blkno, length in pieces:
         size = length * BLOCK_SIZE
         if blkno:
-            device.read_into(blkno * BLOCK_SIZE, buffer[at : at + size])
+            spans.append((blkno * BLOCK_SIZE, buffer[at : at + size]))
         else:
             buffer[at : at + size] = bytes(size)
         at += size
+    return spans
 
 
 def _end(extent: DataExtent) -> int:

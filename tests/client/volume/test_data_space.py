@@ -6,6 +6,7 @@ import random
 from contextlib import suppress
 
 import pytest
+import trio
 
 from scoutfs.client.volume.data_space import CACHED_BLOCKS, LOW, MountSpace
 from scoutfs.client.volume.dirty_data import DirtyData
@@ -138,7 +139,7 @@ def test_the_event_loop_does_not_block_on_the_device() -> None:
     assert space.read(65, 1) == b"x" * 4096
     with pytest.raises(NotCached):
         space.read(65, 2)
-    world.data.flush()
+    trio.run(world.data.flush)
     with pytest.raises(NotCached):
         space.read(65, 1)
     space.may_block = True
@@ -149,5 +150,5 @@ def test_freed_dirty_blocks_are_not_written() -> None:
     world = World((64, 10))
     world.space.write(64, b"x" * 12288)
     world.space.free(65, 1)
-    world.data.flush()
+    trio.run(world.data.flush)
     assert world.device.read(64 << 12, 12288) == b"x" * 4096 + bytes(4096) + b"x" * 4096

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import os
 
 import pytest
 import trio
@@ -43,14 +44,17 @@ def device(size: int = BLOCKS) -> tuple[Device, Broken]:
     return Device.open("data", writable=True, io=io), io
 
 
-def read(data: DirtyData, *pieces: Piece) -> bytes:
+async def read(data: DirtyData, *pieces: Piece) -> bytes:
     buffer = bytearray(sum(piece.length for piece in pieces) * BLOCK)
-    data.read_into(pieces, memoryview(buffer))
+    await data.read(pieces, memoryview(buffer)).wait()
+    blocking = bytearray(b"?" * len(buffer))
+    data.read_into(pieces, memoryview(blocking))
+    assert blocking == buffer
     return bytes(buffer)
 
 
 @given(steps)
-def test_readers_get_the_latest_data(steps: list[tuple[str, tuple[int, int]]]) -> None:
+async def test_readers_get_the_latest_data(steps: list[tuple[str, tuple[int, int]]]) -> None:
     disk, _ = device()
     data, expected, forgotten = DirtyData(disk), [b"\0"] * BLOCKS, set[int]()
     for number, (action, (start, count)) in enumerate(steps, 1):
@@ -64,36 +68,48 @@ def test_readers_get_the_latest_data(steps: list[tuple[str, tuple[int, int]]]) -
             data.forget(start, count)
             forgotten |= set(blocks)
         else:
-            data.flush()
+            await data.flush()
             assert data.count == 0
         for block in set(range(1, BLOCKS)) - forgotten:
-            assert read(data, Piece(block, 1)) == expected[block] * BLOCK
-    data.flush()
+            assert await read(data, Piece(block, 1)) == expected[block] * BLOCK
+    await data.flush()
     known = set(range(1, BLOCKS)) - forgotten
     assert all(disk.read(block * BLOCK, BLOCK) == expected[block] * BLOCK for block in known)
 
 
-def test_reads_combine_memory_device_and_holes() -> None:
+@pytest.mark.parametrize(("count", "step", "length"), [(100, 2, 1), (3, 1500, 1500), (70, 41, 40)])
+async def test_write_back_in_several_transfers(count: int, step: int, length: int) -> None:
+    disk, _ = device(count * step)
+    data, expected = DirtyData(disk), bytearray(count * step * BLOCK)
+    for start in range(0, count * step, step):
+        expected[start * BLOCK : (start + length) * BLOCK] = contents = os.urandom(length * BLOCK)
+        data.write(start, contents)
+    await data.write_back()
+    assert (data.count, data.unsettled_count) == (0, count * length)
+    assert disk.read(0, len(expected)) == expected
+
+
+async def test_reads_combine_memory_device_and_holes() -> None:
     disk, _ = device()
     data = DirtyData(disk)
     data.write(3, b"a" * 2 * BLOCK)
-    data.flush()
+    await data.flush()
     data.write(4, b"b" * BLOCK)
-    assert read(data, Piece(3, 2), Piece(0, 1), Piece(4, 1)) == b"".join(
+    assert await read(data, Piece(3, 2), Piece(0, 1), Piece(4, 1)) == b"".join(
         byte * BLOCK for byte in (b"a", b"b", b"\0", b"b")
     )
 
 
-def test_a_failed_write_is_repeated_by_the_next_flush() -> None:
+async def test_a_failed_write_is_repeated_by_the_next_flush() -> None:
     disk, io = device()
     data = DirtyData(disk)
     data.write(1, b"a" * BLOCK)
     io.broken = True
     with pytest.raises(DeviceError):
-        data.flush()
-    assert read(data, Piece(1, 1)) == b"a" * BLOCK
+        await data.flush()
+    assert await read(data, Piece(1, 1)) == b"a" * BLOCK
     io.broken = False
-    data.flush()
+    await data.flush()
     assert disk.read(BLOCK, BLOCK) == b"a" * BLOCK
 
 
@@ -111,38 +127,38 @@ class Forgetful(MemoryIO):
         self.stable = self.images["data"].copy()
 
 
-def test_data_lost_by_a_failed_flush_is_written_again() -> None:
+async def test_data_lost_by_a_failed_flush_is_written_again() -> None:
     io = Forgetful({"data": Image(BLOCKS * BLOCK)})
     data = DirtyData(Device.open("data", writable=True, io=io))
     data.write(1, b"abcd" * BLOCK)
-    data.flush()
+    await data.flush()
     data.write(2, b"BBBB" * (BLOCK // 4))
     data.forget(3, 1)
     io.fails = True
     with pytest.raises(DeviceError, match="flushing"):
         data.settle()
-    data.flush()
+    await data.flush()
     data.settle()
     abcd = b"abcd" * (BLOCK // 4)
     assert io.stable.read(BLOCK, 4 * BLOCK) == abcd + b"B" * BLOCK + bytes(BLOCK) + abcd
 
 
-def test_blocks_are_flushed_early_except_during_a_commit() -> None:
+async def test_blocks_are_flushed_early_except_during_a_commit() -> None:
     io = Forgetful({"data": Image(BLOCKS * BLOCK)})
     data = DirtyData(Device.open("data", writable=True, io=io))
     data.write(1, b"a" * BLOCK)
-    data.write_back()
+    await data.write_back()
     assert data.unsettled_count == 1
-    data.settle_early()
+    await data.settle_early()
     assert (data.unsettled_count, io.stable.read(BLOCK, BLOCK)) == (0, b"a" * BLOCK)
     data.write(2, b"b" * BLOCK)
-    data.flush()
+    await data.flush()
     io.fails = True
-    data.settle_early()
+    await data.settle_early()
     assert data.unsettled_count == 1
     with pytest.raises(DeviceError):
         data.settle()  # the commit gets the error
-    data.flush()
+    await data.flush()
     data.settle()
     assert io.stable.read(BLOCK, 2 * BLOCK) == b"a" * BLOCK + b"b" * BLOCK
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from scoutfs.files.data.extent_map import EXTENTS_FEW, EXTENTS_MAX, MAPS_MAX, KnownExtents, Piece, read_map, read_pieces
+from scoutfs.files.data.extent_map import EXTENTS_FEW, EXTENTS_MAX, MAPS_MAX, KnownExtents, Piece, read_map, spans_of
 from scoutfs.files.errors import OfflineError
 from scoutfs.files.items import fs_key
 from scoutfs.format.keys import FsType
@@ -130,13 +130,11 @@ class Device:
     def read(self, offset: int, length: int) -> bytes:
         return b"".join(struct.pack("<Q", offset + i) for i in range(0, length, 8))
 
-    def read_into(self, offset: int, buffer: memoryview) -> None:
-        buffer[:] = self.read(offset, len(buffer))
-
 
 def contents(*pieces: Piece) -> bytes:
     buffer = memoryview(bytearray(b"x" * BLOCK * sum(piece.length for piece in pieces)))
-    read_pieces(Device(), pieces, buffer)  # type: ignore[arg-type]
+    for offset, part in spans_of(pieces, buffer):
+        part[:] = Device().read(offset, len(part))
     return bytes(buffer)
 
 

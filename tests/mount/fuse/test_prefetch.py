@@ -12,12 +12,14 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from scoutfs.files.data.extent_map import ExtentMap, Piece
+from scoutfs.files.data.extent_map import ExtentMap, Piece, spans_of
 from scoutfs.files.data.extents import BLOCK_MAX, DataExtent
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.mount.fuse.buffers import ReplyBuffers
-from scoutfs.mount.fuse.prefetch import AHEAD, BATCH, IDLE, SMALLEST, STREAMS, THREADS, WARM_UP, FileView, Prefetcher
+from scoutfs.mount.fuse.prefetch import AHEAD, IDLE, SMALLEST, STREAMS, WARM_UP, FileView, Prefetcher
 from scoutfs.storage.device import DeviceError
+from scoutfs.storage.health import Health
+from scoutfs.storage.transfers import READS_MAX, Transfers
 
 BLOCK = 4096
 START = 1000
@@ -30,20 +32,24 @@ WHOLE = [DataExtent(0, BLOCKS, START, 0)]
 class Disk:
     """Device with random contents and a prefetcher; `reads` has the first block of each read."""
 
+    path, lease, aio_descriptor, health = "disk", None, None, Health()
+
     def __init__(self) -> None:
         self.contents = random.Random(1).randbytes((START + BLOCKS) * BLOCK)
         self.reads: list[int] = []
         self.bad_block = self.slow_from = 0
         self.responds = threading.Event()
         self.responds.set()
-        self.prefetcher = Prefetcher(ReplyBuffers(), self._read)
+        self.transfers = Transfers(self)
+        self.prefetcher = Prefetcher(ReplyBuffers(), lambda *read: self.transfers.read(spans_of(*read)))
 
-    def _read(self, pieces: Sequence[Piece], buffer: memoryview) -> None:
-        self.reads.append(pieces[0].blkno)
-        assert pieces[0].blkno < self.slow_from or self.responds.wait(20)
-        if any(blkno <= self.bad_block < blkno + length for blkno, length in pieces if blkno):
+    def read_into(self, offset: int, buffer: memoryview) -> None:
+        blkno = offset // BLOCK
+        self.reads.append(blkno)
+        assert blkno < self.slow_from or self.responds.wait(20)
+        if blkno <= self.bad_block < blkno + len(buffer) // BLOCK:
             raise DeviceError("disk", "bad block", errno.EIO)
-        buffer[:] = self.at(pieces)
+        buffer[:] = self.contents[offset : offset + len(buffer)]
 
     def at(self, pieces: Sequence[Piece]) -> bytes:
         return b"".join(
@@ -73,8 +79,8 @@ class Disk:
         return [await self.request(first + number * SMALLEST, **how) for number in range(requests)]
 
     async def idle(self) -> None:
-        """Wait until all threads have ended."""
-        while self.prefetcher._threads:
+        """Wait until all reads have ended."""
+        while self.transfers._reads:
             # real time, also with a mock clock; a busy loop would keep the interpreter from the threads
             await trio.to_thread.run_sync(time.sleep, 0.001)
 
@@ -108,7 +114,7 @@ async def test_random_and_small_reads_cause_no_prefetch() -> None:
         assert not await disk.request(number * 7 % REQUESTS * SMALLEST)
     for block in range(100):
         assert not await disk.request(block, 1)
-    assert not disk.prefetcher._threads
+    assert not disk.transfers._reads
     assert disk.reads == []
 
 
@@ -166,7 +172,7 @@ async def test_a_request_does_not_wait_for_the_blocks_of_later_ones() -> None:
     disk.responds.set()
 
 
-async def test_a_device_that_hangs_takes_few_threads_and_requests_can_be_cancelled() -> None:
+async def test_a_device_that_hangs_gets_few_reads_and_requests_can_be_cancelled() -> None:
     disk = Disk()
     disk.responds.clear()
     await disk.stream()
@@ -174,8 +180,8 @@ async def test_a_device_that_hangs_takes_few_threads_and_requests_can_be_cancell
         scope.cancel()
         await disk.request(WARM_UP * SMALLEST)
     assert scope.cancelled_caught
-    for _ in range(THREADS):
+    for _ in range(READS_MAX // AHEAD + 5):
         await disk.stream()
     disk.responds.set()
     await disk.idle()
-    assert len(disk.reads) == THREADS * BATCH
+    assert len(disk.reads) <= READS_MAX + AHEAD

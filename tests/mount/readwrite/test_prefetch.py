@@ -5,17 +5,18 @@ from __future__ import annotations
 import os
 import stat
 import threading
-from collections.abc import Sequence
 
+import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from scoutfs.files.data.extent_map import Piece, read_map
+from scoutfs.files.data.extent_map import read_map
 from scoutfs.files.data.move_blocks import Move, move_blocks
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
-from scoutfs.mount.fuse.prefetch import BATCH, SMALLEST, WARM_UP
+from scoutfs.mount.fuse.prefetch import SMALLEST, WARM_UP
+from scoutfs.storage import Device
 from tests.client.memory_cluster import cluster_on, new_images
 from tests.memory import MemoryIO
 from tests.mount.client_mount import ClientMount
@@ -23,7 +24,7 @@ from tests.mount.requests import ROOT
 
 BLOCK = 4096
 REQUEST = SMALLEST * BLOCK
-SIZE = (WARM_UP + BATCH) * REQUEST
+SIZE = (WARM_UP + 4) * REQUEST
 NEXT = WARM_UP * REQUEST
 """Offset of the first request that is prefetched."""
 
@@ -44,18 +45,25 @@ async def begin_prefetch(mount: ClientMount, ino: int) -> int:
     return handle
 
 
-async def test_a_waiting_request_does_not_get_data_of_the_file_that_its_blocks_were_moved_to() -> None:
+async def test_a_waiting_request_does_not_get_data_of_the_file_that_its_blocks_were_moved_to(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with cluster_on(MemoryIO(new_images())) as cluster:
         mount = ClientMount(await cluster.mount(1, works=False))
         source, _ = await new_file(mount, b"source", b"s" * SIZE)
         target, writer = await new_file(mount, b"target", b"")
         responds = threading.Event()
 
-        def slow(pieces: Sequence[Piece], buffer: memoryview) -> None:
-            assert responds.wait(30)
-            mount.client.dirty_data.read_into(pieces, buffer)
+        def slow(device: Device, offset: int, buffer: memoryview) -> None:
+            assert offset < slow_from or responds.wait(30)
+            read_into(device, offset, buffer)
 
-        mount.files.runner.prefetcher._read = slow
+        await mount.client.sync()
+        async with mount.client.locked(inode_request(source // LOCK_GROUP, LockMode.READ)) as held:
+            extents = await held.ask(read_map, source, mount.client.total_data_blocks, 0, 0)
+        (piece,) = extents.pieces(0, SIZE // BLOCK - 1)
+        read_into, slow_from = Device.read_into, piece.blkno * BLOCK + NEXT
+        monkeypatch.setattr(Device, "read_into", slow)
         reader = await begin_prefetch(mount, source)
 
         async def read_hole() -> None:
@@ -77,7 +85,7 @@ async def test_data_is_read_again_after_another_mount_had_the_lock() -> None:
         other = (await cluster.mount(2, works=False)).files
         ino, _ = await new_file(mount, b"file", b"o" * SIZE)
         reader = await begin_prefetch(mount, ino)
-        while mount.files.runner.prefetcher._threads:
+        while mount.client.dirty_data._transfers._reads:
             await trio.sleep(0.001)
         async with other.locked(inode_request(ino // LOCK_GROUP, LockMode.WRITE)) as held:
             block = NEXT // BLOCK

@@ -1,0 +1,138 @@
+# cython: language_level=3, auto_pickle=False
+# distutils: libraries = aio
+"""Binding of libaio: direct reads and writes that the kernel either starts at once or refuses, see io_submit(2)."""
+
+cimport cython
+from cpython.buffer cimport PyBuffer_Release, PyBUF_SIMPLE, PyBUF_WRITABLE, PyObject_GetBuffer
+from cpython.ref cimport Py_DECREF, Py_INCREF
+from libc.errno cimport EAGAIN, EIO
+from libc.stdint cimport uint64_t
+from posix.time cimport timespec
+from posix.unistd cimport close, read
+
+import os
+
+cdef extern from "<sys/eventfd.h>":
+    int eventfd(unsigned int count, int flags)
+    int EFD_CLOEXEC, EFD_NONBLOCK
+
+cdef extern from "<libaio.h>":
+    ctypedef struct io_context "struct io_context"
+    struct iocb:
+        void* data
+        unsigned aio_rw_flags
+    struct io_event:
+        void* data
+        unsigned long res
+    int io_setup(int events, io_context** context)
+    int io_destroy(io_context* context)
+    int io_submit(io_context* context, long count, iocb** requests)
+    int io_getevents(io_context* context, long least, long most, io_event* events, timespec* timeout)
+    void io_prep_pread(iocb* request, int fd, void* memory, size_t size, long long offset)
+    void io_prep_pwrite(iocb* request, int fd, void* memory, size_t size, long long offset)
+    void io_set_eventfd(iocb* request, int fd)
+
+cdef extern from "<errno.h>":
+    int errno
+
+cdef enum:
+    RWF_NOWAIT = 8
+    EVENTS = 256  # requests in flight
+    BATCH = 128  # requests of one system call
+    # With RWF_NOWAIT the kernel refuses a request that it would have to split.  Most devices take 64 single pages.
+    REQUEST_MAX = 256 * 1024
+
+
+@cython.final
+cdef class _Submission:
+    """Requests of one call of `submit`.  The kernel has a reference for each of them, which keeps the memory."""
+
+    cdef object tag
+    cdef list memory
+    cdef Py_ssize_t pending, missing
+    cdef int error
+
+
+@cython.final
+cdef class Context:
+    """Queue of requests.  Not thread-safe.  Raises OSError if the host has no AIO, or too many requests of it.
+
+    fd: is readable when `completed` may have results
+    """
+
+    cdef readonly int fd
+    cdef io_context* _context
+
+    def __cinit__(self):
+        self.fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)
+        error = errno if self.fd < 0 else -io_setup(EVENTS, &self._context)
+        if error:
+            raise OSError(error, os.strerror(error))
+
+    def __dealloc__(self):
+        if self._context != NULL:
+            io_destroy(self._context)
+        if self.fd >= 0:
+            close(self.fd)
+
+    def submit(self, int fd, long long start, spans, bint writes, tag):
+        """Start to transfer each `(offset, buffer)` of `spans` at byte `start + offset` of a device with O_DIRECT.
+
+        Returns 0 if `completed` will report `tag`; otherwise an error number, and nothing is in flight.
+        """
+        cdef _Submission submission = _Submission.__new__(_Submission)
+        cdef iocb[BATCH] requests
+        cdef iocb* pointers[BATCH]
+        cdef Py_buffer view
+        cdef Py_ssize_t count = 0, at, size
+        cdef long long offset
+        submission.tag, submission.memory = tag, []
+        for offset, buffer in spans:
+            submission.memory.append(memoryview(buffer))
+            PyObject_GetBuffer(buffer, &view, PyBUF_SIMPLE if writes else PyBUF_WRITABLE)
+            submission.missing += view.len
+            at = 0
+            while at < view.len and count < BATCH:
+                size = min(view.len - at, REQUEST_MAX)
+                if writes:
+                    io_prep_pwrite(&requests[count], fd, <char*>view.buf + at, size, start + offset + at)
+                else:
+                    io_prep_pread(&requests[count], fd, <char*>view.buf + at, size, start + offset + at)
+                io_set_eventfd(&requests[count], self.fd)
+                requests[count].data, requests[count].aio_rw_flags = <void*>submission, RWF_NOWAIT
+                pointers[count] = &requests[count]
+                at, count = at + size, count + 1
+            size = view.len
+            PyBuffer_Release(&view)
+            if at < size:
+                return EAGAIN
+        submission.pending = io_submit(self._context, count, pointers)
+        if submission.pending <= 0:
+            return -submission.pending or EAGAIN
+        for at in range(submission.pending):
+            Py_INCREF(submission)
+        return 0
+
+    def completed(self):
+        """Return `(tag, error)` for each submission that has ended; `error` is 0 if all bytes were transferred."""
+        cdef io_event[EVENTS] events
+        cdef timespec no_wait = timespec(0, 0)
+        cdef uint64_t signals
+        cdef _Submission submission
+        cdef long result
+        cdef int count = EVENTS, index
+        ended = []
+        read(self.fd, &signals, sizeof(signals))
+        while count == EVENTS:
+            count = io_getevents(self._context, 0, EVENTS, events, &no_wait)
+            for index in range(count):
+                submission, result = <_Submission>events[index].data, <long>events[index].res
+                Py_DECREF(submission)
+                submission.pending -= 1
+                if result < 0:
+                    submission.error = -result
+                else:
+                    submission.missing -= result
+                if not submission.pending:
+                    ended.append((submission.tag, submission.error or (EIO if submission.missing else 0)))
+        return ended
