@@ -104,11 +104,16 @@ class Transfers:
         """Write the concatenated parts at each offset; they must not change meanwhile.  Raises DeviceError."""
         await trio.lowlevel.checkpoint_if_cancelled()
         spans, copy = ([], None) if self._fd is None else self._aligned(extents)
-        transfer = Transfer(spans, partial(self._write, extents), writes=True)
+        transfer = Transfer(spans, partial(self.write_blocking, extents), writes=True)
         self._start(transfer)
         await transfer.wait()
         if copy is not None:
             self._buffers.give(copy)
+
+    def write_blocking(self, extents: Sequence[tuple[int, Sequence[Buffer]]]) -> None:
+        """Make only the second attempt of `write`, in a thread."""
+        for offset, parts in extents:
+            self._device.write(offset, *parts)
 
     def _aligned(
         self, extents: Sequence[tuple[int, Sequence[Buffer]]]
@@ -192,10 +197,6 @@ class Transfers:
     def _read(self, spans: Sequence[tuple[int, memoryview]]) -> None:
         for offset, buffer in spans:
             self._device.read_into(offset, buffer)
-
-    def _write(self, extents: Sequence[tuple[int, Sequence[Buffer]]]) -> None:
-        for offset, parts in extents:
-            self._device.write(offset, *parts)
 
     def _end(self, transfer: Transfer, error: BaseException | None) -> None:
         transfer.end(error)

@@ -8,8 +8,6 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-import trio
-
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.client.volume.transaction import MountTransaction, OwnLog
@@ -102,7 +100,6 @@ class Mount:
     def finish(self) -> bytes:
         """Write the changes of the transaction; return the payload for the server."""
         self.transaction.prepare(self.cache)
-        trio.run(self.data.flush)
         self.transaction.write()
         return self.transaction.written()
 

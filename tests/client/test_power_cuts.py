@@ -241,7 +241,7 @@ async def test_writes_to_moved_blocks_do_not_change_the_old_file() -> None:
         await files.sync()
         await files.run(move_blocks, Move(source, 0, 8192, target, 0))
         await files.run(write, target, 0, b"new", ROOT)
-        await files.dirty_data.flush()  # as the write-back in the background does
+        await files.dirty_data.write_back()  # as the write-back in the background does
         items = snapshot(mount.volume)
         inode = read_inode(items, source, 2)
         assert inode is not None

@@ -30,6 +30,9 @@ WRITERS = 2
 FREED_MAX = 4096
 """Number of freed block ranges that are remembered, the latest ones."""
 
+_Extents = list[list[Run]]
+"""Blocks of one transfer, as ranges of consecutive ones."""
+
 
 class DirtyData:
     """Blocks of 4 KiB that are newer in memory than on `device`; all reads of file data pass through this class.
@@ -37,7 +40,9 @@ class DirtyData:
     Thread-safe, except for `read` and the coroutines.  Blocks stay in memory until the device is flushed, not only
     written: after a failed flush, Linux reports no error again, though some of them may never have reached the device.
 
-    A commit calls `flush`, and then either `settle`, or `settled` or `unsettled` if the server has flushed the device.
+    A commit calls `flush` and `write_rest`, and then either `settle`, or `settled` or `unsettled` if the server has
+    flushed the device.
+
     Between commits, `write_back` and `settle_early` do the same work in advance, and may run concurrently.
     """
 
@@ -53,7 +58,7 @@ class DirtyData:
         self._freed = deque[Piece](maxlen=FREED_MAX)
         self.times_freed = 0
         """Number of calls of `forget` and `moved`."""
-        self._is_committing = False
+        self._is_committing = self._has_rest = False
         self._changing = threading.Lock()
         self._writing, self._flushing = Promptly(trio.Lock()), Promptly(trio.Lock())
 
@@ -127,10 +132,30 @@ class DirtyData:
         return True
 
     async def flush(self) -> None:
-        """Write all dirty blocks for a commit.  Raises DeviceError; the next call writes the remaining blocks."""
+        """Begin a commit: write all dirty blocks, or leave one range of them to `write_rest`.
+
+        Raises DeviceError; the next call writes the remaining blocks.
+        """
         async with self._flushing:
             self._is_committing = True
-        await self.write_back()
+        async with self._writing:
+            transfers = self._dirty_transfers()
+            self._has_rest = sum(map(len, transfers)) == 1
+            if not self._has_rest:
+                await self._write_all(transfers)
+
+    def write_rest(self) -> None:
+        """Write what `flush` has left, in the thread of the commit: another wake-up would slow fsync by a tenth.
+
+        Raises DeviceError.
+        """
+        try:
+            for extents in self._dirty_transfers():
+                failures = self._device.health.failed_flushes
+                self._transfers.write_blocking(_parts(extents))
+                self._written(extents, failures)
+        finally:
+            self._has_rest = False
 
     def settle(self) -> None:
         """Flush the device after `flush`, so that all blocks that it has received are on stable storage.
@@ -155,27 +180,11 @@ class DirtyData:
             self._taken, self._settling, self._failures = BlockRuns(), BlockRuns(), None
 
     async def write_back(self) -> None:
-        """Write all blocks that are dirty at the time of the call.  Raises DeviceError as `flush` does."""
-        errors: list[DeviceError] = []
-
-        async def write_all() -> None:
-            try:
-                while transfers and not errors:
-                    await self._write(transfers.popleft())
-            except DeviceError as error:
-                errors.append(error)
-
+        """Write all blocks that are dirty now, unless `write_rest` does that.  Raises DeviceError as `flush` does."""
         async with self._writing:
-            with self._changing:
-                runs = list(self._dirty)
-            transfers = deque(_transfers(runs))
-            if len(transfers) > 1:
-                async with trio.open_nursery() as nursery:
-                    for _ in range(WRITERS):
-                        nursery.start_soon(write_all)
-            await write_all()
-        if errors:
-            raise errors[0]
+            # a second write of these blocks could land after the commit, when another mount has overwritten them
+            if not self._has_rest:
+                await self._write_all(self._dirty_transfers())
 
     async def settle_early(self) -> None:
         """Do as `settle` to free memory.  Does nothing during a commit, which has to get the errors of the device."""
@@ -183,10 +192,31 @@ class DirtyData:
             if not self._is_committing:
                 await run_in_thread(self._settle)
 
-    async def _write(self, extents: Sequence[Sequence[Run]]) -> None:
-        """Write ranges of consecutive blocks."""
-        failures = self._device.health.failed_flushes
-        await self._transfers.write([(runs[0].start * BLOCK_SIZE, [run.data for run in runs]) for runs in extents])
+    def _dirty_transfers(self) -> deque[_Extents]:
+        with self._changing:
+            runs = list(self._dirty)
+        return deque(_transfers(runs))
+
+    async def _write_all(self, transfers: deque[_Extents]) -> None:
+        errors: list[DeviceError] = []
+
+        async def write() -> None:
+            try:
+                while transfers and not errors:
+                    extents, failures = transfers.popleft(), self._device.health.failed_flushes
+                    await self._transfers.write(_parts(extents))
+                    self._written(extents, failures)
+            except DeviceError as error:
+                errors.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(min(len(transfers), WRITERS)):
+                nursery.start_soon(write)
+        if errors:
+            raise errors[0]
+
+    def _written(self, extents: _Extents, failures: int) -> None:
+        """Record that the device has received blocks; `failures` is `Health.failed_flushes` before that."""
         with self._changing:
             self._failures = failures if self._failures is None else min(failures, self._failures)
             for run in chain.from_iterable(extents):
@@ -226,9 +256,9 @@ class DirtyData:
         return found, size
 
 
-def _transfers(runs: Sequence[Run]) -> Iterator[list[list[Run]]]:
-    """Yield the blocks of each transfer, as ranges of consecutive ones."""
-    extents: list[list[Run]] = []
+def _transfers(runs: Sequence[Run]) -> Iterator[_Extents]:
+    """Yield the blocks of each transfer."""
+    extents: _Extents = []
     room = WRITE_MAX
     for run in runs:
         start = run.start
@@ -244,6 +274,10 @@ def _transfers(runs: Sequence[Run]) -> Iterator[list[list[Run]]]:
             start, room = end, room - (end - start)
     if extents:
         yield extents
+
+
+def _parts(extents: _Extents) -> list[tuple[int, Sequence[Buffer]]]:
+    return [(runs[0].start * BLOCK_SIZE, [run.data for run in runs]) for runs in extents]
 
 
 def _copy(newer: Sequence[tuple[int, memoryview]], buffer: memoryview) -> None:

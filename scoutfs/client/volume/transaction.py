@@ -167,13 +167,13 @@ class MountTransaction:
             self._payload = self._prepared(cache)
 
     def write(self) -> None:
-        """Write all dirty blocks, and flush the devices, after `DirtyData.flush`.  Reads may run concurrently.
+        """Write all dirty blocks and file data to stable storage, after `DirtyData.flush`.  Reads may run meanwhile.
 
         Raises DeviceError; call both again then.
         """
         meta = self._volume.meta
         failures = meta.health.failed_flushes
-        assert not self._data.count
+        self._data.write_rest()
         self._writer.write_out()
         self._data.settle()
         if not self._volume.single_device:
@@ -185,7 +185,7 @@ class MountTransaction:
 
         Call `flushed` when the server has committed, `unflushed` if that failed.
         """
-        assert not self._data.count
+        self._data.write_rest()
         self._writer.write_out()
         if not (self._volume.single_device or self._data.is_stable):
             self._data.settle()

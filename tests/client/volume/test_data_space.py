@@ -6,7 +6,6 @@ import random
 from contextlib import suppress
 
 import pytest
-import trio
 
 from scoutfs.client.volume.data_space import CACHED_BLOCKS, LOW, MountSpace
 from scoutfs.client.volume.dirty_data import DirtyData
@@ -139,7 +138,7 @@ def test_the_event_loop_does_not_block_on_the_device() -> None:
     assert space.read(65, 1) == b"x" * 4096
     with pytest.raises(NotCached):
         space.read(65, 2)
-    trio.run(world.data.flush)
+    world.data.write_rest()
     with pytest.raises(NotCached):
         space.read(65, 1)
     space.may_block = True
@@ -150,5 +149,5 @@ def test_freed_dirty_blocks_are_not_written() -> None:
     world = World((64, 10))
     world.space.write(64, b"x" * 12288)
     world.space.free(65, 1)
-    trio.run(world.data.flush)
+    world.data.write_rest()
     assert world.device.read(64 << 12, 12288) == b"x" * 4096 + bytes(4096) + b"x" * 4096

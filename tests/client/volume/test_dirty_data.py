@@ -44,6 +44,11 @@ def device(size: int = BLOCKS) -> tuple[Device, Broken]:
     return Device.open("data", writable=True, io=io), io
 
 
+async def flush(data: DirtyData) -> None:
+    await data.flush()
+    data.write_rest()
+
+
 async def read(data: DirtyData, *pieces: Piece) -> bytes:
     buffer = bytearray(sum(piece.length for piece in pieces) * BLOCK)
     await data.read(pieces, memoryview(buffer)).wait()
@@ -68,11 +73,11 @@ async def test_readers_get_the_latest_data(steps: list[tuple[str, tuple[int, int
             data.forget(start, count)
             forgotten |= set(blocks)
         else:
-            await data.flush()
+            await flush(data)
             assert data.count == 0
         for block in set(range(1, BLOCKS)) - forgotten:
             assert await read(data, Piece(block, 1)) == expected[block] * BLOCK
-    await data.flush()
+    await flush(data)
     known = set(range(1, BLOCKS)) - forgotten
     assert all(disk.read(block * BLOCK, BLOCK) == expected[block] * BLOCK for block in known)
 
@@ -93,7 +98,7 @@ async def test_reads_combine_memory_device_and_holes() -> None:
     disk, _ = device()
     data = DirtyData(disk)
     data.write(3, b"a" * 2 * BLOCK)
-    await data.flush()
+    await flush(data)
     data.write(4, b"b" * BLOCK)
     assert await read(data, Piece(3, 2), Piece(0, 1), Piece(4, 1)) == b"".join(
         byte * BLOCK for byte in (b"a", b"b", b"\0", b"b")
@@ -106,10 +111,10 @@ async def test_a_failed_write_is_repeated_by_the_next_flush() -> None:
     data.write(1, b"a" * BLOCK)
     io.broken = True
     with pytest.raises(DeviceError):
-        await data.flush()
+        await flush(data)
     assert await read(data, Piece(1, 1)) == b"a" * BLOCK
     io.broken = False
-    await data.flush()
+    await flush(data)
     assert disk.read(BLOCK, BLOCK) == b"a" * BLOCK
 
 
@@ -131,13 +136,13 @@ async def test_data_lost_by_a_failed_flush_is_written_again() -> None:
     io = Forgetful({"data": Image(BLOCKS * BLOCK)})
     data = DirtyData(Device.open("data", writable=True, io=io))
     data.write(1, b"abcd" * BLOCK)
-    await data.flush()
+    await flush(data)
     data.write(2, b"BBBB" * (BLOCK // 4))
     data.forget(3, 1)
     io.fails = True
     with pytest.raises(DeviceError, match="flushing"):
         data.settle()
-    await data.flush()
+    await flush(data)
     data.settle()
     abcd = b"abcd" * (BLOCK // 4)
     assert io.stable.read(BLOCK, 4 * BLOCK) == abcd + b"B" * BLOCK + bytes(BLOCK) + abcd
@@ -152,15 +157,30 @@ async def test_blocks_are_flushed_early_except_during_a_commit() -> None:
     await data.settle_early()
     assert (data.unsettled_count, io.stable.read(BLOCK, BLOCK)) == (0, b"a" * BLOCK)
     data.write(2, b"b" * BLOCK)
-    await data.flush()
+    await flush(data)
     io.fails = True
     await data.settle_early()
     assert data.unsettled_count == 1
     with pytest.raises(DeviceError):
         data.settle()  # the commit gets the error
-    await data.flush()
+    await flush(data)
     data.settle()
     assert io.stable.read(BLOCK, 2 * BLOCK) == b"a" * BLOCK + b"b" * BLOCK
+
+
+async def test_the_background_does_not_write_what_a_commit_is_about_to_write() -> None:
+    disk, io = device()
+    data = DirtyData(disk)
+    data.write(1, b"a" * BLOCK)
+    await data.flush()
+    await data.write_back()
+    assert disk.read(BLOCK, BLOCK) == bytes(BLOCK)
+    io.broken = True
+    with pytest.raises(DeviceError):
+        data.write_rest()
+    io.broken = False
+    await data.write_back()
+    assert disk.read(BLOCK, BLOCK) == b"a" * BLOCK
 
 
 async def test_writers_wait_until_there_is_room(nursery) -> None:
