@@ -59,7 +59,6 @@ MAX_TASKS = 1 << 20
 """Maximum number of pending FUSE requests.  It is out of reach: at the limit, not even an interrupt would be read."""
 IDLE_TASKS = 32
 """Number of tasks that are kept for further requests."""
-
 READAHEAD_KB = 4096
 """Readahead of the kernel in KiB: four requests of the maximum size."""
 

@@ -47,7 +47,7 @@ class FenceResult(Enum):
 
 
 class World(Generic[_Member]):
-    """What the mounts of a cluster share.  Hosts that have a slot one after the other share its links and disk path.
+    """Shared parts of a simulated cluster.  Hosts that have a slot one after the other share its links and disk path.
 
     tell: called for every event of the timeline; None is faster
     """

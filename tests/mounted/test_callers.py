@@ -1,4 +1,4 @@
-"""What the kernel says about the caller of a request: its signals, its privileges, and the flags of its call."""
+"""Credentials and flags of the caller of a request: its signals, its privileges, and the flags of its call."""
 
 from __future__ import annotations
 
