@@ -182,3 +182,48 @@ def test_entries_of_standard_input_are_answered_as_they_arrive_with_progress(top
         wait_until(shows_progress, "the progress bar")
     os.close(screen), os.close(terminal)
     assert (process.returncode, offline("a", "b")) == (0, [1, 2])
+
+
+def test_symbolic_links_are_refused_as_files_and_in_the_archive(top: Path, tmp_path: Path, run):
+    (top / "dir").mkdir()
+    names = ["file", "dir/file"]
+    make(**dict.fromkeys(names, 1))
+    os.symlink("file", "link")
+    assert "symbolic link" in run("link\n", "release", "--any-version", status=1)[1][0]
+    assert offline("file") == [0]
+    listed = "file\ndir/file\n"
+    run(listed, "release", "--any-version")
+    tape, secrets = tmp_path / "tape", tmp_path / "secrets"
+    for directory in (tape, secrets):
+        directory.mkdir()
+    (secrets / "file").write_bytes(b"s" * 4096)
+    (tape / "file").symlink_to(secrets / "file")
+    (tape / "dir").symlink_to(secrets)
+    assert len(run(listed, "stage", "--any-version", "--archive-dir", tape, status=1)[1]) == 2
+    run(f"{tape}/file\tfile\n", "stage", "--any-version", status=1)
+    assert offline(*names) == [1, 1]
+
+
+def test_holes_stay_holes(top: Path, tmp_path: Path, run):
+    with open("sparse", "wb") as file:
+        for offset in (1 << 20, 3 << 20):
+            os.pwrite(file.fileno(), os.urandom(100), offset)
+        file.truncate((5 << 20) + 1)
+    shutil.copy("sparse", tmp_path)
+    run("sparse\n", "release", "--any-version")
+    run("sparse\n", "stage", "--any-version", "--archive-dir", tmp_path)
+    with opened(Path("sparse")) as fd:
+        assert tuple(stat_more(fd)[1:3]) == (2, 0)
+    assert Path("sparse").read_bytes() == (tmp_path / "sparse").read_bytes()
+
+
+def test_a_listed_version_is_committed(root: Path, top: Path, run):
+    def commits() -> int:
+        return int((root / ".scoutfs/counters/trans_commit_written").read_text())
+
+    Path("file").write_text("old")
+    before = commits()
+    with open("file", "a") as file:
+        file.write("new")
+    run("file\n", "data-versions")
+    assert commits() > before

@@ -35,6 +35,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _print(args: argparse.Namespace, entry: Entry, mount: Mount, advance: Advance) -> dict[str, Any]:
     ino, version = mount.status.st_ino, mount.ask("get_attr_x")["data_version"]
+    try:
+        # after a crash, an uncommitted version would be given to other contents
+        os.fsync(mount.descriptor())
+    except OSError as error:
+        raise ScoutfsError(error.strerror or str(error), error.errno or errno.EIO) from error
     if not args.json:
         between, end = "\0\0" if args.null else "\t\n"
         if between in entry.file or end in entry.file:

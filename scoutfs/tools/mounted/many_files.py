@@ -103,6 +103,9 @@ def _process(entry: Entry, action: Action, advance: Advance) -> dict[str, Any]:
     with Mount(entry.file) as mount:
         if not stat.S_ISREG(mount.status.st_mode):
             raise ScoutfsError("not a regular file", errno.EINVAL)
+        # an archive has the link, not the contents of its target
+        if os.path.islink(entry.file):
+            raise ScoutfsError("a symbolic link: name its target", errno.ELOOP)
         # a new file under the same name often has the same version
         if entry.ino not in (None, mount.status.st_ino):
             raise ScoutfsError(f"it was replaced: its inode is {mount.status.st_ino}, not {entry.ino}", errno.ESTALE)

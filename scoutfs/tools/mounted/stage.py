@@ -73,7 +73,10 @@ def _stage_whole(directory: str | None, entry: Entry, mount: Mount, advance: Adv
         return {"data_version": found["data_version"], "size": size, "staged": False}
     path = f"{directory.rstrip('/')}/{entry.file.lstrip('/')}" if directory else entry.archive
     with _errors_of(path):
-        status = os.stat(path)
+        # the owner of the file may have got a link to a secret into the archive
+        if directory and os.path.realpath(path) != os.path.normpath(f"{os.path.realpath(directory)}/{entry.file}"):
+            raise OSError(errno.ELOOP, "the path in the archive has a symbolic link")
+        status = os.lstat(path)
         if not stat.S_ISREG(status.st_mode):
             raise OSError(errno.EINVAL, "the archive is not a regular file")
         if os.path.samestat(status, mount.status):
@@ -81,8 +84,24 @@ def _stage_whole(directory: str | None, entry: Entry, mount: Mount, advance: Adv
         if status.st_size != size:
             raise OSError(errno.EINVAL, f"the archive has {status.st_size} bytes, but the file has {size}")
         with open(path, "rb") as archive:
-            _copy(archive, mount, 0, size, version, advance)
+            for start, end in _data_ranges(mount.descriptor(), size):
+                archive.seek(start)
+                _copy(archive, mount, start, end - start, version, advance)
     return {"data_version": version, "size": size, "staged": True}
+
+
+def _data_ranges(fd: int, size: int) -> Iterator[tuple[int, int]]:
+    """Yield start and end of the parts of a file that are no holes; offline blocks count as data.  Raises OSError."""
+    end = 0
+    while end < size:
+        try:
+            start = os.lseek(fd, end, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno != errno.ENXIO:
+                raise
+            return
+        end = os.lseek(fd, start, os.SEEK_HOLE)
+        yield start, end
 
 
 def _copy(archive: BinaryIO, mount: Mount, offset: int, length: int | None, version: int, advance: Advance) -> None:
