@@ -8,6 +8,7 @@ import trio
 class Dispatcher:
     buffer: Any
     handles: dict[int, Any]
+    mapped: object
     def __init__(
         self,
         fd: int,

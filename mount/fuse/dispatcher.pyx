@@ -15,8 +15,12 @@ from libc.string cimport memchr, memcpy
 from posix.stdlib cimport posix_memalign
 from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec
 from posix.uio cimport iovec, writev
+from posix.unistd cimport close, dup
 
 from scoutfs.mount.fuse.protocol cimport *
+
+import os
+from functools import partial
 
 import trio
 from pyfuse3 import resume
@@ -152,11 +156,13 @@ cdef class Dispatcher:
     control: first inode number of the control files, and the name of their directory in the root
     inflight: `InflightRequests`
     errors: `RequestErrors`
+    mapped: is true while programs may have writable mappings of files
     handles: open files and directories by their handles, which are never 0
     """
 
     cdef readonly _Memory buffer
     cdef readonly dict handles
+    cdef public object mapped
     cdef int _fd
     cdef size_t _max_write
     cdef uint64_t _last_handle, _control_ino
@@ -423,11 +429,23 @@ cdef class Dispatcher:
     ) except -1:
         cdef fuse_out_header header = fuse_out_header(sizeof(header) + size + second_size, -error, request.unique)
         cdef iovec[3] parts = [iovec(&header, sizeof(header)), iovec(first, size), iovec(second, second_size)]
+        cdef int fd
+        if self.mapped and request.name == "read" and not (request.pages or request.is_control):
+            # This write locks the pages of the caller's buffer.  If they map a file of this mount, the holder of such a
+            # lock may wait for the reply to another request.
+            if (fd := dup(self._fd)) >= 0:
+                reply = (<char*>&header)[: sizeof(header)] + (<char*>first)[:size]
+                trio.lowlevel.start_thread_soon(partial(os.write, fd, reply), partial(_close, fd))
+                return 0
         # the kernel knows no request any more once the connection has ended
         if writev(self._fd, parts, 3) < 0 and errno.errno not in (errno.ENOENT, errno.ENODEV):
             failure = OSError(errno.errno, "the kernel has rejected the reply")
             self._errors.unexpected(str(request), failure)
         return 0
+
+
+def _close(int fd, outcome):
+    close(fd)
 
 
 cdef tuple _decode_setattr(fuse_setattr_in* new, Request request):

@@ -169,6 +169,8 @@ class KernelInodeCache:
         file.opens -= 1
         file.writers -= writes
         file.changers -= changes
+        if writes and not file.writers:
+            self.pages.mapped.discard(ino)
         if not file.changers:
             file.write_ended()
         self._drop_if_unused(ino, found)

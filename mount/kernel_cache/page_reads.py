@@ -68,6 +68,7 @@ class PageRead:
         self._found = cache.known(ino)
         self._file = self._found.contents()
         self._file.add_reader(pid)
+        cache.pages.will_cache(ino)
         self._is_retry = self._file.unread > 0 and end - start <= PAGESIZE
         self._timeouts = 0
 

@@ -88,6 +88,8 @@ class PageCacheInvalidator:
         self._deferred: list[Callable[[], Awaitable[None]]] = []
         self._changed, self._woken = trio.Event(), trio.Event()
         self.stale_ranges = StaleRanges()
+        self.mapped: set[int] = set()
+        """Files that may have pages in a writable mapping: they got pages while they were open for that."""
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -117,6 +119,11 @@ class PageCacheInvalidator:
             yield taken
         finally:
             await normally.__aexit__(None, None, None)
+
+    def will_cache(self, ino: int) -> None:
+        """Record a request that leaves pages of a file in the cache."""
+        if self._known(ino).has_writers:
+            self.mapped.add(ino)
 
     async def run_admitted(
         self, ino: int, change: Callable[[VolumeClient | RevokedLock], Awaitable[_Result]]
@@ -328,7 +335,8 @@ class PageCacheInvalidator:
                 self.begin_grace_period([found])
 
         file.bypasses += 1
-        if file.bypasses == BYPASSES:
+        # a program may have pinned a mapped page, and would lose what it stores there
+        if file.bypasses == BYPASSES and ino not in self.mapped:
             self._defer(drop_all)
 
     def begin_grace_period(self, inodes: Iterable[CachedInode]) -> None:

@@ -45,6 +45,8 @@ class Write:
         self.pages, self.appends = request.pages, request.flags & os.O_APPEND != 0
         # the kernel does not invalidate pages that were read during an asynchronous write
         self.direct = not self.pages and (direct_io or request.flags & os.O_DIRECT != 0)
+        if not self.direct:
+            self.cache.pages.will_cache(ino)
 
     async def run(self) -> int:
         """Write the bytes; return how many, fewer only after a failure.

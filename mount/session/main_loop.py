@@ -55,10 +55,9 @@ from scoutfs.mount.session.writable import WritableVolume
 from scoutfs.storage.reservations import MountKey
 from scoutfs.storage.volume import Volume
 
-MAX_TASKS = 1 << 20
-"""Maximum number of pending FUSE requests.  It is out of reach: at the limit, not even an interrupt would be read."""
-IDLE_TASKS = 32
-"""Number of tasks that are kept for further requests."""
+IDLE_TASKS, MAX_TASKS = 32, 1 << 20
+"""Tasks that are kept for requests, and their limit.  That is out of reach: there not even an interrupt is read."""
+
 READAHEAD_KB = 4096
 """Readahead of the kernel in KiB: four requests of the maximum size."""
 
@@ -273,6 +272,7 @@ class RunningMount:
             before_unmount=self._before_unmount,
             file_locks=None if writing is None else writing.file_locks,
         )
+        self.operations.raw_handler.mapped = writing and writing.cache.pages.mapped
         # a read-only mount asks its client only for the free space
         runner = None if writing is None else writing.runner
         parts = Mount(runner, cast(Cluster, client), reader, view.rid, attached.is_fuseblk)

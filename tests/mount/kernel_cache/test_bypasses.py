@@ -16,7 +16,7 @@ PAGE, SIZE = 4096, 4 * 4096
 
 
 class Kernel(Notifications):
-    """Kernel with one open file, all of whose pages were read; `after_drop` runs when it has dropped all of them."""
+    """Kernel with one open file, whose pages were read earlier; `after_drop` runs when it has dropped all of them."""
 
     def __init__(self) -> None:
         super().__init__(None)
@@ -49,6 +49,8 @@ async def kernel(nursery: trio.Nursery) -> Kernel:
     await kernel.mounted.operations.write(kernel.handle, 0, b"x" * SIZE)
     for offset in range(0, SIZE, PAGE):
         await kernel.read(offset)
+    await kernel.mounted.operations.release(kernel.handle)
+    kernel.handle = (await kernel.mounted.operations.open(kernel.ino, os.O_RDWR, CALLER)).fh
     return kernel
 
 
@@ -62,11 +64,10 @@ async def test_the_invalidations_end(kernel: Kernel):
     assert (kernel.pages, kernel.invalidations) == (set(), 0)
 
 
-async def test_a_file_that_is_read_meanwhile_keeps_its_pages(kernel: Kernel):
-    for _ in range(3):
-        await kernel.write(times=BYPASSES - 1)
-        await kernel.read(0)
-    assert len(kernel.pages) == SIZE // PAGE
+async def test_a_file_that_may_be_mapped_keeps_its_pages(kernel: Kernel):
+    await kernel.read(PAGE)
+    await kernel.write(times=3 * BYPASSES)
+    assert kernel.pages == {PAGE}
 
 
 async def test_a_page_that_is_read_during_the_drop_is_not_forgotten(kernel: Kernel, monkeypatch: pytest.MonkeyPatch):
