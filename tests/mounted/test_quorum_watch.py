@@ -45,11 +45,10 @@ def test_the_status_of_a_cluster_from_its_device_and_its_mounts(cluster: Cluster
 
     def heard_from_leader() -> list[dict[str, Any]]:
         view = look(cluster, members[follower].directory)["mounts"][follower]
-        return [message for message in view["status"]["last_recv"] if message["slot"] == slot]
+        return [it for it in view["status"]["last_recv"] if (it["slot"], it["message"]) == (slot, "heartbeat")]
 
-    wait_until(heard_from_leader, "a message of the leader in the status")
+    wait_until(heard_from_leader, "a heartbeat of the leader in the status")
     [heard] = heard_from_leader()
-    assert heard["message"] == "heartbeat"
     assert 0 <= heard["age_secs"] < 5
 
     # a stopped mount process must not block the watching command
