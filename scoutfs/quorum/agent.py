@@ -339,6 +339,8 @@ class Agent:
                 if error.errno not in _TRANSIENT:
                     self._perform(self._election.socket_failed(f"error receiving: {error.strerror}", self._now()))
                 continue
+            # its time or a counter has changed, even if the election has nothing to do
+            self._status_changed = True
             message = self._checked(datagram, source[:2])
             if message is None:
                 self._counters.add("quorum_recv_invalid")

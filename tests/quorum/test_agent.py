@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import logging
 import random
@@ -317,6 +318,22 @@ async def test_invalid_datagrams_are_counted_and_change_nothing(
             assert member.status.term == 7
 
 
+async def test_a_heartbeat_of_an_older_term_shows_in_the_status(
+    disk: Disk, config: QuorumConfig, autojump_clock: Clock
+) -> None:
+    """A member that has lost an election follows such a leader, and the election has nothing to do."""
+    disk.change(1, (Event.BEGIN, 1, 3), (Event.ELECT, 1, 4))
+    disk.change(2, (Event.BEGIN, 2, 4), (Event.TERM, 2, 5), (Event.ELECT, 2, 5))
+    member = Member(disk, config, 0, run_sync=inline)
+    with peer(config, 1) as sock:
+        async with running(member):
+            await trio.sleep(1)
+            assert member.status.term == 5
+            send(sock, config, datagram(disk, MessageType.HEARTBEAT, 4, 1))
+            await trio.sleep(1)
+            assert member.status.last_recv[1].term == 4
+
+
 async def test_messages_that_do_not_come_from_the_slots_address_are_dropped_and_reported_once(
     disk: Disk, config: QuorumConfig, autojump_clock: Clock
 ) -> None:
@@ -358,7 +375,9 @@ async def test_ten_thousand_damaged_datagrams_do_nothing(
     with peer(config, 1) as sock:
         async with running(member):
             await trio.sleep(0.2)
-            before, raw = member.status, disk.raw()
+            # the timeout of the start is not published yet
+            before = dataclasses.replace(member.status, timeout=member.agent._election.status.timeout)
+            raw = disk.raw()
             for _ in range(100):
                 for _ in range(100):
                     send(sock, config, damaged())
