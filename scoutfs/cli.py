@@ -8,8 +8,11 @@ The module of a command has its name, and is in `scoutfs.tools` or in one of its
 from __future__ import annotations
 
 import importlib
+import signal
 import sys
-from collections.abc import Callable, Mapping, Sequence
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from types import MappingProxyType
 
@@ -100,6 +103,11 @@ COMMANDS: Mapping[str, str] = MappingProxyType(
     {name: summary for group in GROUPS.values() for name, summary in group.items()}
 )
 """One line of help for each command."""
+
+_USE_MOUNTS = frozenset({"df", "stat", "resize-devices"}).union(
+    *(GROUPS[heading] for heading in ("Search the indexes", "Work with mounted files", "Archive", "Quotas"))
+)
+"""Commands that use the files of a mount, and have nothing to clean up."""
 
 _PACKAGES = ("tools", "tools.reading", "tools.mounted", "tools.indexes", "tools.offline")
 """Packages in `scoutfs` with modules of commands."""
@@ -204,12 +212,23 @@ def _guarded(command: str, arguments: list[str]) -> int:
     from scoutfs.format.block import FormatError
 
     try:
-        return load(command)(arguments)
+        with _killed_by_interrupt(command):
+            return load(command)(arguments)
     except (ScoutfsError, FormatError) as error:
         print(f"scoutfs: {command}: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
         return 130
+
+
+@contextmanager
+def _killed_by_interrupt(command: str) -> Iterator[None]:
+    """Let Ctrl-C kill a command that may block in a mount: a signal with a handler does not end that wait."""
+    with ExitStack() as stack:
+        is_main = threading.current_thread() is threading.main_thread()
+        if command in _USE_MOUNTS and is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.SIG_DFL))
+        yield
 
 
 def _help() -> str:

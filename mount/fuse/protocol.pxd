@@ -100,8 +100,7 @@ cdef class Request:
     cdef readonly bint pages, kills_set_ids
     cdef readonly str name
     cdef readonly tuple arguments
-    cdef public object scope
-    cdef public bint ignores_caught_signals
+    cdef public object scope, interruptible
     cdef uint32_t size
     cdef bint is_control
 

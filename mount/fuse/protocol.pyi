@@ -28,8 +28,8 @@ class Request:
     pages: a READ fills the page cache; a WRITE has dirty pages of a mapping, and neither caller nor flags
     kills_set_ids: the caller of a write or a truncation lacks CAP_FSETID
     name, arguments: its handler, and what that gets before the request itself
-    scope: is cancelled to interrupt the request, once it has suspended
-    ignores_caught_signals: only a fatal signal interrupts it
+    scope: is cancelled when the caller is killed or the connection ends, once the request has suspended
+    interruptible: scope that any signal cancels, for the wait for a file lock
     """
 
     unique: int
@@ -44,7 +44,7 @@ class Request:
     name: str
     arguments: tuple[Any, ...]
     scope: trio.CancelScope
-    ignores_caught_signals: bool
+    interruptible: trio.CancelScope | None
     def __init__(
         self, name: str = "", arguments: tuple[Any, ...] = (), *, uid: int = 0, gid: int = 0, pid: int = 0
     ) -> None: ...

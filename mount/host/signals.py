@@ -1,42 +1,30 @@
-"""Pending signals of threads, as /proc shows them."""
+"""Fatal signals that are pending for a thread, as /proc shows them."""
 
 from __future__ import annotations
 
 import signal
-from enum import Enum
 
-# a stopped job continues to wait when it is resumed
-_NO_INTERRUPTS = sum(
-    1 << number - 1
-    for number in (signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGCONT, signal.SIGCHLD)
-)
+_STOPPING = signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU
+_IGNORED = signal.SIGCONT, signal.SIGCHLD, signal.SIGURG, signal.SIGWINCH
+_HARMLESS = sum(1 << number - 1 for number in (*_STOPPING, *_IGNORED))
+"""Signals whose default action does not end the process, see signal(7)."""
 
 
-class PendingSignal(Enum):
-    """Pending signal of a thread: none to act on, one with a handler, or one that ends the thread."""
+def is_killed(pid: int) -> bool:
+    """Return True if the thread `pid` has a pending signal that will end it.
 
-    NONE = "none"
-    CAUGHT = "caught"
-    FATAL = "fatal"
-
-
-def pending_signal(pid: int) -> PendingSignal:
-    """Return the kind of pending signal of the thread `pid`; signals that it blocks or ignores do not count.
-
-    NONE for a thread that cannot be seen: it waits for a request, so it exists, in another pid namespace.
+    False for a thread that cannot be seen: it waits for a request, so it exists, in another pid namespace.
     """
     if pid <= 0:
-        return PendingSignal.NONE
+        return False
     try:
         with open(f"/proc/{pid}/status", "rb") as status:
             fields = dict(line.split(b":", 1) for line in status if line.startswith((b"Sig", b"Shd", b"State")))
         if fields.pop(b"State").split()[0] in (b"Z", b"X"):
             # the signal has ended it, and other threads continue to use the files that it opened
-            return PendingSignal.NONE
+            return False
         masks = {name: int(value, 16) for name, value in fields.items() if name != b"SigQ"}
-        waiting = (masks[b"SigPnd"] | masks[b"ShdPnd"]) & ~masks[b"SigBlk"] & ~masks[b"SigIgn"] & ~_NO_INTERRUPTS
+        survived = masks[b"SigBlk"] | masks[b"SigIgn"] | masks[b"SigCgt"] | _HARMLESS
+        return bool((masks[b"SigPnd"] | masks[b"ShdPnd"]) & ~survived)
     except (OSError, KeyError, ValueError):
-        return PendingSignal.NONE
-    if not waiting:
-        return PendingSignal.NONE
-    return PendingSignal.FATAL if waiting & ~masks[b"SigCgt"] else PendingSignal.CAUGHT
+        return False

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from scoutfs.mount.host.signals import PendingSignal, pending_signal
+from scoutfs.mount.host.signals import is_killed
 
 _DESCRIPTOR_ARGUMENTS = (1, 3)
 """Fields of a system call that may be the file to change: the first argument, or the third as for splice(2)."""
@@ -63,11 +63,7 @@ def has_ended(tid: int) -> bool:
 def blocked_threads() -> set[BlockedThread]:
     """Return the threads that sleep uninterruptibly, except those that wait for a page and can be killed.  Blocks."""
     # readers wait for pages killably, writers do not: that shows when a fatal signal has no effect
-    return {
-        thread
-        for thread in _sleeping()
-        if not _waits_for_page(thread.tid) or pending_signal(thread.tid) is PendingSignal.FATAL
-    }
+    return {thread for thread in _sleeping() if not _waits_for_page(thread.tid) or is_killed(thread.tid)}
 
 
 def page_waiters() -> list[BlockedThread]:

@@ -66,8 +66,7 @@ class Callers:
 
     @asynccontextmanager
     async def calling(self, request: Request) -> AsyncIterator[CallingThread]:
-        """Admit a call when the share of its user has room; root has no limit.  Only a fatal signal cancels it."""
-        request.ignores_caught_signals = True
+        """Admit a call when the share of its user has room; root has no limit."""
         thread, share = CallingThread(self, request), Permits()
         if request.uid:
             share = self._shares.setdefault(request.uid, Permits(trio.Semaphore(USER_REQUESTS_MAX), self._all))

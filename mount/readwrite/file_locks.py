@@ -10,26 +10,23 @@ from __future__ import annotations
 import errno
 import os
 import struct
-from collections.abc import Callable
+
+import trio
 
 from scoutfs.client.connection.file_locks import FileLocks
 from scoutfs.format.file_locks import UNLOCKED, Lock, Op, Owner
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host.signals import PendingSignal, pending_signal
 
 _LK_OUT = struct.Struct("=QQII")
 _OPS = {"getlk": Op.TEST, "setlk": Op.TRY, "setlkw": Op.WAIT}
 
 
 class LockHandlers:
-    """Handlers of lock requests.  They raise OSError or ScoutfsError.
+    """Handlers of lock requests.  They raise OSError or ScoutfsError."""
 
-    connection_lost: returns True once the kernel has ended the connection
-    """
-
-    def __init__(self, locks: FileLocks, connection_lost: Callable[[], bool]) -> None:
-        self._locks, self._connection_lost = locks, connection_lost
+    def __init__(self, locks: FileLocks) -> None:
+        self._locks = locks
         self._handles: dict[int, dict[Owner, int]] = {}
         """By inode, the owners that have requested a lock, and the last handle that each has used."""
 
@@ -40,12 +37,11 @@ class LockHandlers:
         ino, op, owner = request.ino, _OPS[request.name], Owner(self._locks.rid, id, is_flock)
         if ino >= FIRST_INO:
             raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
+        if op is Op.WAIT:
+            request.interruptible = trio.CancelScope()
         try:
-            found = await self._locks.request(
-                op,
-                Lock(ino, owner, mode, start, end, pid, request.uid),
-                lambda: pending_signal(request.pid) is PendingSignal.FATAL or self._connection_lost(),
-            )
+            lock = Lock(ino, owner, mode, start, end, pid, request.uid)
+            found = await self._locks.request(op, lock, request.interruptible)
         finally:
             # not earlier: another thread may close the descriptor during the wait.  RELEASE follows the reply.
             if op is not Op.TEST and mode != UNLOCKED:

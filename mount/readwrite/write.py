@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 
 import trio
@@ -66,12 +65,7 @@ class Write:
                 self.file.failed_writer = request.pid
             raise
         if request.flags & os.O_DSYNC:
-            # A caller that gets EINTR now writes the same bytes again: only a fatal signal is worth that.
-            request.scope, request.ignores_caught_signals = trio.CancelScope(shield=True), True
-            with request.scope as syncing:
-                await self.runner.client.sync()
-            if syncing.cancelled_caught:
-                raise OSError(errno.EINTR, os.strerror(errno.EINTR))
+            await self.runner.client.sync()
         if not self.pages:
             self.file.writer = request.pid
         return done

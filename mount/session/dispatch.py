@@ -137,7 +137,7 @@ class Operations:
         self.files, self.errors = files, errors
         self._statfs, self._waiting_for, self._log, self._before_unmount = statfs, waiting_for, log, before_unmount
         self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages, locks=file_locks is not None)
-        self._locks = None if file_locks is None else LockHandlers(file_locks, connection_lost)
+        self._locks = None if file_locks is None else LockHandlers(file_locks)
         self._ioctl_path = os.fsencode(ioctl_path)
         self._control = ControlHandlers(tree, owner, root_ctime, files.lookup_probed)
         self.initialized = trio.Event()

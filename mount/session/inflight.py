@@ -1,7 +1,7 @@
-"""Requests that have suspended, and their cancellation when the caller gets a signal.
+"""Requests that have suspended, and their cancellation when the caller is killed.
 
-A caller blocks uninterruptibly once the server has read its request.  The kernel sends one FUSE_INTERRUPT, for the
-first signal of any kind.  From then on /proc tells which signals are pending (docs/decisions/interruptible-waits.md).
+A caller blocks uninterruptibly once the mount has read its request.  The kernel sends one FUSE_INTERRUPT, for the first
+signal of any kind.  From then on /proc tells if a fatal one is pending (docs/decisions/interruptible-waits.md).
 """
 
 from __future__ import annotations
@@ -18,16 +18,13 @@ import trio
 
 from scoutfs.log import Log
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host.signals import PendingSignal, pending_signal
-from scoutfs.mount.host.threads import has_ended, is_in_page_fault
+from scoutfs.mount.host.signals import is_killed
+from scoutfs.mount.host.threads import has_ended
 
 POLL_INTERVAL = 0.05
 """Seconds between two polls of the blocked requests."""
 FATAL_AFTER = 0.05
 """Seconds after which a request is cancelled if its caller has a fatal signal pending."""
-CAUGHT_AFTER = 1.0
-"""Seconds after which a request fails with EINTR if its caller has a pending signal with a handler.  Periodic timers,
-such as that of git's progress display, must not cancel requests that are only slow."""
 CALLER_INTERVAL = 0.5
 """Maximum number of seconds between two checks of the same caller."""
 LOG_AFTER = 30.0
@@ -36,7 +33,7 @@ SHOWN_MAX = 200
 """Maximum number of requests that `text` lists."""
 
 _LOCK_WAIT = "setlkw"
-"""Wait for a file lock.  It is no sign of a fault, and any signal ends it: the kernel may restart the call."""
+"""Wait for a file lock, which is no sign of a fault."""
 
 
 @dataclass(slots=True)
@@ -55,7 +52,7 @@ class InflightRequests:
 
     connection_lost: returns True once the kernel has ended the connection; then all requests are cancelled
     waiting_for: returns the reasons why requests are blocked, as far as they are known
-    pending: returns the pending signal of a thread
+    is_killed: returns True if a thread has a fatal signal pending
     """
 
     def __init__(
@@ -64,9 +61,10 @@ class InflightRequests:
         *,
         connection_lost: Callable[[], bool] = lambda: False,
         waiting_for: Callable[[], str] = str,
-        pending: Callable[[int], PendingSignal] = pending_signal,
+        is_killed: Callable[[int], bool] = is_killed,
     ) -> None:
-        self._log, self._connection_lost, self._waiting_for, self._pending = log, connection_lost, waiting_for, pending
+        self._log, self._connection_lost, self._waiting_for = log, connection_lost, waiting_for
+        self._is_killed = is_killed
         # in the order of their start
         self._requests: dict[int, _Waiting] = {}
         self._begun = trio.Event()
@@ -86,8 +84,8 @@ class InflightRequests:
         """Record that the caller of a request has got a signal.  An unknown request is answered already."""
         if (waiting := self._requests.get(unique)) is not None:
             waiting.is_watched = True
-            if waiting.request.name == _LOCK_WAIT:
-                waiting.request.scope.cancel()
+            if waiting.request.interruptible is not None:
+                waiting.request.interruptible.cancel()
 
     @contextmanager
     def request(self, name: str, arguments: tuple[Any, ...], pid: int) -> Iterator[None]:
@@ -152,11 +150,8 @@ class InflightRequests:
             return False
         waiting.next_check = now + min(age, CALLER_INTERVAL)
         request = waiting.request
-        signal = self._pending(request.pid)
-        if signal is PendingSignal.CAUGHT and not request.ignores_caught_signals:
-            return age >= CAUGHT_AFTER and not (request.pages and is_in_page_fault(request.pid))
         # a killed caller does not wait for its readahead
-        return signal is PendingSignal.FATAL or (request.pages and request.pid > 0 and has_ended(request.pid))
+        return self._is_killed(request.pid) or (request.pages and request.pid > 0 and has_ended(request.pid))
 
 
 def _described(request: Request) -> str:

@@ -6,11 +6,9 @@ import ctypes
 import errno
 import fcntl
 import os
-import signal
 import stat
-import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from functools import cached_property, partial
 from types import MappingProxyType
 from typing import Any, Self
@@ -122,7 +120,7 @@ class Mount:
         """Return the result of an ioctl, its argument afterwards, and its buffer for results.  Raises OSError."""
         rows = ctypes.create_string_buffer(BUFFER_SIZE)
         argument = bytearray(ioctl.build({"rows": ctypes.addressof(rows), "room": BUFFER_SIZE} | fields))
-        with explained(self._path), _killed_by_interrupt():
+        with explained(self._path):
             result = fcntl.ioctl(self.descriptor(access), ioctl.number, argument)
         return result, dict(ioctl.argument.parse(bytes(argument))), rows.raw
 
@@ -135,16 +133,6 @@ class Mount:
         """True for a mount of the kernel module.  Raises OSError."""
         mount = mount_of(os.path.realpath(self._path), mount_table())
         return mount is not None and mount.type == "scoutfs"
-
-
-@contextmanager
-def _killed_by_interrupt() -> Iterator[None]:
-    """Let Ctrl-C end the process: a signal with a handler does not end an ioctl."""
-    with ExitStack() as stack:
-        is_main = threading.current_thread() is threading.main_thread()
-        if is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.SIG_DFL))
-        yield
 
 
 def _array(entry: FixedStruct, rows: bytes, count: int) -> list[_Fields]:

@@ -26,9 +26,11 @@ async def mounted(cluster: MemoryCluster, rid: int) -> tuple[MemoryMount, FileLo
     return mount, locks
 
 
-async def result(locks: FileLocks, ino: int, mode: int = EXCLUSIVE, op: Op = Op.TRY, at: int = 0) -> int:
+async def result(
+    locks: FileLocks, ino: int, mode: int = EXCLUSIVE, op: Op = Op.TRY, at: int = 0, **more: trio.CancelScope
+) -> int:
     try:
-        await locks.request(op, Lock(ino, Owner(locks.rid), mode, at, at))
+        await locks.request(op, Lock(ino, Owner(locks.rid), mode, at, at), **more)
     except OSError as error:
         return error.errno
     return 0
@@ -104,11 +106,11 @@ async def test_a_server_without_the_extension_grants_nothing_and_held_locks_stay
         assert [await result(two, 7), await result(two, 8)] == [errno.EAGAIN, 0]
 
 
-async def test_a_call_that_is_cancelled_while_its_grant_is_on_the_way_succeeds():
-    async def wait(scope: trio.CancelScope) -> None:
-        with scope:
-            await result(two, 7, op=Op.WAIT)
+async def test_a_call_that_is_interrupted_while_its_grant_is_on_the_way_succeeds():
+    async def wait(interruptible: trio.CancelScope) -> None:
+        results.append(await result(two, 7, op=Op.WAIT, interruptible=interruptible))
 
+    results: list[int] = []
     async with cluster_on(MemoryIO(new_images())) as cluster:
         (_, one), (_, two) = await mounted(cluster, 1), await mounted(cluster, 2)
         assert await result(one, 7) == 0
@@ -119,7 +121,7 @@ async def test_a_call_that_is_cancelled_while_its_grant_is_on_the_way_succeeds()
                 if is_released:
                     cluster.server.service._locks.leave(1)
                 scope.cancel()
-            assert (not scope.cancelled_caught, bool(two.state.table.held)) == (is_released, is_released)
+            assert (results.pop(), bool(two.state.table.held)) == (0 if is_released else errno.EINTR, is_released)
 
 
 async def test_unlocks_do_not_pile_up_for_a_silent_server():
@@ -132,9 +134,7 @@ async def test_unlocks_do_not_pile_up_for_a_silent_server():
             for _ in range(10 * WINDOW):
                 await result(locks, 7, UNLOCKED, at=5000)
         assert not waited.cancelled_caught, "bytes that are not locked need no message"
-        polls = iter([False, False, True])
         with trio.move_on_after(0):
             for at in range(1000):
-                await locks.request(Op.TRY, Lock(7, Owner(locks.rid), UNLOCKED, at, at), lambda: next(polls))
+                await result(locks, 7, UNLOCKED, at=at)
         assert 0 < locks.state.table.of_file(7)[0].start <= WINDOW
-        assert not list(polls), "a signal ends the wait only if it kills the caller"

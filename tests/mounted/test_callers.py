@@ -65,11 +65,10 @@ def blocked(mount: MemoryMount, call: str) -> Iterator[subprocess.Popen[bytes]]:
 
 
 @pytest.mark.parametrize("call", ["setxattr", "write", "write direct", "read", "read direct"])
-@pytest.mark.parametrize(("number", "status"), [(signal.SIGUSR1, errno.EINTR), (signal.SIGTERM, -signal.SIGTERM)])
-def test_a_signal_ends_a_blocked_call(mount: MemoryMount, call: str, number: int, status: int):
+def test_a_fatal_signal_ends_a_blocked_call(mount: MemoryMount, call: str):
     with blocked(mount, call) as process:
-        process.send_signal(number)
-        assert process.wait(20) == status
+        process.terminate()
+        assert process.wait(20) == -signal.SIGTERM
         wait_until(lambda: not mount.control("requests"), "the end of the request")
 
 
@@ -84,9 +83,12 @@ def test_a_fatal_signal_after_another_one_ends_the_call(mount: MemoryMount, firs
         assert process.wait(20) == -signal.SIGKILL
 
 
-def test_a_caught_signal_does_not_end_a_short_wait(mount: MemoryMount):
-    with blocked(mount, "setxattr") as process:
+@pytest.mark.parametrize("call", ["setxattr", "write", "read direct"])
+def test_a_caught_signal_does_not_end_a_blocked_call(mount: MemoryMount, call: str):
+    """As on ext4, and on a hard NFS mount."""
+    with blocked(mount, call) as process:
         process.send_signal(signal.SIGUSR1)
+        wait_until(lambda: float(mount.control("requests").partition(" ")[0] or 9) > 2, "several polls of the caller")
         mount.tell("release")
         assert process.wait(20) == 0
 

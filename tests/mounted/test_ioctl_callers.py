@@ -387,8 +387,9 @@ def test_commands_need_no_socket(mounts: list[Mount], top: Path, tmp_path: Path)
 
 
 def test_ctrl_c_ends_a_command_that_waits_in_an_ioctl(mounts: list[Mount], top: Path):
-    code = "from scoutfs.ioctl.mounts import Mount, abi\nwith stalling_page() as page:\n"
-    code += " Mount(sys.argv[1]).call(abi.ALLOC_DETAIL, {'rows': page})"
+    code = "from scoutfs import cli\nfrom scoutfs.ioctl.mounts import Mount, abi\nwith stalling_page() as page:\n"
+    code += " cli.load = lambda _: lambda _: Mount(sys.argv[1]).call(abi.ALLOC_DETAIL, {'rows': page})\n"
+    code += " cli.main(['df'])"
     process = mounts[0].cluster.start("env", "--default-signal=INT", *python(code, top))
     wait_until(lambda: blocked_for(mounts[0]), "the stalled call")
     process.send_signal(signal.SIGINT)

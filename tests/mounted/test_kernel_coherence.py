@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import mmap
 import os
 import platform
@@ -320,13 +319,6 @@ def test_blocked_callers_are_listed_and_can_be_killed(mount: MemoryMount):
         process.send_signal(signal.SIGINT)
         assert process.wait(10) == -signal.SIGINT
     wait_until(lambda: mount.control("requests") == "", "its end")
-    script = (
-        "import os,signal,sys; signal.signal(signal.SIGALRM, lambda *a: None); signal.alarm(1); os.mkdir(sys.argv[1])"
-    )
-    done = subprocess.run(
-        [sys.executable, "-c", script, path.with_name("directory")], capture_output=True, text=True, timeout=20
-    )
-    assert f"[Errno {errno.EINTR}]" in done.stderr
     mount.tell("release")
     assert sorted(os.listdir(mount.directory)) == ["file"]
 

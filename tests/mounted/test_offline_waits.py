@@ -146,17 +146,22 @@ def test_the_file_and_its_names_can_be_changed_beside_a_waiter(archive: Archive)
         assert (archive.directory(1) / "kept").read_bytes() == expected, row
 
 
-def test_a_caught_signal_does_not_end_a_program_in_a_page_fault(archive: Archive):
+_READ_ONCE = "import ctypes, os; assert ctypes.CDLL(None).read(os.open('f', 0), ctypes.create_string_buffer(9), 9) == 9"
+"""Read that is not repeated after EINTR, as those of Python are."""
+
+
+@pytest.mark.parametrize("access", [_MAP % ("rb", "PRIVATE", 1), _READ_ONCE], ids=["page fault", "read"])
+def test_a_program_with_a_timer_gets_its_data(archive: Archive, access: str):
     timer = "import signal; signal.signal(signal.SIGALRM, lambda *_: None); signal.setitimer(0, 0.01, 0.01); "
     archive.start("read").kill()
-    process = archive.run([sys.executable, "-ISc", timer + _MAP % ("rb", "PRIVATE", 1) + "; signal.alarm(0)"], 0)
+    process = archive.run([sys.executable, "-ISc", timer + access + "; signal.alarm(0)"], 0)
     requests = archive.mounts[0] / ".scoutfs" / "requests"
 
     def has_waited() -> bool:
         assert process.poll() is None
         return any(float(line.split()[0]) > 2.5 for line in requests.read_text().splitlines())
 
-    wait_until(has_waited, "a wait beyond the time after which caught signals interrupt")
+    wait_until(has_waited, "several polls of the caller")
     archive.stage(1)
     assert process.wait(TIMEOUT) == 0
 

@@ -21,8 +21,6 @@ from scoutfs.format.file_locks import EXCLUSIVE, OFFSET_MAX, UNLOCKED, Lock, Mes
 from scoutfs.format.net import Command
 from scoutfs.log import Log
 
-CALLER_INTERVAL = 0.1
-"""Seconds between two checks if the caller of a cancelled request still needs its answer."""
 LIST_TIMEOUT = 3.0
 """Seconds after which a listing does without the mounts that have not answered."""
 CATCH_UP_TURNS = 100
@@ -66,24 +64,24 @@ class FileLocks:
         self._listing, self._listing_turn = _Listing(0), trio.Lock()
         self._has_complained = False
 
-    async def request(self, op: Op, lock: Lock, is_gone: Callable[[], bool] = lambda: False) -> Lock:
+    async def request(self, op: Op, lock: Lock, interruptible: trio.CancelScope | None = None) -> Lock:
         """Execute TRY, WAIT or TEST, and return the lock of the answer.  Raises OSError or MountEnded.
 
-        A call that is cancelled has no effect, or returns normally.  For that it has to wait for the server, unless
-        `is_gone` returns True: the caller is killed, and its files are about to be closed.
+        interruptible: its cancellation ends the wait for another holder with EINTR, unless the lock was granted before
+
+        A call that is cancelled itself may still get the lock: its caller is killed, and its files are about to be
+        closed.
         """
         needs_lease = lock.mode != UNLOCKED or op is Op.TEST
         if needs_lease:
             await self._renewals.wait_valid()
         while not needs_lease and self._stream.is_full:
             # An unlock does not wait for its answer, so a program could send any number ahead of the lease's renewals.
-            # Programs do not repeat an unlock after EINTR.
-            with trio.CancelScope(relative_deadline=CALLER_INTERVAL, shield=not is_gone()):
-                await self._room.park()
+            await self._room.park()
         request = self.state.request(op, lock)
         answer = next((each for each in self.state.answers if each.id == request.id), None)
         self._flush()
-        answer = answer or await self._answer(request, is_gone)
+        answer = answer or await self._answer(request, interruptible or trio.CancelScope())
         if answer.result is Result.OK:
             return answer.lock
         if not (self.state.is_served or self._has_complained):
@@ -160,25 +158,19 @@ class FileLocks:
         self._stream.acknowledged(id)
         self._room.unpark_all()
 
-    async def _answer(self, request: Message, is_gone: Callable[[], bool]) -> Message:
+    async def _answer(self, request: Message, interruptible: trio.CancelScope) -> Message:
+        """Wait for an answer.  A grant counts only with a lease: without one, the mount may have been fenced."""
         call = self._calls[request.id] = _Call()
         try:
-            return await self._under_lease(call)
-        except trio.Cancelled:
-            self.state.cancel(request)
-            self._flush()
-            while not is_gone():
-                with trio.CancelScope(relative_deadline=CALLER_INTERVAL, shield=True):
-                    if (answer := await self._under_lease(call)).result is Result.OK:
-                        return answer
-                    break
-            raise
+            try:
+                with interruptible:
+                    await call.done.wait()
+            finally:
+                self.state.cancel(request)
+                self._flush()
+            await call.done.wait()
         finally:
             del self._calls[request.id]
-
-    async def _under_lease(self, call: _Call) -> Message:
-        """Wait for an answer.  A grant counts only with a lease: without one, the mount may have been fenced."""
-        await call.done.wait()
         assert call.answer is not None
         if call.answer.result is Result.OK or not self.state.is_served:
             await self._renewals.wait_valid()

@@ -21,9 +21,8 @@ from scoutfs.files.attributes import NewAttributes
 from scoutfs.mount.fuse.dispatcher import TABLE, Dispatcher
 from scoutfs.mount.fuse.init_flags import init_reply
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, ino_of, node_of
-from scoutfs.mount.host.signals import PendingSignal
 from scoutfs.mount.session.dispatch import RequestErrors
-from scoutfs.mount.session.inflight import CAUGHT_AFTER, InflightRequests
+from scoutfs.mount.session.inflight import InflightRequests
 from tests.mount import requests as op
 from tests.mount.requests import Connection, Failed, caller, node_id, refused
 
@@ -42,14 +41,14 @@ class Recorder(Connection):
     """Dispatcher whose handlers record their calls, and return or call `result`."""
 
     def __init__(self, result: Any = fail) -> None:
-        self.result, self.calls, self.signal, self.polls = result, [], PendingSignal.NONE, 0
+        self.result, self.calls, self.killed, self.polls = result, [], False, 0
         self.errors = RequestErrors(lambda *line: None)
-        self.inflight = InflightRequests(lambda *line: None, pending=self._pending)
+        self.inflight = InflightRequests(lambda *line: None, is_killed=self._is_killed)
         super().__init__(lambda fd: Dispatcher(fd, 1 << 20, self._both, (CONTROL, b".c"), self.inflight, self.errors))
 
-    def _pending(self, pid: int) -> PendingSignal:
+    def _is_killed(self, pid: int) -> bool:
         self.polls += 1
-        return self.signal
+        return self.killed
 
     def _both(self, name: str) -> tuple[Any, Any]:
         return partial(self._handle, name), partial(self._handle, f"control {name}")
@@ -266,21 +265,20 @@ async def in_a_nursery() -> None:
 
 
 @pytest.mark.parametrize("handler", [trio.sleep_forever, in_a_nursery])
-@pytest.mark.parametrize("signal", [PendingSignal.CAUGHT, PendingSignal.FATAL])
-async def test_signals_are_looked_at_only_after_an_interrupt(handler, signal, nursery, autojump_clock):
+async def test_signals_are_looked_at_only_after_an_interrupt(handler, nursery, autojump_clock):
     recorder = Recorder(handler)
     nursery.start_soon(recorder.inflight.watch)
     async with trio.open_nursery() as requests:
         requests.start_soon(refused, errno.EINTR, recorder.send(op.UNLINK, 7, b"n\0", USER))
-        await trio.sleep(CAUGHT_AFTER)
+        await trio.sleep(1)
         recorder.inflight.interrupt(recorder.unique + 2)
-        await trio.sleep(CAUGHT_AFTER)
+        await trio.sleep(1)
         assert recorder.polls == 0
         # the only interrupt is for a signal that does not count, such as SIGTSTP
         recorder.inflight.interrupt(recorder.unique)
         await trio.sleep(10)
         assert recorder.inflight.pending() == [recorder.request]
-        recorder.signal = signal
+        recorder.killed = True
 
 
 def test_the_reply_to_init():

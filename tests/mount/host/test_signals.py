@@ -10,16 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.mount.host.signals import PendingSignal, pending_signal
-
-
-def has_pending_signal(pid: int) -> bool:
-    return pending_signal(pid) is not PendingSignal.NONE
+from scoutfs.mount.host.signals import is_killed
 
 
 @pytest.mark.parametrize("pid", [0, -1, 2**22 + 1])
 def test_an_invisible_pid_has_no_signal(pid):
-    assert not has_pending_signal(pid)
+    assert not is_killed(pid)
 
 
 def stopped_process_with(number: int | None, blocked: bool = False) -> bool:
@@ -35,7 +31,7 @@ def stopped_process_with(number: int | None, blocked: bool = False) -> bool:
             assert time.monotonic() < deadline
         if number is not None:
             os.kill(child.pid, number)
-        return has_pending_signal(child.pid)
+        return is_killed(child.pid)
     finally:
         child.kill()
         child.wait()
@@ -62,4 +58,4 @@ def test_a_zombie_has_no_pending_signal():
     with subprocess.Popen(["sleep", "infinity"]) as child:
         child.kill()
         os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
-        assert not has_pending_signal(child.pid)
+        assert not is_killed(child.pid)

@@ -140,27 +140,6 @@ async def test_stores_through_a_mapping_keep_set_id_bits(mounted):
     assert mounted.world.inode(ino).mode == REGULAR | 0o755
 
 
-async def test_a_signal_during_the_sync_does_not_interrupt_a_completed_write(mounted):
-    """After EINTR, a program would write the same data again."""
-    ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_APPEND | os.O_DSYNC)
-    synced, written = trio.Event(), []
-    mounted.client.sync = synced.wait
-    with trio.CancelScope() as scope:
-        async with trio.open_nursery() as nursery:
-
-            async def request() -> None:
-                written.append(await mounted.operations.write(handle, 0, b"once"))
-
-            nursery.start_soon(request)
-            while mounted.world.inode(ino).size == 0:
-                await trio.sleep(0)
-            scope.cancel()
-            with trio.CancelScope(shield=True):
-                await trio.sleep(0.01)
-            synced.set()
-    assert written == [4]
-
-
 async def test_opening_may_truncate(mounted):
     ino, handle = await mounted.new()
     await mounted.operations.write(handle, 0, b"x" * 100_000)

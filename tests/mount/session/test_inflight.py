@@ -8,15 +8,14 @@ import pytest
 import trio
 
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host.signals import PendingSignal
-from scoutfs.mount.session.inflight import CALLER_INTERVAL, CAUGHT_AFTER, LOG_AFTER, InflightRequests
+from scoutfs.mount.session.inflight import CALLER_INTERVAL, LOG_AFTER, InflightRequests
 
 
 class Callers:
     """Threads with pending signals."""
 
     def __init__(self) -> None:
-        self.pending: dict[int, PendingSignal] = {}
+        self.killed: set[int] = set()
         self.lost = False
         self.logged: list[tuple[int, str]] = []
         self.why = ""
@@ -26,7 +25,7 @@ class Callers:
             lambda *line: self.logged.append(line),
             connection_lost=lambda: self.lost,
             waiting_for=lambda: self.why,
-            pending=lambda pid: self.pending.get(pid, PendingSignal.NONE),
+            is_killed=self.killed.__contains__,
         )
 
 
@@ -69,22 +68,10 @@ async def test_a_fatal_signal_cancels_a_read_without_an_interrupt(nursery, autoj
         nursery.start_soon(wait, progress, pid, ended, "read")
     await trio.sleep(5)
     assert ended == []
-    callers.pending[2] = PendingSignal.FATAL
+    callers.killed.add(2)
     await trio.sleep(CALLER_INTERVAL + 0.1)
     assert ended == [2]
     assert "thread 2:" not in progress.text(trio.current_time())
-
-
-async def test_a_signal_with_a_handler_cancels_only_slow_reads(nursery, autojump_clock):
-    callers, ended = Callers(), []
-    callers.pending[1] = PendingSignal.CAUGHT
-    progress = callers.progress()
-    nursery.start_soon(progress.watch)
-    nursery.start_soon(wait, progress, 1, ended, "read")
-    await trio.sleep(CAUGHT_AFTER - 0.1)
-    assert ended == []
-    await trio.sleep(CALLER_INTERVAL + 0.2)
-    assert ended == [1]
 
 
 async def test_a_lost_connection_cancels_all_requests(nursery, autojump_clock):
@@ -102,7 +89,7 @@ async def test_a_lost_connection_cancels_all_requests(nursery, autojump_clock):
 async def test_completed_requests_are_neither_listed_nor_cancelled(nursery, autojump_clock):
     callers = Callers()
     progress = callers.progress()
-    callers.pending[1] = PendingSignal.FATAL
+    callers.killed.add(1)
     nursery.start_soon(progress.watch)
     with progress.request("getattr", (1,), 1):
         pass
