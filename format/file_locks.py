@@ -53,7 +53,7 @@ class Result(IntEnum):
 
 
 class Owner(NamedTuple):
-    """Process or open file of a mount, by the number that its kernel gives it.  flock(2) has owners of its own."""
+    """Process or open file of a mount, by a number of that mount.  flock(2) has owners of its own."""
 
     rid: int
     id: int = 0
@@ -61,7 +61,10 @@ class Owner(NamedTuple):
 
 
 class Lock(NamedTuple):
-    """Lock on the bytes from `start` to `end` of a file, both included; `pid` and `uid` are those of its caller."""
+    """Lock on the bytes from `start` to `end` of a file, both included; `pid` and `uid` are those of its caller.
+
+    is_ofd: it was requested with F_OFD_SETLKW; known only for a request that may have to wait
+    """
 
     ino: int
     owner: Owner
@@ -70,6 +73,7 @@ class Lock(NamedTuple):
     end: int = OFFSET_MAX
     pid: int = 0
     uid: int = 0
+    is_ofd: bool = False
 
 
 class Message(NamedTuple):
@@ -86,7 +90,8 @@ NetFileLock = FixedStruct(
     "result" / Int8ul,
     "mode" / Int8ul,
     "is_flock" / Int8ul,
-    "pad" / Padding(4),
+    "is_ofd" / Int8ul,
+    "pad" / Padding(3),
     "id" / Int64ul,
     "ino" / Int64ul,
     "rid" / Int64ul,
@@ -123,6 +128,6 @@ def parse_messages(payload: bytes) -> list[Message]:
         if raw.op > Op.LISTED or raw.result > Result.ENOLCK or raw.mode > UNLOCKED or not has_range:
             raise FormatError(f"FILE_LOCKS: invalid message {payload[at : at + size].hex()}")
         owner = Owner(raw.rid, raw.owner, bool(raw.is_flock))
-        lock = Lock(raw.ino, owner, raw.mode, raw.start, raw.end, raw.pid, raw.uid)
+        lock = Lock(raw.ino, owner, raw.mode, raw.start, raw.end, raw.pid, raw.uid, bool(raw.is_ofd))
         messages.append(Message(Op(raw.op), lock, raw.id, Result(raw.result)))
     return messages

@@ -95,6 +95,7 @@ TABLE = {
     FUSE_SETLK: ("setlk", NOTHING),
     FUSE_SETLKW: ("setlkw", NOTHING),
     FUSE_FLUSH: ("flush", NOTHING),
+    FUSE_NOTIFY_REPLY: ("notify_reply", NO_REPLY),
     FUSE_RELEASE: ("release", NOTHING),
     FUSE_OPENDIR: ("opendir", OPENED),
     FUSE_READDIRPLUS: ("readdir", DATA),
@@ -322,7 +323,7 @@ cdef class Dispatcher:
         elif opcode == FUSE_INIT:
             offer = <uint32_t*>self._take(4 * sizeof(uint32_t))
             return offer[0], offer[1], offer[2], offer[3]  # major and minor version, readahead, flags
-        return () if opcode in (FUSE_STATFS, FUSE_SYNCFS, FUSE_DESTROY) else (ino,)
+        return () if opcode in (FUSE_STATFS, FUSE_SYNCFS, FUSE_DESTROY, FUSE_NOTIFY_REPLY) else (ino,)
 
     cdef tuple _decode_write(self, fuse_write_in* write, Request request):
         cdef char* data = self._take(write.size)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import os
+import select
 import struct
 from collections.abc import Callable, Iterable
 from functools import cached_property
@@ -21,8 +22,9 @@ _HEADER = struct.Struct("<IiQ")
 _INVAL_INODE = struct.Struct("<Qqq")
 _INVAL_ENTRY = struct.Struct("<QII")
 _STORE = struct.Struct("<QQI4x")
+_RETRIEVE = struct.Struct("<QQ16x")
 _PRUNE = struct.Struct("<IIQ")
-_CODE_INVAL_INODE, _CODE_INVAL_ENTRY, _CODE_STORE, _CODE_INC_EPOCH, _CODE_PRUNE = 2, 3, 4, 8, 9
+_CODE_INVAL_INODE, _CODE_INVAL_ENTRY, _CODE_STORE, _CODE_RETRIEVE, _CODE_INC_EPOCH, _CODE_PRUNE = 2, 3, 4, 5, 8, 9
 _EXPIRE_ONLY = 1
 _PRUNED_AT_ONCE, _EXPIRED_AT_ONCE = 500, 1000
 _NO_INO = 2**64 - 1
@@ -53,6 +55,9 @@ class Notifications:
         self._revalidate = revalidate
         self.has_kernel = fd is not None
         self._fd, self._drop_unused, self.probe_size = fd, drop_unused, probe_size
+        self._unread = select.poll()
+        if fd is not None:
+            self._unread.register(fd, select.POLLIN)
 
     @cached_property
     def supports_epochs(self) -> bool:
@@ -95,6 +100,17 @@ class Notifications:
     def store(self, ino: int, offset: int, data: bytes) -> None:
         """Put bytes into the pages of a file, which extends its size.  Blocks on pending requests."""
         self._send(_CODE_STORE, _STORE.pack(node_of(ino), offset, len(data)) + data)
+
+    def has_unread_requests(self) -> bool:
+        """Return True if the kernel's queue of requests is not empty."""
+        return bool(self._unread.poll(0))
+
+    def mark_queue(self, ino: int, unique: int) -> bool:
+        """Make the kernel append an empty NOTIFY_REPLY with the number `unique` to that queue.  Does not block.
+
+        Returns False if the kernel does not know the file `ino`, or has disconnected.
+        """
+        return self._send(_CODE_RETRIEVE, _RETRIEVE.pack(unique, node_of(ino))) == 0
 
     def evict_unused_inodes(self) -> None:
         """Evict all unused inodes of the mount with their pages; dirty ones are written back first."""

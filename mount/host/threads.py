@@ -7,8 +7,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
+import trio
+
 from scoutfs.mount.host.signals import is_killed
 
+_PREEMPTION = 0.0001
+"""Seconds that a thread gets to fall asleep: the mount has usually preempted it."""
 _DESCRIPTOR_ARGUMENTS = (1, 3)
 """Fields of a system call that may be the file to change: the first argument, or the third as for splice(2)."""
 
@@ -44,6 +48,13 @@ def system_call(tid: int) -> bytes:
         # a thread that has just sent a request is about to sleep
         os.sched_yield()
     return b""
+
+
+async def system_call_once_asleep(tid: int) -> bytes:
+    """Return `system_call` of a thread that waits for a reply, however long it takes to fall asleep."""
+    while (call := _read(tid, "syscall")).startswith(b"running"):
+        await trio.sleep(_PREEMPTION)
+    return call
 
 
 def is_in_page_fault(tid: int) -> bool:

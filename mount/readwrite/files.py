@@ -303,9 +303,9 @@ class ReadWriteFiles(FileLookup):
     def _opened(self, ino: int, flags: int, request: Request, is_offline: bool) -> tuple[ReadWriteOpenFile, OpenReply]:
         file = ReadWriteOpenFile(self.runner, ino, flags, request.pid)
         # keep_cache: the kernel's own invalidation would block on the pages of requests that wait for staging
-        # noflush: with Linux 6.1, close(2) and the end of the process would block on writes in progress, which for
-        # an offline file may wait for the very process that closes it
-        flushes = file.may_be_mapped or (self._needs_flush and not is_offline)
+        # noflush: before Linux 6.16, which lacks epochs, close(2) and the end of the process would block on writes in
+        # progress, which for an offline file may wait for the very process that closes it
+        flushes = file.may_be_mapped or (self._needs_flush and (not is_offline or self._cache.may_keep_listings))
         return file, OpenReply(file.direct_io, True, not flushes)
 
     def _created(self, dir_ino: int, name: bytes, inode: InodeItem) -> Entry:

@@ -166,6 +166,11 @@ class FileLookup:
         """Return an inode that the kernel knows.  Raises OSError (ESTALE) if it is gone."""
         return _existing(ino, await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers))
 
+    def kernel_has_size(self, ino: int) -> bool:
+        """Return True if the kernel is known to have the present size of a file."""
+        found = self._cache.known(ino)
+        return found.kept and not found.doubts
+
     async def with_confirmed_size(self, inode: InodeItem, attempts: int = ATTEMPTS) -> InodeItem:
         """Return an inode that was just read, or its later state, once the kernel has its size.
 

@@ -13,7 +13,6 @@ from typing import Any, NoReturn
 
 import trio
 
-from scoutfs.client.connection.file_locks import FileLocks
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import Capability
 from scoutfs.format.checksum import Buffer
@@ -21,19 +20,20 @@ from scoutfs.ioctl.client import SOCKET_ATTRIBUTE
 from scoutfs.log import Log
 from scoutfs.mount.control import tree as control
 from scoutfs.mount.control.handlers import ControlFile, ControlHandlers
+from scoutfs.mount.file_locks.handlers import LockHandlers
 from scoutfs.mount.fuse.dispatcher import Dispatcher
 from scoutfs.mount.fuse.handlers import Files, Ioctl, OpenedDirectory, OpenedFile
 from scoutfs.mount.fuse.init_flags import MAX_WRITE, init_reply
 from scoutfs.mount.fuse.protocol import DirectoryReply, OpenReply, Request
 from scoutfs.mount.fuse.statfs import Statfs, statvfs_of
 from scoutfs.mount.host.credentials import known_caller
-from scoutfs.mount.readwrite.file_locks import LockHandlers
 from scoutfs.mount.session.inflight import InflightRequests
 from scoutfs.mount.session.syncing import commit_in_time
 from scoutfs.storage.device import DeviceError
 
 _CONTROL_ERRORS = {"readlink": errno.EINVAL, "fallocate": errno.EOPNOTSUPP}
 """Errors other than EPERM for requests that control files have no handler for."""
+_LOCK_HANDLERS = {"getlk": "lock", "setlk": "lock", "setlkw": "lock", "flush": "flush", "notify_reply": "notify_reply"}
 _SOCKET_ATTRIBUTE = os.fsencode(SOCKET_ATTRIBUTE)
 _FITRIM = 0xC0185879
 """Request of fstrim(8), see docs/decisions/no-online-trim.md."""
@@ -132,12 +132,12 @@ class Operations:
         waiting_for: Callable[[], str] = str,
         ioctl_path: str = "",
         before_unmount: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]] = _call,
-        file_locks: FileLocks | None = None,
+        file_locks: LockHandlers | None = None,
     ) -> None:
         self.files, self.errors = files, errors
         self._statfs, self._waiting_for, self._log, self._before_unmount = statfs, waiting_for, log, before_unmount
         self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages, locks=file_locks is not None)
-        self._locks = None if file_locks is None else LockHandlers(file_locks)
+        self._locks = file_locks
         self._ioctl_path = os.fsencode(ioctl_path)
         self._control = ControlHandlers(tree, owner, root_ctime, files.lookup_probed)
         self.initialized = trio.Event()
@@ -155,10 +155,9 @@ class Operations:
 
     def _handlers(self, name: str) -> tuple[Any, Any]:
         """Return the handlers of a request: for inodes of the volume, and for control files."""
-        if name in ("getlk", "setlk", "setlkw", "flush"):
+        if name in _LOCK_HANDLERS:
             # after ENOSYS the kernel sends no further FLUSH
-            missing = partial(_refuse, errno.ENOSYS)
-            handler = getattr(self._locks, "flush" if name == "flush" else "lock", missing)
+            handler = getattr(self._locks, _LOCK_HANDLERS[name], partial(_refuse, errno.ENOSYS))
             return handler, handler
         if (own := getattr(self, name, None)) is not None:
             return own, own

@@ -251,11 +251,13 @@ class RunningMount:
         )
         # a mount of a live volume must not hide damage
         reader = VolumeReader(client.leased(view.volume), client, self._log, tolerant=view.options.given.norecovery)
+        callers, locks = Callers(attached.fuse, attached.device, self._log), None
         if writing is not None:
             files: Files = writing.files(root, errors.damaged, acl=acl)
+            locks = writing.lock_handlers(callers, lambda: self.operations.inflight.pending())
         else:
             files = ReadOnlyFiles(reader, root, self._log, errors.damaged, Notifications(attached.fuse), acl=acl)
-        self.operations = Operations(
+        self.operations: Operations = Operations(
             attached.fuse,
             files,
             ControlTree(control_directory(view)),
@@ -270,18 +272,15 @@ class RunningMount:
             waiting_for=lambda: view.waiting_text().strip() if writing is None else writing.waiting_for,
             ioctl_path=view.ioctl_path,
             before_unmount=self._before_unmount,
-            file_locks=None if writing is None else writing.file_locks,
+            file_locks=locks,
         )
         self.operations.raw_handler.mapped = writing and writing.cache.pages.mapped
         # a read-only mount asks its client only for the free space
         runner = None if writing is None else writing.runner
         parts = Mount(runner, cast(Cluster, client), reader, view.rid, attached.is_fuseblk)
-        self.operations.ioctls.update(handlers(parts, Callers(attached.fuse, attached.device, self._log)))
+        self.operations.ioctls.update(handlers(parts, callers))
         if writing is not None and writing.file_locks is not None:
             view.list_locks = writing.file_locks.listing
-            unread = select.poll()
-            unread.register(attached.fuse, select.POLLIN)
-            writing.file_locks.is_behind = lambda: bool(unread.poll(0))
         view.metrics = MountMetrics(self._free_space.statfs, self.operations, view.counters, writing, view.health)
         view.errors_text, view.request_count = errors.text, self.operations.raw_handler.count
         if writing is not None:

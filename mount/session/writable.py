@@ -15,9 +15,13 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.log import Log
 from scoutfs.mount.control.tree import RunningOptions
+from scoutfs.mount.file_locks.handlers import LockHandlers
+from scoutfs.mount.file_locks.releases import Releases
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.notify import Notifications
+from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.fuse.root import RootDirectory
+from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.ioctl.listener import InflightRequests, IoctlListener, Reports
 from scoutfs.mount.ioctl.table import HANDLERS
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
@@ -54,7 +58,7 @@ class WritableVolume:
         *,
         is_synced: bool = False,
     ) -> None:
-        self._options, self._log, self._is_synced = options, log, is_synced
+        self._options, self._log, self._is_synced, self._notifications = options, log, is_synced, notifications
         self.file_locks = None if options.given.local_lock else client.share_file_locks()
         self._client = VolumeClient(volume, client, log)
         self._background = Background(self._client, log)
@@ -113,6 +117,17 @@ class WritableVolume:
             needs_flush=self.file_locks is not None,
         )
         return self._files
+
+    def lock_handlers(self, callers: Callers, pending: Callable[[], list[Request]]) -> LockHandlers | None:
+        """Return the handlers of lock requests, None with `local_lock`; `files` must have been called.
+
+        pending: returns the requests in flight
+        """
+        assert self._files is not None
+        if self.file_locks is None:
+            return None
+        releases = Releases(self._notifications, pending, self.runner.staging.waiters)
+        return LockHandlers(self.file_locks, releases, self._files, callers)
 
     @property
     def runner(self) -> OperationRunner:

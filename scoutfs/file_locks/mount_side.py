@@ -66,6 +66,10 @@ class MountLocks:
         """Return True if the mount has a lock on a file, or a pending request."""
         return ino in self.table.held or ino in self._pending
 
+    def may_wait(self, lock: Lock) -> bool:
+        """Return False if a request for `lock` is certain to be granted at once."""
+        return lock.mode != UNLOCKED and (lock.ino not in self._delegated or any(self.table.conflicts(lock)))
+
     def involves(self, lock: Lock) -> bool:
         """Return True if the owner of `lock` holds some of its bytes, or may get a lock that it has given up on."""
         pending = self._pending.get(lock.ino, {}).values() if self._cancelled else ()

@@ -145,7 +145,7 @@ class ServerLocks:
         if holders and {rid, *asked}.isdisjoint(holders):
             id = next(self._ids)
             self._doubts[id] = _Doubt(request, (*asked, holders[0]))
-            self.outgoing.append((holders[0], Message(Op.PING, Lock(0, Owner(holders[0])), id)))
+            self.outgoing.append((holders[0], Message(Op.PING, Lock(request.lock.ino, Owner(holders[0])), id)))
         else:
             self._send(self.table.execute(request))
 

@@ -75,12 +75,15 @@ class LockTable:
         return _first_within(self.of_owner(lock), lock) is not None
 
     def deadlocks(self, lock: Lock, requests: Iterable[Message]) -> bool:
-        """Return True if the owner of `lock` would wait for itself, given other requests; never for flock(2)."""
-        if lock.owner.is_flock or not any(self.conflicts(lock)):
+        """Return True if the owner of `lock` would wait for itself, given other requests.
+
+        As in Linux only the waits for POSIX locks count: any thread may release the lock of an open file.
+        """
+        if lock.owner.is_flock or lock.is_ofd or not any(self.conflicts(lock)):
             return False
         wanted: dict[Owner, list[Lock]] = {}
         for request in requests:
-            if request.op is Op.WAIT:
+            if request.op is Op.WAIT and not request.lock.is_ofd:
                 wanted.setdefault(request.lock.owner, []).append(request.lock)
         reached, steps = [lock], 0
         while reached and steps < DEADLOCK_STEPS:

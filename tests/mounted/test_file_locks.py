@@ -12,12 +12,16 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
+from itertools import product
 from pathlib import Path
 
 import pytest
 
-from tests.budget import only_soak
-from tests.mounted.cluster import Cluster, wait_until
+from scoutfs.mount.host import fuseblk
+from tests.budget import budget, only_soak, soak
+from tests.mounted import lock_turns
+from tests.mounted.cluster import Cluster, at_once, wait_until
 
 FLOCK = struct.Struct("hhqqi4x")
 WHOLE = FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)
@@ -79,9 +83,15 @@ try: lockf(fd, LOCK_EX)
 except ZeroDivisionError: print("interrupted"); input(); lockf(fd, LOCK_EX); print("granted"); input()"""
     with program(here, "lockf(fd, LOCK_EX, 10); print(); input(); lockf(fd, LOCK_EX, 1, 20)") as holder:
         holder.stdout.readline()
-        for path, pid in ((here, holder.pid), (there, 0)):
-            with path.open("ab") as file:
-                assert FLOCK.unpack(fcntl.fcntl(file, fcntl.F_GETLK, WHOLE)) == (fcntl.F_WRLCK, 0, 0, 10, pid)
+        with here.open("ab") as file:
+            assert FLOCK.unpack(fcntl.fcntl(file, fcntl.F_GETLK, WHOLE)) == (fcntl.F_WRLCK, 0, 0, 10, holder.pid)
+        with there.open("ab") as file:
+            *found, pid = FLOCK.unpack(fcntl.fcntl(file, fcntl.F_GETLK, WHOLE))
+            assert found == [fcntl.F_WRLCK, 0, 0, 10]
+            # a program that signals the holder must hit neither its own group nor a stranger
+            wait_until(
+                lambda: "State:\tZ" in Path(f"/proc/{pid}/status").read_text(), "a zombie in place of the holder"
+            )
         with program(there, waiting) as waiter:
             await_waiter()
             assert listed() == [*sorted([("held", holder.pid), ("held", waiter.pid)]), ("waiting", waiter.pid)]
@@ -132,6 +142,69 @@ def a_lock_for_a_closed_descriptor_ends(here: Path, there: Path) -> None:
     wait_until(lambda: not is_refused("posix", here), "the end of the lock", 10)
 
 
+def ofd_locks_never_deadlock(here: Path, there: Path) -> None:
+    """Another thread may release them, so Linux reports no cycle that has one."""
+    cycle = """import struct
+lock = lambda command, at: fcntl(fd, command, struct.pack("hhqqi4x", F_WRLCK, 0, at, 1, 0))
+lock({0}, {1}); print(); input(); lock({0}, 1 - {1})"""
+    ofd, posix = "F_OFD_SETLKW", "F_SETLKW"
+    for commands, other in product([(ofd, posix), (posix, ofd)], (here, there)):
+        with program(here, cycle.format(commands[0], 0)) as first, program(other, cycle.format(commands[1], 1)) as last:
+            assert first.stdout.readline() == last.stdout.readline() == "\n"
+            for count, each in enumerate((first, last), 1):
+                print(file=each.stdin, flush=True)
+                wait_until(partial(has_waiters, here, count), "a waiter", 10)
+            first.kill()
+            assert last.wait(30) == 0
+
+
+def has_waiters(path: Path, count: int) -> bool:
+    return (path.parent / ".scoutfs/locks").read_text().count("waiting") == count
+
+
+def ranges_count_from_the_present_eof(here: Path, there: Path) -> None:
+    with here.open("ab") as locker, there.open("ab", buffering=0) as writer:
+        for size, start, length, expected in (
+            (1000, 0, 0, (1000, 0)),
+            (50_000, 5, -10, (49_995, 10)),
+            (9, -2, 1, (7, 1)),
+        ):
+            writer.truncate(size)
+            fcntl.fcntl(locker, fcntl.F_OFD_SETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_END, start, length, 0))
+            assert FLOCK.unpack(fcntl.fcntl(writer, fcntl.F_OFD_GETLK, WHOLE))[2:4] == expected
+            fcntl.fcntl(locker, fcntl.F_OFD_SETLK, FLOCK.pack(fcntl.F_UNLCK, 0, 0, 0, 0))
+            os.fstat(locker.fileno())
+
+
+@soak
+def test_locks_end_with_the_close_or_the_exit_in_spite_of_transfers(cluster: Cluster, subtests: pytest.Subtests):
+    volume = cluster.volume(1, loop=False)
+    here, there = (cluster.mount(volume, slot, "wait=30").directory / "file" for slot in (0, None))
+    every = list(product(("flock", "ofd"), lock_turns.TRANSFERS, ("close", "exit")))
+    some = [("flock", "readahead", "close"), ("ofd", "readahead", "close"), ("flock", "mapping", "close")]
+    here.write_bytes(os.urandom(lock_turns.SIZE) + b"%8d" % 0)
+    for way in budget([*some, ("ofd", "aio", "close"), ("ofd", "write-back", "exit")], every):
+        witness = str(cluster.directory / "-".join(way))
+        command = partial(cluster.run, sys.executable, "-IS", lock_turns.__file__, *way, witness)
+        with subtests.test(" ".join(way)):
+            before = int(here.read_bytes()[-8:])
+            command("try", str(here), str(here), str(there))
+            at_once(partial(command, "wait", str(here)), partial(command, "wait", str(there)))
+            assert int(here.read_bytes()[-8:]) == before + 3 * lock_turns.TURNS
+
+
+@pytest.mark.skipif(not fuseblk.is_supported(), reason="older kernels would block in the close")
+def test_the_close_of_an_offline_file_ends_posix_locks(cluster: Cluster):
+    path = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30").directory / "file"
+    path.write_bytes(b"archived")
+    cluster.run("scoutfs", "release", "-V", "1", str(path))
+    with path.open("r+b") as file:
+        TAKE["posix"](file)
+        path.open("rb").close()
+        with program(path, "lockf(fd, LOCK_EX | LOCK_NB)") as other:
+            assert other.wait(30) == 0
+
+
 def test_locks_hold_between_mounts(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     here, there = (cluster.mount(volume, slot, "wait=30").directory / "file" for slot in (0, None))
@@ -140,6 +213,8 @@ def test_locks_hold_between_mounts(cluster: Cluster):
     waits_end_by_signals_and_exits(cluster, here, there)
     a_lock_for_a_closed_descriptor_ends(here, there)
     the_next_holder_sees_all_changes(here, there)
+    ofd_locks_never_deadlock(here, there)
+    ranges_count_from_the_present_eof(here, there)
 
     with local.open("ab") as file:
         TAKE["flock"](file)

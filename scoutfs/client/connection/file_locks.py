@@ -6,7 +6,7 @@ import errno
 import ipaddress
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -23,8 +23,6 @@ from scoutfs.log import Log
 
 LIST_TIMEOUT = 3.0
 """Seconds after which a listing does without the mounts that have not answered."""
-CATCH_UP_TURNS = 100
-"""Maximum number of turns of the event loop for which a PING waits behind requests of the kernel."""
 
 _UNSERVED = (
     "the server is a kernel mount or an older version, so flock and fcntl locks fail with ENOLCK: let a mount of "
@@ -50,12 +48,12 @@ class _Listing:
 class FileLocks:
     """File locks of the mount `rid`.  Use it in one trio loop.
 
-    is_behind: returns True while requests of the kernel are unread; one of them may release a lock
+    wait_for_releases: returns when the locks are released that programs have ended so far on an inode
     """
 
     def __init__(self, rid: int, requests: Requests, renewals: Renewals, log: Log) -> None:
         self.rid, self._requests, self._renewals, self._log = rid, requests, renewals, log
-        self.is_behind: Callable[[], bool] = lambda: False
+        self.wait_for_releases: Callable[[int], Awaitable[None]] = lambda ino: trio.lowlevel.checkpoint()
         self.state = MountLocks(rid)
         self._stream = Stream(partial(requests.send, Command.FILE_LOCKS))
         self._calls: dict[int, _Call] = {}
@@ -116,18 +114,19 @@ class FileLocks:
         }
 
     async def run(self) -> None:
-        """Answer each PING after the requests that the kernel had sent before it, until cancelled."""
-        while True:
-            await self._pinged.wait()
-            self._pinged = trio.Event()
-            pings, self._pings, stream = self._pings, [], self._stream
-            for _ in range(CATCH_UP_TURNS):
-                if not self.is_behind():
-                    break
-                await trio.lowlevel.checkpoint()
-            if stream is self._stream:
-                self.state.outgoing += [ping._replace(op=Op.PONG) for ping in pings]
-                self._flush()
+        """Answer each PING after the releases that precede it, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                await self._pinged.wait()
+                self._pinged = trio.Event()
+                while self._pings:
+                    nursery.start_soon(self._pong, self._pings.pop(), self._stream)
+
+    async def _pong(self, ping: Message, stream: Stream) -> None:
+        await self.wait_for_releases(ping.lock.ino)
+        if stream is self._stream:
+            self.state.outgoing.append(ping._replace(op=Op.PONG))
+            self._flush()
 
     # -- events of the connection ------------------------------------------------------------------------------------
 

@@ -1,0 +1,62 @@
+"""Wait for the RELEASE of every file that has been closed so far (docs/decisions/file-locks.md).
+
+close(2) does not wait for RELEASE, and the kernel sends it only after the replies to the file's readahead and
+write-back.  So a lock may belong to a file that is closed already.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+
+import trio
+
+from scoutfs.mount.fuse.notify import Notifications
+from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.host.threads import has_ended
+from scoutfs.mount.readwrite.staging_waiters import DataWaiters
+
+FIRST_PAUSE, LONGEST_PAUSE = 0.0005, 0.05
+"""Seconds between two checks of the awaited requests."""
+
+
+class Releases:
+    """Releases that are on their way from the kernel.
+
+    pending: returns the requests in flight
+    offline: requests that wait for offline data
+    """
+
+    def __init__(
+        self, notifications: Notifications, pending: Callable[[], list[Request]], offline: DataWaiters
+    ) -> None:
+        self._notifications, self._pending, self._offline = notifications, pending, offline
+        self._markers: dict[int, trio.Event] = {}
+        self._numbers = count(2, 2)  # odd numbers stand for interrupts
+
+    async def wait(self, ino: int) -> None:
+        """Wait until the mount has processed each close of the file `ino` that has returned before this call."""
+        await self._read_queue(ino)
+        awaited, pause = set(self._transfers(ino)), FIRST_PAUSE
+        while not awaited.isdisjoint(self._transfers(ino)):
+            await trio.sleep(pause)
+            pause = min(2 * pause, LONGEST_PAUSE)
+        # the reply to the last transfer of a closed file puts its RELEASE into the queue
+        await self._read_queue(ino)
+
+    def notify_reply(self, request: Request) -> None:
+        """Handle the marker that `Notifications.mark_queue` has requested."""
+        self._markers.pop(request.unique).set()
+
+    async def _read_queue(self, ino: int) -> None:
+        """Wait until the requests that are in the kernel's queue now have been read."""
+        if self._notifications.has_unread_requests() and self._notifications.mark_queue(ino, n := next(self._numbers)):
+            await self._markers.setdefault(n, trio.Event()).wait()
+
+    def _transfers(self, ino: int) -> list[Request]:
+        """Return the reads and writes in flight, except those of live threads that wait for the archive."""
+        threads = {waiter.locks.pid for waiter in self._offline if waiter.ino == ino}
+        threads = {tid for tid in threads if not (tid and has_ended(tid))}
+        return [
+            it for it in self._pending() if it.ino == ino and it.name in ("read", "write") and it.pid not in threads
+        ]
