@@ -42,6 +42,8 @@ class ServerLocks:
         self._streaks: dict[int, tuple[int, int]] = {}
         """Last mount that has used a shared file, and the number of its requests in a row."""
         self._doubts: dict[int, _Doubt] = {}
+        self._contested: set[tuple[int, int]] = set()
+        """Mounts and inodes of locks that have excluded another mount.  That may poll, so it need not have a waiter."""
         self._listings: dict[int, tuple[int, int]] = {}
         """Mount and id of the last LIST of each mount, by the id under which it was passed on."""
         self._ids = count(1)
@@ -95,10 +97,21 @@ class ServerLocks:
         self._recovered(rid)
 
     def waits(self) -> list[tuple[int, Hashable]]:
-        """Return the messages that other mounts wait for, each with the rid of the mount that owes it."""
+        """Return the file locks and messages that other mounts wait for, each with the rid of its mount.
+
+        A lock counts from the first request that it excludes until its mount holds no lock on that file.
+        """
+        waiting = {ino: {rid for rid, _ in waiters} for ino, waiters in self.table.waiting.items()}
+        self._contested = {
+            (rid, ino)
+            for ino in waiting.keys() | {ino for _, ino in self._contested}
+            for rid in {owner.rid for owner in self.table.held.get(ino, ())}
+            if (rid, ino) in self._contested or waiting.get(ino, set()) - {rid}
+        }
+        held = [(rid, (Op.WAIT, ino)) for rid, ino in self._contested]
         recalls = [(self._delegates[ino], (Op.RECALL, ino)) for ino in self._deferred if ino in self._delegates]
         pings = [(doubt.asked[-1], (Op.PING, id)) for id, doubt in self._doubts.items()]
-        return [*recalls, *pings, *((rid, Op.REPORTED.name) for rid in self._recovering if self._deferred)]
+        return [*held, *recalls, *pings, *((rid, Op.REPORTED.name) for rid in self._recovering if self._deferred)]
 
     def _request(self, request: Message) -> None:
         ino, rid = request.lock.ino, request.lock.owner.rid
@@ -141,8 +154,9 @@ class ServerLocks:
     def _execute(self, request: Message, asked: tuple[int, ...]) -> None:
         """Execute a request.  Ping the mount of a lock that refuses it: the release of that lock may be on its way."""
         rid = request.lock.owner.rid
-        holders = [] if request.op is Op.WAIT else [held.owner.rid for held in self.table.conflicts(request.lock)]
-        if holders and {rid, *asked}.isdisjoint(holders):
+        holders = [held.owner.rid for held in self.table.conflicts(request.lock)]
+        self._contested.update((holder, request.lock.ino) for holder in holders if holder != rid)
+        if holders and request.op is not Op.WAIT and {rid, *asked}.isdisjoint(holders):
             id = next(self._ids)
             self._doubts[id] = _Doubt(request, (*asked, holders[0]))
             self.outgoing.append((holders[0], Message(Op.PING, Lock(request.lock.ino, Owner(holders[0])), id)))

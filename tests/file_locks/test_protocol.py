@@ -163,6 +163,30 @@ def test_a_file_returns_to_its_only_user():
     assert (world.calls, list(world.up[1])) == ({}, [])
 
 
+@pytest.mark.parametrize("op", [Op.WAIT, Op.TRY, Op.TEST])
+def test_a_holder_is_waited_for_until_it_unlocks(op: Op):
+    world = World()
+    world.settle()
+    for rid, request in ((1, Op.TRY), (2, op)):
+        assert not world.server.waits()
+        world.call(request, Lock(7, Owner(rid), EXCLUSIVE))
+        world.settle()
+    assert [rid for rid, _ in world.server.waits()] == [1]
+    assert world.server.waits() == world.server.waits(), "the eviction measures the age of a wait"
+    world.call(Op.TRY, Lock(7, Owner(1)))
+    world.settle()
+    assert not world.server.waits()
+
+
+def test_the_next_holder_is_waited_for_in_turn():
+    world = World()
+    world.settle()
+    for rid, mode in ((1, EXCLUSIVE), (2, EXCLUSIVE), (3, EXCLUSIVE), (1, UNLOCKED)):
+        world.call(Op.WAIT, Lock(7, Owner(rid), mode))
+        world.settle()
+    assert [rid for rid, _ in world.server.waits()] == [2]
+
+
 def test_a_release_that_is_on_its_way_counts():
     world = World()
     world.settle()
