@@ -8,14 +8,13 @@ from typing import Any, Protocol
 
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.acl import Access, may_access, read_acl
+from scoutfs.files.acl import Access, permits
 from scoutfs.files.caller import Caller, Capability
 from scoutfs.files.errors import NotFound, NotPermitted, Refused
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import NUMBER_MAX, Items
 from scoutfs.files.namespace.links import links
 from scoutfs.files.store import LockRequest
-from scoutfs.format.acl import ACCESS_NAME
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import NetSeq, parse_payload
@@ -179,13 +178,7 @@ class Call:
         inode = read_inode_item(items, ino, self.fmt_vers)
         if inode is None:
             raise NotFound(f"inode {ino} does not exist")
-        if not want:
-            return inode, True
-        overriding = Capability.DAC_OVERRIDE | (0 if want & Access.WRITE else Capability.DAC_READ_SEARCH)
-        if self.caller.capabilities & overriding:
-            return inode, True
-        acl = read_acl(items, ino, ACCESS_NAME) if inode.next_xattr_id else None
-        return inode, may_access(inode, want, self.caller.uid, self.caller.groups, acl, root=-1)
+        return inode, not want or permits(items, inode, want, self.caller)
 
 
 def _directories_of(items: Items, ino: int) -> tuple[int, ...]:

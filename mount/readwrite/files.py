@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import errno
 import os
-import stat
 from collections.abc import Awaitable, Callable
 from functools import partial
 from stat import S_IFDIR, S_IFREG, S_ISDIR
@@ -14,12 +13,12 @@ from typing import TypeVar
 import trio
 
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.files.acl import ACL_NAMES, remove_attribute, set_attribute
+from scoutfs.files.acl import ACL_NAMES, Access, permits, remove_attribute, set_attribute
 from scoutfs.files.attributes import NO_ATTRIBUTES, NewAttributes, prepare_write, set_attributes
 from scoutfs.files.caller import ROOT, Capability
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extents import check_online
-from scoutfs.files.errors import Exists, IsADirectory, NotPermitted, Stale, Unsupported, WrongType
+from scoutfs.files.errors import DamagedItem, Exists, IsADirectory, NotPermitted, Stale, Unsupported, WrongType
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.namespace.create import create, create_unlinked, symlink
 from scoutfs.files.namespace.linking import link, rmdir, unlink
@@ -33,13 +32,15 @@ from scoutfs.mount.host.credentials import (
     changer,
     chowner,
     creator,
+    known_caller,
     may_override,
     may_write,
+    proven_caller,
     writer,
 )
 from scoutfs.mount.kernel_cache.file_size import ATTEMPTS
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
-from scoutfs.mount.readwrite.lookup import FileLookup, read_lock
+from scoutfs.mount.readwrite.lookup import FileLookup, entry_ino, read_lock
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
@@ -49,6 +50,8 @@ Result = TypeVar("Result")
 FALLOC_FL_KEEP_SIZE = 1
 """The only flag of fallocate(2) that the original supports (spec 06 §5.9)."""
 _PERMISSIONS = 0o7777
+_ACCESS = Access.READ, Access.WRITE, Access.READ | Access.WRITE, Access.READ | Access.WRITE
+"""Permissions that open(2) needs, by its access mode."""
 _CHOWN, _FOWNER = Capability.CHOWN, Capability.FOWNER
 
 
@@ -214,20 +217,26 @@ class ReadWriteFiles(FileLookup):
         self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request
     ) -> tuple[ReadWriteOpenFile, OpenReply, Entry]:
         """Create or find a regular file, and open it."""
+        gone = None
+        while True:
+            try:
+                entry = await self.mknod(dir_ino, name, S_IFREG | mode & _PERMISSIONS, 0, request)
+            except Exists:
+                # another mount has created the file since the kernel looked
+                if flags & os.O_EXCL:
+                    raise
+            else:
+                file, info = self._opened(entry.st_ino, flags, request, False)
+                return file, info, entry
+            if (entry := await self.lookup(dir_ino, name, request)).st_ino:
+                break
+            # and has removed it again
+            ino = await self._client.ask(read_lock(dir_ino), entry_ino, dir_ino, name)
+            if ino is not None and ino == gone:
+                raise DamagedItem(f"directory {dir_ino} has an entry for inode {ino}, which does not exist")
+            gone = ino
         try:
-            entry = await self.mknod(dir_ino, name, S_IFREG | mode & _PERMISSIONS, 0, request)
-        except Exists:
-            # another mount has created the file since the kernel looked
-            if flags & os.O_EXCL:
-                raise
-        else:
-            file, info = self._opened(entry.st_ino, flags, request, False)
-            return file, info, entry
-        entry = await self.lookup(dir_ino, name, request)
-        try:
-            if not _may_open_own(entry, flags, request):
-                # The kernel takes the file for a new one and checks no permission, so it has to start over.
-                raise Stale(f"inode {entry.st_ino} was there already")
+            await self._check_open(await self.inode(entry.st_ino), flags, request)
             # the kernel holds the lock of the directory, so there is no waiting for staging
             file, info = await self.open(entry.st_ino, flags | os.O_NONBLOCK, request)
         except BaseException:
@@ -235,6 +244,25 @@ class ReadWriteFiles(FileLookup):
             raise
         entry.st_size = self._cache.known(entry.st_ino).size
         return file, info, self._of_old_inode(entry, request)
+
+    async def _check_open(self, inode: InodeItem, flags: int, request: Request) -> None:
+        """Check the permission to open an existing file for a CREATE: the kernel takes it for new, and checks none.
+
+        After ESTALE the kernel walks the path again and decides itself.  It does that only once, so ESTALE is left for
+        symbolic links, special files, and callers whose groups or capabilities are unknown here.
+        """
+        if inode.is_directory:
+            raise IsADirectory(f"inode {inode.ino} is a directory")
+        want, caller = (
+            _ACCESS[flags & os.O_ACCMODE] | (Access.WRITE if flags & os.O_TRUNC else 0),
+            known_caller(request),
+        )
+        if inode.is_regular and (inode.uid == request.uid or proven_caller(request) is not None):
+            if await self._client.ask(read_lock(inode.ino), permits, inode, want, caller):
+                return
+            if not any(may_override(request, each) for each in (Capability.DAC_OVERRIDE, Capability.DAC_READ_SEARCH)):
+                raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+        raise Stale(f"inode {inode.ino} was there already")
 
     async def tmpfile(
         self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request
@@ -332,14 +360,6 @@ async def _as_owner(
             if not may_override(request, capability):
                 raise
     return await run(*arguments)
-
-
-def _may_open_own(entry: Entry, flags: int, request: Request) -> bool:
-    """Return True if a file belongs to the caller that opens it, and its mode permits that."""
-    access = flags & os.O_ACCMODE
-    if entry.st_uid != request.uid or (access != os.O_WRONLY and not entry.st_mode & stat.S_IRUSR):
-        return False
-    return bool(entry.st_mode & stat.S_IWUSR) or (access == os.O_RDONLY and not flags & os.O_TRUNC)
 
 
 def _changes_owner(new: NewAttributes) -> bool:

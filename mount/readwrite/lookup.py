@@ -72,7 +72,7 @@ class FileLookup:
     async def lookup(self, parent_ino: int, name: bytes, request: Request) -> Entry:
         client, gone = self._client, 0
         while True:
-            ino = await client.ask(read_lock(parent_ino), _entry_ino, parent_ino, name)
+            ino = await client.ask(read_lock(parent_ino), entry_ino, parent_ino, name)
             if ino is None:
                 return Entry(self._cache.name_timeout(parent_ino, name))
             generation = client.generation(parent_ino)
@@ -263,20 +263,21 @@ def read_lock(ino: int) -> LockRequest:
     return inode_request(ino // LOCK_GROUP, _READ)
 
 
-def _existing(ino: int, inode: InodeItem | None) -> InodeItem:
-    """Return `inode`.  Raises OSError (ESTALE) if it is None: the kernel then walks the path again."""
-    if inode is None:
-        raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
-    return inode
-
-
-def _entry_ino(items: Items, dir_ino: int, name: bytes) -> int | None:
+def entry_ino(items: Items, dir_ino: int, name: bytes) -> int | None:
+    """Return the inode number for a name in a directory, None if there is no such entry."""
     if name == b".":
         return dir_ino
     if name == b"..":
         return dir_ino if dir_ino == ROOT_INO else parent(items, dir_ino) or dir_ino
     entry = find_entry(items, dir_ino, name)
     return None if entry is None else entry.ino
+
+
+def _existing(ino: int, inode: InodeItem | None) -> InodeItem:
+    """Return `inode`.  Raises OSError (ESTALE) if it is None: the kernel then walks the path again."""
+    if inode is None:
+        raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+    return inode
 
 
 def _visible_names(items: Items, ino: int) -> list[bytes]:

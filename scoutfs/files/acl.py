@@ -8,7 +8,7 @@ from enum import IntFlag
 from typing import NamedTuple
 
 from scoutfs.files.batch import WriteBatch
-from scoutfs.files.caller import Caller
+from scoutfs.files.caller import Caller, Capability
 from scoutfs.files.errors import DamagedItem, Exists, NoAttribute, NotPermitted, Refused, Unsupported
 from scoutfs.files.inode import AnyInode
 from scoutfs.files.inode_item import InodeItem
@@ -43,6 +43,14 @@ def may_access(
     if acl is None:
         return want & ~_mode_permissions(inode, uid, groups) == 0
     return _acl_allows(acl, inode, want, uid, groups)
+
+
+def permits(items: Items, inode: InodeItem, want: int, caller: Caller) -> bool:
+    """Return True if the mode, the list or a capability grants `want`.  Raises as `read_acl` does."""
+    if caller.capabilities & (Capability.DAC_OVERRIDE | (0 if want & Access.WRITE else Capability.DAC_READ_SEARCH)):
+        return True
+    acl = read_acl(items, inode.ino, ACCESS_NAME) if inode.next_xattr_id else None
+    return may_access(inode, want, caller.uid, caller.groups, acl, root=-1)
 
 
 def _mode_permissions(inode: AnyInode, uid: int, groups: Container[int]) -> int:

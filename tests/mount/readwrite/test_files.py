@@ -9,13 +9,14 @@ import stat
 import subprocess
 from collections.abc import Iterator
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import trio
 
 from scoutfs.files.acl import remove_attribute, set_attribute
 from scoutfs.files.attributes import NewAttributes, set_attributes
-from scoutfs.files.caller import ROOT
+from scoutfs.files.caller import ROOT, Capability
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import RUNS_MAX, write
 from scoutfs.files.namespace.create import create
@@ -68,13 +69,55 @@ async def test_create_opens_a_file_that_another_mount_has_just_created(mounted):
 
 
 @pytest.mark.parametrize("flags", [os.O_RDONLY, os.O_RDWR, os.O_WRONLY | os.O_TRUNC])
-async def test_create_leaves_permission_checks_of_existing_files_to_the_kernel(mounted, flags):
+async def test_create_leaves_the_permission_check_of_an_unknown_caller_to_the_kernel(mounted, flags):
     """After a CREATE request the kernel does not check the permission to open the file."""
     inode = mounted.other_mount(create, 1, b"file", mounted.world.new_ino(), stat.S_IFREG | 0o666, ROOT)
     mounted.other_mount(write, inode.ino, 0, b"theirs", ROOT)
     await refused(errno.ESTALE, mounted.operations.create(1, b"file", REGULAR, flags | os.O_CREAT, USER))
     assert mounted.world.contents(inode.ino) == b"theirs"
     assert inode.ino not in mounted.client.kept
+
+
+@pytest.mark.parametrize(
+    ("mode", "group", "flags", "is_permitted"),
+    [
+        (0o666, 0, os.O_RDWR, True),
+        (0o644, 0, os.O_RDONLY, True),
+        (0o644, 0, os.O_RDONLY | os.O_TRUNC, False),
+        (0o622, 0, os.O_RDWR, False),
+        (0o660, 88, os.O_WRONLY, True),
+        (0o606, 88, os.O_WRONLY | os.O_TRUNC, False),
+    ],
+)
+async def test_create_checks_the_permission_for_the_file_of_another_user(mounted, mode, group, flags, is_permitted):
+    """The kernel repeats an open only once after ESTALE, and may lose the race again."""
+    inode = mounted.other_mount(create, 1, b"file", mounted.world.new_ino(), stat.S_IFREG | mode, ROOT)
+    mounted.other_mount(set_attributes, inode.ino, NewAttributes(gid=group), ROOT)
+    mounted.other_mount(write, inode.ino, 0, b"theirs", ROOT)
+    with (
+        mock.patch("scoutfs.mount.host.credentials._status", return_value=(frozenset({88}), Capability(0), ())),
+        mock.patch("scoutfs.mount.readwrite.files.may_override", return_value=False),
+    ):
+        opening = mounted.operations.create(1, b"file", REGULAR, flags | os.O_CREAT, USER)
+        if is_permitted:
+            assert (await opening)[1].st_ino == inode.ino
+        else:
+            await refused(errno.EACCES, opening)
+    assert mounted.world.contents(inode.ino) == b"theirs"
+
+
+async def test_create_succeeds_if_another_mount_creates_and_removes_the_name(mounted, monkeypatch):
+    theirs = mounted.other_mount(create, 1, b"file", mounted.world.new_ino(), REGULAR, ROOT).ino
+    ask = mounted.client.ask
+
+    def remove_first(*arguments):
+        monkeypatch.undo()
+        mounted.other_mount(unlink, 1, b"file")
+        return ask(*arguments)
+
+    monkeypatch.setattr(mounted.client, "ask", remove_first)
+    _, entry = await mounted.operations.create(1, b"file", REGULAR, os.O_RDWR | os.O_CREAT, CALLER)
+    assert entry.st_ino not in (0, theirs)
 
 
 async def test_the_owner_of_a_replaced_file_cannot_remove_the_new_one(mounted, monkeypatch):
