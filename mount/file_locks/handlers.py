@@ -39,7 +39,7 @@ class LockHandlers:
 
     def __init__(self, locks: FileLocks, releases: Releases, files: FileLookup, callers: Callers) -> None:
         self._locks, self._releases, self._files, self._callers = locks, releases, files, callers
-        locks.wait_for_releases, self.notify_reply = releases.wait, releases.notify_reply
+        locks.wait_for_releases = releases.wait
         self._handles: dict[int, dict[Owner, int]] = {}
         """By inode, the owners that have requested a lock, and the last handle that each has used."""
 

@@ -7,7 +7,6 @@ write-back.  So a lock may belong to a file that is closed already.
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import count
 
 import trio
 
@@ -31,27 +30,16 @@ class Releases:
         self, notifications: Notifications, pending: Callable[[], list[Request]], offline: DataWaiters
     ) -> None:
         self._notifications, self._pending, self._offline = notifications, pending, offline
-        self._markers: dict[int, trio.Event] = {}
-        self._numbers = count(2, 2)  # odd numbers stand for interrupts
 
     async def wait(self, ino: int) -> None:
         """Wait until the mount has processed each close of the file `ino` that has returned before this call."""
-        await self._read_queue(ino)
+        await self._notifications.read_queue(ino)
         awaited, pause = set(self._transfers(ino)), FIRST_PAUSE
         while not awaited.isdisjoint(self._transfers(ino)):
             await trio.sleep(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
         # the reply to the last transfer of a closed file puts its RELEASE into the queue
-        await self._read_queue(ino)
-
-    def notify_reply(self, request: Request) -> None:
-        """Handle the marker that `Notifications.mark_queue` has requested."""
-        self._markers.pop(request.unique).set()
-
-    async def _read_queue(self, ino: int) -> None:
-        """Wait until the requests that are in the kernel's queue now have been read."""
-        if self._notifications.has_unread_requests() and self._notifications.mark_queue(ino, n := next(self._numbers)):
-            await self._markers.setdefault(n, trio.Event()).wait()
+        await self._notifications.read_queue(ino)
 
     def _transfers(self, ino: int) -> list[Request]:
         """Return the reads and writes in flight, except those of live threads that wait for the archive."""

@@ -44,6 +44,7 @@ cdef extern from "<fcntl.h>":
 cdef enum:
     ROOT = 1
     TMPFILE = 51  # FUSE_TMPFILE, which the headers of Linux before 6.1 lack
+    INIT_EXT = 1 << 30  # FUSE_INIT_EXT: 32 more flags follow
     PAGE = 4096
     ALIGNED_WRITE = 65536  # size from which the data of a write is aligned for direct I/O
     ERRNO_END = 512  # the kernel rejects a reply with a higher error number, and its caller would wait for ever
@@ -322,7 +323,8 @@ cdef class Dispatcher:
             return (self._number(),)  # the handle, or the request to interrupt
         elif opcode == FUSE_INIT:
             offer = <uint32_t*>self._take(4 * sizeof(uint32_t))
-            return offer[0], offer[1], offer[2], offer[3]  # major and minor version, readahead, flags
+            other = (<uint32_t*>self._take(sizeof(uint32_t)))[0] if offer[3] & INIT_EXT else 0
+            return offer[0], offer[1], offer[2], offer[3] | other << 32  # major and minor version, readahead, flags
         return () if opcode in (FUSE_STATFS, FUSE_SYNCFS, FUSE_DESTROY, FUSE_NOTIFY_REPLY) else (ino,)
 
     cdef tuple _decode_write(self, fuse_write_in* write, Request request):

@@ -33,6 +33,10 @@ HANDLE_KILLPRIV_V2 = 1 << 28
 
 Otherwise the kernel requests the capabilities before each write into its pages.
 """
+INIT_EXT = 1 << 30
+"""The flags have 64 bits."""
+DIRECT_IO_ALLOW_MMAP = 1 << 36
+"""Files that are opened for direct I/O can be mapped with MAP_SHARED; Linux offers it from 6.6 on."""
 
 MAJOR, MINOR = 7, 31
 MAX_WRITE = 1 << 20
@@ -43,7 +47,7 @@ MAX_BACKGROUND = 0xFFFF
 Requests in the kernel's queue have their pages locked too.  A revoked lock would block on them without a sign of it.
 """
 
-_INIT_OUT = struct.Struct("=IIIIHHIIH34x")
+_INIT_OUT = struct.Struct("=IIIIHHIIH2xI28x")
 
 
 def init_reply(major: int, readahead: int, offered: int, *, acl: bool, keeps_pages: bool, locks: bool = False) -> bytes:
@@ -55,7 +59,8 @@ def init_reply(major: int, readahead: int, offered: int, *, acl: bool, keeps_pag
     if major != MAJOR or not offered & DO_READDIRPLUS:
         raise OSError(errno.EPROTO, "the kernel has an unknown version of FUSE")
     wanted = ASYNC_READ | ATOMIC_O_TRUNC | BIG_WRITES | DO_READDIRPLUS | MAX_PAGES | EXPORT_SUPPORT | DONT_MASK
-    wanted |= ASYNC_DIO | PARALLEL_DIROPS | HANDLE_KILLPRIV_V2
+    wanted |= ASYNC_DIO | PARALLEL_DIROPS | HANDLE_KILLPRIV_V2 | INIT_EXT | DIRECT_IO_ALLOW_MMAP
     wanted |= (POSIX_ACL if acl else 0) | (0 if keeps_pages else AUTO_INVAL_DATA) | (LOCKS if locks else 0)
     limits = MAX_BACKGROUND, MAX_BACKGROUND, MAX_WRITE, 1, MAX_WRITE // PAGESIZE  # 1: times have nanoseconds
-    return _INIT_OUT.pack(MAJOR, MINOR, readahead, offered & wanted, *limits)
+    high, low = divmod(offered & wanted, 1 << 32)
+    return _INIT_OUT.pack(MAJOR, MINOR, readahead, low, *limits, high)

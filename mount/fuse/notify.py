@@ -11,7 +11,7 @@ import select
 import struct
 from collections.abc import Callable, Iterable
 from functools import cached_property
-from itertools import islice
+from itertools import count, islice
 from typing import TypeVarTuple, Unpack
 
 import trio
@@ -55,7 +55,10 @@ class Notifications:
         self._revalidate = revalidate
         self.has_kernel = fd is not None
         self._fd, self._drop_unused, self.probe_size = fd, drop_unused, probe_size
-        self._unread = select.poll()
+        self.maps_direct_io = False
+        """True if the kernel can map a file that is opened for direct I/O; set by FUSE_INIT."""
+        self._markers: dict[int, trio.Event] = {}
+        self._uniques, self._unread = count(2, 2), select.poll()  # odd numbers stand for interrupts
         if fd is not None:
             self._unread.register(fd, select.POLLIN)
 
@@ -101,16 +104,19 @@ class Notifications:
         """Put bytes into the pages of a file, which extends its size.  Blocks on pending requests."""
         self._send(_CODE_STORE, _STORE.pack(node_of(ino), offset, len(data)) + data)
 
-    def has_unread_requests(self) -> bool:
-        """Return True if the kernel's queue of requests is not empty."""
-        return bool(self._unread.poll(0))
+    async def read_queue(self, ino: int) -> None:
+        """Wait until the requests for a file that are in the kernel's queue now have been dispatched.
 
-    def mark_queue(self, ino: int, unique: int) -> bool:
-        """Make the kernel append an empty NOTIFY_REPLY with the number `unique` to that queue.  Does not block.
-
-        Returns False if the kernel does not know the file `ino`, or has disconnected.
+        RETRIEVE makes the kernel append a NOTIFY_REPLY, which serves as a marker.  It fails for a file that the kernel
+        does not know, and so has no requests for.
         """
-        return self._send(_CODE_RETRIEVE, _RETRIEVE.pack(unique, node_of(ino))) == 0
+        unique = next(self._uniques)
+        if self._unread.poll(0) and not self._send(_CODE_RETRIEVE, _RETRIEVE.pack(unique, node_of(ino))):
+            await self._markers.setdefault(unique, trio.Event()).wait()
+
+    def marker_read(self, unique: int) -> None:
+        """Handle a NOTIFY_REPLY."""
+        self._markers.pop(unique).set()
 
     def evict_unused_inodes(self) -> None:
         """Evict all unused inodes of the mount with their pages; dirty ones are written back first."""
@@ -157,6 +163,10 @@ class BlockingNotifications:
     def __init__(self, notifications: Notifications) -> None:
         self._notifications = notifications
         self._threads = trio.CapacityLimiter(THREADS)
+
+    async def read_queue(self, ino: int) -> None:
+        """Wait as `Notifications.read_queue` does."""
+        await self._notifications.read_queue(ino)
 
     async def expire_dentries(self, names: Iterable[tuple[int, bytes]]) -> None:
         """Expire dentries, each given by the inode number of its directory and its name."""

@@ -10,7 +10,7 @@ cdef class FileState:
     cdef public unsigned long long resizes, additions, bypasses
     cdef public bint is_unreachable, is_linkable, extends
     cdef public object moves, page_start, page_end, write_start, write_end, own_doubts, settled_size, size_of_pages
-    cdef public object reading, writing, staging, unwritten, page_reads, readers, lookers, held_end
+    cdef public object reading, writing, staging, unwritten, page_reads, readers, split_append, lookers, held_end
 
     cpdef write_ended(self)
 

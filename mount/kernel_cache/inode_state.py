@@ -152,6 +152,7 @@ class FileState:
         not enough: another mount may have removed the last link of a file.
     size_of_pages: end of the file in the cached pages while a direct write extends it, otherwise None
     writes: number of WRITE requests of programs that wait in this mount
+    split_append: offset and thread of the request that may continue the last append through the page cache
     failed_writer: thread whose write with O_DIRECT has failed last, or 0
     lookers: threads that have looked the file up while a request waits for staging, see `readwrite.staging`
     """
@@ -170,6 +171,7 @@ class FileState:
         self.held_end = self.resizer = self.additions = self.bypasses = 0
         self.is_unreachable = self.is_linkable = self.extends = False
         self.size_of_pages: int | None = None
+        self.split_append: tuple[int, int] | None = None
         self.lookers: dict[int, bytes] | None = None
 
     def add_pages(self, start: int, end: int) -> None:

@@ -302,6 +302,11 @@ class KernelInodeCache:
         """True if the kernel may open directories without a request, and cache their listings."""
         return self._notifications.supports_epochs
 
+    @property
+    def maps_direct_io(self) -> bool:
+        """True if the kernel can map a file that is opened for direct I/O."""
+        return self._notifications.maps_direct_io
+
     def keeps_dentries(self, dir_ino: int, generation: int) -> bool:
         """Return True if the kernel may cache dentries from a listing.
 

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from functools import partial
+from mmap import PAGESIZE
 from typing import TypeVar
 
 import trio
@@ -30,7 +31,9 @@ from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 INVALIDATION_TIMEOUT = 0.002
 """Seconds that an invalidation may take before pending requests are admitted under the revoked lock."""
 LONGEST_RESERVE = 0.5
-"""Maximum delay in seconds before readers are admitted again: their pages come back each time."""
+"""Maximum delay in seconds before programs are admitted again: their pages come back each time."""
+APPEND_TIMEOUT = 1.0
+"""Seconds for which a revoked lock waits for an appender that gets no processor."""
 BYPASSES = 64
 """Number of writes with O_DIRECT, without a new page in between, after which the pages of a file are dropped."""
 
@@ -42,28 +45,28 @@ class _Group:
 
     revoked: the lock while it is revoked and blocked on requests
     invalidating: (inode, start, length) of the ranges whose invalidation is in progress
-    admits_readers: False while readers have to wait, so that the invalidation can finish
+    admits_programs: False while reads and writes of programs have to wait, so that the invalidation can finish
     admitted: number of requests that run under the revoked lock
     revocations: number of times that all pages under the lock were invalidated
     changed: set when offline data may have been staged
     """
 
-    __slots__ = ("admits_readers", "admitted", "changed", "invalidating", "revocations", "revoked")
+    __slots__ = ("admits_programs", "admitted", "changed", "invalidating", "revocations", "revoked")
 
     def __init__(self) -> None:
         self.revoked: RevokedLock | None = None
         self.invalidating: Sequence[tuple[int, int, int]] = ()
-        self.admits_readers = False
+        self.admits_programs = False
         self.admitted = self.revocations = 0
         self.changed: trio.Event | None = None
 
-    def waits_for(self, mode: LockMode, ino: int, start: int, end: int, *, reads: bool) -> bool:
+    def waits_for(self, mode: LockMode, ino: int, start: int, end: int, *, of_program: bool) -> bool:
         """Return True if an invalidation may block on this request, and the old mode of the lock serves it.
 
         All other requests wait for the next grant: if they were admitted too, there would always be new pages to
         invalidate.
         """
-        if self.revoked is None or not serves(self.revoked.old_mode, mode) or (reads and not self.admits_readers):
+        if self.revoked is None or not serves(self.revoked.old_mode, mode) or (of_program and not self.admits_programs):
             return False
         return any(one == ino and at < end and start < at + length for one, at, length in self.invalidating)
 
@@ -110,7 +113,7 @@ class PageCacheInvalidator:
         with _pending_read(file, start, end):
             self._wake()
             normally = self._client.locked(request)
-            taken = await self._unless_revoked(ino, request.mode, normally.__aenter__, start, end, reads=True)
+            taken = await self._unless_revoked(ino, request.mode, normally.__aenter__, start, end, of_program=True)
         if isinstance(taken, _Revoked):
             async with self._admitted(ino, taken.lock.held(request.mode)) as held:
                 yield held
@@ -141,22 +144,40 @@ class PageCacheInvalidator:
         return await self._under_revoked_lock(ino, done, change)
 
     async def write(
-        self, ino: int, start: int, end: int, write: Callable[[VolumeClient | RevokedLock], Awaitable[_Result]]
+        self,
+        ino: int,
+        start: int,
+        end: int,
+        write: Callable[[VolumeClient | RevokedLock], Awaitable[_Result]],
+        *,
+        of_program: bool = False,
     ) -> _Result:
         """Return the result of `write`, whose pages the kernel keeps locked; it may be cancelled and called again.
 
         This applies even if the lock is free now: it can be revoked while `write` waits for something else.
+
+        of_program: it is not the write-back of dirty pages
         """
         file = self._known(ino).contents()
         file.unwritten += ((start, end),)
         try:
             with self._pending_write(ino, start, end):
                 self._wake()
-                done = await self._unless_revoked(ino, LockMode.WRITE, lambda: write(self._client), start, end)
+                done = await self._unless_revoked(
+                    ino, LockMode.WRITE, partial(write, self._client), start, end, of_program=of_program
+                )
             return await self._under_revoked_lock(ino, done, write)
         finally:
             file.unwritten = without(file.unwritten, (start, end))
             self._wake()
+
+    def appended(self, ino: int, offset: int, length: int, pid: int) -> None:
+        """Record an append through the page cache, immediately after its operation.
+
+        `fuse_fill_write_pages` sends the bytes for a partly filled first page alone, and the rest of the call follows.
+        """
+        may_continue = length < PAGESIZE and not (offset + length) % PAGESIZE
+        self._known(ino).contents().split_append = (offset + length, pid) if may_continue else None
 
     async def wait_for_pending_writes(self, ino: int, start: int, end: int) -> None:
         """Wait until no pending WRITE overlaps these bytes.
@@ -213,7 +234,7 @@ class PageCacheInvalidator:
         start: int = 0,
         end: int = SIZE_MAX,
         *,
-        reads: bool = False,
+        of_program: bool = False,
     ) -> _Result | _Revoked:
         """Return the result of `normally`, or the revoked lock if its revocation is blocked on this request.
 
@@ -234,7 +255,7 @@ class PageCacheInvalidator:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run, nursery.cancel_scope)
-                while not group.waits_for(mode, ino, start, end, reads=reads):
+                while not group.waits_for(mode, ino, start, end, of_program=of_program):
                     await self._changed.wait()
                 revoked = group.revoked
                 # from now on the lock cannot be released until this request has ended
@@ -414,7 +435,8 @@ class PageCacheInvalidator:
         # dirty pages of a mapping come back as WRITE requests, which have to be admitted immediately
         timeout = 0.0 if any(found.has_writers for _, found in inodes) else INVALIDATION_TIMEOUT
         written = lock.old_mode == LockMode.WRITE
-        group.admits_readers, reserve = True, INVALIDATION_TIMEOUT
+        group.admits_programs, reserve = True, INVALIDATION_TIMEOUT
+        await self._finish_appends(lock, group, inodes)
         while pages := [(found, ino, *piece) for ino, found in inodes for piece in found.take_pages(written=written)]:
             dropped = trio.Event()
             async with trio.open_nursery() as nursery:
@@ -425,10 +447,10 @@ class PageCacheInvalidator:
                     group.revoked = lock
                     group.invalidating = [(ino, at, length) for _, ino, at, length in pages]
                     self._wake()
-                    if not group.admits_readers:
+                    if not group.admits_programs:
                         with trio.move_on_after(reserve):
                             await dropped.wait()
-                        group.admits_readers = True
+                        group.admits_programs = True
                         self._wake()
                     while not (
                         dropped.is_set()
@@ -445,12 +467,33 @@ class PageCacheInvalidator:
                     await self._changed.wait()
                 nursery.cancel_scope.cancel()
             group.revoked, group.invalidating = None, ()
-            # Continuous readers have new pages by now.  So they wait longer each time, until no pages are left.
-            group.admits_readers, reserve = False, min(2 * reserve, LONGEST_RESERVE)
+            # Busy programs have new pages by now.  So they wait longer each time, until no pages are left.
+            group.admits_programs, reserve = False, min(2 * reserve, LONGEST_RESERVE)
             while group.admitted:
                 await self._changed.wait()
+            await self._finish_appends(lock, group, inodes)
         if not may_read(lock.new_mode):
             group.revocations += 1
+
+    async def _finish_appends(
+        self, lock: RevokedLock, group: _Group, inodes: Sequence[tuple[int, CachedInode]]
+    ) -> None:
+        """Admit the rest of each append that the kernel has split, so that no other mount appends in between."""
+        admits_programs = group.admits_programs
+        files = [(ino, found.file) for ino, found in inodes if found.file and lock.old_mode == LockMode.WRITE]
+        while split := [(ino, file, file.split_append) for ino, file in files if file.split_append]:
+            ino, file, (offset, pid) = split[0]
+            file.split_append = None
+            with trio.move_on_after(APPEND_TIMEOUT):
+                while file.write_end == offset and file.writer != pid:
+                    await trio.sleep(INVALIDATION_TIMEOUT)  # the first part is not answered yet
+                await wait_for_progress([pid])
+            await self._notifications.read_queue(ino)
+            group.revoked, group.invalidating, group.admits_programs = lock, [(ino, offset, 1)], True
+            self._wake()
+            while group.admitted or any(at == offset for at, _ in file.writing):
+                await self._changed.wait()
+            group.revoked, group.invalidating, group.admits_programs = None, (), admits_programs
 
     async def _drop(self, pages: list[tuple[int, int, int]], dropped: trio.Event) -> None:
         try:

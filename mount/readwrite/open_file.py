@@ -34,7 +34,8 @@ class ReadWriteOpenFile:
     With `direct_io` the kernel passes each read(2) and write(2) on unchanged, and caches pages only for mappings.  This
     is used for
 
-    * O_APPEND: only the holder of the lock knows the end of the file;
+    * O_APPEND: only the holder of the lock knows the end of the file.  But a file that is also open for reading has to
+      use the page cache if the kernel could not map it otherwise;
     * O_WRONLY: through the page cache, one write may become several requests, and a crash may lose some of them;
     * a file whose size the kernel cannot be given, because no path leads to the mount.
 
@@ -46,9 +47,10 @@ class ReadWriteOpenFile:
         self._runner, self._cache, self.ino, self.flags = runner, runner.cache, ino, flags
         access, found = flags & O_ACCMODE, self._cache.known(ino)
         file = found.contents()
-        appends = flags & O_APPEND != 0
+        maps_direct_io = self._cache.maps_direct_io
+        appends = flags & O_APPEND != 0 and (access == O_WRONLY or (access == O_RDWR and maps_direct_io))
         self.direct_io = appends or file.is_unreachable or (access == O_WRONLY and not found.has_writers)
-        self.may_be_mapped = access == O_RDWR and not self.direct_io
+        self.may_be_mapped = access == O_RDWR and (maps_direct_io or not self.direct_io)
         self._changes = access != O_RDONLY
         self._cache.opened(ino, self.may_be_mapped, self._changes)
         if not self.direct_io and access != O_WRONLY:

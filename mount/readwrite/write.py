@@ -89,7 +89,7 @@ class Write:
             cache.sizes.written(self.ino, old_size, self.offset, found, length, direct=self.direct)
         cache.written(self.ino)
         if not self.direct:
-            file.add_pages(*whole_blocks(self.offset, length))
+            self._add_pages()
         return True
 
     async def _as_task(self) -> int:
@@ -135,27 +135,35 @@ class Write:
     async def _through_the_cache(self) -> int:
         cache, ino = self.cache, self.ino
         start, end = whole_blocks(self.offset, len(self.data))
-        self.file.add_pages(start, end)
+        self._add_pages()
         try:
-            done = await cache.pages.write(ino, start, end, self._in_steps)
+            done = await cache.pages.write(ino, start, end, self._in_steps, of_program=not self.pages)
         except NotPermitted:
             # invalidate the pages: only this mount would see the rejected data
             cache.pages.invalidate_after_reply(ino, start, end)
             raise
         # the lock may have been revoked meanwhile, which drops the record of cached pages
-        self.file.add_pages(start, end)
-        if self.appends and cache.known(ino).doubts:
+        self._add_pages()
+        if self.appends and cache.known(ino).doubts and self.file.may_have(start, end):
             # The pages may be at another offset than the data.  A partly written one may be locked, and is not
             # valid then.
-            first, last = -(-self.offset // BLOCK_SIZE), (self.offset + len(self.data)) // BLOCK_SIZE
             with trio.CancelScope(shield=True):  # the data is written
-                await cache.pages.drop(ino, first * BLOCK_SIZE, last * BLOCK_SIZE)
+                await cache.pages.drop(ino, *self._filled_pages())
             cache.pages.invalidate_after_reply(ino, start, end)
         if self.file.provisional and not self.pages:
             # the end of the grace period may need these pages unlocked, so only its readers are awaited
             with trio.CancelScope(shield=True):
                 await wait_for_progress(self.file.readers)
         return done
+
+    def _add_pages(self) -> None:
+        """Record the pages that the write makes valid.  A partly written page is valid only if it was before."""
+        start, end = self._filled_pages()
+        if self.pages or start < end:
+            self.file.add_pages(*(whole_blocks(self.offset, len(self.data)) if self.pages else (start, end)))
+
+    def _filled_pages(self) -> tuple[int, int]:
+        return -(-self.offset // BLOCK_SIZE) * BLOCK_SIZE, (self.offset + len(self.data)) // BLOCK_SIZE * BLOCK_SIZE
 
     async def _in_steps(self, through: Executor) -> int:
         """Write the bytes in as many operations as they need."""
@@ -177,6 +185,8 @@ class Write:
             if not self.pages:
                 sizes.written(self.ino, old_size, self.offset + done, found, length, direct=self.direct)
             done += length
+        if self.appends and not self.direct:
+            self.cache.pages.appended(self.ino, self.offset, done, self.request.pid)
         return done
 
 

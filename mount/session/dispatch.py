@@ -23,7 +23,8 @@ from scoutfs.mount.control.handlers import ControlFile, ControlHandlers
 from scoutfs.mount.file_locks.handlers import LockHandlers
 from scoutfs.mount.fuse.dispatcher import Dispatcher
 from scoutfs.mount.fuse.handlers import Files, Ioctl, OpenedDirectory, OpenedFile
-from scoutfs.mount.fuse.init_flags import MAX_WRITE, init_reply
+from scoutfs.mount.fuse.init_flags import DIRECT_IO_ALLOW_MMAP, MAX_WRITE, init_reply
+from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import DirectoryReply, OpenReply, Request
 from scoutfs.mount.fuse.statfs import Statfs, statvfs_of
 from scoutfs.mount.host.credentials import known_caller
@@ -33,7 +34,6 @@ from scoutfs.storage.device import DeviceError
 
 _CONTROL_ERRORS = {"readlink": errno.EINVAL, "fallocate": errno.EOPNOTSUPP}
 """Errors other than EPERM for requests that control files have no handler for."""
-_LOCK_HANDLERS = {"getlk": "lock", "setlk": "lock", "setlkw": "lock", "flush": "flush", "notify_reply": "notify_reply"}
 _SOCKET_ATTRIBUTE = os.fsencode(SOCKET_ATTRIBUTE)
 _FITRIM = 0xC0185879
 """Request of fstrim(8), see docs/decisions/no-online-trim.md."""
@@ -113,6 +113,7 @@ class Operations:
     ioctl_path: socket for the ioctls of the original; every inode has it as an attribute
     before_unmount: called with a function that commits everything; umount(2) blocks until this returns
     file_locks: None if the kernel keeps file locks itself
+    notifications: those that `files` sends
     """
 
     def __init__(
@@ -133,11 +134,12 @@ class Operations:
         ioctl_path: str = "",
         before_unmount: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]] = _call,
         file_locks: LockHandlers | None = None,
+        notifications: Notifications | None = None,
     ) -> None:
         self.files, self.errors = files, errors
         self._statfs, self._waiting_for, self._log, self._before_unmount = statfs, waiting_for, log, before_unmount
         self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages, locks=file_locks is not None)
-        self._locks = file_locks
+        self._locks, self._notifications = file_locks, notifications or Notifications(fuse)
         self._ioctl_path = os.fsencode(ioctl_path)
         self._control = ControlHandlers(tree, owner, root_ctime, files.lookup_probed)
         self.initialized = trio.Event()
@@ -155,9 +157,10 @@ class Operations:
 
     def _handlers(self, name: str) -> tuple[Any, Any]:
         """Return the handlers of a request: for inodes of the volume, and for control files."""
-        if name in _LOCK_HANDLERS:
+        if name in ("getlk", "setlk", "setlkw", "flush"):
             # after ENOSYS the kernel sends no further FLUSH
-            handler = getattr(self._locks, _LOCK_HANDLERS[name], partial(_refuse, errno.ENOSYS))
+            missing = partial(_refuse, errno.ENOSYS)
+            handler = getattr(self._locks, "flush" if name == "flush" else "lock", missing)
             return handler, handler
         if (own := getattr(self, name, None)) is not None:
             return own, own
@@ -166,6 +169,7 @@ class Operations:
 
     def init(self, major: int, minor: int, readahead: int, flags: int, request: Request) -> bytes:
         self.initialized.set()
+        self._notifications.maps_direct_io = bool(flags & DIRECT_IO_ALLOW_MMAP)
         return self._init_reply(major, readahead, flags)
 
     async def destroy(self, request: Request) -> None:
@@ -175,6 +179,9 @@ class Operations:
 
     def interrupt(self, unique: int, request: Request) -> None:
         self.inflight.interrupt(unique)
+
+    def notify_reply(self, request: Request) -> None:
+        self._notifications.marker_read(request.unique)
 
     async def statfs(self, request: Request) -> bytes:
         return statvfs_of(await self._statfs())

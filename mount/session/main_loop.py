@@ -273,6 +273,7 @@ class RunningMount:
             ioctl_path=view.ioctl_path,
             before_unmount=self._before_unmount,
             file_locks=locks,
+            notifications=None if writing is None else writing.notifications,
         )
         self.operations.raw_handler.mapped = writing and writing.cache.pages.mapped
         # a read-only mount asks its client only for the free space

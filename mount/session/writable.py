@@ -58,7 +58,7 @@ class WritableVolume:
         *,
         is_synced: bool = False,
     ) -> None:
-        self._options, self._log, self._is_synced, self._notifications = options, log, is_synced, notifications
+        self._options, self._log, self._is_synced, self.notifications = options, log, is_synced, notifications
         self.file_locks = None if options.given.local_lock else client.share_file_locks()
         self._client = VolumeClient(volume, client, log)
         self._background = Background(self._client, log)
@@ -126,7 +126,7 @@ class WritableVolume:
         assert self._files is not None
         if self.file_locks is None:
             return None
-        releases = Releases(self._notifications, pending, self.runner.staging.waiters)
+        releases = Releases(self.notifications, pending, self.runner.staging.waiters)
         return LockHandlers(self.file_locks, releases, self._files, callers)
 
     @property

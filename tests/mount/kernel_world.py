@@ -28,7 +28,7 @@ class Kernel:
         self.locked: set[int] = set()
         self.locked_from = 0
         self.waits = trio.Event()
-        self.supports_epochs = self.supports_prune = True
+        self.supports_epochs = self.supports_prune = self.maps_direct_io = True
 
     def forget_names(self) -> None:
         self.told.append(("all names",))
@@ -47,6 +47,9 @@ class Kernel:
         if ino in self.locked and start + length > self.locked_from:
             trio.from_thread.run(self.until_unlocked, ino)
         self.told.append(("pages", ino, start, length))
+
+    async def read_queue(self, ino: int) -> None:
+        await trio.lowlevel.checkpoint()
 
     def probe_size(self, name: bytes, locks_inode: bool, end: Callable[[], None]) -> None:
         """Return None, as if the mount point were gone."""

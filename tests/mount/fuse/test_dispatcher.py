@@ -95,6 +95,7 @@ REQUESTS = [
     (op.GETXATTR, struct.pack("=II", 9, 0) + b"user.a\0", ("getxattr", 7, b"user.a")),
     (op.INTERRUPT, struct.pack("=Q", 1 << 40), ("interrupt", 1 << 40)),
     (op.INIT, struct.pack("=4I", 7, 37, 1 << 17, 0xFFFF), ("init", 7, 37, 1 << 17, 0xFFFF)),
+    (op.INIT, struct.pack("=5I", 7, 39, 1 << 17, 1 << 30, 16), ("init", 7, 39, 1 << 17, 1 << 30 | 1 << 36)),
 ]
 
 
@@ -283,14 +284,14 @@ async def test_signals_are_looked_at_only_after_an_interrupt(handler, nursery, a
 
 def test_the_reply_to_init():
     # ASYNC_READ, ATOMIC_O_TRUNC, EXPORT_SUPPORT, BIG_WRITES, DONT_MASK, DO_READDIRPLUS, ASYNC_DIO, PARALLEL_DIROPS,
-    # MAX_PAGES, HANDLE_KILLPRIV_V2
-    always = sum(1 << bit for bit in (0, 3, 4, 5, 6, 13, 15, 18, 22, 28))
+    # MAX_PAGES, HANDLE_KILLPRIV_V2, INIT_EXT
+    always = sum(1 << bit for bit in (0, 3, 4, 5, 6, 13, 15, 18, 22, 28, 30))
 
-    def reply(flags: int) -> bytes:
+    def reply(flags: int, more: int = 0) -> bytes:
         pages = (1 << 20) // os.sysconf("SC_PAGESIZE")
-        return struct.pack("=IIIIHHIIHH8I", 7, 31, 1 << 17, flags, 65535, 65535, 1 << 20, 1, pages, 0, *[0] * 8)
+        return struct.pack("=IIIIHHIIHH8I", 7, 31, 1 << 17, flags, 65535, 65535, 1 << 20, 1, pages, 0, more, *[0] * 7)
 
-    assert init_reply(7, 1 << 17, 2**32 - 1, acl=True, keeps_pages=True) == reply(always | 1 << 20)
+    assert init_reply(7, 1 << 17, 2**64 - 1, acl=True, keeps_pages=True) == reply(always | 1 << 20, 1 << 4)
     assert init_reply(7, 1 << 17, 2**32 - 1, acl=False, keeps_pages=False) == reply(always | 1 << 12)
     assert init_reply(7, 1 << 17, 1 << 13, acl=True, keeps_pages=True) == reply(1 << 13)
     with pytest.raises(OSError, match="unknown version"):

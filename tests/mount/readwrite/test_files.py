@@ -206,7 +206,8 @@ async def test_an_append_ignores_the_offset_of_the_kernel(mounted):
         (os.O_WRONLY, True, True),
         (os.O_RDWR, False, True),
         (os.O_WRONLY | os.O_APPEND, True, True),
-        (os.O_RDWR | os.O_APPEND, True, True),
+        (os.O_RDWR | os.O_APPEND, False, True),  # this kernel could not map it otherwise
+        (os.O_RDONLY | os.O_APPEND, False, True),
     ],
 )
 async def test_which_files_use_the_page_cache(mounted, flags, direct, kept):
