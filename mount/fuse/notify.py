@@ -43,6 +43,7 @@ class Notifications:
     drop_unused: makes the kernel evict all unused inodes of the mount
     probe_size: returns the size that the kernel uses for a file, see `scoutfs.mount.host.syscalls.probe_size`
     revalidate: makes the kernel look up the cached path of a node id again
+    walk: makes the kernel look up a path of directories; returns 0 or the error number
     """
 
     def __init__(
@@ -51,8 +52,9 @@ class Notifications:
         drop_unused: Callable[[], None] = lambda: None,
         probe_size: Callable[[bytes, bool, Callable[[], None]], int | None] = lambda name, locks_inode, end: None,
         revalidate: Callable[[int], None] = lambda ino: None,
+        walk: Callable[[list[bytes]], int] = lambda names: errno.ENOENT,
     ) -> None:
-        self._revalidate = revalidate
+        self._revalidate, self.walk = revalidate, walk
         self.has_kernel = fd is not None
         self._fd, self._drop_unused, self.probe_size = fd, drop_unused, probe_size
         self.maps_direct_io = False

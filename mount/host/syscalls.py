@@ -142,6 +142,23 @@ def revalidate(directory: str, node: int) -> None:
         os.lstat(os.readlink(f"/proc/self/fd/{file}").lstrip("/"), dir_fd=root)
 
 
+def walk(directory: str, names: list[bytes]) -> int:
+    """Look up a path of directories in the mount at `directory`; return 0 or the error number.  Blocks on requests."""
+    flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+    try:
+        at = tree if (tree := _clone(directory)) >= 0 else os.open(directory, flags)
+        for name in names:
+            try:
+                below = os.open(name, flags, dir_fd=at)
+            finally:
+                os.close(at)
+            at = below
+        os.close(at)
+    except OSError as error:
+        return error.errno or errno.EIO
+    return 0
+
+
 def open_dentry(directory: str, name: bytes) -> int | None:
     """Look up `name` in the mount at `directory`, and return a descriptor that keeps the dentry in the kernel's cache.
 

@@ -52,5 +52,6 @@ was revoked recently counts as contended: such replies under it carry no timeout
 Modules: `inodes` is the entry point, with the lookup counts and steps 1 to 4; `inode_state` has the state of one inode;
 `pages`, `file_size`, `dentries` and `listings` have one cache each; `directories` has the entries of directories that
 are listed repeatedly; `page_reads` decides when a READ is answered; `stale_ranges` tracks direct I/O past cached pages;
-`eviction` makes the kernel drop unused inodes, which would otherwise keep other mounts from deleting files.
+`eviction` makes the kernel drop unused inodes, which would otherwise keep other mounts from deleting files;
+`moved_directories` makes it follow the renames of other mounts.
 """

@@ -19,7 +19,7 @@ cdef class _Group:
 @cython.final
 cdef class KernelInodeCache:
     cdef dict __dict__
-    cdef public object _client, _notifications, _groups, _drop_above, sizes
+    cdef public object _client, _notifications, _groups, _drop_above, sizes, moved_directories
     cdef readonly DirectoryCache directories
     cdef readonly dict _inodes
     cdef readonly CachedDentries _names
@@ -40,7 +40,8 @@ cdef class KernelInodeCache:
     cpdef double attribute_timeout(self, ino, generation=*, bint named=*) except -1
     @cython.locals(ino=object)
     cpdef tuple remember_entry(self, InodeItem inode, generation=*)
-    cpdef introduced(self, dir_ino, ino, bint keeps)
+    @cython.locals(found=CachedInode)
+    cpdef introduced(self, dir_ino, ino, bint keeps, bint is_directory=*)
 
     @cython.locals(now=double)
     cpdef double name_timeout(self, dir_ino, bytes name, generation=*, bint is_directory=*) except -1

@@ -30,6 +30,7 @@ from scoutfs.mount.kernel_cache.eviction import InodeEviction
 from scoutfs.mount.kernel_cache.file_size import FileSizeCoherency
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.kernel_cache.listings import ReaddirCache
+from scoutfs.mount.kernel_cache.moved_directories import MovedDirectories
 from scoutfs.mount.kernel_cache.pages import PageCacheInvalidator
 
 KEPT = 300.0
@@ -99,6 +100,7 @@ class KernelInodeCache:
         self._unused = InodeEviction(client, self._inodes, notifications)
         self.pages = PageCacheInvalidator(client, self.known, self._inodes, self._blocking_notifications)
         self.sizes = FileSizeCoherency(client, self.known, notifications)
+        self.moved_directories = MovedDirectories(client, notifications)
         client.serve_kernel(self)
         self.remember(ROOT_INO)
 
@@ -219,6 +221,7 @@ class KernelInodeCache:
         if found.lookups <= 0 and not found.is_open:
             self.directories.outdate(ino)
             del self._inodes[ino]
+            self.moved_directories.inos.discard(ino)
             if self._names.has(ino):
                 self._names.take((ino,))  # the kernel keeps a directory for as long as it has dentries in it
             if ino in self._listings:
@@ -265,12 +268,15 @@ class KernelInodeCache:
             self.sizes.looked_up(ino)
         return size, self.attribute_timeout(ino, generation)
 
-    def introduced(self, dir_ino: int, ino: int, keeps: bool) -> None:
+    def introduced(self, dir_ino: int, ino: int, keeps: bool, is_directory: bool = False) -> None:
         """Record that a reply has a dentry in the directory `dir_ino`.
 
         keeps: the kernel may cache the dentry and the attributes
         """
-        self.known(ino).listed_in = dir_ino
+        found = self.known(ino)
+        if is_directory and found.listed_in not in (0, dir_ino):
+            self.moved_directories.inos.add(ino)
+        found.listed_in = dir_ino
         if keeps:
             self.directories.settle(dir_ino, ino)
 

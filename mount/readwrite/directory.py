@@ -118,7 +118,7 @@ class Lister:
         entry.attr_timeout = attr_timeout
         fits = reply.add(name, entry, next_pos)
         if fits:
-            cache.introduced(dir_ino, ino, keeps=attr_timeout > 0 and timeout > 0)
+            cache.introduced(dir_ino, ino, attr_timeout > 0 and timeout > 0, seen.inode.is_directory)
         else:
             cache.forget(ino, 1)
         return fits

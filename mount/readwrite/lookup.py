@@ -70,7 +70,9 @@ class FileLookup:
         self._lister = Lister(client, cache, report)
 
     async def lookup(self, parent_ino: int, name: bytes, request: Request) -> Entry:
-        client, gone = self._client, 0
+        client, moved, gone = self._client, self._cache.moved_directories, 0
+        if request.pid in moved.callers:
+            await moved.move_dentry(request.pid)
         while True:
             ino = await client.ask(read_lock(parent_ino), entry_ino, parent_ino, name)
             if ino is None:
@@ -82,7 +84,10 @@ class FileLookup:
                 self._cache.entries_used(parent_ino)
                 self._staging.looked_up(ino, request.pid)
                 timeout = self._cache.name_timeout(parent_ino, name, generation, inode.is_directory)
-                return self._entry(inode, parent_ino, timeout)
+                entry = self._entry(inode, parent_ino, timeout)
+                if ino in moved.inos and name not in (b".", b".."):
+                    moved.looked_up(parent_ino, ino, request.pid)
+                return entry
             if ino == gone:
                 # a dentry without an inode
                 return Entry(0)
@@ -102,6 +107,8 @@ class FileLookup:
         return attributes_of(inode, 0)
 
     async def getattr(self, ino: int, request: Request) -> Entry:
+        if request.pid in self._cache.moved_directories.callers:
+            await self._cache.moved_directories.move_dentry(request.pid)
         if ino == ROOT_INO:
             return await self._root_attributes(request)
         if self._cache.sizes.is_probe(request.pid):
@@ -214,7 +221,7 @@ class FileLookup:
         if self._cache.known(ino).is_watched:
             name_timeout = 0.0
         entry.attr_timeout, entry.entry_timeout = timeout, name_timeout
-        self._cache.introduced(dir_ino, ino, timeout > 0 and name_timeout > 0)
+        self._cache.introduced(dir_ino, ino, timeout > 0 and name_timeout > 0, inode.is_directory)
         return entry
 
     def _attributes(self, inode: InodeItem) -> Entry:

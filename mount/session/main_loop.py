@@ -7,6 +7,7 @@ signals and the socket for umount.  The first event that ends the mount decides 
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import os
 import re
@@ -167,6 +168,10 @@ class Attached:
         with contextlib.suppress(OSError):
             if self.is_mounted():
                 syscalls.revalidate(self.directory, ino)
+
+    def walk(self, names: list[bytes]) -> int:
+        """Look up a path of directories, see `syscalls.walk`."""
+        return syscalls.walk(self.directory, names) if self.is_mounted() else errno.ENOENT
 
     def open_control(self) -> int | None:
         """Return a descriptor of `.scoutfs`, see `syscalls.open_dentry`; None if the mount is not visible."""

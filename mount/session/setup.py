@@ -332,7 +332,7 @@ class _MountProcess:
             )
             if not self._options.read_only:
                 notifications = Notifications(
-                    attached.fuse, attached.drop_unused, attached.probe_size, attached.revalidate
+                    attached.fuse, attached.drop_unused, attached.probe_size, attached.revalidate, attached.walk
                 )
                 writing = WritableVolume(
                     self._volume, connected, notifications, options, self._log, is_synced=attached.is_fuseblk
