@@ -1,4 +1,4 @@
-"""Reply to FUSE_INIT, the first request of the kernel, which enables features (spec 05 §10.1)."""
+"""Reply to FUSE_INIT, the first request of the kernel, which enables features."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Invalidation of the kernel's pages when a lock is revoked (spec 05 §10.6 to §10.8).
+"""Invalidation of the kernel's pages when a lock is revoked (spec 05 §10.3, §10.4, §10.8).
 
 The kernel keeps pages locked while a request for them is pending, and invalidation blocks on locked pages.  So requests
 that would have to wait for the revoked lock run under its old mode; the package's docstring has the reasons.

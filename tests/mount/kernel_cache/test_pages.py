@@ -1,4 +1,4 @@
-"""Invalidation of pages when a lock is revoked, and the requests admitted meanwhile (spec 05 §10.6 to §10.8)."""
+"""Invalidation of pages when a lock is revoked, and the requests admitted meanwhile (spec 05 §10.4, §10.8)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Seeds that found a bug and fail without its fix, see `docs/track-record.md`."""
+"""Seeds that found a bug and fail without its fix."""
 
 from __future__ import annotations
 
