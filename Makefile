@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test soak lint format bench install uninstall deb test-deb test-hosts rpm clean
+.PHONY: help setup demo test soak lint format bench install uninstall deb test-deb test-hosts test-preempt test-apps rpm clean
 
 PREFIX ?= /usr/local
 DESTDIR ?=
@@ -70,6 +70,12 @@ test-deb: ## Install the Debian package in a new chroot, use a volume there, and
 
 test-hosts: $(ready) deb ## Follow the guide on three hosts with iSCSI, and break them (root, half an hour); ARGS="-k freeze" picks some
 	@scripts/test-hosts $(ARGS)
+
+test-preempt: $(ready) ## Check coherence on a kernel that preempts, emulated by QEMU (root); ARGS go to pytest
+	@scripts/test-preempt $(ARGS)
+
+test-apps: $(ready) ## Run databases and other applications under the nemesis (root, 20 minutes); ARGS="sqlite git" picks some
+	@scripts/test-apps $(ARGS)
 
 rpm: ## Build an RPM package into dist/
 	@scripts/packages/rpm

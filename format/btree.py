@@ -72,7 +72,7 @@ class ItemFlag(IntEnum):  # IntFlag operations are eight times slower
     DELETION = 1
 
 
-class Item(NamedTuple):
+class BlockItem(NamedTuple):
     """Decoded item of a block.
 
     offset: offset of the item from the start of the block
@@ -108,7 +108,7 @@ class ItemBlock:
     """Decoded btree block; `items` are sorted by key."""
 
     level: int
-    items: tuple[Item, ...]
+    items: tuple[BlockItem, ...]
     item_root: int
     total_item_bytes: int
     mid_free_len: int
@@ -140,7 +140,7 @@ def read_items(data: Buffer, what: str) -> ItemBlock:
         value = data[val_off : val_off + val_len] if val_len else b""
         key = Key(zone, first, type_, second, third, fourth)
         offset = ITEMS_OFFSET + ITEM_SIZE * index
-        items.append(Item(key, value, seq, flags, offset, val_off, parent, left, right, height))
+        items.append(BlockItem(key, value, seq, flags, offset, val_off, parent, left, right, height))
         order.append(key.sort_bytes)
     in_order = tuple(items[index] for index in sorted(range(nr_items), key=order.__getitem__))
     return ItemBlock(level, in_order, item_root, total_item_bytes, mid_free_len)

@@ -16,7 +16,7 @@ from scoutfs.format.btree import (
     NODE_BASE,
     REF_SIZE,
     VALUE_ALIGN,
-    Item,
+    BlockItem,
     ItemBlock,
     ItemFlag,
     item_bytes,
@@ -81,8 +81,8 @@ def _check_pads(data: Buffer, block: ItemBlock, what: str) -> None:
 def _check_tree(block: ItemBlock, what: str, heights: bool) -> None:
     """Check that the AVL tree contains each item once, in key order."""
     nodes = {item.offset - NODE_BASE: item for item in block.items}
-    order: list[Item] = []
-    path: list[Item] = []
+    order: list[BlockItem] = []
+    path: list[BlockItem] = []
     offset, parent = block.item_root, 0
     # the parent check also stops cycles: an ancestor has a different parent
     while offset or path:
@@ -106,7 +106,7 @@ def _check_tree(block: ItemBlock, what: str, heights: bool) -> None:
         _check_heights(nodes, block, what)
 
 
-def _heights_match_children(nodes: dict[int, Item], items: Iterable[Item]) -> bool:
+def _heights_match_children(nodes: dict[int, BlockItem], items: Iterable[BlockItem]) -> bool:
     """Return True if every stored height matches the stored heights of its two children."""
     stored = {0: 0} | {offset: item.height for offset, item in nodes.items()}
     for item in items:
@@ -116,7 +116,7 @@ def _heights_match_children(nodes: dict[int, Item], items: Iterable[Item]) -> bo
     return True
 
 
-def _check_heights(nodes: dict[int, Item], block: ItemBlock, what: str) -> None:
+def _check_heights(nodes: dict[int, BlockItem], block: ItemBlock, what: str) -> None:
     """Raise BlockError for the lowest item with a wrong height."""
     height = {0: 0}
     pending = [block.item_root] if block.item_root else []

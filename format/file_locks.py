@@ -76,7 +76,7 @@ class Lock(NamedTuple):
     is_ofd: bool = False
 
 
-class Message(NamedTuple):
+class FileLockMessage(NamedTuple):
     """Message of a mount or of the server; an answer has the `id` of its request."""
 
     op: Op
@@ -107,7 +107,7 @@ MESSAGES_MAX = MAX_DATA_LEN // NetFileLock.sizeof()
 """Maximum number of messages in a payload: 17."""
 
 
-def build_messages(messages: Iterable[Message]) -> bytes:
+def build_messages(messages: Iterable[FileLockMessage]) -> bytes:
     """Encode a payload."""
     return b"".join(
         NetFileLock.build(
@@ -117,7 +117,7 @@ def build_messages(messages: Iterable[Message]) -> bytes:
     )
 
 
-def parse_messages(payload: bytes) -> list[Message]:
+def parse_messages(payload: bytes) -> list[FileLockMessage]:
     """Decode a payload.  Raises FormatError."""
     size, messages = NetFileLock.sizeof(), []
     if len(payload) % size:
@@ -129,5 +129,5 @@ def parse_messages(payload: bytes) -> list[Message]:
             raise FormatError(f"FILE_LOCKS: invalid message {payload[at : at + size].hex()}")
         owner = Owner(raw.rid, raw.owner, bool(raw.is_flock))
         lock = Lock(raw.ino, owner, raw.mode, raw.start, raw.end, raw.pid, raw.uid, bool(raw.is_ofd))
-        messages.append(Message(Op(raw.op), lock, raw.id, Result(raw.result)))
+        messages.append(FileLockMessage(Op(raw.op), lock, raw.id, Result(raw.result)))
     return messages

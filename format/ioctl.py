@@ -1,16 +1,15 @@
 """Request numbers and structures of ioctl(2), on little-endian hosts (spec 06 §6).
 
-A field has the name of the same argument on the socket of a mount.  `rows` is the address of the buffer for results,
-and `room` its size: in entries, or in bytes where a request says so.
+`rows` is the address of the buffer for results, and `room` its size: in entries, or in bytes where a request says so.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from construct import Array, Int8ul, Int16ul, Int32sl, Int32ul, Int64sl, Int64ul, Padding
+from construct import Array, Bytes, Int8ul, Int16ul, Int32sl, Int32ul, Int64sl, Int64ul, Padding
 
 from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.quota import QuotaRule
@@ -102,16 +101,39 @@ GET_REFERRING_ENTRIES = _request(17, IN, *_u64("ino dir_ino pos rows room"))
 GET_ATTR_X = _request(18, IN, *_ATTR_X)
 SET_ATTR_X = _request(19, IN, *_ATTR_X)
 GET_QUOTA_RULES = _request(20, OUT, *_u64("hash number rows room"))
-ADD_QUOTA_RULE = _request(21, IN, *QuotaRule.subcons)
-DEL_QUOTA_RULE = _request(22, IN, *QuotaRule.subcons)
+ADD_QUOTA_RULE = _request(21, IN, "rule" / Bytes(QuotaRule.sizeof()))
+DEL_QUOTA_RULE = _request(22, IN, "rule" / Bytes(QuotaRule.sizeof()))
 READ_XATTR_INDEX = _request(23, OUT, _pad(8), "first" / IndexEntry, "last" / IndexEntry, *_u64("rows room"))
 PUNCH_OFFLINE = _request(24, IN, *_u64("offset length data_version flags"))
 INJECT_TOTL_DELTA = _request(25, IN, *TotalEntry.subcons)
 
+# -- requests that the kernel module lacks (spec 06 §11.3) -------------------------------------------------------------
+
+EnvelopeHead = FixedStruct("number" / Int32ul, "result" / Int32sl)
+ARGUMENT_AT, BUFFER_AT, ENVELOPE_SIZE = 8, 112, 16376
+"""Offsets in an envelope, and its size: as large as a request number can tell."""
+ENVELOPE = IN | OUT | ENVELOPE_SIZE << 16 | 0xE8 << 8 | 128
+"""Number of the request that holds another one with its buffer, so that FUSE copies everything."""
+
+ExtentEntry = FixedStruct(*_u64("logical physical length flags"))
+
+GET_INODE = _request(129, IN, *_u64("ino rows"))
+GET_EXTENTS = _request(130, IN, *_u64("block rows room"))
+GET_SPACE = _request(
+    131, OUT, *_u64("free_meta_blocks total_meta_blocks free_data_blocks total_data_blocks inode_count")
+)
+GROW = _request(132, 0, _pad(8))
+SYNC = _request(133, 0, _pad(8))
+
+
+def attribute_mask(names: Collection[str]) -> int:
+    """Return the `mask` that selects attributes."""
+    return sum(1 << bit for bit, name in enumerate(ATTRIBUTE_ENDS) if name in names)
+
 
 def attribute_fields(attributes: Mapping[str, int]) -> dict[str, int]:
     """Return `mask` and the fields of an argument for attributes, whose times are nanoseconds since the epoch."""
-    fields = {**attributes, "mask": sum(1 << bit for bit, name in enumerate(ATTRIBUTE_ENDS) if name in attributes)}
+    fields = {**attributes, "mask": attribute_mask(attributes)}
     for name in attributes.keys() & {"ctime", "crtime"}:
         seconds, fields[f"{name}_nsec"] = divmod(attributes[name], _NANOSECONDS)
         fields[f"{name}_sec"] = seconds & _U64_MAX

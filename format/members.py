@@ -63,7 +63,7 @@ class MembersRequest:
         return cls(Wish(raw.wish), config_from_struct(raw.config), bool(raw.force), raw.slot, bool(raw.stays))
 
 
-class Outcome(IntEnum):
+class MembersOutcome(IntEnum):
     """Result of a request; after AGAIN and HANDING_OVER the sender repeats it, maybe to another server."""
 
     DONE = 0
@@ -75,7 +75,7 @@ class Outcome(IntEnum):
 class MembersReply(NamedTuple):
     """Response: one byte of outcome, then its reason in ASCII."""
 
-    outcome: Outcome
+    outcome: MembersOutcome
     text: str = ""
 
     def build(self) -> bytes:
@@ -85,6 +85,6 @@ class MembersReply(NamedTuple):
     @classmethod
     def parse(cls, data: bytes) -> MembersReply:
         """Decode a response.  Raises FormatError."""
-        if not data or data[0] > max(Outcome):
+        if not data or data[0] > max(MembersOutcome):
             raise FormatError(f"response to MEMBERS: unknown outcome {data[:1].hex()}")
-        return cls(Outcome(data[0]), "".join(chr(code) if 32 <= code < 127 else "?" for code in data[1:]))
+        return cls(MembersOutcome(data[0]), "".join(chr(code) if 32 <= code < 127 else "?" for code in data[1:]))

@@ -47,6 +47,8 @@ class Command(IntEnum):
     PROGRESS = 136
     MEMBERS = 137
     FILE_LOCKS = 140
+    GROWTH = 144
+    GET_FAULTS = 152
 
 
 _COMMANDS = frozenset(Command)
@@ -82,6 +84,8 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    FAULTS = 1 << 54
+    GROWTH = 1 << 57
     FILE_LOCKS = 1 << 58
     MEMBERS = 1 << 59
     PROGRESS = 1 << 60
@@ -92,7 +96,7 @@ class GreetingFlag(IntFlag):
 
 EXTENSIONS = (
     GreetingFlag.PROOFS | GreetingFlag.LEASES | GreetingFlag.PROGRESS | GreetingFlag.HAND_OVER | GreetingFlag.MEMBERS
-) | GreetingFlag.FILE_LOCKS
+) | (GreetingFlag.FILE_LOCKS | GreetingFlag.GROWTH | GreetingFlag.FAULTS)
 """Extensions that a client offers in its greeting; a server answers with those that it shares (spec 07 §3)."""
 
 

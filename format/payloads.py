@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 from construct import Array, Bytes, Container, Int8ul, Int16ul, Int64ul, Padding
 
@@ -18,7 +18,7 @@ from scoutfs.format.btree import BtreeRoot
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.keys import KeyStruct
-from scoutfs.format.net import MAX_DATA_LEN
+from scoutfs.format.net import MAX_DATA_LEN, Command
 
 NetCount = FixedStruct("count" / Int64ul)
 """8 bytes: number of requested inode numbers."""
@@ -84,6 +84,40 @@ def parse_payload(declaration: Any, data: Buffer, what: str) -> Container[Any]:
     if len(data) != declaration.sizeof():
         raise FormatError(f"{what}: payload of {len(data)} bytes, expected {declaration.sizeof()}")
     return declaration.parse(bytes(data))
+
+
+class InoMap(NamedTuple):
+    """Decoded `OpenInoMap`, the payload of GROWTH too (spec 07 §3.5).
+
+    bits: bit n is inode n of the group
+    sizes: in a request GROWTH, the size in bytes for each bit that is set
+    """
+
+    group: int
+    req_id: int
+    bits: int
+    sizes: tuple[int, ...] = ()
+
+    def build(self) -> bytes:
+        """Encode the map to 144 bytes, and 8 more for each size."""
+        words = [self.bits >> 64 * index & (1 << 64) - 1 for index in range(16)]
+        sizes = b"".join(size.to_bytes(8, "little") for size in self.sizes)
+        return OpenInoMap.build({"args": {"group_nr": self.group, "req_id": self.req_id}, "bits": words}) + sizes
+
+    @classmethod
+    def parse(cls, data: Buffer, command: Command) -> InoMap:
+        """Decode a response.  Raises FormatError unless it has 144 bytes."""
+        raw = parse_payload(OpenInoMap, data, command.name)
+        return cls(raw.args.group_nr, raw.args.req_id, sum(word << 64 * index for index, word in enumerate(raw.bits)))
+
+    @classmethod
+    def parse_growth(cls, data: Buffer) -> InoMap:
+        """Decode a request GROWTH.  Raises FormatError for a wrong length, and for inodes or sizes from 2**63 on."""
+        found, rest = cls.parse(data[: OpenInoMap.sizeof()], Command.GROWTH), data[OpenInoMap.sizeof() :]
+        sizes = tuple(int.from_bytes(rest[at : at + 8], "little") for at in range(0, len(rest), 8))
+        if len(rest) != 8 * found.bits.bit_count() or found.group >> 53 or max(sizes, default=0) >> 63:
+            raise FormatError(f"invalid GROWTH of {len(data)} bytes for the group {found.group}")
+        return found._replace(sizes=sizes)
 
 
 def parse_lock_recover(data: Buffer) -> list[Container[Any]]:

@@ -6,7 +6,7 @@ import ipaddress
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntEnum, IntFlag
-from typing import Any
+from typing import Any, NamedTuple
 
 from construct import Array, Bytes, Container, Int8ul, Int16ul, Int32ul, Int64ul, Padding, Struct
 
@@ -73,6 +73,18 @@ KEYS_MAX = 2
 KeyIdsStruct = FixedStruct("ids" / Array(KEYS_MAX, Int64ul))
 """16 bytes behind a mark with `MemberFeature.KEYS`; 0 stands for no key (spec 07 §7.2)."""
 
+LeasesStruct = FixedStruct(
+    "term" / Int64ul,
+    "length_ms" / Int32ul,
+    "longest_ms" / Int32ul,
+    "answers" / Int64ul,
+    "doubted_term" / Int64ul,
+    "doubted_answers" / Int64ul,
+)
+"""40 bytes behind the key IDs, if the state of a mark says so; term 0 stands for no record (spec 07 §2.3)."""
+
+_LEASES_OFFSET = MarkStruct.sizeof() + KeyIdsStruct.sizeof()
+
 
 class MemberFeature(IntFlag):
     """`features` of a mark; unknown bits are ignored."""
@@ -86,7 +98,28 @@ class MemberFeature(IntFlag):
     """The member has shared keys.  Only on the device: a decoded mark has `key_ids` instead."""
 
 
-_UNLED, _LEADS, _SUCCESSOR_SHIFT = 1, 2, 8
+_UNLED, _LEADS, _HAS_LEASES, _SUCCESSOR_SHIFT = 1, 2, 4, 8
+
+
+class LeaseTerms(NamedTuple):
+    """Promise of the leader of `term` that its server extends no lease while it finds an unanswered `Doubt`.
+
+    length_ms: longest lease of its server
+    longest_ms: longest lease that may still run, of earlier servers too
+    answers: number of times that it has answered doubts
+    """
+
+    term: int
+    length_ms: int
+    longest_ms: int
+    answers: int = 0
+
+
+class Doubt(NamedTuple):
+    """Doubt of a member that the leader of `term` lives; the leader answers it by counting beyond `answers`."""
+
+    term: int
+    answers: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +131,8 @@ class Mark:
     leads: True if it was the leader then; it writes the block again whenever an unled member has written its own
     successor: slot to which it hands the leadership over
     key_ids: shared keys of the member, the newest first
+    leases: terms of its last leadership
+    doubt: its doubt of the present leader
     """
 
     rid: int
@@ -107,6 +142,8 @@ class Mark:
     leads: bool = False
     successor: int | None = None
     key_ids: tuple[int, ...] = ()
+    leases: LeaseTerms | None = None
+    doubt: Doubt | None = None
 
     @classmethod
     def parse(cls, data: bytes) -> Mark | None:
@@ -117,19 +154,32 @@ class Mark:
         fenced, state = frozenset(parsed.fenced) - {0}, parsed.state
         successor = named - 1 if (named := state >> _SUCCESSOR_SHIFT & 0xFF) else None
         mark = cls(parsed.rid, MemberFeature(parsed.features), fenced, bool(state & _UNLED), bool(state & _LEADS))
-        return replace(mark, successor=successor)._with_key_ids(data)
+        mark = replace(mark, successor=successor)._with_key_ids(data)
+        return mark._with_leases(data) if state & _HAS_LEASES else mark
 
     def build(self) -> bytes:
         """Encode the mark.  Raises FormatError for a number out of range, or too many rids."""
         fenced = sorted(self.fenced) + [0] * (QUORUM_MAX_SLOTS - len(self.fenced))
         named = 0 if self.successor is None else self.successor + 1
-        state = _UNLED * self.is_unled | _LEADS * self.leads | named << _SUCCESSOR_SHIFT
-        fields = {"magic": MARK_MAGIC, "rid": self.rid, "features": self.features, "state": state, "fenced": fenced}
-        if not self.key_ids:
-            return build(MarkStruct, fields, "mark of a quorum block")
-        start = replace(self, features=self.features | MemberFeature.KEYS, key_ids=()).build()
-        ids = [*self.key_ids, *[0] * (KEYS_MAX - len(self.key_ids))]
-        return start + build(KeyIdsStruct, {"ids": ids}, "key IDs of a quorum block")
+        has_leases = self.leases is not None or self.doubt is not None
+        state = _UNLED * self.is_unled | _LEADS * self.leads | _HAS_LEASES * has_leases | named << _SUCCESSOR_SHIFT
+        features = self.features | MemberFeature.KEYS if self.key_ids else self.features
+        fields = {"magic": MARK_MAGIC, "rid": self.rid, "features": features, "state": state, "fenced": fenced}
+        data = build(MarkStruct, fields, "mark of a quorum block")
+        if self.key_ids or has_leases:
+            ids = [*self.key_ids, *[0] * (KEYS_MAX - len(self.key_ids))]
+            data += build(KeyIdsStruct, {"ids": ids}, "key IDs of a quorum block")
+        if has_leases:
+            terms, doubt = self.leases or LeaseTerms(0, 0, 0), self.doubt or Doubt(0, 0)
+            fields = {**terms._asdict(), "doubted_term": doubt.term, "doubted_answers": doubt.answers}
+            data += build(LeasesStruct, fields, "leases of a quorum block")
+        return data
+
+    def _with_leases(self, data: bytes) -> Mark:
+        parsed = LeasesStruct.parse(data[_LEASES_OFFSET:])
+        terms = LeaseTerms(parsed.term, parsed.length_ms, parsed.longest_ms, parsed.answers)
+        doubt = Doubt(parsed.doubted_term, parsed.doubted_answers)
+        return replace(self, leases=terms if terms.term else None, doubt=doubt if doubt.term else None)
 
     def _with_key_ids(self, data: bytes) -> Mark:
         if MemberFeature.KEYS not in self.features:
@@ -270,6 +320,11 @@ class QuorumBlock:
         """Mark of the mount that recorded BEGIN; an empty one if it writes none."""
         rid = self.event(Event.BEGIN).rid
         return self.mark if self.mark is not None and self.mark.rid == rid else Mark(rid)
+
+    @property
+    def is_of_module(self) -> bool:
+        """True if the last mount of the slot is one of the kernel module, which writes no mark."""
+        return self.mark is None and self.event(Event.BEGIN).rid != 0
 
     @property
     def key_ids(self) -> tuple[int, ...]:

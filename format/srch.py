@@ -79,7 +79,7 @@ class SrchCompactFlag(IntFlag):
     ERROR = 0x20
 
 
-class Entry(NamedTuple):
+class SearchEntry(NamedTuple):
     """Entry of a search file; entries compare in file order."""
 
     hash: int = 0
@@ -87,7 +87,7 @@ class Entry(NamedTuple):
     id: int = 0
 
 
-FIRST_BASE = Entry()
+FIRST_BASE = SearchEntry()
 """Base for encoding the first entry of a block."""
 
 _MASK = 2**64 - 1
@@ -99,7 +99,7 @@ _SIZES = (*range(8), *(8,) * 8)
 _PARENT = _struct.Struct("<QQ")
 
 
-def encode_entry(entry: Entry, base: Entry = FIRST_BASE) -> bytes:
+def encode_entry(entry: SearchEntry, base: SearchEntry = FIRST_BASE) -> bytes:
     """Return `entry` encoded relative to `base`, 2 to 26 bytes.  Raises FormatError for a field out of range."""
     lengths = 0
     coded = b""
@@ -114,7 +114,7 @@ def encode_entry(entry: Entry, base: Entry = FIRST_BASE) -> bytes:
     return _LENGTHS.pack(lengths) + coded
 
 
-def decode_entry(data: Buffer, offset: int, base: Entry, what: str = "srch entry") -> tuple[Entry, int]:
+def decode_entry(data: Buffer, offset: int, base: SearchEntry, what: str = "srch entry") -> tuple[SearchEntry, int]:
     """Decode the entry at `offset`, encoded relative to `base`; return it and its encoded size.
 
     Raises BlockError naming `what` if the entry exceeds `data`.
@@ -132,7 +132,7 @@ def decode_entry(data: Buffer, offset: int, base: Entry, what: str = "srch entry
     hash_ = coded & (1 << 8 * first) - 1
     coded >>= 8 * first
     ino, id_ = coded & (1 << 8 * second) - 1, coded >> 8 * second
-    entry = Entry(
+    entry = SearchEntry(
         base[0] + (hash_ >> 1 ^ -(hash_ & 1)) & _MASK,
         base[1] + (ino >> 1 ^ -(ino & 1)) & _MASK,
         base[2] + (id_ >> 1 ^ -(id_ & 1)) & _MASK,
@@ -140,7 +140,7 @@ def decode_entry(data: Buffer, offset: int, base: Entry, what: str = "srch entry
     return entry, end - offset
 
 
-def read_entries(data: Buffer, what: str) -> Iterator[tuple[Entry, int]]:
+def read_entries(data: Buffer, what: str) -> Iterator[tuple[SearchEntry, int]]:
     """Yield the entries of a verified search block of 64 KiB, each with its encoded size.
 
     Raises BlockError naming `what` at the first invalid entry, after yielding those before it.

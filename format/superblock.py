@@ -27,6 +27,44 @@ from scoutfs.format.quorum import QuorumConfig, QuorumConfigStruct, config_from_
 FORMAT_VERSION_MIN = 1
 FORMAT_VERSION_MAX = 2
 ROOT_INO = 1
+GENERATION_TAG_BITS = 20
+_NUMBER_BITS = 24
+_NUMBERS = 1 << _NUMBER_BITS
+
+
+@dataclass(frozen=True)
+class Generation:
+    """Point in the history of a volume, by which its two devices recognise each other (spec 07 §2.1).
+
+    The number tells which device is earlier.  Random tags tell apart copies that have counted equally far.
+    """
+
+    id: int
+
+    def __str__(self) -> str:
+        return f"{self.number} (tag {self.tag:05x})"
+
+    @property
+    def number(self) -> int:
+        """Count of the steps, which wraps around."""
+        return self.id % _NUMBERS
+
+    @property
+    def tag(self) -> int:
+        """Tag of the process that made the last step."""
+        return self.id >> 64 - GENERATION_TAG_BITS
+
+    def next(self, tag: int) -> Generation:
+        """Return the generation after a step by the process with `tag`."""
+        return Generation((tag << GENERATION_TAG_BITS | self.tag) << _NUMBER_BITS | (self.number + 1) % _NUMBERS)
+
+    def follows(self, other: Generation) -> bool:
+        """Return True if one step leads from `other` to this generation."""
+        return self == other.next(self.tag)
+
+    def lead(self, other: Generation) -> int:
+        """Return by how many steps the number is ahead of that of `other`; negative if it is behind."""
+        return (self.number - other.number + _NUMBERS // 2) % _NUMBERS - _NUMBERS // 2
 
 
 class SuperFlag(IntFlag):
@@ -35,6 +73,11 @@ class SuperFlag(IntFlag):
     IS_META_BDEV = 1
     RESERVATIONS = 1 << 63
     """Extension: all mounts that write are fenced by persistent reservations.  The metadata device decides."""
+    KERNEL_HOSTS = 1 << 62
+    """Extension: hosts with the kernel module belong to the volume.  The metadata device decides."""
+
+
+EXTENSION_FLAGS = int(SuperFlag.RESERVATIONS | SuperFlag.KERNEL_HOSTS)
 
 
 VolumeOptions = FixedStruct(
@@ -87,13 +130,9 @@ class SuperBlock:
         return bytes(self.raw.uuid)
 
     @property
-    def generation(self) -> int:
-        """Field `id`: number of commits of our servers in which a mount has joined or left (spec 07 §2.1).
-
-        The data device gets the number first, so a lower one there shows an earlier copy of that device.  One that is
-        higher by two or more shows an earlier copy of the metadata device.
-        """
-        return int(self.raw.id)
+    def generation(self) -> Generation:
+        """Field `id`."""
+        return Generation(self.raw.id)
 
     @property
     def fmt_vers(self) -> int:
@@ -109,6 +148,11 @@ class SuperBlock:
     def uses_reservations(self) -> bool:
         """True if every mount that writes must register its rid on the devices (spec 07 §2.1)."""
         return bool(self.raw.flags & SuperFlag.RESERVATIONS)
+
+    @property
+    def has_kernel_hosts(self) -> bool:
+        """True if the next leader may be a mount of the kernel module, even if none is mounted (spec 07 §9)."""
+        return bool(self.raw.flags & SuperFlag.KERNEL_HOSTS)
 
     @property
     def total_meta_blocks(self) -> int:

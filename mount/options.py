@@ -7,7 +7,9 @@ separated here: those of ScoutFS, generic ones for the kernel, and those that on
 from __future__ import annotations
 
 import errno
+import grp
 import re
+import signal
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntFlag
@@ -169,17 +171,24 @@ _OTHER_NAMES = (
     "log",
     "key_file",
     "fence",
+    "on_fence",
+    "lost_lock_signal",
     "allow_other",
     "noallow_other",
     "nofail",
     "norecovery",
     "local_lock",
+    "archive_group",
+    "user_archive",
 )
 
 _NEEDED: Mapping[str, str] = MappingProxyType(
     {
         "metadev_path": "the path of the metadata device",
+        "archive_group": "the name or number of a group",
         "fence": "local or agent",
+        "on_fence": "rejoin or stay",
+        "lost_lock_signal": "the name of a signal, such as TERM",
         "log": "the path of a file",
         "key_file": "the path of a file that 'scoutfs key new' has made",
     }
@@ -206,10 +215,14 @@ class MountOptions:
         timeout
     log: file for the log of the mount, None for syslog or standard error
     key_file: file with the shared keys, None for a cluster without them
+    rejoins: the mount joins the cluster again after a fence
+    lost_lock_signal: signal for the holders of file locks when the mount is fenced
     allow_other: None if it was not given
     nofail: a missing device is not an error
     norecovery: the volume is read without a cluster
     local_lock: file locks exclude only the programs of this mount
+    archive_group: group that may archive files and list the whole volume, beside administrators
+    user_archive: every user may do that, as with the original
     security: SELinux options for the kernel
     recorded: options that only userspace records
     """
@@ -225,10 +238,14 @@ class MountOptions:
     log: str | None = None
     key_file: str | None = None
     local_fencing: bool = True
+    rejoins: bool = True
+    lost_lock_signal: signal.Signals | None = None
     allow_other: bool | None = None
     nofail: bool = False
     norecovery: bool = False
     local_lock: bool = False
+    archive_group: int | None = None
+    user_archive: bool = False
     flags: MountFlag = MountFlag.NONE
     security: tuple[str, ...] = ()
     recorded: tuple[str, ...] = ()
@@ -310,6 +327,8 @@ def check_combination(options: MountOptions) -> None:
             f"norecovery with quorum_slot_nr={options.slot}: a mount without a cluster cannot be a member of the quorum"
         )
         raise OptionError(f"{text}: remove one of them")
+    if options.local_lock and options.lost_lock_signal is not None:
+        raise OptionError("lost_lock_signal with local_lock: the mount does not see local locks: remove one of them")
 
 
 def split_options(text: str) -> Iterator[str]:
@@ -341,8 +360,16 @@ def option_string(options: MountOptions, numbers: Mapping[str, int] | None = Non
         items["norecovery"] = "norecovery"
     if options.local_lock:
         items["local_lock"] = "local_lock"
+    if options.archive_group is not None:
+        items["archive_group"] = f"archive_group={options.archive_group}"
+    if options.user_archive:
+        items["user_archive"] = "user_archive"
     if not options.local_fencing:
         items["fence"] = "fence=agent"
+    if not options.rejoins:
+        items["on_fence"] = "on_fence=stay"
+    if options.lost_lock_signal is not None:
+        items["lost_lock_signal"] = f"lost_lock_signal={options.lost_lock_signal.name.removeprefix('SIG')}"
     return ",".join(items[name] for name in sorted(items))
 
 
@@ -367,6 +394,10 @@ def _own_option(name: str, value: str | None) -> dict[str, Any] | None:
             return {"norecovery": True}
         case "local_lock", None:
             return {"local_lock": True}
+        case "archive_group", str(text) if text:
+            return {"archive_group": _group(text)}
+        case "user_archive", None:
+            return {"user_archive": True}
         case "wait", None:
             return {"wait": float("inf")}
         case "wait", str(text):
@@ -379,7 +410,31 @@ def _own_option(name: str, value: str | None) -> dict[str, Any] | None:
             return {"local_fencing": value == "local"}
         case "fence", str(text):
             raise OptionError(f"invalid fence value {_quoted(text)}: allowed is local or agent")
+        case "on_fence", "rejoin" | "stay":
+            return {"rejoins": value == "rejoin"}
+        case "on_fence", str(text):
+            raise OptionError(f"invalid on_fence value {_quoted(text)}: allowed is rejoin or stay")
+        case "lost_lock_signal", str(text) if text:
+            return {"lost_lock_signal": _signal(text)}
     return None
+
+
+def _signal(text: str) -> signal.Signals:
+    """Return the signal with a name or number that kill(1) accepts; raises OptionError."""
+    for each in signal.Signals:
+        if text.upper() in (each.name, each.name.removeprefix("SIG"), str(each.value)):
+            return each
+    raise OptionError(f"invalid lost_lock_signal value {_quoted(text)}: allowed is {_NEEDED['lost_lock_signal']}")
+
+
+def _group(text: str) -> int:
+    """Return the number of a group; raises OptionError."""
+    if _NUMBER.fullmatch(text):
+        return NumberOption("archive_group", 0, 2**32 - 2, 0).parse(text)
+    try:
+        return grp.getgrnam(text).gr_gid
+    except (KeyError, ValueError):
+        raise OptionError(f"invalid archive_group value {_quoted(text)}: this host has no such group") from None
 
 
 def _unknown(item: str) -> OptionError:

@@ -30,7 +30,9 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
             "member": "list, add, remove or replace the members of a mounted volume; choose the leader",
             "change-quorum-config": "replace all quorum slots of a volume",
             "change-format-version": "upgrade the format version of a volume that is not mounted",
+            "check-fencing": "try from two hosts whether devices can fence by persistent reservations",
             "change-fencing": "choose persistent reservations or the fence daemon for a volume that is not mounted",
+            "change-kernel-hosts": "record whether hosts with the kernel module belong to a volume that is not mounted",
             "prepare-empty-data-device": "replace the data device of a volume whose files have no data on it",
         },
         "Watch a cluster": {

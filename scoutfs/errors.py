@@ -14,3 +14,7 @@ class ScoutfsError(Exception):
     def __init__(self, text: str, errno: int = _errno.EINVAL) -> None:
         self.errno = errno
         super().__init__(text)
+
+
+class UsageError(Exception):
+    """Wrong command line."""

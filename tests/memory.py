@@ -96,6 +96,9 @@ class MemoryIO(SystemIO):
         # 4 MiB at a time: each call looks at all pages
         return first * PAGE, (first + 1024) * PAGE
 
+    def place(self, fd):
+        return self._opened[fd], 0
+
     def is_read_only(self, fd):
         return False
 

@@ -17,12 +17,20 @@ from scoutfs.storage import SystemIO
 class Disk:
     """Logical unit, with a key for each registered nexus: a path from a host.
 
-    forgotten: paths that are refused until they register anew, as on Linux's target
+    The paths "a/1" and "a/2" are two logins of the iSCSI initiator "a".
+
+    forgotten: paths that are refused until they register anew.  On Linux's target, these are the other logins of an
+        initiator that loses a key, unless no other initiator has one.
     """
 
     keys: dict[str, int] = field(default_factory=dict)
     reserved: Reserved = Reserved.NOT
     forgotten: set[str] = field(default_factory=set)
+    is_persistent: bool = True
+
+    def admits(self, path: str) -> bool:
+        """Return True if a write through the path succeeds."""
+        return self.reserved is Reserved.NOT or path in self.keys.keys() - self.forgotten
 
 
 class Target:
@@ -63,8 +71,7 @@ class Initiator(SystemIO):
 
     def pwritev(self, fd: int, parts: Sequence[Buffer], offset: int, *, durable: bool = False) -> int:
         self.before()
-        disk = self.target.disks[os.fstat(fd).st_ino]
-        if disk.reserved is not Reserved.NOT and self.paths[-1] not in disk.keys.keys() - disk.forgotten:
+        if not self.target.disks[os.fstat(fd).st_ino].admits(self.paths[-1]):
             raise OSError(errno.EBADE, os.strerror(errno.EBADE))
         return super().pwritev(fd, parts, offset)
 
@@ -75,6 +82,9 @@ class _Unit:
 
     def paths(self) -> frozenset[str]:
         return frozenset(self._host.paths)
+
+    def initiators(self) -> frozenset[str]:
+        return frozenset(_initiator(path) for path in self._host.paths if "/" in path)
 
     def read(self) -> UnitState:
         disk = self._command()
@@ -102,8 +112,14 @@ class _Unit:
 
     def preempt(self, key: int, victim: int) -> None:
         disk = self._command_of(key)
-        _require(victim in disk.keys.values())
+        _require(victim in disk.keys.values() and not disk.forgotten.issuperset(self._host.paths))
         _remove(disk, [path for path, found in disk.keys.items() if found == victim])
+
+    def takes_write(self, path: str) -> bool:
+        return self._command().admits(path)
+
+    def promises_to_keep_keys(self) -> bool:
+        return self._command().is_persistent
 
     def _command_of(self, key: int) -> Disk:
         disk = self._command()
@@ -127,5 +143,13 @@ def _remove(disk: Disk, paths: list[str]) -> None:
     for path in paths:
         del disk.keys[path]
         disk.forgotten.discard(path)
+    if len({_initiator(path) for path in disk.keys}) > 1:
+        disk.forgotten |= {path for path in disk.keys if _initiator(path) in map(_initiator, paths)}
+    else:
+        disk.forgotten.clear()
     if not disk.keys:
         disk.reserved = Reserved.NOT
+
+
+def _initiator(path: str) -> str:
+    return path.partition("/")[0]

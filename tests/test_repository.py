@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -95,6 +96,27 @@ def test_modules_have_no_import_cycles() -> None:
     }
     assert "scoutfs.quorum.voter" in needs["scoutfs.quorum.election"]
     tuple(graphlib.TopologicalSorter(needs).static_order())
+
+
+def test_each_public_class_has_its_own_name() -> None:
+    texts = [path.read_text() for path in _sources()]
+    names = Counter(name for text in texts for name in re.findall(r"^(?:cdef )?class ([A-Z]\w*)", text, re.MULTILINE))
+    assert "Dispatcher" in names
+    assert [name for name, count in names.items() if count > 1] == []
+
+
+def test_only_public_names_of_trio_are_used_and_not_its_threads() -> None:
+    """Threads of trio bypass the pool that outlasts a shortage (docs/decisions/shortages.md)."""
+    private = re.compile(r"\btrio(\.\w+)*(\.| import .*\b)_[a-z]")
+    threads = re.compile(r"\b(to_thread\.|start_thread_soon|import to_thread|trio\.(Path|open_file|wrap_file)\b)")
+    for path in _sources():
+        text = path.read_text()
+        assert not private.search(text), path
+        assert not threads.search(text) or path == ROOT / "scoutfs/host/workers.py", path
+
+
+def _sources() -> list[Path]:
+    return [path for package in LAYERS[:-1] for kind in ("*.py", "*.pyx") for path in (ROOT / package).rglob(kind)]
 
 
 IMPURE = {"logging", "os", "random", "socket", "subprocess", "threading", "time", "trio"}

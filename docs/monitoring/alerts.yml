@@ -47,6 +47,30 @@ groups:
           summary: "A lost mount of ScoutFS volume {{ $labels.fsid }} is not fenced"
           description: "Its locks block other mounts. See scoutfs-fenced(8), and the files in {{ $labels.mountpoint }}/.scoutfs/fence on {{ $labels.instance }}."
 
+      - alert: ScoutfsStorageStalls
+        expr: max by (fsid, address, state) (scoutfs_node_stall_seconds) > 20
+        labels:
+          severity: critical
+        annotations:
+          summary: "I/O of {{ $labels.address }} on ScoutFS volume {{ $labels.fsid }} is {{ $labels.state }}"
+          description: "The leader fences the host if other mounts wait for it. Check its paths to the storage, and its log."
+
+      - alert: ScoutfsMountWaits
+        expr: scoutfs_stall_seconds > 60 or scoutfs_wait_seconds > 60
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} has been waiting for more than a minute"
+          description: "{{ $labels.mountpoint }}/.scoutfs/requests has the reason. Run: scoutfs status"
+
+      - alert: ScoutfsHostFenced
+        expr: min by (fsid, address) (scoutfs_last_fence_age_seconds) < 900
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.address }} was fenced from ScoutFS volume {{ $labels.fsid }}"
+          description: "Its unsynced changes are lost. scoutfs status shows the cause."
+
       - alert: ScoutfsDamage
         expr: increase(scoutfs_request_errors_total{reason="damage"}[1h]) > 0
         labels:

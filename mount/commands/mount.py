@@ -12,7 +12,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.mount_table import FUSE_TYPES, mounted_at
 from scoutfs.host.paths import absolute
 from scoutfs.host.standard_streams import open_missing_streams
@@ -70,10 +70,6 @@ class CommandLine:
     verbose: bool = False
     record: bool = True
     namespace: str | None = None
-
-
-class UsageError(ScoutfsError):
-    """Invalid command line."""
 
 
 @dataclass

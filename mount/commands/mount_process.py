@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import json
 import os
 import signal
 import socket
@@ -15,7 +14,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host import linux
+from scoutfs.host.lines import LinkError, encode, entries_of
 from scoutfs.host.mount_table import MountEntry, mount_table, mounted_at
+from scoutfs.host.sockets import connected_socket
 from scoutfs.host.waiting import await_readable, within
 from scoutfs.mount.host import syscalls
 
@@ -25,16 +26,19 @@ if TYPE_CHECKING:
 ANSWER_TIMEOUT = 5.0
 """Timeout in seconds for a reply of a mount process."""
 
-_LINE_MAX = 65536
-
 _Result = TypeVar("_Result")
 
 
 class MountProcess:
-    """The processes of a mount.  Each is pinned by a pidfd, so a reused pid is no danger."""
+    """The processes of a mount.  Each is pinned by a pidfd, so a reused pid is no danger.
 
-    def __init__(self, sock: socket.socket | None, pids: Sequence[int]) -> None:
-        self._socket = sock
+    path: its control socket; without it the pids are sufficient to wait for the end
+    """
+
+    def __init__(self, path: Path | None, pids: Sequence[int]) -> None:
+        self._path, self._open = path, contextlib.ExitStack()
+        # at once: the mount must know of this command before its directory is detached
+        self._socket = self._send("follow")
         self._handles: list[int] = []
         for pid in pids:
             with contextlib.suppress(OSError):
@@ -56,7 +60,7 @@ class MountProcess:
                 records = registered(target)
                 return cls.of(records[0]) if len(records) == 1 else cls(None, registered_pids(target))
             raise ScoutfsError(f"{control}: {error.strerror}", error.errno or errno.EIO) from error
-        return cls._connected(Path(path), pids) if path else cls(None, pids)
+        return cls(Path(path) if path else None, pids)
 
     @classmethod
     def behind(cls, mounted: MountEntry) -> MountProcess:
@@ -80,24 +84,13 @@ class MountProcess:
         from scoutfs.mount.session import rundir
 
         link = run_directory() / mount_name(record.fsid, record.rid)
-        return cls._connected(rundir.socket_path(link), _pids_of(record))
-
-    @classmethod
-    def _connected(cls, path: Path, pids: Sequence[int]) -> MountProcess:
-        from scoutfs.host.sockets import connected_socket
-
-        try:
-            return cls(connected_socket(path, ANSWER_TIMEOUT), pids)
-        except OSError:
-            # the pids are sufficient to wait for its end
-            return cls(None, pids)
+        return cls(rundir.socket_path(link), _pids_of(record))
 
     def __enter__(self) -> MountProcess:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        if self._socket is not None:
-            self._socket.close()
+        self._open.close()
         for handle in self._handles:
             os.close(handle)
 
@@ -106,28 +99,13 @@ class MountProcess:
         if self._socket is None:
             return
         self._socket.settimeout(None)
-        received = b""
-        with contextlib.suppress(OSError):
-            while (
-                len(received) < _LINE_MAX
-                and await_readable(self._socket.fileno())
-                and (data := self._socket.recv(_LINE_MAX))
-            ):
-                *lines, received = (received + data).split(b"\n")
-                for line in lines:
-                    text = _message_text(line)
-                    if text:
-                        say(text)
+        with contextlib.suppress(OSError, LinkError):
+            for _, text in entries_of(self._socket):
+                say(" ".join(str(text).splitlines()))
 
     def abandon(self) -> bool:
         """Ask the mount process to abandon the mount; return False if it cannot be reached."""
-        if self._socket is None:
-            return False
-        try:
-            self._socket.sendall(json.dumps({"do": "abandon"}).encode() + b"\n")
-        except OSError:
-            return False
-        return True
+        return self._send("abandon") is not None
 
     def kill(self) -> None:
         """Send SIGKILL to all processes."""
@@ -142,6 +120,15 @@ class MountProcess:
             await_readable(handle, None if deadline is None else deadline - time.monotonic())
             for handle in self._handles
         )
+
+    def _send(self, kind: str) -> socket.socket | None:
+        """Return a new connection on which a request was sent; None if the mount cannot be reached."""
+        with contextlib.suppress(OSError):
+            if self._path is not None:
+                sock = self._open.enter_context(connected_socket(self._path, ANSWER_TIMEOUT))
+                sock.sendall(encode(kind))
+                return sock
+        return None
 
 
 def registered(target: str) -> list[MountRecord]:
@@ -184,11 +171,3 @@ def _pids(text: str) -> list[int]:
     """Return the pids in the file `pids`, whose lines have a role and a number."""
     words = (line.split() for line in text.splitlines())
     return [int(fields[1]) for fields in words if len(fields) == 2 and fields[1].isdigit()]
-
-
-def _message_text(line: bytes) -> str:
-    with contextlib.suppress(ValueError, RecursionError):
-        message = json.loads(line)
-        if isinstance(message, dict) and isinstance(message.get("say"), str):
-            return " ".join(message["say"].splitlines())
-    return ""

@@ -110,6 +110,14 @@ def _others(
         yield _switch("allow_other", on=options.allow_other is True), _switch("allow_other", on=others_may)
     if "local_lock" in given and not running.local_lock:
         yield "local_lock", "not set"
+    if "user_archive" in given and not running.user_archive:
+        yield "user_archive", "not set"
+    if options.archive_group not in (None, running.archive_group):
+        yield f"archive_group={options.archive_group}", "not set" if running.archive_group is None else "another group"
+    if "on_fence" in given and options.rejoins != running.rejoins:
+        yield f"on_fence={'rejoin' if options.rejoins else 'stay'}", "rejoin" if running.rejoins else "stay"
+    if options.lost_lock_signal not in (None, running.lost_lock_signal):
+        yield "lost_lock_signal", "not set" if running.lost_lock_signal is None else running.lost_lock_signal.name
     if "fence" in given:
         yield _fence(options), _fence(running)
     if options.metadev_path is not None:

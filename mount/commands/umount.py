@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.mount_table import FUSE_TYPES, MountEntry, mount_table, mounted_at
 from scoutfs.host.paths import absolute
 from scoutfs.host.standard_streams import open_missing_streams
@@ -66,7 +66,7 @@ _JOIN_MAX = 0.5
 
 
 @dataclass(frozen=True, slots=True)
-class CommandLine:
+class UmountCommandLine:
     """A parsed command line."""
 
     targets: tuple[str, ...]
@@ -80,10 +80,6 @@ class CommandLine:
         """Return the options for umount(8)."""
         options = {"-f": self.force, "-l": self.lazy, "-r": self.read_only, "-v": self.verbose}
         return [name for name, given in options.items() if given]
-
-
-class UsageError(ScoutfsError):
-    """Invalid command line."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -106,7 +102,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     return _unmount_all(line)
 
 
-def parse_command_line(arguments: Sequence[str]) -> CommandLine:
+def parse_command_line(arguments: Sequence[str]) -> UmountCommandLine:
     """Parse the arguments of a command line, in which options may follow the directories; raises UsageError."""
     try:
         pairs, words = getopt.gnu_getopt(
@@ -118,10 +114,12 @@ def parse_command_line(arguments: Sequence[str]) -> CommandLine:
     if not words:
         raise UsageError("no directory was given")
     namespace = next((value for name, value in pairs if name == "-N"), None)
-    return CommandLine(tuple(dict.fromkeys(words)), "f" in flags, "l" in flags, "r" in flags, "v" in flags, namespace)
+    return UmountCommandLine(
+        tuple(dict.fromkeys(words)), "f" in flags, "l" in flags, "r" in flags, "v" in flags, namespace
+    )
 
 
-def _unmount_all(line: CommandLine) -> int:
+def _unmount_all(line: UmountCommandLine) -> int:
     """Unmount all directories; return the exit status.
 
     Mounts without a quorum slot go first, since they need a server.  Members leave concurrently: beside members of the
@@ -167,7 +165,7 @@ def _failed(error: ScoutfsError) -> int:
     return ExitCode.USAGE if error.errno == errno.EPERM else ExitCode.FAILURE
 
 
-def _unmount(given: str, line: CommandLine) -> int:
+def _unmount(given: str, line: UmountCommandLine) -> int:
     """Unmount a directory or device; return the exit status."""
     try:
         mounted = _find(given)
@@ -182,7 +180,7 @@ def _unmount(given: str, line: CommandLine) -> int:
     return ExitCode.SUCCESS
 
 
-def _unmount_ours(mounted: MountEntry, line: CommandLine) -> None:
+def _unmount_ours(mounted: MountEntry, line: UmountCommandLine) -> None:
     target = mounted.target
     bind_mounts = _bind_mounts(mounted)
     # do not end a mount through one of its bind mounts, if its own directory is known
@@ -237,7 +235,7 @@ def _mount_point(mounted: MountEntry) -> str:
 # -- a clean unmount ---------------------------------------------------------------------------------------------------
 
 
-def _leave(mounted: MountEntry, line: CommandLine, *, has_bind_mounts: bool) -> None:
+def _leave(mounted: MountEntry, line: UmountCommandLine, *, has_bind_mounts: bool) -> None:
     """Detach a directory, and wait until the mount has left.
 
     With bind mounts it leaves after the last one is unmounted.
@@ -303,7 +301,7 @@ def detach_patiently(target: str) -> None:
         time.sleep(_BUSY_PAUSE)
 
 
-def _resume(given: str, line: CommandLine) -> None:
+def _resume(given: str, line: UmountCommandLine) -> None:
     """Wait for, or end, a mount that was detached earlier and has not left yet.
 
     Raises ScoutfsError if there is none.
@@ -325,7 +323,7 @@ def _resume(given: str, line: CommandLine) -> None:
 # -- a forced unmount --------------------------------------------------------------------------------------------------
 
 
-def _force(target: str, line: CommandLine) -> None:
+def _force(target: str, line: UmountCommandLine) -> None:
     """End the mount process, by request or by a signal, and detach the directory even if it is in use."""
     try:
         process = MountProcess.at(target)

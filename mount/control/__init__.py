@@ -1,1 +1,1 @@
-"""The `.scoutfs` directory: state, options and counters of a mount as files."""
+"""Control of a running mount: its state, options and counters as files in `.scoutfs`, and the socket for commands."""

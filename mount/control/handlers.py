@@ -26,7 +26,7 @@ class ControlFile:
         self._node = node
         self._contents: bytes | None = None
 
-    async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0) -> bytes:
+    async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> bytes:
         """Return a part of the contents, which are generated when a read starts at offset 0 and constant until then.
 
         A read at the end returns the lines that were added since: `tail -f` reads so.

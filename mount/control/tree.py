@@ -89,7 +89,7 @@ class Fence(Protocol):
     def age(self, now: float) -> int: ...
 
 
-class Member(Protocol):
+class ShownMember(Protocol):
     """The quorum member of the mount, as far as the directory shows it and sends answers to it."""
 
     @property
@@ -102,7 +102,7 @@ class Member(Protocol):
 
 
 class LiveOptions(Protocol):
-    """The options of the volume, see `scoutfs.mount.session.volume_options`."""
+    """The options of the volume, see `scoutfs.mount.control.volume_options`."""
 
     @property
     def zone_blocks(self) -> int | None: ...
@@ -110,7 +110,7 @@ class LiveOptions(Protocol):
     async def set_zone_blocks(self, value: int | None, /) -> None: ...
 
 
-class Mount(Protocol):
+class ShownMount(Protocol):
     """The state of a mount that the directory shows.  Texts end with a newline or are empty."""
 
     @property
@@ -128,7 +128,7 @@ class Mount(Protocol):
     @property
     def options(self) -> RunningOptions: ...
     @property
-    def member(self) -> Member | None: ...
+    def member(self) -> ShownMember | None: ...
     @property
     def leaving(self) -> bool: ...
     @property
@@ -182,7 +182,7 @@ class RunningOptions:
             self._on_change(name, value)
 
 
-def control_directory(mount: Mount) -> Directory:
+def control_directory(mount: ShownMount) -> Directory:
     """Return the root of the tree for `mount`."""
     files = _identity_files(mount) | _own_files(mount)
     if mount.options.given.key_file is not None:
@@ -207,11 +207,12 @@ def control_directory(mount: Mount) -> Directory:
 class ControlTree:
     """Nodes below a directory, by inode number.
 
-    A number belongs to a path until the kernel forgets it.  A node that no longer exists raises OSError (ENOENT).
+    A number belongs to a path until the kernel forgets it, even if `root` is replaced.  A node that no longer exists
+    raises OSError (ENOENT).
     """
 
     def __init__(self, root: Directory) -> None:
-        self._root = root
+        self.root = root
         self._paths: dict[int, tuple[str, ...]] = {FIRST_INO: ()}
         self._numbers: dict[tuple[str, ...], int] = {(): FIRST_INO}
         self._lookups: dict[int, int] = {}
@@ -219,7 +220,7 @@ class ControlTree:
 
     def node(self, ino: int) -> Node:
         """Return the node with the inode number `ino`."""
-        node: Node = self._root
+        node: Node = self.root
         for name in self._path(ino):
             node = self._entries(node).get(name) or _absent()
         return node
@@ -276,7 +277,7 @@ class ControlTree:
         return node.entries()
 
 
-def _identity_files(mount: Mount) -> dict[str, Node]:
+def _identity_files(mount: ShownMount) -> dict[str, Node]:
     return {
         "data_device_maj_min": _text_file(lambda: "{}:{}\n".format(*mount.device)),
         "format_version": _text_file(lambda: f"{mount.fmt_vers}\n"),
@@ -285,7 +286,7 @@ def _identity_files(mount: Mount) -> dict[str, Node]:
     }
 
 
-def _own_files(mount: Mount) -> dict[str, Node]:
+def _own_files(mount: ShownMount) -> dict[str, Node]:
     """Files that the original does not have."""
     return {
         "connection": _text_file(mount.connection_text),
@@ -303,7 +304,7 @@ def _own_files(mount: Mount) -> dict[str, Node]:
     }
 
 
-def _locks_file(mount: Mount) -> File:
+def _locks_file(mount: ShownMount) -> File:
     """File locks of all mounts as JSON; null if those of this mount are local."""
     found: list[object] = [None]
 
@@ -314,14 +315,14 @@ def _locks_file(mount: Mount) -> File:
     return File(lambda: f"{json.dumps(found[0])}\n".encode(), refresh=refresh, private=True)
 
 
-def _counters(mount: Mount) -> Directory:
+def _counters(mount: ShownMount) -> Directory:
     def counter(name: str) -> File:
         return File(lambda: b"%d\n" % mount.counters().get(name, 0), _refuse_write)
 
     return _fixed({name: counter(name) for name in COUNTER_NAMES})
 
 
-def _mount_options(mount: Mount) -> Directory:
+def _mount_options(mount: ShownMount) -> Directory:
     files: dict[str, Node] = {
         name: _option_file(mount.options, option) for name, option in NUMBERS.items() if option.writable
     }
@@ -330,7 +331,7 @@ def _mount_options(mount: Mount) -> Directory:
     return _fixed(files)
 
 
-def _quorum(mount: Mount, member: Member) -> Directory:
+def _quorum(mount: ShownMount, member: ShownMember) -> Directory:
     def status() -> str:
         return "" if member.status is None else format_status(member.status, mount.now())
 
@@ -339,11 +340,11 @@ def _quorum(mount: Mount, member: Member) -> Directory:
     )
 
 
-def _fences(mount: Mount, member: Member) -> Directory:
+def _fences(mount: ShownMount, member: ShownMember) -> Directory:
     return Directory(lambda: {f"{fence.rid:016x}": _fence(mount, member, fence) for fence in member.fences})
 
 
-def _fence(mount: Mount, member: Member, fence: Fence) -> Directory:
+def _fence(mount: ShownMount, member: ShownMember, fence: Fence) -> Directory:
     def answer(which: Literal["fenced", "error"]) -> Callable[[bytes], None]:
         # any data counts, "0" too (spec 02 §6.2)
         return lambda data: member.answer_fence(fence.rid, which)
@@ -361,7 +362,7 @@ def _fence(mount: Mount, member: Member, fence: Fence) -> Directory:
     )
 
 
-def _zone_blocks_file(mount: Mount) -> File:
+def _zone_blocks_file(mount: ShownMount) -> File:
     options = mount.volume_options
 
     def read() -> bytes:

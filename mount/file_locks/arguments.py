@@ -15,7 +15,7 @@ from typing import NamedTuple
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.file_locks import OFFSET_MAX, Lock
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host.threads import system_call_once_asleep
+from scoutfs.mount.host.threads import system_call
 from scoutfs.mount.ioctl.caller import Callers
 
 _FLOCK = struct.Struct("hhqq")
@@ -32,7 +32,7 @@ class Fcntl(NamedTuple):
 
 async def fcntl_of(request: Request, callers: Callers) -> Fcntl:
     """Return the call that has sent a lock request."""
-    fields = (await system_call_once_asleep(request.pid)).split() if callers.has_proc else []
+    fields = (await system_call(request.pid)).split() if callers.has_proc else []
     if len(fields) <= 3:
         return Fcntl()
     command, address, stack = (int(fields[at], 16) for at in (2, 3, -2))

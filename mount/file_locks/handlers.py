@@ -16,11 +16,13 @@ import os
 import signal
 import struct
 import sys
-from functools import cached_property
+from contextlib import suppress
+from functools import cache
 
 import trio
 
 from scoutfs.client.connection.file_locks import FileLocks
+from scoutfs.errors import ScoutfsError
 from scoutfs.format.file_locks import UNLOCKED, Lock, Op, Owner
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.file_locks.arguments import fcntl_of, moved_to, offset_from_eof
@@ -65,8 +67,11 @@ class LockHandlers:
         if takes:
             # again: another thread may have closed the descriptor during the wait.  RELEASE follows the reply.
             self._handles.setdefault(ino, {})[owner] = fh
+            # the lock is granted, whatever happens now
+            with suppress(ScoutfsError, OSError, trio.Cancelled):
+                await self._files.refresh_size(ino)
         is_nameless = op is Op.TEST and found.mode != UNLOCKED and (not found.pid or has_ended(found.pid))
-        return _LK_OUT.pack(found.start, found.end, found.mode, self._stand_in if is_nameless else found.pid)
+        return _LK_OUT.pack(found.start, found.end, found.mode, _stand_in() if is_nameless else found.pid)
 
     def flush(self, ino: int, id: int, request: Request) -> None:
         """Release the POSIX locks of a process that closes a descriptor."""
@@ -96,11 +101,12 @@ class LockHandlers:
             self._handles.pop(ino, None)
         self._locks.release(ino, owner)
 
-    @cached_property
-    def _stand_in(self) -> int:
-        """PID for a holder that has none on this host: that of a zombie, on which kill(2) succeeds without an effect.
 
-        `convert_fuse_file_lock` of Linux turns every number that is no PID into 0, the caller's own group for kill(2).
-        """
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, the kernel reaps the child
-        return os.posix_spawn(sys.executable, [sys.executable, "-ISc", ""], {})
+@cache
+def _stand_in() -> int:
+    """Return a PID for a holder that has none on this host: that of a zombie, on which kill(2) has no effect.
+
+    `convert_fuse_file_lock` of Linux turns every number that is no PID into 0, the caller's own group for kill(2).
+    """
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, the kernel reaps the child
+    return os.posix_spawn(sys.executable, [sys.executable, "-ISc", ""], {})

@@ -17,6 +17,8 @@ from scoutfs.mount.readwrite.staging_waiters import DataWaiters
 
 FIRST_PAUSE, LONGEST_PAUSE = 0.0005, 0.05
 """Seconds between two checks of the awaited requests."""
+DIRECT_TIMEOUT = 5.0
+"""Seconds for which direct I/O is awaited: its caller can prolong it."""
 
 
 class Releases:
@@ -35,7 +37,8 @@ class Releases:
         """Wait until the mount has processed each close of the file `ino` that has returned before this call."""
         await self._notifications.read_queue(ino)
         awaited, pause = set(self._transfers(ino)), FIRST_PAUSE
-        while not awaited.isdisjoint(self._transfers(ino)):
+        deadline = trio.current_time() + DIRECT_TIMEOUT
+        while any(it.pages or trio.current_time() < deadline for it in awaited.intersection(self._transfers(ino))):
             await trio.sleep(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
         # the reply to the last transfer of a closed file puts its RELEASE into the queue

@@ -9,6 +9,8 @@ class Dispatcher:
     buffer: Any
     handles: dict[int, Any]
     mapped: object
+    last_handle: int
+    last_retired: int
     def __init__(
         self,
         fd: int,
@@ -17,6 +19,7 @@ class Dispatcher:
         control: tuple[int, bytes],
         inflight: Any,
         errors: Any,
+        direct: Any,
     ) -> None: ...
     def count(self, name: str) -> int: ...
     def __call__(self, size: int, scope: trio.CancelScope) -> bool | Awaitable[None]: ...

@@ -7,7 +7,8 @@ another task reads on.  No checkpoint lies between the end of a handler and its 
 """
 
 cimport cython
-from cpython.buffer cimport PyBuffer_FillInfo, PyBuffer_Release, PyBUF_SIMPLE, PyObject_GetBuffer
+from cpython.buffer cimport PyBuffer_FillInfo, PyBuffer_Release, PyBUF_READ, PyBUF_SIMPLE, PyObject_GetBuffer
+from cpython.memoryview cimport PyMemoryView_FromMemory
 from cpython.ref cimport Py_DECREF, PyObject
 from libc cimport errno
 from libc.stdlib cimport free
@@ -15,11 +16,9 @@ from libc.string cimport memchr, memcpy
 from posix.stdlib cimport posix_memalign
 from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec
 from posix.uio cimport iovec, writev
-from posix.unistd cimport close, dup
 
 from scoutfs.mount.fuse.protocol cimport *
 
-import os
 from functools import partial
 
 import trio
@@ -158,8 +157,10 @@ cdef class Dispatcher:
     control: first inode number of the control files, and the name of their directory in the root
     inflight: `InflightRequests`
     errors: `RequestErrors`
-    mapped: is true while programs may have writable mappings of files
-    handles: open files and directories by their handles, which are never 0
+    direct: `DirectReplies`
+    mapped: is true while programs may have writable mappings of files, see `_is_direct`
+    handles: open files and directories by their handles, which are never 0 and count up from `last_handle`
+    last_retired: last handle of the mount's earlier lives
     """
 
     cdef readonly _Memory buffer
@@ -167,17 +168,19 @@ cdef class Dispatcher:
     cdef public object mapped
     cdef int _fd
     cdef size_t _max_write
-    cdef uint64_t _last_handle, _control_ino
+    cdef public uint64_t last_handle, last_retired
+    cdef uint64_t _control_ino
     cdef bytes _control_name
     cdef dict _rows, _named
-    cdef object _inflight, _errors
+    cdef object _inflight, _errors, _direct
     cdef char* _at  # the part of the request that is not decoded yet
     cdef size_t _left
 
-    def __init__(self, int fd, size_t max_write, handlers, control, inflight, errors):
+    def __init__(self, int fd, size_t max_write, handlers, control, inflight, errors, direct):
         cdef _Row row
         self._fd, self._max_write, self._inflight, self._errors = fd, max_write, inflight, errors
         self._control_ino, self._control_name = control
+        self._direct = direct
         self.buffer, self.handles, self._rows, self._named = _Memory(max_write), {}, {}, {}
         for opcode, (name, result) in TABLE.items():
             row = self._rows[opcode] = self._named.setdefault(name, _Row())
@@ -215,7 +218,11 @@ cdef class Dispatcher:
         request.name, request.arguments, request.is_control = row.name, (), request.ino >= self._control_ino
         try:
             request.arguments = self._decode(header.opcode, request)
-            result = _call(row.for_control if request.is_control else row.for_volume, request)
+            handler = row.for_control if request.is_control else row.for_volume
+            if self._is_direct(request):
+                result = self._direct.read(_owner(request), partial(handler, *request.arguments, request))
+            else:
+                result = _call(handler, request)
             if is_awaitable(result):
                 coroutine = result
                 has_suspended = PyIter_Send(coroutine, None, &value)
@@ -292,9 +299,11 @@ cdef class Dispatcher:
             return self._decode_write(<fuse_write_in*>self._take(sizeof(fuse_write_in)), request)
         elif opcode == FUSE_FALLOCATE:
             allocate = <fuse_fallocate_in*>self._take(sizeof(fuse_fallocate_in))
+            self._check_handle(allocate.fh)
             return ino, allocate.mode, allocate.offset, allocate.length
         elif opcode == FUSE_LSEEK:
             seek = <fuse_lseek_in*>self._take(sizeof(fuse_lseek_in))
+            self._check_handle(seek.fh)
             return ino, <int64_t>seek.offset, seek.whence
         elif opcode == FUSE_IOCTL:
             ioctl = <fuse_ioctl_in*>self._take(sizeof(fuse_ioctl_in))
@@ -303,6 +312,7 @@ cdef class Dispatcher:
             return ino, (<fuse_flush_in*>self._take(sizeof(fuse_flush_in))).lock_owner
         elif opcode in (FUSE_GETLK, FUSE_SETLK, FUSE_SETLKW):
             lock = <fuse_lk_in*>self._take(sizeof(fuse_lk_in))
+            self._check_handle(lock.fh)
             is_flock = lock.lk_flags & FUSE_LK_FLOCK != 0
             return lock.fh, lock.owner, is_flock, lock.lk.type, lock.lk.start, lock.lk.end, lock.lk.pid
         elif opcode in (FUSE_GETXATTR, FUSE_LISTXATTR):
@@ -326,6 +336,12 @@ cdef class Dispatcher:
             other = (<uint32_t*>self._take(sizeof(uint32_t)))[0] if offer[3] & INIT_EXT else 0
             return offer[0], offer[1], offer[2], offer[3] | other << 32  # major and minor version, readahead, flags
         return () if opcode in (FUSE_STATFS, FUSE_SYNCFS, FUSE_DESTROY, FUSE_NOTIFY_REPLY) else (ino,)
+
+    cdef int _check_handle(self, uint64_t fh) except -1:
+        """Refuse a handle of an earlier life, in a request that Linux sends even for a bad inode."""
+        if 0 < fh <= self.last_retired:
+            raise OSError(errno.EIO, "the file was open when the mount was fenced")
+        return 0
 
     cdef tuple _decode_write(self, fuse_write_in* write, Request request):
         cdef char* data = self._take(write.size)
@@ -412,7 +428,7 @@ cdef class Dispatcher:
 
     cdef fuse_open_out* _opened(self, tuple result) except NULL:
         cdef OpenReply reply = <OpenReply?>result[1]
-        reply.out.fh = self._last_handle = self._last_handle + 1
+        reply.out.fh = self.last_handle = self.last_handle + 1
         self.handles[reply.out.fh] = result[0]
         return &reply.out
 
@@ -432,23 +448,26 @@ cdef class Dispatcher:
     ) except -1:
         cdef fuse_out_header header = fuse_out_header(sizeof(header) + size + second_size, -error, request.unique)
         cdef iovec[3] parts = [iovec(&header, sizeof(header)), iovec(first, size), iovec(second, second_size)]
-        cdef int fd
-        if self.mapped and request.name == "read" and not (request.pages or request.is_control):
-            # This write locks the pages of the caller's buffer.  If they map a file of this mount, the holder of such a
-            # lock may wait for the reply to another request.
-            if (fd := dup(self._fd)) >= 0:
-                reply = (<char*>&header)[: sizeof(header)] + (<char*>first)[:size]
-                trio.lowlevel.start_thread_soon(partial(os.write, fd, reply), partial(_close, fd))
-                return 0
+        if self._is_direct(request):
+            data = PyMemoryView_FromMemory(<char*>first, size, PyBUF_READ) if size else b""
+            self._direct.send(_owner(request), request, (<char*>&header)[: sizeof(header)], data)
+            return 0
         # the kernel knows no request any more once the connection has ended
         if writev(self._fd, parts, 3) < 0 and errno.errno not in (errno.ENOENT, errno.ENODEV):
             failure = OSError(errno.errno, "the kernel has rejected the reply")
             self._errors.unexpected(str(request), failure)
         return 0
 
+    cdef bint _is_direct(self, Request request) except -1:
+        """Return True if the reply may wait for a page of the caller, so that `DirectReplies` has to write it.
 
-def _close(int fd, outcome):
-    close(fd)
+        Root is trusted, but the lock of a page of this mount may be held until another request is answered.
+        """
+        return request.name == "read" and not request.pages and (request.uid != 0 or bool(self.mapped))
+
+
+cdef tuple _owner(Request request):
+    return request.uid, request.is_control
 
 
 cdef tuple _decode_setattr(fuse_setattr_in* new, Request request):

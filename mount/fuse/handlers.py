@@ -30,7 +30,7 @@ class OpenedFile(Protocol):
 
     ino: int
 
-    async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0) -> Buffer:
+    async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
         """Return up to `size` bytes, fewer only at the end of the file.
 
         They are valid until the next call for any file.  `pages`: they are for the page cache; `pid` is the caller.

@@ -6,7 +6,7 @@ import errno
 import struct
 from mmap import PAGESIZE
 
-ASYNC_READ, ATOMIC_O_TRUNC, BIG_WRITES, DO_READDIRPLUS, MAX_PAGES = 1 << 0, 1 << 3, 1 << 5, 1 << 13, 1 << 22
+ASYNC_READ, BIG_WRITES, DO_READDIRPLUS, MAX_PAGES = 1 << 0, 1 << 5, 1 << 13, 1 << 22
 LOCKS = 1 << 1 | 1 << 10
 """The kernel passes on the locks of fcntl(2) and flock(2)."""
 EXPORT_SUPPORT = 1 << 4
@@ -58,7 +58,8 @@ def init_reply(major: int, readahead: int, offered: int, *, acl: bool, keeps_pag
     """
     if major != MAJOR or not offered & DO_READDIRPLUS:
         raise OSError(errno.EPROTO, "the kernel has an unknown version of FUSE")
-    wanted = ASYNC_READ | ATOMIC_O_TRUNC | BIG_WRITES | DO_READDIRPLUS | MAX_PAGES | EXPORT_SUPPORT | DONT_MASK
+    # not ATOMIC_O_TRUNC: the kernel would set its size to 0 later, without a request and without the inode lock
+    wanted = ASYNC_READ | BIG_WRITES | DO_READDIRPLUS | MAX_PAGES | EXPORT_SUPPORT | DONT_MASK
     wanted |= ASYNC_DIO | PARALLEL_DIROPS | HANDLE_KILLPRIV_V2 | INIT_EXT | DIRECT_IO_ALLOW_MMAP
     wanted |= (POSIX_ACL if acl else 0) | (0 if keeps_pages else AUTO_INVAL_DATA) | (LOCKS if locks else 0)
     limits = MAX_BACKGROUND, MAX_BACKGROUND, MAX_WRITE, 1, MAX_WRITE // PAGESIZE  # 1: times have nanoseconds

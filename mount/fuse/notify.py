@@ -6,16 +6,22 @@ Those that never block may be sent from the event loop.
 from __future__ import annotations
 
 import errno
+import math
+import mmap
 import os
 import select
 import struct
+import threading
 from collections.abc import Callable, Iterable
-from functools import cached_property
+from contextlib import suppress
+from functools import cached_property, partial
 from itertools import count, islice
-from typing import TypeVarTuple, Unpack
+from typing import TypeVar, TypeVarTuple, Unpack
 
 import trio
 
+from scoutfs.host.scheduling import is_blocked
+from scoutfs.host.workers import offload
 from scoutfs.mount.fuse.protocol import node_of, send_each
 
 _HEADER = struct.Struct("<IiQ")
@@ -29,18 +35,25 @@ _EXPIRE_ONLY = 1
 _PRUNED_AT_ONCE, _EXPIRED_AT_ONCE = 500, 1000
 _NO_INO = 2**64 - 1
 _OFFSET_MAX = 2**63 - 1
+_UNREADABLE = memoryview(mmap.mmap(-1, 1, prot=0))
+_BLOCKED_POLL = 0.001
 
+LISTING_SIZE = 1 << 40
+"""Upper bound in bytes of a cached listing."""
 THREADS = 64
-"""Maximum number of notifications that block at the same time."""
+"""Maximum number of notifications that block at the same time: for pages, and for all else."""
 
+Probed = tuple[int, int, int, int, int]
+"""Size, mode, owner, group and link count that the kernel has for a file."""
 _Arguments = TypeVarTuple("_Arguments")
+_Tag = TypeVar("_Tag")
 
 
 class Notifications:
     """Notifications through `fd`, the descriptor of the FUSE connection.
 
     fd: None sends nothing, as if the kernel had nothing cached
-    drop_unused: makes the kernel evict all unused inodes of the mount
+    drop_unused: makes the kernel drop all unused inodes of the mount
     probe_size: returns the size that the kernel uses for a file, see `scoutfs.mount.host.syscalls.probe_size`
     revalidate: makes the kernel look up the cached path of a node id again
     walk: makes the kernel look up a path of directories; returns 0 or the error number
@@ -50,7 +63,7 @@ class Notifications:
         self,
         fd: int | None,
         drop_unused: Callable[[], None] = lambda: None,
-        probe_size: Callable[[bytes, bool, Callable[[], None]], int | None] = lambda name, locks_inode, end: None,
+        probe_size: Callable[[bytes, bool, Callable[[], object]], Probed | None] = lambda name, locks_inode, end: None,
         revalidate: Callable[[int], None] = lambda ino: None,
         walk: Callable[[list[bytes]], int] = lambda names: errno.ENOENT,
     ) -> None:
@@ -71,7 +84,7 @@ class Notifications:
 
     @cached_property
     def supports_prune(self) -> bool:
-        """True if this kernel can evict single inodes (PRUNE).  Probed once, after FUSE_INIT."""
+        """True if this kernel can drop single inodes (PRUNE).  Probed once, after FUSE_INIT."""
         return self._send(_CODE_PRUNE, _PRUNE.pack(1, 0, 0) + struct.pack("<Q", _NO_INO)) == 0
 
     def forget_names(self) -> None:
@@ -106,6 +119,18 @@ class Notifications:
         """Put bytes into the pages of a file, which extends its size.  Blocks on pending requests."""
         self._send(_CODE_STORE, _STORE.pack(node_of(ino), offset, len(data)) + data)
 
+    def grow(self, ino: int, size: int) -> None:
+        """Raise the size of a file, and change no page.  Blocks on the last page, but only after that.
+
+        `fuse_notify_store` raises the size first; then it fails to read the byte that it is to store.
+        """
+        payload = _STORE.pack(node_of(ino), size - 1, 1)
+        if self._fd is not None:
+            with suppress(OSError):
+                os.writev(
+                    self._fd, [_HEADER.pack(_HEADER.size + len(payload) + 1, _CODE_STORE, 0), payload, _UNREADABLE]
+                )
+
     async def read_queue(self, ino: int) -> None:
         """Wait until the requests for a file that are in the kernel's queue now have been dispatched.
 
@@ -120,8 +145,8 @@ class Notifications:
         """Handle a NOTIFY_REPLY."""
         self._markers.pop(unique).set()
 
-    def evict_unused_inodes(self) -> None:
-        """Evict all unused inodes of the mount with their pages; dirty ones are written back first."""
+    def prune_all(self) -> None:
+        """Drop all unused inodes of the mount with their pages; dirty ones are written back first."""
         self._drop_unused()
 
     def drop_directories(self, inos: Iterable[int]) -> None:
@@ -130,7 +155,7 @@ class Notifications:
             self._revalidate(node_of(ino))
 
     def prune_inodes(self, inos: Iterable[int]) -> None:
-        """Evict unused inodes.  Call this in a thread of its own."""
+        """Drop unused inodes.  Call this in a thread of its own."""
         numbers = list(map(node_of, inos))
         for at in range(0, len(numbers), _PRUNED_AT_ONCE):
             some = numbers[at : at + _PRUNED_AT_ONCE]
@@ -164,7 +189,53 @@ class BlockingNotifications:
 
     def __init__(self, notifications: Notifications) -> None:
         self._notifications = notifications
-        self._threads = trio.CapacityLimiter(THREADS)
+        # a user can keep directories locked, and the release of a cluster lock cannot do without those for pages
+        self._threads, self._page_threads = trio.CapacityLimiter(THREADS), trio.CapacityLimiter(THREADS)
+        self._unlimited = trio.CapacityLimiter(math.inf)  # for calls that wait for later ones, or for a user
+        self.has_kernel, self.invalidate_attributes = notifications.has_kernel, notifications.invalidate_attributes
+
+    async def grow(self, ino: int, size: int) -> None:
+        """Raise the size of a file; return when the kernel has it, even if the thread is still blocked."""
+        with trio.CancelScope() as scope:
+            await self._watched(lambda thread: self._notifications.grow(ino, size), scope.cancel)
+
+    async def probe(
+        self, threads: dict[int, _Tag], tag: _Tag, locks_inode: bool, blocked: Callable[[], None]
+    ) -> Probed | None:
+        """Return the result of `Notifications.probe_size`.
+
+        threads: has `tag` under the ID of the thread for as long as its lookups are to be answered
+        blocked: called once if the thread sleeps on a lock of the kernel
+        """
+
+        def probe(thread: int) -> Probed | None:
+            threads[thread] = tag
+            try:
+                return self._notifications.probe_size(b"size-%d" % thread, locks_inode, partial(threads.pop, thread))
+            finally:
+                threads.pop(thread, None)
+
+        return await self._watched(probe, blocked)
+
+    async def _watched(self, function: Callable[[int], Probed | None], blocked: Callable[[], None]) -> Probed | None:
+        thread = 0
+
+        def run() -> Probed | None:
+            nonlocal thread
+            return function(thread := threading.get_native_id())
+
+        async def watch() -> None:
+            await trio.sleep(_BLOCKED_POLL)
+            while not is_blocked(thread):
+                await trio.sleep(_BLOCKED_POLL)
+            blocked()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            result = await offload(run, limiter=self._unlimited)
+            nursery.cancel_scope.cancel()
+            return result
+        return None
 
     async def read_queue(self, ino: int) -> None:
         """Wait as `Notifications.read_queue` does."""
@@ -181,19 +252,28 @@ class BlockingNotifications:
             for ino, start, length in pages:
                 self._notifications.invalidate_pages(ino, start, length)
 
-        await self._send(forget, pages)
+        await offload(forget, pages, limiter=self._page_threads)
+
+    async def invalidate_listings(self, dir_inos: Iterable[int]) -> None:
+        """Invalidate the listings of directories, which the kernel stores as their pages."""
+
+        def forget() -> None:
+            for ino in dir_inos:
+                self._notifications.invalidate_pages(ino, 0, LISTING_SIZE)
+
+        await offload(forget, limiter=self._unlimited)
 
     async def drop_directories(self, inos: Iterable[int]) -> None:
         """Drop the dentries of removed directories, and the negative dentries in them."""
         await self._send(self._notifications.drop_directories, inos)
 
     async def prune_inodes(self, inos: Iterable[int]) -> None:
-        """Evict unused inodes."""
+        """Drop unused inodes."""
         await self._send(self._notifications.prune_inodes, inos)
 
-    async def evict_unused_inodes(self) -> None:
-        """Evict all unused inodes of the mount with their pages; dirty ones are written back first."""
-        await self._send(self._notifications.evict_unused_inodes)
+    async def prune_all(self) -> None:
+        """Drop all unused inodes of the mount with their pages; dirty ones are written back first."""
+        await self._send(self._notifications.prune_all)
 
     async def _send(self, function: Callable[[Unpack[_Arguments]], None], *arguments: *_Arguments) -> None:
-        await trio.to_thread.run_sync(function, *arguments, abandon_on_cancel=True, limiter=self._threads)
+        await offload(function, *arguments, limiter=self._threads)

@@ -47,10 +47,10 @@ cdef extern from "<linux/fuse.h>":
     struct fuse_getxattr_in:
         uint32_t size
     struct fuse_fallocate_in:
-        uint64_t offset, length
+        uint64_t fh, offset, length
         uint32_t mode
     struct fuse_lseek_in:
-        uint64_t offset
+        uint64_t fh, offset
         uint32_t whence
     struct fuse_file_lock:
         uint64_t start, end
@@ -73,7 +73,7 @@ cdef extern from "<linux/fuse.h>":
         uint64_t ino, size, blocks, atime, mtime, ctime
         uint32_t atimensec, mtimensec, ctimensec, mode, nlink, uid, gid, rdev, blksize
     struct fuse_entry_out:
-        uint64_t nodeid, entry_valid, attr_valid
+        uint64_t nodeid, generation, entry_valid, attr_valid
         uint32_t entry_valid_nsec, attr_valid_nsec
         fuse_attr attr
     struct fuse_attr_out:

@@ -61,6 +61,7 @@ class Entry:
     st_mode: int
     st_uid: int
     st_size: int
+    generation: int
     def __init__(
         self, timeout: float, ino: int = 0, mode: int = 0, nlink: int = 1, uid: int = 0, gid: int = 0, rdev: int = 0,
         size: int = 0, blocks: int = 0, atime: int = 0, mtime: int = 0, ctime: int = 0,

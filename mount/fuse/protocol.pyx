@@ -74,6 +74,14 @@ cdef class Entry:
     def st_size(self, int64_t size):
         self.out.attr.size = size
 
+    @property
+    def generation(self):
+        return self.out.generation
+
+    @generation.setter
+    def generation(self, uint64_t generation):
+        self.out.generation = generation
+
     cdef fuse_entry_out* encoded(self) noexcept:
         """Return `out`, completed with node id, block size and timeouts."""
         cdef fuse_entry_out* out = &self.out

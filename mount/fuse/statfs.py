@@ -10,7 +10,7 @@ from scoutfs.files.inode import BLOCK_SIZE
 NAME_MAX = 255
 
 
-class Statfs(Protocol):
+class ReportedSpace(Protocol):
     """Free space of the volume as the server reports it (spec 03 §5.4)."""
 
     @property
@@ -27,7 +27,7 @@ class Statfs(Protocol):
     def writable_data_blocks(self) -> int: ...
 
 
-def statvfs_of(answer: Statfs) -> bytes:
+def statvfs_of(answer: ReportedSpace) -> bytes:
     """Return the struct fuse_kstatfs for statfs(2); a metadata block counts as 16 blocks (spec 01 §8.8).
 
     Free metadata blocks do not count as available: no file data can be written there.

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
-import socket
 import struct
-from array import array
 from collections.abc import Callable
 from contextlib import suppress
 
-import trio
-
 from scoutfs.files.caller import ALL_CAPABILITIES, ROOT, Caller, Capability
+from scoutfs.host.scheduling import read_status
 from scoutfs.mount.fuse.protocol import Request
 
 _BITS = {
@@ -27,10 +25,8 @@ _BITS = {
 NO_CAPABILITIES = Capability(0)
 _WITHOUT_FSETID = ALL_CAPABILITIES & ~Capability.FSETID
 
-_PEER = struct.Struct("3i")
-_SO_PEERGROUPS = 59
-_GROUPS_MAX = 256
-"""Maximum number of groups that Python can read from a socket; a peer with more is refused (ERANGE)."""
+_LIBC = ctypes.CDLL(None)
+_CAPGET_VERSION = 0x20080522
 
 
 class _SetIdGroups:
@@ -117,6 +113,19 @@ def proven_caller(request: Request) -> Caller | None:
     return Caller(request.uid, request.gid, groups | {request.gid}, ALL_CAPABILITIES if is_owner else capabilities)
 
 
+def has_capability(request: Request, capability: Capability) -> bool:
+    """Return True if `proven_caller` would have a capability.  Five times as fast: archivers ask for every file."""
+    if 0 != request.uid == os.geteuid():
+        return True
+    # effective, permitted and inheritable bits from 0 to 31, then the others
+    sets = (ctypes.c_uint32 * 6)()
+    if request.pid <= 0 or _LIBC.capget(struct.pack("Ii", _CAPGET_VERSION, request.pid), sets):
+        return False
+    with suppress(OSError):
+        return bool(sets[0] & _BITS[capability]) and _is_in_our_user_namespace(request.pid)
+    return False
+
+
 def may_override(request: Request, capability: Capability) -> bool:
     """Return True if the kernel may have permitted an owner's operation because of a capability.
 
@@ -124,41 +133,10 @@ def may_override(request: Request, capability: Capability) -> bool:
     there: the kernel has checked that.
     """
     try:
-        with open(f"/proc/{request.pid}/status", "rb") as file:
-            effective = next(line.split()[1] for line in file if line.startswith(b"CapEff"))
+        effective = read_status(request.pid).partition(b"\nCapEff:")[2].split()[0]
         return bool(int(effective, 16) & _BITS[capability])
-    except (OSError, StopIteration, ValueError, IndexError):
+    except (ValueError, IndexError):
         return True
-
-
-def may_write(pid: int, ino: int) -> bool:
-    """Return True if a thread has inode `ino` of a filesystem open for writing, or if it cannot be seen."""
-    directory = f"/proc/{pid}/fdinfo"
-    try:
-        numbers = os.listdir(directory)
-    except OSError:
-        return True
-    for number in numbers:
-        # not stat(2): it may request the attributes from this process
-        with suppress(OSError, ValueError, KeyError), open(f"{directory}/{number}", "rb") as file:
-            fields = dict(line.split(b":", 1) for line in file if line.startswith((b"flags:", b"ino:")))
-            if int(fields[b"ino"]) == ino and int(fields[b"flags"], 8) & os.O_ACCMODE != os.O_RDONLY:
-                return True
-    return False
-
-
-def peer_of(sock: socket.socket | trio.socket.SocketType) -> tuple[Caller, int]:
-    """Return the credentials of the peer of a Unix socket when it connected, and its process.  Raises OSError.
-
-    The process may have executed another program since, with more rights.  So capabilities are read only for the
-    superuser. The user that runs the mount has all capabilities, as the owner of the devices.
-    """
-    pid, uid, gid = _PEER.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
-    if uid == 0:
-        return known_caller(Request(pid=pid, uid=uid, gid=gid)), pid
-    groups = array("I", sock.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_MAX * 4))
-    capabilities = ALL_CAPABILITIES if uid == os.geteuid() else NO_CAPABILITIES
-    return Caller(uid, gid, frozenset(groups) | {gid}, capabilities), pid
 
 
 def _capabilities(request: Request) -> Capability:
@@ -178,15 +156,15 @@ def _status(pid: int, uid: int) -> tuple[frozenset[int], Capability | None, tupl
     if pid <= 0:
         return frozenset(), None, ()
     try:
-        with open(f"/proc/{pid}/status", "rb") as file:
-            fields = dict(line.split(b":", 1) for line in file if line.startswith((b"Uid", b"Groups", b"CapEff")))
+        lines = read_status(pid).split(b"\n")
+        fields = dict(line.split(b":", 1) for line in lines if line.startswith((b"Uid", b"Groups", b"CapEff")))
         if int(fields[b"Uid"].split()[3]) != uid:
             # the thread acts for another user, like those of an NFS server: /proc has its own credentials
             return frozenset(), None, ()
         groups = frozenset(int(group) for group in fields[b"Groups"].split())
         bits = int(fields[b"CapEff"], 16)
         # capabilities in another user namespace do not count here, except CAP_FSETID for the groups that it maps
-        if bits and os.readlink(f"/proc/{pid}/ns/user") != os.readlink("/proc/self/ns/user"):
+        if bits and not _is_in_our_user_namespace(pid):
             return groups, NO_CAPABILITIES, _mapped_groups(pid) if bits & _BITS[Capability.FSETID] else ()
     except (OSError, KeyError, ValueError):
         return frozenset(), None, ()
@@ -195,6 +173,11 @@ def _status(pid: int, uid: int) -> tuple[frozenset[int], Capability | None, tupl
         if bits & bit:
             found |= capability
     return groups, found, ()
+
+
+def _is_in_our_user_namespace(pid: int) -> bool:
+    """Return True if the capabilities of a thread count here.  Raises OSError if it is out of reach."""
+    return os.readlink(f"/proc/{pid}/ns/user") == os.readlink("/proc/self/ns/user")
 
 
 def _mapped_groups(pid: int) -> tuple[range, ...]:

@@ -195,7 +195,7 @@ class MountLog:
         self._deliver(level, self._keep(level, text))
 
     def running(self) -> AbstractContextManager[None]:
-        """Return a context in which a thread delivers the lines; the process must not fork in it.  Raises NoThread."""
+        """Return a context in which a thread delivers the lines, but not in a forked child.  Raises NoThread."""
         return self._deliver.running()
 
     def close(self) -> None:

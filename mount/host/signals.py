@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import signal
 
+from scoutfs.host.scheduling import read_status
+
 _STOPPING = signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU
 _IGNORED = signal.SIGCONT, signal.SIGCHLD, signal.SIGURG, signal.SIGWINCH
 _HARMLESS = sum(1 << number - 1 for number in (*_STOPPING, *_IGNORED))
@@ -18,13 +20,13 @@ def is_killed(pid: int) -> bool:
     if pid <= 0:
         return False
     try:
-        with open(f"/proc/{pid}/status", "rb") as status:
-            fields = dict(line.split(b":", 1) for line in status if line.startswith((b"Sig", b"Shd", b"State")))
+        lines = read_status(pid).split(b"\n")
+        fields = dict(line.split(b":", 1) for line in lines if line.startswith((b"Sig", b"Shd", b"State")))
         if fields.pop(b"State").split()[0] in (b"Z", b"X"):
             # the signal has ended it, and other threads continue to use the files that it opened
             return False
         masks = {name: int(value, 16) for name, value in fields.items() if name != b"SigQ"}
         survived = masks[b"SigBlk"] | masks[b"SigIgn"] | masks[b"SigCgt"] | _HARMLESS
         return bool((masks[b"SigPnd"] | masks[b"ShdPnd"]) & ~survived)
-    except (OSError, KeyError, ValueError):
+    except (KeyError, ValueError):
         return False

@@ -16,6 +16,7 @@ from collections.abc import Callable
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.linux import mount
+from scoutfs.mount.fuse.notify import Probed
 from scoutfs.mount.options import MountFlag, MountOptions
 
 SUBTYPE = "scoutfs"
@@ -31,8 +32,8 @@ _AT_FDCWD, _OPEN_TREE_CLONE, _FSPICK_CLOEXEC, _FSCONFIG_CMD_RECONFIGURE = -100, 
 _FSOPEN_CLOEXEC, _FSMOUNT_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 1, 6
 _HELPER_SECONDS = 30
 _AT_STATX_DONT_SYNC = 0x4000
-_STATX_WANTED, _STATX_SIZE_AT, _STATX_LENGTH = 0x200, 40, 256
-"""Mask for the size, its offset in the result of statx(2), and the length of that."""
+_STATX_WANTED, _STATX_LENGTH = 0x21E, 256
+"""Mask for mode, link count, owner, group and size, and the length of the result of statx(2)."""
 
 
 class _FileHandle(ctypes.Structure):
@@ -106,7 +107,7 @@ def remount(directory: str, flags: MountFlag) -> None:
 
 
 def drop_unused(directory: str) -> None:
-    """Make the kernel evict all unused dentries and inodes of the mount at `directory`.
+    """Make the kernel drop all unused dentries and inodes of the mount at `directory`.
 
     Dirty pages are written back first.
 
@@ -178,8 +179,8 @@ def open_dentry(directory: str, name: bytes) -> int | None:
     return None
 
 
-def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[], None]) -> int | None:
-    """Look up a file in the mount at `directory`; return the size that the kernel uses afterwards, None after an error.
+def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[], object]) -> Probed | None:
+    """Look up a file in the mount at `directory`; return what the kernel has afterwards, None after an error.
 
     name: path within the mount
     locks_inode: call chown(2) without owner and group first, which sends a SETATTR under the inode lock
@@ -197,7 +198,8 @@ def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[],
                 os.chown(path, -1, -1)
         if _libc().statx(_AT_FDCWD, path, _AT_STATX_DONT_SYNC, _STATX_WANTED, attributes) != 0:
             return None
-        return int(struct.unpack_from("=Q", attributes, _STATX_SIZE_AT)[0])
+        nlink, uid, gid, mode, size = struct.unpack_from("=16xIIIH10xQ", attributes)
+        return size, mode, uid, gid, nlink
     finally:
         end()
         os.path.lexists(path)

@@ -1,65 +1,131 @@
-"""Threads of the host as /proc shows them: the system call of one, and those that are blocked uninterruptibly."""
+"""Threads of the host as /proc shows them: those that sleep uninterruptibly, and their system calls.
+
+A read of `syscall` waits for a thread that is preempted or in execve(2), so the event loop never makes one.  Nobody
+reads `fdinfo`: that of an epoll waits, even after SIGKILL, for a page fault of its user.
+"""
 
 from __future__ import annotations
 
+import ctypes
 import os
-from collections.abc import Iterator
+import re
+import stat
+import struct
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import trio
 
+from scoutfs.host.scheduling import read_status
+from scoutfs.host.workers import offload
 from scoutfs.mount.host.signals import is_killed
 
-_PREEMPTION = 0.0001
-"""Seconds that a thread gets to fall asleep: the mount has usually preempted it."""
+PATIENCE = 1.0
+"""Seconds for which the mount waits to see the system call of a thread, if it can do without."""
+
 _DESCRIPTOR_ARGUMENTS = (1, 3)
 """Fields of a system call that may be the file to change: the first argument, or the third as for splice(2)."""
+_TRUNCATE = {"x86_64": 76, "aarch64": 45, "riscv64": 45, "loongarch64": 45, "ppc64le": 92, "s390x": 92}
+"""Number of truncate(2); the next one is ftruncate(2)."""
+_WRITES = {"x86_64": (1, 18, 20, 40, 209, 275, 296, 326, 328), "aarch64": (2, 64, 66, 68, 70, 71, 76, 285, 287)}
+"""Numbers of write(2) and its variants, io_submit(2), sendfile(2), splice(2) and copy_file_range(2)."""
+_LIBC = ctypes.CDLL(None)
+_AT_STATX_DONT_SYNC, _STATX_INO = 0x4000, 0x100
+_STATX = struct.Struct("=28xH2xQ96xII112x")
+"""Mode, inode number and device in a struct statx."""
+
+_Result = TypeVar("_Result")
 
 
-class BlockedThread(NamedTuple):
-    """Thread in the state D.  Two equal values show that it has not run in between.
+class Sleep(NamedTuple):
+    """Sleep of a thread in the state D.  Two equal values show that it has not run in between.
 
     switches: its numbers of context switches
-    call: see `system_call`
+    place: function of the kernel in which it sleeps
+    is_urgent: it is killed, or belongs to the mount
     """
 
     tid: int
     switches: bytes
-    call: bytes
+    place: bytes
+    is_urgent: bool
 
-    def uses_descriptor_of(self, ino: int) -> bool:
-        """Return True if an argument of the system call is a descriptor of the inode `ino` of a filesystem."""
-        fields = self.call.split()
-        for at in _DESCRIPTOR_ARGUMENTS:
-            # not stat(2): it may request the attributes from this process
-            with suppress(IndexError, ValueError):
-                if b"\nino:\t%d\n" % ino in _read(self.tid, f"fdinfo/{int(fields[at], 16)}"):
-                    return True
-        return False
+    @property
+    def waits_for_page(self) -> bool:
+        return _is_page_wait(self.place)
 
-
-def system_call(tid: int) -> bytes:
-    """Return number, arguments and address of the system call in which a thread sleeps; empty if it cannot be seen."""
-    for _ in range(3):
-        call = _read(tid, "syscall")
-        if not call.startswith(b"running"):
-            return call
-        # a thread that has just sent a request is about to sleep
-        os.sched_yield()
-    return b""
+    @property
+    def holds_directory(self) -> bool:
+        """True if it has locked a directory of any filesystem, and waits for the inode lock of a file."""
+        return re.match(rb"vfs_(unlink|link|rename)|lock_two_", self.place) is not None
 
 
-async def system_call_once_asleep(tid: int) -> bytes:
-    """Return `system_call` of a thread that waits for a reply, however long it takes to fall asleep."""
-    while (call := _read(tid, "syscall")).startswith(b"running"):
-        await trio.sleep(_PREEMPTION)
+class SystemCall(NamedTuple):
+    """System call of a thread; empty if it cannot be seen.
+
+    text: see `system_call`
+    files, written: inode numbers of its descriptors of regular files, and of those that are open for writing
+    has_directory: it has a descriptor of a directory
+    is_elsewhere: the thread certainly waits neither for a FUSE request nor for a page
+    """
+
+    text: bytes = b""
+    files: frozenset[int] = frozenset()
+    written: frozenset[int] = frozenset()
+    has_directory: bool = False
+    is_elsewhere: bool = False
+
+
+class Calls:
+    """Reader of the system calls of any threads, which leaves out those that make it wait."""
+
+    def __init__(self) -> None:
+        self._being_read: set[int] = set()
+
+    async def of(self, tids: Iterable[int]) -> dict[int, SystemCall]:
+        left, found = deque({*tids} - self._being_read), dict[int, SystemCall]()
+
+        def read() -> None:
+            with suppress(IndexError):
+                while True:
+                    self._being_read.add(tid := left.pop())
+                    found[tid] = _call(tid)
+                    self._being_read.discard(tid)
+
+        while left:
+            with trio.move_on_after(PATIENCE):
+                await in_own_thread(read)
+        return found.copy()
+
+
+async def in_own_thread(function: Callable[[], _Result]) -> _Result:
+    """Run a function that a user can prolong, without using up the threads for other work."""
+    return await offload(function, limiter=trio.CapacityLimiter(1))
+
+
+async def system_call(tid: int) -> bytes:
+    """Return number, arguments and address of the call of a thread once it sleeps; empty if it cannot be seen.
+
+    It begins with -1 for a page fault outside a system call.
+    """
+    pause = 0.0001
+    while (call := await in_own_thread(lambda: _read(tid, "syscall"))).startswith(b"running"):
+        await trio.sleep(pause)
+        pause = min(2 * pause, 0.05)
     return call
 
 
-def is_in_page_fault(tid: int) -> bool:
-    """Return True if a thread sleeps outside a system call.  An error for its READ would end it with SIGBUS."""
-    return system_call(tid).startswith(b"-1")
+def truncated_size(call: bytes) -> int | None:
+    """Return the new size if a `system_call` is known to be truncate(2) or ftruncate(2)."""
+    fields, number = call.split(), _TRUNCATE.get(os.uname().machine)
+    return int(fields[2], 16) if number and len(fields) > 3 and int(fields[0]) - number in (0, 1) else None
+
+
+def is_write(call: bytes) -> bool:
+    """Return True if a `system_call` is known to write to a file."""
+    return bool(call) and int(call.split()[0]) in _WRITES.get(os.uname().machine, ())
 
 
 def has_ended(tid: int) -> bool:
@@ -68,31 +134,95 @@ def has_ended(tid: int) -> bool:
         os.kill(tid, 0)
     except OSError as error:
         return isinstance(error, ProcessLookupError)
-    return b"\nState:\tZ" in _read(tid, "status")
+    return b"\nState:\tZ" in read_status(tid)
 
 
-def blocked_threads() -> set[BlockedThread]:
-    """Return the threads that sleep uninterruptibly, except those that wait for a page and can be killed.  Blocks."""
-    # readers wait for pages killably, writers do not: that shows when a fatal signal has no effect
-    return {thread for thread in _sleeping() if not _waits_for_page(thread.tid) or is_killed(thread.tid)}
+def process_of(tid: int) -> int:
+    """Return the PID of a thread, 0 if it cannot be seen."""
+    return int(found[1]) if (found := re.search(rb"\nTgid:\t(\d+)", read_status(tid))) else 0
 
 
-def page_waiters() -> list[BlockedThread]:
-    """Return the threads that wait for a locked page of any file.  Blocks."""
-    return [thread for thread in _sleeping() if _waits_for_page(thread.tid)]
+def may_write(tid: int, ino: int) -> bool:
+    """Return True if a thread has inode `ino` of a filesystem open for writing, or if it cannot be seen.  Blocks."""
+    try:
+        files = (_file(tid, int(fd)) for fd in os.listdir(f"/proc/{tid}/fd"))
+        return any(file.is_writable and file.ino == ino for file in files)
+    except OSError:
+        return True
 
 
-def _sleeping() -> Iterator[BlockedThread]:
+def open_inodes(pid: int, device: str) -> set[int]:
+    """Return the files that a process has open on the filesystem "MAJOR:MINOR", as far as it can be seen.  Blocks."""
+    with suppress(OSError):
+        files = (_file(pid, int(fd)) for fd in os.listdir(f"/proc/{pid}/fd"))
+        return {file.ino for file in files if f"{file.major}:{file.minor}" == device}
+    return set()
+
+
+def all_threads() -> Iterator[tuple[int, int]]:
+    """Yield the process and thread ids of all threads."""
     for pid in filter(str.isdigit, _names("/proc")):
-        for tid in map(int, _names(f"/proc/{pid}/task")):
-            status = _read(tid, "status")
-            if b"\nState:\tD" in status:
-                switches = b"".join(line for line in status.splitlines() if b"ctxt_switches" in line)
-                yield BlockedThread(tid, switches, system_call(tid))
+        for tid in _names(f"/proc/{pid}/task"):
+            yield int(pid), int(tid)
 
 
-def _waits_for_page(tid: int) -> bool:
-    place = _read(tid, "wchan")
+def sleeps() -> set[Sleep]:
+    """Return the threads that sleep uninterruptibly.  Blocks."""
+    found = set()
+    for pid, tid in all_threads():
+        status = _read(tid, "status")
+        if b"\nState:\tD" in status:
+            switches = b"".join(line for line in status.splitlines() if b"ctxt_switches" in line)
+            found.add(Sleep(tid, switches, _read(tid, "wchan"), is_killed(tid) or pid == os.getpid()))
+    return found
+
+
+def _call(tid: int) -> SystemCall:
+    text, place, files = _read(tid, "syscall"), _read(tid, "wchan"), []
+    for at in _DESCRIPTOR_ARGUMENTS if text[:1].isdigit() else ():
+        with suppress(OSError):
+            files.append(_file(tid, int(text.split()[at], 16)))
+    is_elsewhere = len(place) > 1 and not (re.search(rb"fuse|request", place) or _is_page_wait(place))
+    regular = [file for file in files if stat.S_ISREG(file.mode)]
+    return SystemCall(
+        text,
+        frozenset(file.ino for file in regular),
+        frozenset(file.ino for file in regular if file.is_writable),
+        any(stat.S_ISDIR(file.mode) for file in files),
+        is_elsewhere and _has_own_proc(),
+    )
+
+
+def _has_own_proc() -> bool:
+    """Return True if /proc belongs to the pid namespace of this process."""
+    with suppress(OSError):
+        return os.readlink("/proc/self") == str(os.getpid())
+    return False
+
+
+class _File(NamedTuple):
+    is_writable: bool = False
+    mode: int = 0
+    ino: int = 0
+    major: int = 0
+    minor: int = 0
+
+
+def _file(tid: int, fd: int) -> _File:
+    """Return the file of a descriptor.  Raises PermissionError."""
+    path, found = b"/proc/%d/fd/%d" % (tid, fd), ctypes.create_string_buffer(_STATX.size)
+    try:
+        is_writable = bool(os.lstat(path).st_mode & stat.S_IWUSR)
+        os.readlink(path)  # it needs the same rights as statx(2)
+    except FileNotFoundError:
+        return _File()
+    # not stat(2): it may request the attributes from this process
+    if hasattr(_LIBC, "statx"):
+        _LIBC.statx(0, path, _AT_STATX_DONT_SYNC, _STATX_INO, found)
+    return _File(is_writable, *_STATX.unpack(found))
+
+
+def _is_page_wait(place: bytes) -> bool:
     return b"folio" in place or b"page" in place
 
 

@@ -1,4 +1,5 @@
-"""Requests of programs, by ioctl(2) and on a Unix socket: permissions and operations.
+"""Requests of programs by ioctl(2): permissions and operations.
 
-They run in the event loop of the mount, through the same client as the requests of the kernel.
+They run in the event loop of the mount, through the same client as the other requests of the kernel.  A handler gets
+the call and the fields of its argument, checks them in the original's order, and returns the result of ioctl(2).
 """

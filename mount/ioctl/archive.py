@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import islice
 
 import trio
 
@@ -12,110 +14,128 @@ from scoutfs.files.attributes import has_privileges
 from scoutfs.files.caller import Capability
 from scoutfs.files.data import archive
 from scoutfs.files.data.move_blocks import Move, move_blocks
-from scoutfs.files.errors import NotFound, NotPermitted, Refused, Stale, WrongType
+from scoutfs.files.errors import BadRange, NotFound, Refused, Stale, WrongType
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import NUMBER_MAX
-from scoutfs.mount.ioctl.call import Answer, Call
+from scoutfs.format import ioctl as abi
+from scoutfs.mount.host.callers import SHARED_SIZE
+from scoutfs.mount.ioctl.call import ROWS_MAX, Call, check_flags
+from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import Waits
 
-WAITING_AT_ONCE = 1000
-"""Maximum number of rows in one reply."""
+_NOT_FOR_STAGING = os.O_APPEND | os.O_DIRECT | os.O_DSYNC
 _ERRNO_MAX = 4095
 
 
-async def release(call: Call) -> Answer:
+async def release(call: Call, offset: int, length: int, data_version: int) -> int:
     """Free blocks of a file whose data the archive has."""
-    ino, offset, length = await _file(call), call.number("offset"), call.number("length")
-    data_version, end = call.number("data_version"), offset + length
+    if not length:
+        return 0
+    runner, ino, end = await _open_for_writing(call), call.ino, offset + length
+    await _check_file(call)
     # dirty pages of a mapping change the data version when they are written back
-    await call.runner.cache.pages.drop(ino)
+    await runner.cache.pages.drop(ino)
     try:
-        while (offset := await call.runner.run(archive.release, ino, offset, end - offset, data_version)) < end:
+        while (offset := await runner.run(archive.release, ino, offset, end - offset, data_version)) < end:
             await trio.lowlevel.checkpoint()  # lets other tasks run
-        while length and not await call.runner.run(archive.release_behind_end, ino):
+        while not await runner.run(archive.release_behind_end, ino):
             await trio.lowlevel.checkpoint()
     finally:
-        call.runner.cache.changed(ino)
-    return {}
+        runner.cache.changed(ino)
+    return 0
 
 
-async def stage(call: Call) -> Answer:
-    """Write the payload, data from the archive; requests that wait for it continue immediately."""
-    ino, offset, data_version = await _file(call), call.number("offset"), call.number("data_version")
-    runner, rest = call.runner, memoryview(call.payload)
-    await _check_privileges(call, ino)
-    # the kernel may have cached zeros for a hole
-    async with _changing(call, ino, start=offset, end=offset + len(rest)):
-        while True:
-            await call.client.wait_for_room()
-            done = await runner.run(archive.stage, ino, offset, rest, data_version, runner.preallocation())
-            offset, rest = offset + done, rest[done:]
-            runner.cache.pages.wake_waiters(ino)
-            if not rest:
-                break
-    return {"staged": len(call.payload)}
-
-
-async def punch_offline(call: Call) -> Answer:
-    """Turn offline extents into holes."""
-    ino, offset, length = await _file(call), call.number("offset"), call.number("length")
-    data_version, end = call.number("data_version"), offset + length
-    if call.number("flags", 0):
-        raise Refused("'flags' has to be 0")
-    await _check_privileges(call, ino)
-    async with _changing(call, ino, start=offset, end=end):
-        while True:
-            offset = await call.runner.run(archive.punch_offline, ino, offset, end - offset, data_version)
-            call.runner.cache.pages.wake_waiters(ino)
-            if offset >= end:
-                break
+async def stage(call: Call, data_version: int, data: int, offset: int, length: int) -> int:
+    """Write data from the archive; requests that wait for it continue immediately."""
+    if length < 0 or offset % BLOCK_SIZE:
+        raise Refused(f"{length} bytes from {offset} on are not whole blocks")
+    if not length:
+        return 0
+    runner, ino = await _open_for_writing(call), call.ino
+    if length > SHARED_SIZE:
+        # before the first piece changes anything
+        archive.check_stage(await call.inode(ino), offset, length, data_version)
+    for at in range(0, length, SHARED_SIZE):
+        if at:
             await trio.lowlevel.checkpoint()
-    return {}
+        # only /proc shows whether a flag of open(2) was cleared since
+        piece = await call.read(data + at, min(SHARED_SIZE, length - at), 0 if at else call.flags & _NOT_FOR_STAGING)
+        await _check_file(call)
+        await _check_privileges(call, ino)
+        start, rest = offset + at, memoryview(piece)
+        # the kernel may have cached zeros for a hole
+        async with _changing(runner, ino, start=start, end=start + len(rest)):
+            while rest:
+                await runner.client.wait_for_room()
+                done = await runner.run(archive.stage, ino, start, rest, data_version, runner.preallocation())
+                start, rest = start + done, rest[done:]
+                runner.cache.pages.wake_waiters(ino)
+    return length
 
 
-async def move(call: Call) -> Answer:
-    """Move blocks from one file to another."""
-    ino, from_ino, length = await _file(call), call.number("from_ino"), call.number("length")
-    await call.inode(from_ino, Access.WRITE)
-    cache, staged, done = call.runner.cache, call.flag("stage"), 0
-    wanted = Move(
-        from_ino, call.number("from_offset"), length, ino, call.number("offset"), staged, call.number("data_version", 0)
-    )
+async def punch_offline(call: Call, offset: int, length: int, data_version: int, flags: int) -> int:
+    """Turn offline extents into holes."""
+    if not length:
+        return 0
+    runner, ino, end = await _open_for_writing(call), call.ino, offset + length
+    await _check_file(call, Access.WRITE)
+    check_flags(flags, 0)
+    await _check_privileges(call, ino)
+    async with _changing(runner, ino, start=offset, end=end):
+        while offset < end:
+            offset = await runner.run(archive.punch_offline, ino, offset, end - offset, data_version)
+            runner.cache.pages.wake_waiters(ino)
+            await trio.lowlevel.checkpoint()
+    return 0
+
+
+async def move(
+    call: Call, from_fd: int, from_offset: int, length: int, offset: int, data_version: int, flags: int
+) -> int:
+    """Move blocks from another file to this one."""
+    if not length:
+        return 0
+    if max(from_offset, offset) + length - 1 > NUMBER_MAX:
+        raise BadRange("a range exceeds the largest offset")
+    from_ino, ino, done = await call.thread.inode_of(from_fd), call.ino, 0
+    check_flags(flags, 1)
+    runner = call.writable()
+    if not call.may_write:
+        await call.thread.need_writable_mount()
+    await _check_file(call, Access.WRITE)
+    # the original asks only for write permission, with which a user could read the blocks in a file of their own
+    await call.inode(from_ino, Access.READ | Access.WRITE)
     for each in (from_ino, ino):
         await _check_privileges(call, each)
-        await cache.pages.drop(each)
-    async with _changing(call, from_ino, ino):
+        await runner.cache.pages.drop(each)
+    async with _changing(runner, from_ino, ino):
         while done < length:
-            part = wanted._replace(
-                from_offset=wanted.from_offset + done, to_offset=wanted.to_offset + done, length=length - done
-            )
-            done += await call.runner.run(move_blocks, part)
+            part = Move(from_ino, from_offset + done, length - done, ino, offset + done, bool(flags), data_version)
+            done += await runner.run(move_blocks, part)
             for each in (from_ino, ino):
-                cache.moved(each)
-                cache.pages.wake_waiters(each)
+                runner.cache.moved(each)
+                runner.cache.pages.wake_waiters(each)
             await trio.lowlevel.checkpoint()
     # after a crash before this commit the blocks would belong to the other file again
-    await call.client.sync()
-    return {}
+    await runner.client.sync()
+    await runner.cache.growth.resized(ino)
+    return 0
 
 
-async def waiting(call: Call) -> Answer:
-    """List the requests that wait for staging, after a block of an inode; all of them, or the first `most`."""
-    found = [
-        {"ino": ino, "block": block, "ops": int(ops)}
-        for ino, block, ops in call.runner.staging.waiters.behind(call.number("ino"), call.number("block"))
-    ][: call.optional("most")]
-    while len(found) > WAITING_AT_ONCE:
-        await call.more({"waiting": found[:WAITING_AT_ONCE]})
-        del found[:WAITING_AT_ONCE]
-    return {"waiting": found}
+async def data_waiting(call: Call, flags: int, ino: int, block: int, rows: int, room: int) -> int:
+    """List the requests that wait for staging, after a block of an inode."""
+    check_flags(flags, 0)
+    found = islice(call.writable().staging.waiters.behind(ino, block), min(room, ROWS_MAX))
+    return await call.put(rows, abi.WaitingEntry, (waiting._asdict() for waiting in found))
 
 
-async def fail_waiting(call: Call) -> Answer:
-    """Fail requests that wait for data which will not be staged."""
-    call.need_administrator()
-    ino, offset, count = call.number("ino"), call.number("offset"), call.number("count")
-    ops, number = call.number("ops", most=int(sum(Waits))), -call.number("err", least=-_ERRNO_MAX, most=-1)
+async def data_wait_err(call: Call, ino: int, data_version: int, offset: int, count: int, ops: int, err: int) -> int:
+    """Fail requests that wait for data which will not be staged.  The original ignores the version too."""
+    if not count:
+        return 0
+    check_flags(ops, sum(Waits))
+    if not -_ERRNO_MAX <= err < 0:
+        raise Refused(f"{err} is not a negative error number")
     if offset + count - 1 > NUMBER_MAX:
         raise Refused(f"{count} bytes from {offset} on exceed the largest offset")
     try:
@@ -124,19 +144,17 @@ async def fail_waiting(call: Call) -> Answer:
         raise Stale(str(error)) from error
     if not inode.is_regular:
         raise WrongType(f"inode {ino} is not a regular file")
-    if not count:
-        return {"waiters": 0}
     first, last = offset // BLOCK_SIZE, (offset + count - 1) // BLOCK_SIZE
-    return {"waiters": await call.runner.staging.fail(ino, first, last, Waits(ops), number)}
+    return await call.writable().staging.fail(ino, first, last, Waits(ops), -err)
 
 
 @asynccontextmanager
-async def _changing(call: Call, *inos: int, start: int = 0, end: int = SIZE_MAX) -> AsyncIterator[None]:
+async def _changing(runner: OperationRunner, *inos: int, start: int = 0, end: int = SIZE_MAX) -> AsyncIterator[None]:
     """Invalidate the kernel's attributes of changed files and their pages from byte `start` to `end`.
 
     This is done also if the change has failed halfway, or if the request is cancelled.
     """
-    cache, start, end = call.runner.cache, min(start, SIZE_MAX), min(end, SIZE_MAX)
+    cache, start, end = runner.cache, min(start, SIZE_MAX), min(end, SIZE_MAX)
     try:
         yield
         for ino in inos:
@@ -150,22 +168,34 @@ async def _changing(call: Call, *inos: int, start: int = 0, end: int = SIZE_MAX)
             cache.changed(ino)
 
 
+async def _open_for_writing(call: Call) -> OperationRunner:
+    """Return the runner for changes.  Raises EROFS, and then Refused if the descriptor is not open for writing.
+
+    Linux opens no running program for writing, not even one that waits for staging.  So write permission will do for a
+    request in an envelope.
+    """
+    runner = call.writable()
+    if not call.may_write:
+        await call.thread.need_writable_mount()
+        if not call.envelope:
+            raise Refused("the file is not open for writing")
+        await call.inode(call.ino, Access.WRITE)
+    return runner
+
+
+async def _check_file(call: Call, want: int = 0) -> None:
+    """Raise as `Call.inode` does for the file to change, and NotPermitted for users if it is under retention.
+
+    They could release its data and stage other data.
+    """
+    if (await call.inode(call.ino, want)).retention:
+        call.thread.need(Capability.SYS_ADMIN, " for a retained file")
+
+
 async def _check_privileges(call: Call, ino: int) -> None:
     """Raise NotPermitted if a caller without CAP_FSETID would replace the contents of a privileged program.
 
     To remove the privileges, as a write does, is not enough: these requests can also change a program that is running.
     """
-    is_privileged = await call.ask(ino, has_privileges, ino, call.fmt_vers)
-    if is_privileged and Capability.FSETID not in call.caller.capabilities:
-        raise NotPermitted(f"inode {ino} has set-id bits or capabilities: remove them first, or use CAP_FSETID")
-
-
-async def _file(call: Call) -> int:
-    """Return the inode number of the file to change; the caller needs write permission.
-
-    Data of a file under retention may be changed by administrators only: others could release it and stage other data.
-    """
-    ino = call.number("ino")
-    if (await call.inode(ino, Access.WRITE)).retention:
-        call.need_administrator()
-    return ino
+    if await call.ask(ino, has_privileges, ino, call.volume.fmt_vers):
+        call.thread.need(Capability.FSETID, " for a file with set-id bits or capabilities")

@@ -18,19 +18,23 @@ from weakref import WeakValueDictionary
 import trio
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.caller import Caller
+from scoutfs.files.caller import Caller, Capability
 from scoutfs.files.errors import NotPermitted
 from scoutfs.format.checksum import Buffer
 from scoutfs.log import Log
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.host import callers
-from scoutfs.mount.host.credentials import proven_caller
-from scoutfs.mount.ioctl.limits import CALLS_MAX, USER_REQUESTS_MAX, Permits
+from scoutfs.mount.host.credentials import NO_CAPABILITIES, has_capability, proven_caller
 from scoutfs.mount.ioctl.workers import Worker, Workers
+
+USER_REQUESTS_MAX = 16
+"""Maximum number of calls of a user that are processed at the same time; later ones wait."""
+CALLS_MAX = 256
+"""The same for all users, since a container has thousands of uids; each may block a worker, and have 1 MiB of data."""
 
 _OUT_OF_REACH = (
     "an ioctl was refused because the calling process is out of reach: the mount needs CAP_SYS_PTRACE, and /proc of a"
-    " pid namespace that has the process; the commands of scoutfs work without that"
+    " pid namespace that has the process"
 )
 
 
@@ -44,7 +48,7 @@ class Callers:
     def __init__(self, fuse: int, device: str, log: Log) -> None:
         self._fuse, self.device, self._log = fuse, device, log
         self._all = trio.Semaphore(CALLS_MAX)
-        self._shares = WeakValueDictionary[int, Permits]()
+        self._shares = WeakValueDictionary[int, trio.Semaphore]()
         self._is_logged, self.workers = False, Workers()
         self.has_proc = False
         """True if /proc belongs to the pid namespace of the mount."""
@@ -67,20 +71,26 @@ class Callers:
     @asynccontextmanager
     async def calling(self, request: Request) -> AsyncIterator[CallingThread]:
         """Admit a call when the share of its user has room; root has no limit."""
-        thread, share = CallingThread(self, request), Permits()
-        if request.uid:
-            share = self._shares.setdefault(request.uid, Permits(trio.Semaphore(USER_REQUESTS_MAX), self._all))
-        await share.acquire()
+        thread, permits = CallingThread(self, request), list[trio.Semaphore]()
+
+        def release() -> None:
+            for permit in permits:
+                permit.release()
+
         try:
+            if request.uid:
+                for permit in (self._shares.setdefault(request.uid, trio.Semaphore(USER_REQUESTS_MAX)), self._all):
+                    await permit.acquire()
+                    permits.append(permit)
             yield thread
         finally:
-            thread.leave(share.release)
+            thread.leave(release)
 
 
 class CallingThread:
     """Thread that waits in ioctl(2).  The caller of a coroutine must hold no cluster lock: a page fault may need it.
 
-    All methods raise OSError, and NotPermitted if the thread is out of reach.
+    Its coroutines raise OSError, and NotPermitted if the thread is out of reach.
     """
 
     def __init__(self, host: Callers, request: Request) -> None:
@@ -88,13 +98,34 @@ class CallingThread:
         self._tid = request.pid if host.has_proc else 0
         self._blocked: Worker | None = None
 
-    @cached_property
+    @property
     def caller(self) -> Caller:
-        """Credentials, read when they are first needed."""
+        """Credentials.  A thread that /proc does not show has no capabilities, even with uid 0."""
+        request = self._request
+        return self._proven or Caller(request.uid, request.gid, {request.gid}, NO_CAPABILITIES)
+
+    def is_in_group(self, gid: int | None) -> bool:
+        """Return True if it is a member of a group."""
+        return gid is not None and (gid == self._request.gid or gid in self.caller.groups)
+
+    def has(self, capability: Capability) -> bool:
+        """Return True if it has a capability."""
+        found = self._host.has_proc and has_capability(self._request, capability)
+        self._need_waiting()
+        return found
+
+    def need(self, capability: Capability, condition: str = "") -> None:
+        """Raise NotPermitted unless it has a capability; `condition` ends the text of that error."""
+        if self.has(capability):
+            return
+        if self._proven is None:
+            raise self._host.out_of_reach()
+        raise NotPermitted(f"this request needs CAP_{capability.name}{condition}")
+
+    @cached_property
+    def _proven(self) -> Caller | None:
         found = proven_caller(self._request) if self._tid else None
         self._need_waiting()
-        if found is None:
-            raise self._host.out_of_reach()
         return found
 
     async def read(self, address: int, size: int, refused_flags: int = 0) -> Buffer:

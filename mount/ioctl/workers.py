@@ -15,7 +15,6 @@ import os
 import select
 import signal
 import socket
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -25,6 +24,7 @@ import trio
 from scoutfs.format.checksum import Buffer
 from scoutfs.host import linux
 from scoutfs.mount.host import callers
+from scoutfs.mount.host.programs import reap, spawn
 from scoutfs.storage.device import ALIGNMENT
 
 SHORT_WAIT_MS = 1
@@ -45,10 +45,7 @@ class Worker:
         with other, open(linux.memfd_create("ioctl"), "wb") as memory:
             memory.truncate(callers.SHARED_SIZE)
             self.shared = mmap.mmap(memory.fileno(), callers.SHARED_SIZE)
-            files: list[Any] = [(os.POSIX_SPAWN_DUP2, other.fileno(), 0), (os.POSIX_SPAWN_DUP2, memory.fileno(), 1)]
-            files.append((os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0))
-            command = [sys.executable, "-I", "-S", callers.__file__]
-            self._pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=files, setsid=True)
+            self._pid = spawn(callers, other.fileno(), memory.fileno())
         self._answered = select.poll()
         self._answered.register(self._socket, select.POLLIN)
         self.is_ready = True
@@ -93,7 +90,7 @@ class Worker:
         trio.lowlevel.spawn_system_task(self._reap, when_ended)
 
     async def _reap(self, when_ended: Callable[[], None]) -> None:
-        with self._socket, self.shared, suppress(ChildProcessError):
+        with self._socket, self.shared:
             # the socket ends with the process; an answer may precede that
             with suppress(OSError):
                 while True:
@@ -101,7 +98,7 @@ class Worker:
                     if not self._socket.recv(callers.MESSAGE_MAX):
                         break
             when_ended()
-            while not os.waitpid(self._pid, os.WNOHANG)[0]:
+            while not reap(self._pid):
                 await trio.sleep(BUSY_TIMEOUT)
 
 

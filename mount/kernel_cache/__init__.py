@@ -3,10 +3,8 @@
 The invariants, and what keeps each:
 
 * The kernel has pages, attributes, dentries and listings only while this mount holds their lock: the steps below.
-* It never has a cached page together with a size that is not the file's.  No page is read while its size is in doubt,
-  and no reply has a greater size while the old last page is cached (`file_size`), or while a reader may hold it
-  (`pages`, `page_reads`).
-* It has the size of the file when OPEN, or GETATTR of an open file, is answered (`file_size`).
+* It has the size of the file when OPEN, or GETATTR of an open file, is answered.  Its size never covers the padding of
+  a cached page, and no cached page has data past it (`kernel_size`).
 * It has pages that a mapping can change only under the lock for writing (`pages`).
 * No page is older than a write that has returned (`stale_ranges`).
 * No invalidation that the mount waits for blocks on a request that waits for the archive (`pages`).
@@ -49,9 +47,10 @@ FUSE does not acknowledge replies, and a notification has no effect on a dentry,
 kernel has yet to take from a reply.  Therefore these notifications are repeated (`inodes.FOLLOW_UPS`), and a lock that
 was revoked recently counts as contended: such replies under it carry no timeout.  Pages and sizes depend on neither.
 
-Modules: `inodes` is the entry point, with the lookup counts and steps 1 to 4; `inode_state` has the state of one inode;
-`pages`, `file_size`, `dentries` and `listings` have one cache each; `directories` has the entries of directories that
-are listed repeatedly; `page_reads` decides when a READ is answered; `stale_ranges` tracks direct I/O past cached pages;
-`eviction` makes the kernel drop unused inodes, which would otherwise keep other mounts from deleting files;
-`moved_directories` makes it follow the renames of other mounts.
+Handlers report events to this package, and assign none of its fields.  `inodes` is the entry point, with the lookup
+counts and steps 1 to 4; `inode_state` has the state of one inode; `pages`, `dentries` and `listings` have one cache
+each; `directories` has the entries of directories that are listed repeatedly; `stale_ranges` tracks direct I/O past
+cached pages; `kernel_size` decides about sizes, `file_size` takes its steps, and `growth` tells other mounts; `pruning`
+makes the kernel drop unused inodes, which would keep other mounts from deleting files; `moved_directories` makes it
+follow their renames.
 """

@@ -1,427 +1,294 @@
-"""Coherency of the file size that the kernel uses: reads end there, and the rest of the last page is zeros.
+"""Steps that give the kernel the size of a file: the threads and waits for the actions of `kernel_size`.
 
-The kernel takes the size from replies with attributes, but not from each.  It ignores a reply while a truncate or an
-extending write is in progress, and if the inode was changed or invalidated after the request was sent.  It does not say
-so.  Therefore the mount follows the kernel's size:
-
-* `CachedInode.size` is the size of the file in the last reply, and follows the writes and truncates of this kernel.
-* `CachedInode.doubts` is not 0 while the kernel may have another size: a reply had a new one, which it may have
-  ignored, or it has yet to process the end of a truncate.
-* Until the end of a write or a truncate the kernel keeps its size, and fstat(2) may report that in place of the one in
-  the reply.  So it is in doubt too if the file had another size before that change.
-
-While the size is in doubt or is not that of the file, no READ for the page cache, no OPEN, and no GETATTR of an open
-file is answered.  Their handlers hold the lock of the file and call `confirm`, which *probes*: a thread of this process
-looks the file up under a name that only this thread can resolve, and reads the size that the kernel has afterwards.  A
-file whose size no other mount changes needs a probe only for the first READ after a truncate.
-
-When the kernel takes a new size it clears the last page behind it, as soon as that page is unlocked.  Bytes that were
-written meanwhile would read as zeros.  So an open file gets a new size only from probes, whose end is known: it gets no
-greater one before a probe has cleared that page, and no direct write while one `is_applying`.  The kernel also takes
-the size of a direct write from any reply that precedes the end of the write.  So it is made to ignore replies while the
-file `is_extending`, and a probe brings the attributes when the write has ended.
-
-The kernel cannot ignore a reply to SETATTR, LINK or CREATE, and clears all that a SETATTR adds to its size.  So such a
-reply waits until the size is confirmed, and no other size is given until its caller has run (`CachedInode.setter`).
-
-At the end of a write the kernel extends its size to the end in the request, which exceeds the file if another mount has
-truncated it (`awaits_write`).  No size is given before a probe has seen that end, or has got the inode lock.
-
-In three cases the size cannot be confirmed before a READ is answered, because something blocks on its page:
-
-* a probe whose size the file has exceeded since.  Further probes repeat that size.
-* the caller of a truncate or fallocate, which clears the page from the old end on before it extends the size.  If
-  another mount has resized the file too, that would clear data, and the READ has to fail.
-* the writer, in kernels that invalidate its range before they extend the size.  The reply has made it runnable, so if
-  it is asleep and its end cannot be seen, it is blocked there.
-
-The size that a probe reads then is *settled* until the next READ is answered, provisionally: see `page_reads`.
+No cluster lock is held during a wait, so a lock is never handed over late because of a size.
 """
 
 from __future__ import annotations
 
-import math
-import threading
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from enum import Enum, auto
+import errno
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
+from mmap import PAGESIZE
+from typing import NamedTuple
 
 import trio
 
 from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.files.inode import AnyInode, Inode, read_inode
-from scoutfs.mount.fuse.notify import Notifications
-from scoutfs.mount.host.scheduling import is_asleep, is_blocked, wait_for_progress
-from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState
+from scoutfs.files.inode import SIZE_MAX
+from scoutfs.files.inode_item import InodeItem, read_inode_item
+from scoutfs.files.store import inode_request
+from scoutfs.format.checksum import Buffer
+from scoutfs.format.payloads import LockMode
+from scoutfs.host.scheduling import ThreadProgress, is_blocked
+from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.mount.fuse.notify import BlockingNotifications
+from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked
+from scoutfs.mount.kernel_cache.kernel_size import Action, Need, Probe
+from scoutfs.mount.kernel_cache.pages import PageCacheInvalidator
 
-PROBE_TIMEOUT = 0.25
-"""Seconds for which a lock is held for probes: the request that makes the kernel ignore them may need another mode."""
-START_TIMEOUT = 2.0
-"""Seconds that a probe may take until its first request.  They do not count for `PROBE_TIMEOUT`."""
-ATTEMPTS = 8
-"""Number of times that the probes of a request may time out, before it gives up."""
-PROBE_INTERVAL = 0.004
-"""Seconds until the second probe starts; doubled for each further one.
+FIRST_PAUSE, LONGEST_PAUSE = 0.001, 0.064
+"""Seconds between two attempts of a request, unless a step ends earlier."""
+PATIENCE = 4.0
+"""Seconds for which a request waits while all steps are blocked: they may be blocked on this request."""
+READ_PATIENCE, READAHEAD_PATIENCE = 0.5, 0.05
+"""The same for a READ, whose failure releases the others.  The kernel repeats readahead that fails."""
+LATE = 0.02
+"""Seconds of that after which the holder of the inode lock is taken for the request's own caller, as in lseek(2)."""
+OVERDUE = 0.5
+"""The same for an announcement: the holder may be waiting for its sender."""
+CHANCES = 16
+"""Number of times that READs release the last page, after which a writer that waited for it would have got it."""
+GRACE, SLOW_USER = 0.1, 10.0
+"""Longest grace period in seconds, and the time for which none waits for a user whose reader has exceeded it."""
 
-A probe that brings a smaller size blocks on the pages behind it, which a pending READ keeps locked.  The next one finds
-the new size and does not block.
-"""
+_WAITING = Locked.READ | Locked.STALLED
 
-
-class _Kind(Enum):
-    """Effect of a probe on the kernel's size."""
-
-    OBSERVES = auto()
-    """None."""
-    APPLIES = auto()
-    """The reply to a LOOKUP brings it, unless the kernel ignores that."""
-    LOCKS_INODE = auto()
-    """None.  Its SETATTR follows all earlier writes, and holds off later ones while the size is in doubt."""
-
-
-@dataclass(slots=True)
-class _Probe:
-    """Probe of a file.
-
-    inode: the file, as it was when the probes began
-    read: returns it as it is now, unless the probe has ended; this mount may have changed it
-    blocked_at: `FileState.resizes` when the last writer was found blocked, otherwise None
-    size, doubts: the size in the last reply that the kernel may apply, or None, and `CachedInode.doubts` then
-    is_final: that was the size of the file, and no write could extend it any more
-    ended: set when its name is not resolved any more
-    has_returned: the kernel has processed all replies
-    arrived, locked: set by its first request, and by its SETATTR
-    """
-
-    inode: AnyInode
-    read: Callable[[], Awaitable[Inode | None]]
-    kind: _Kind
-    blocked_at: int | None = None
-    size: int | None = None
-    doubts: int = 0
-    is_final: bool = False
-    has_returned: bool = False
-    arrived: trio.Event = field(default_factory=trio.Event)
-    locked: trio.Event = field(default_factory=trio.Event)
-    ended: trio.Event = field(default_factory=trio.Event)
-
-    @property
-    def has_ended(self) -> bool:
-        return self.has_returned or self.ended.is_set()
-
-    def returned(self) -> None:
-        self.has_returned = True
+Read = Callable[[HeldLock, Callable[[int], bool]], Awaitable[Buffer | None]]
+"""Function that reads data under a lock; it returns None if its predicate rejects the size of the file."""
 
 
-class FileSizeCoherency:
-    """Tracking of the sizes that the kernel uses.  To be used in one event loop.
+class _Prober(NamedTuple):
+    ino: int
+    found: CachedInode
+    probe: Probe
+    locks_inode: bool
+    arrived: trio.Event
+
+
+class _Wait:
+    """Wait of one request for the file `ino`; `stuck` is the number of seconds in which no step has made progress."""
+
+    def __init__(self, ino: int, found: CachedInode) -> None:
+        self.ino, self.found, self.stuck, self.pause = ino, found, 0.0, FIRST_PAUSE
+        self.next_probe, self.last_page_reads = float("-inf"), found.pages().last_page_reads
+        self.setter: ThreadProgress | None = None
+
+
+class FileSizes:
+    """Sizes that the kernel has for open files.  To be used in one event loop.
 
     known: returns the state of an inode and creates it if there is none
     """
 
-    def __init__(self, client: VolumeClient, known: Callable[[int], CachedInode], notifications: Notifications) -> None:
-        self._client, self._known, self._notifications = client, known, notifications
-        self._confirming: dict[int, tuple[trio.Event, trio.CancelScope]] = {}
-        self._probes: dict[int, _Probe] = {}
-        """Running probes by thread ID."""
-        # a blocked probe ends only after a later one has succeeded
-        self._threads = trio.CapacityLimiter(math.inf)
-
-    def is_confirmed(self, inode: AnyInode) -> bool:
-        """Return True if the kernel has the size of an inode that was just read under its lock."""
-        found = self._known(inode.ino)
-        return not found.doubts and found.size == inode.size
-
-    def is_expected(self, inode: AnyInode) -> bool:
-        """Return True if the kernel has the size of an inode, or that before a truncate which it has yet to finish."""
-        found = self._known(inode.ino)
-        return found.size == inode.size and found.doubts in (0, found.contents().own_doubts)
-
-    # -- changes by this mount -----------------------------------------------------------------------------------------
-
-    def written(self, ino: int, old_size: int, offset: int, found_at: int, length: int, *, direct: bool) -> None:
-        """Record a write, immediately after its operation.  All numbers are bytes.
-
-        old_size: that of the file before the write
-        offset: position in the request; at the end of the write the kernel extends its size from there
-        found_at: position in the file, which differs for an append with a stale size
-        direct: the write has bypassed the page cache
-        """
-        found = self._known(ino)
-        found.contents().resizes += 1
-        found.expect_size(old_size)
-        if found_at != offset:
-            found.size = found_at + length
-            found.doubts += 1
-        found.size = max(found.size, found_at + length)
-        file = found.contents()
-        file.write_start, file.write_end, file.writer, file.settled_size = offset, offset + length, 0, None
-        file.resizer = 0
-        file.extends = direct and found_at + length > old_size
-
-    def truncated(self, ino: int, old_size: int, size: int) -> None:
-        """Record a truncate or fallocate, immediately after its operation: the kernel keeps its size until the end."""
-        found = self._known(ino)
-        file = found.contents()
-        found.contents().resizes += 1
-        found.expect_size(old_size)
-        had_old_size = found.doubts in (0, file.own_doubts)
-        found.expect_size(size)
-        file.settled_size, file.own_doubts = None, found.doubts if had_old_size else 0
-
-    def growing(self, ino: int) -> None:
-        """Keep the present size in replies until the pages are invalidated: the last cached one ends in zeros.
-
-        Call this immediately after an operation that may have extended the file past the page cache.
-        """
-        found = self._known(ino)
-        file = found.contents()
-        if file.size_of_pages is None and file.page_end and not found.doubts:
-            file.size_of_pages = found.size
-
-    # -- probes --------------------------------------------------------------------------------------------------------
-
-    async def confirm(self, held: HeldLock, inode: AnyInode) -> int:
-        """Try for `PROBE_TIMEOUT` to make the kernel use the size of an inode that was just read under its lock.
-
-        The caller holds the lock meanwhile.  Then it reads the inode again and calls `is_confirmed`.  Returns the
-        attempts that are used up: 1 after a timeout, all if no path leads to the mount.  The probes also end if the
-        lock has to be released first.
-        """
-        ino = inode.ino
-        found = self._known(ino)
-        file = found.contents()
-        if ino in self._confirming:
-            done, timeout = self._confirming[ino]
-            await done.wait()
-            return _used_attempts(file, timeout)
-        found.expect_size(inode.size)
-        file.is_unreachable = False
-        if file.settled_size != self._size_to_give(ino):
-            file.settled_size = None
-        self._confirming[ino] = done, timeout = trio.Event(), trio.move_on_after(PROBE_TIMEOUT)
-        try:
-            with timeout:
-                async with trio.open_nursery() as nursery:
-                    read = partial(nursery.start, self._read, held, ino)
-                    await self._start_probes(partial(_Probe, inode, read), ino, nursery, timeout)
-            return _used_attempts(file, timeout)
-        finally:
-            del self._confirming[ino]
-            done.set()
-
-    async def _read(self, held: HeldLock, ino: int, task_status: trio.TaskStatus[Inode | None]) -> None:
-        """Read an inode for a request of a probe.  The nursery keeps the lock held until that is done."""
-        task_status.started(await held.ask(read_inode, ino, self._client.fmt_vers))
-
-    async def _start_probes(
-        self, new_probe: Callable[..., _Probe], ino: int, nursery: trio.Nursery, timeout: trio.CancelScope
+    def __init__(
+        self,
+        client: VolumeClient,
+        known: Callable[[int], CachedInode],
+        pages: PageCacheInvalidator,
+        notifications: BlockingNotifications,
     ) -> None:
-        """Start probes until one cancels the nursery."""
+        self._client, self._known, self._pages, self._notifications = client, known, pages, notifications
+        self._probers: dict[int, _Prober] = {}
+        self._slow_users: dict[int, float] = {}
+        self._step_ended = trio.Event()
+
+    # -- requests of programs ------------------------------------------------------------------------------------------
+
+    async def give(self, inode: InodeItem) -> tuple[InodeItem, int]:
+        """Give the kernel the attributes of an open file that was just read; return an inode and a size that it has."""
+        wait, latest = _Wait(inode.ino, found := self._known(inode.ino)), inode
+        found.replied(inode, True)
+        wanted = found.size_state().size_requested()
+        while (action := self._action(wait, Need.SIZE, wanted)) is not Action.ANSWER and await self._step(wait, action):
+            found.replied(latest := await self.inode(inode.ino), True)
+        return (inode, wanted) if wanted <= latest.size else (latest, found.size_state().shown())
+
+    async def set(self, ino: int, pid: int, is_setattr: bool) -> int:
+        """Return the size for a reply that the kernel cannot ignore; the regular file was just changed and seen."""
         found = self._known(ino)
-        file = found.contents()
-        pause, locking = PROBE_INTERVAL, None
-        while self._client.generation(ino) or not (file.writes or (file.reading and not found.doubts)):
-            if found.doubts and (setter := found.setter):
-                with _untimed(timeout):
-                    await wait_for_progress([setter])
-                    if found.setter == setter:
-                        found.setter = 0
-            size, is_stuck = self._size_to_give(ino), False
-            is_locking = locking is not None and not locking.has_ended
-            # the caller of the request may hold the inode lock itself, as in setxattr(2)
-            if size is not None and (file.write_end > size or (is_locking and file.extends)):
-                with _untimed(timeout):
-                    is_stuck = await self._observe_write(new_probe(_Kind.OBSERVES))
-            is_due = found.doubts or locking is None or locking.has_ended or not (file.extends or locking.is_final)
-            if self._needs_inode_lock(ino) and not is_locking:
-                locking = new_probe(_Kind.LOCKS_INODE)
-                nursery.start_soon(self._apply, locking, nursery.cancel_scope)
-            elif size is not None and (file.write_end <= size or is_stuck) and is_due:
-                probe = new_probe(_Kind.APPLIES, file.resizes if is_stuck else None)
-                nursery.start_soon(self._apply, probe, nursery.cancel_scope)
-                with _untimed(timeout):
-                    await probe.arrived.wait()
-            with trio.move_on_after(PROBE_INTERVAL if size is None else pause):
-                await (trio.sleep_forever() if locking is None or locking.locked.is_set() else locking.locked.wait())
-            pause *= 1 if size is None else 2
-        # a writer holds the inode lock, and waits for the next grant or for a READ that does
-        nursery.cancel_scope.cancel()
+        if found.opens or found.size_state().is_progressing():  # a step can outlast the last handle
+            await self.prepare(ino, Need.SET)
+        return found.size_state().set_answered(pid, is_setattr)
 
-    async def _observe_write(self, probe: _Probe) -> bool:
-        """Record the end of the last write if the kernel's size shows it; return True if the writer is blocked."""
-        file = self._known(probe.inode.ino).contents()
-        resizes, is_waiting = file.resizes, not file.provisional and is_asleep(file.writer)
-        size = await self._run(probe)
-        if resizes != file.resizes:
-            return False
-        if size is not None and 0 < file.write_end <= size and (is_waiting or size == file.write_end):
-            file.write_ended()
-        return is_waiting and file.write_end > 0
+    @asynccontextmanager
+    async def changing(self, ino: int) -> AsyncIterator[None]:
+        """Let the size grow during a SETATTR or FALLOCATE, which may wait for a mount that waits for this growth."""
+        if not (found := self._known(ino)).is_file:
+            yield
+            return
+        found.size_state().changing(True)
+        try:
+            yield
+        finally:
+            if found.size_state().is_progressing():  # such a step relies on the caller's inode lock
+                await self.prepare(ino, Need.SET)
+            found.size_state().changing(False)
 
-    def awaits_write(self, inode: AnyInode) -> bool:
-        """Return True if the kernel may yet extend its size beyond that of a file, at the end of a write."""
-        return self._known(inode.ino).contents().write_end > inode.size
+    async def prepare(self, ino: int, need: Need) -> bool:
+        """Wait until the reply to a change is safe; return False if it is not.  Takes no cluster lock."""
+        action = self._action(wait := _Wait(ino, self._known(ino)), need)
+        if Action.ANSWER not in action:
+            # The change is made.  A probe may wait for a lock whose hand-over waits for this reply.
+            with trio.move_on_after(PATIENCE, shield=True):
+                while Action.ANSWER not in action and await self._step(wait, action):
+                    action = self._action(wait, need)
+        return Action.ANSWER in action
 
-    def _size_to_give(self, ino: int, prober: int = 0) -> int | None:
-        """Return the size that the probe in the thread `prober` may give to the kernel; None if it has to wait.
+    async def read_pages(self, ino: int, start: int, end: int, pid: int, read: Read) -> Buffer:
+        """Return the data for a READ of these bytes of the page cache; the reply must follow without a checkpoint.
 
-        A probe clears the rest of its last page before it blocks on anything but that page.
+        Raises OSError: EINTR if the kernel is blocked on these pages and no data is safe, EAGAIN if the kernel's size
+        is too great and no path leads to the mount.
         """
-        found = self._known(ino)
-        file = found.contents()
-        if file.provisional or file.size_of_pages is not None or (found.doubts and found.setter):
-            return None
-        smaller = {
-            thread: probe.size
-            for thread, probe in list(self._probes.items())
-            if probe.inode.ino == ino and thread != prober and not probe.has_returned
-            if probe.size is not None and probe.size < found.size
-        }
-        if blocked := [size for size in smaller.values() if any(at < size < end for at, end in file.page_reads)]:
-            return min(blocked)
-        return found.size if all(is_asleep(thread) for thread in smaller) else None
+        wait, action = _Wait(ino, found := self._known(ino)), Action.WAIT
+        size, patience = found.size_state(), READ_PATIENCE if end - start <= PAGESIZE else READAHEAD_PATIENCE
 
-    def _needs_inode_lock(self, ino: int) -> bool:
-        """Return True if a probe has to wait for the end of the last write, or may do so without harm to a READ."""
-        found = self._known(ino)
-        file = found.contents()
-        size = self._size_to_give(ino)
-        is_harmless = not (found.doubts and (file.reading or file.staging))
-        return file.write_end > (found.size if size is None else size) or (
-            is_harmless and (file.write_end > 0 or file.extends)
-        )
-
-    def is_applying(self, ino: int) -> bool:
-        """Return True if the kernel may yet clear the last page of a file for a probe, or has a provisional page.
-
-        May be called in a thread.
-        """
-        if self._known(ino).contents().provisional:
+        def accepts(file_size: int) -> bool:
+            nonlocal action
+            size.seen(file_size)
+            action = size.action(Need.PAGES, end, wait.stuck > 0)
+            if Action.ANSWER not in action:
+                return False
+            if Action.DROP_PAGES in action:
+                found.pages().suspect(size.low())
+            found.pages().filled(start, end, pid)
             return True
-        return bool(self._probes) and any(
-            probe.inode.ino == ino and probe.size is not None and not probe.has_returned
-            for probe in list(self._probes.values())
-        )
 
-    def earlier_writes_ended(self, ino: int) -> None:
-        """Record that the kernel has processed the end of all earlier writes: a later one holds the inode lock."""
-        self._known(ino).contents().write_end = 0
+        found.pages().request_arrived(Locked.UNREAD, start, end)
+        try:
+            while True:
+                await self._pages.wait_for_pending_writes(ino, start, end)
+                async with self._pages.locked(ino, start, end) as held:
+                    self._pages.will_cache(ino)
+                    found.pages().add(start, end)
+                    if (data := await read(held, accepts)) is not None:
+                        if Action.DROP_PAGES in action:
+                            size.pages_doomed(1)
+                            self._pages.defer(partial(self._drop, wait, start, end))
+                        return data
+                with self._pages.staging(ino, start, end):
+                    if not await self._step(wait, action, patience):
+                        number = errno.EAGAIN if size.is_unreachable else errno.EINTR
+                        raise OSError(number, os.strerror(number))
+        finally:
+            found.pages().read_ended(start, end, size.low(), trio.current_time())
 
-    async def wait_until_applied(self, ino: int) -> None:
-        """Wait until no probe `is_applying`, for a write that holds the inode lock."""
-        self.earlier_writes_ended(ino)
-        while self.is_applying(ino):
-            await trio.sleep(PROBE_INTERVAL)
+    async def wait_for_readers(self, found: CachedInode, new_size: int) -> None:
+        """Wait until the kernel may get a size: each reader has blocked or has run, or is too slow."""
+        now = trio.current_time()
+        if not (grace_period := found.size_state().grace_period(new_size)):
+            return
+        self._slow_users = {uid: until for uid, until in self._slow_users.items() if until > now}
+        readers = {ThreadProgress(tid): uid for tid, uid in found.pages().readers() if uid not in self._slow_users}
+        with trio.CancelScope(deadline=now + GRACE, shield=True):
+            while readers := {reader: uid for reader, uid in readers.items() if not reader.has_run()}:
+                await trio.sleep(FIRST_PAUSE)
+        self._slow_users |= {uid: now + SLOW_USER for reader, uid in readers.items() if not reader.has_run()}
+        found.size_state().readers_ran(grace_period)
 
-    def looked_up(self, ino: int) -> None:
-        """Make the kernel ignore the pending reply to a lookup if it may have a new size for an open file."""
-        found = self._known(ino)
-        if (found.doubts and found.is_open) or found.is_extending:
-            self._notifications.invalidate_attributes(ino)
+    async def inode(self, ino: int) -> InodeItem:
+        """Return an inode as it is now.  Raises OSError (ESTALE) if it is gone."""
+        request = inode_request(ino // LOCK_GROUP, LockMode.READ)
+        return existing(await self._client.ask(request, read_inode_item, ino, self._client.fmt_vers))
+
+    # -- steps ---------------------------------------------------------------------------------------------------------
+
+    def _action(self, wait: _Wait, need: Need, end: int = 0) -> Action:
+        size, pages = wait.found.size_state(), wait.found.pages()
+        # the holder of the inode lock may as well be a writer that waits for a READ, or has just been woken by its end
+        is_quiet = not pages.is_read_at(size.low()) and trio.current_time() - pages.last_page_read_at > LATE
+        is_no_writer = is_quiet or pages.last_page_reads - wait.last_page_reads >= CHANCES
+        return size.action(need, end, is_no_writer and wait.stuck > (OVERDUE if need is Need.GROWTH else LATE))
+
+    async def _step(self, wait: _Wait, action: Action, patience: float = PATIENCE) -> bool:
+        """Begin the steps of an action, and wait until any step has ended; return False if the request gives up."""
+        size, now = wait.found.size_state(), trio.current_time()
+        if not self._notifications.has_kernel:
+            size.reset()
+            return True
+        if size.setter >= 0:
+            if wait.setter is None or wait.setter.tid != size.setter:
+                wait.setter = ThreadProgress(size.setter)
+            if wait.setter.has_returned(wait.found.pages().is_pending(_WAITING, 0, SIZE_MAX)):
+                size.set_ended()
+                return True
+            if is_blocked(size.setter):
+                size.setter_blocked()
+        if wait.stuck >= (LATE if size.is_unreachable and Action.PROBE in action else patience):
+            return False
+        if Action.GROW in action:
+            if size.may_leave_gap():
+                wait.found.pages().suspect(size.low())
+            self._pages.defer(partial(self._grow, wait, size.growth_begun()))
+        if now >= wait.next_probe and (probes := action & (Action.PROBE | Action.LOCK_INODE)):
+            wait.next_probe = now + wait.pause
+            for locks_inode in (one is Action.LOCK_INODE for one in probes):
+                self._pages.defer(partial(self._probe, wait, size.probe_begun(locks_inode), locks_inode))
+        is_stuck = not size.is_progressing()
+        with trio.move_on_after(wait.pause):
+            await self._step_ended.wait()
+        wait.stuck += is_stuck * (trio.current_time() - now)
+        wait.pause = min(2 * wait.pause, LONGEST_PAUSE)
+        return True
+
+    async def _grow(self, wait: _Wait, new_size: int) -> None:
+        await self.wait_for_readers(wait.found, new_size)
+        await self._notifications.grow(wait.ino, new_size)
+        wait.found.size_state().grown()
+        self._wake()
+
+    async def _drop(self, wait: _Wait, start: int, end: int) -> None:
+        await self._pages.drop(wait.ino, start, end)
+        wait.found.size_state().pages_doomed(-1)
+        self._wake()
+
+    async def _probe(self, wait: _Wait, probe: Probe, locks_inode: bool) -> None:
+        size, prober = wait.found.size_state(), _Prober(wait.ino, wait.found, probe, locks_inode, trio.Event())
+
+        def blocked() -> None:
+            size.probe_blocked(probe)
+            self._wake()
+
+        found = await self._notifications.probe(self._probers, prober, locks_inode, blocked)
+        size.probe_returned(probe, found, prober.arrived.is_set())
+        self._wake()
+
+    def _wake(self) -> None:
+        self._step_ended.set()
+        self._step_ended = trio.Event()
+
+    # -- requests of probes --------------------------------------------------------------------------------------------
 
     def is_probe(self, pid: int) -> bool:
-        """Return True for the thread of a probe.  Its requests must not wait for a lock: one is held for them."""
-        return pid in self._probes
+        """Return True for the thread of a probe."""
+        return pid in self._probers
 
-    async def locked(self, pid: int) -> Inode | None:
-        """Return the inode for the reply to a SETATTR of the probe in the thread `pid`; None if it gets no reply."""
-        probe = self._probes.get(pid)
-        if probe is None or probe.has_ended:
+    async def probed(self, pid: int) -> tuple[InodeItem, int] | None:
+        """Return the inode and the size for a LOOKUP of the thread `pid`, None if that is no probe."""
+        if (prober := self._probers.get(pid)) is None:
             return None
-        found = self._known(probe.inode.ino)
-        found.contents().write_ended()
-        inode = await probe.read()
-        probe.locked.set()
-        if found.doubts or probe.has_ended or inode is None:
-            # otherwise the next append would begin at a stale offset again
-            await probe.ended.wait()
-            return None
-        probe.is_final, found.setter = True, pid
-        return inode._replace(size=found.size)
+        prober.arrived.set()
+        found, size = prober.found, None
+        # the way to the inode lock needs no cluster lock: an announcement may be waiting, whose sender has that
+        if (inode := found.latest) is None or not prober.locks_inode:
+            found.replied(inode := await self.inode(prober.ino), True)
+        if not prober.locks_inode:
+            size = found.size_state().probe_arrived(prober.probe, found.pages().is_read_at(inode.size))
+        if size is None:
+            self._notifications.invalidate_attributes(prober.ino)
+        return inode, inode.size if size is None else size
 
-    async def probed(self, pid: int) -> AnyInode | None:
-        """Return the inode for a reply to the thread `pid`; None if that is no probe, or if its time is over."""
-        probe = self._probes.get(pid)
-        if probe is None or probe.has_ended:
-            return None
-        probe.arrived.set()
-        ino = probe.inode.ino
-        found = self._known(ino)
-        file = found.contents()
-        if probe.kind is not _Kind.APPLIES:
-            self._notifications.invalidate_attributes(ino)
-            return probe.inode
-        inode = await probe.read()
-        size = self._size_to_give(ino, pid)
-        if inode is None or probe.has_ended or size is None:
-            return None
-        if file.write_end > size and probe.blocked_at != file.resizes:
-            # a write has overtaken the probe, and its end has to be seen first
-            return None
-        found.doubts += size != found.size
-        if size != file.settled_size:
-            file.settled_size = None
-        probe.size, probe.doubts, probe.is_final = size, found.doubts, file.write_end <= size == found.size
-        return inode._replace(size=size)
-
-    async def _apply(self, probe: _Probe, probing: trio.CancelScope) -> None:
-        """Run a probe that gives the kernel attributes, and cancel `probing` if no further one is of use."""
-        found = self._known(probe.inode.ino)
-        file = found.contents()
-        resizes = file.resizes
-        size = await self._run(probe)
-        if not probe.arrived.is_set():
-            # No path leads to the mount.  Only the size of the kernel's own truncate is certain.
-            file.is_unreachable = self._notifications.has_kernel and not self.is_expected(probe.inode)
-            if not file.is_unreachable:
-                found.doubts = file.own_doubts = 0
-            probing.cancel()
-        elif probe.kind is _Kind.LOCKS_INODE and probe.is_final and not found.doubts:
-            probing.cancel()
-        elif probe.size is None or size is None:
-            return
-        elif probe.is_final and probe.doubts == found.doubts and file.write_end <= found.size:
-            if probe.size <= size <= found.size:
-                found.doubts, file.own_doubts, file.settled_size = 0, 0, None
-                probing.cancel()
-            elif size < probe.size and found.doubts == file.own_doubts and resizes == file.resizes:
-                file.settled_size = size
-                probing.cancel()
-            elif file.page_reads and is_blocked(file.resizer):
-                probing.cancel()
-        elif size == probe.size and resizes == file.resizes and (file.write_end > size or size < found.size):
-            file.settled_size = size
-            probing.cancel()
-
-    async def _run(self, probe: _Probe) -> int | None:
-        """Return the size that the kernel has after a probe; None if that has failed."""
+    async def use_inode_lock(self, ino: int, pid: int) -> None:
+        """Give the kernel the attributes while the thread `pid`, a probe or not, waits with the inode lock."""
+        prober = self._probers.get(pid)
+        size = (self._known(ino) if prober is None else prober.found).size_state()
+        size.inode_locked()
+        self._wake()
         try:
-            return await trio.to_thread.run_sync(self._ask, probe, abandon_on_cancel=True, limiter=self._threads)
+            await self.prepare(ino, Need.SET)
+            if not (size.is_exact() and size.has_access):
+                with suppress(OSError):
+                    await self.give(await self.inode(ino))
+                await self.prepare(ino, Need.SET)
         finally:
-            probe.ended.set()
-
-    def _ask(self, probe: _Probe) -> int | None:
-        thread = threading.get_native_id()
-        self._probes[thread] = probe
-        try:
-            return self._notifications.probe_size(b"size-%d" % thread, probe.kind is _Kind.LOCKS_INODE, probe.returned)
-        finally:
-            del self._probes[thread]
+            size.inode_unlocked(None if prober is None else prober.probe)
 
 
-def _used_attempts(file: FileState, timeout: trio.CancelScope) -> int:
-    """Return the result of `confirm`.  Waiting for slow readers is no refusal by the kernel."""
-    return ATTEMPTS if file.is_unreachable else timeout.cancelled_caught and not file.provisional
-
-
-@contextmanager
-def _untimed(timeout: trio.CancelScope) -> Iterator[None]:
-    """Stop a timeout for up to `START_TIMEOUT`.  On a busy host a thread starts late, and more would only add load."""
-    remaining, timeout.deadline = timeout.deadline - trio.current_time(), math.inf
-    with trio.move_on_after(START_TIMEOUT) as start:
-        yield
-    timeout.deadline = trio.current_time() + (0 if start.cancelled_caught else remaining)
+def existing(inode: InodeItem | None) -> InodeItem:
+    """Return an inode that the kernel knows.  Raises OSError (ESTALE) for None: the kernel repeats the call."""
+    if inode is None:
+        raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+    return inode

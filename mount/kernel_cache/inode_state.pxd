@@ -1,28 +1,42 @@
 """Types of `inode_state.py` for Cython."""
 
+cimport cython
+
 from scoutfs.files.inode_item cimport InodeItem
+from scoutfs.mount.kernel_cache.kernel_size cimport KernelSize
 
 cdef unsigned int _SET_IDS
 
 
-cdef class FileState:
-    cdef public int opens, writers, changers, writes, writer, failed_writer, provisional, unread, resizer
-    cdef public unsigned long long resizes, additions, bypasses
-    cdef public bint is_unreachable, is_linkable, extends
-    cdef public object moves, page_start, page_end, write_start, write_end, own_doubts, settled_size, size_of_pages
-    cdef public object reading, writing, staging, unwritten, page_reads, readers, split_append, lookers, held_end
+@cython.final
+cdef class Pages:
+    cdef readonly object end
+    cdef readonly double last_page_read_at
+    cdef readonly unsigned long long additions, last_page_reads
+    cdef object _start, _gap_from
+    cdef list _refills
+    cdef unsigned long long _bypasses
+    cdef tuple _pending
+    cdef dict _readers
 
-    cpdef write_ended(self)
+    cpdef add_reader(self, pid, uid)
 
 
+@cython.final
 cdef class CachedInode:
-    cdef public long long lookups, size
-    cdef public unsigned long long listed_in
-    cdef public unsigned int doubts, setter
+    cdef public long long lookups
+    cdef public unsigned long long listed_in, shared, moves
     cdef public bint unlinked, kept, proved, set_ids
-    cdef public FileState _file
+    cdef readonly int opens, writers, changers, cached_writers
+    cdef long long _first_size
+    cdef unsigned int _mode, _uid, _gid, _nlink
+    cdef public object latest
+    cdef KernelSize _size
+    cdef Pages _pages
 
-    cpdef replied(self, InodeItem inode)
-    cpdef FileState contents(self)
-    cpdef long long replied_size(self, long long size) except? -1
-    cpdef expect_size(self, long long size)
+    cpdef Pages pages(self)
+    cpdef KernelSize size_state(self)
+    @cython.locals(size=KernelSize, present=cython.longlong)
+    cpdef bint replied(self, InodeItem inode, bint is_current) except -1
+    cpdef size_shown(self, InodeItem inode)
+    cpdef count_handle(self, int change, int use)

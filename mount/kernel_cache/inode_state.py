@@ -7,16 +7,21 @@ Cython compiles this module with the types in `inode_state.pxd`, so that compile
 from __future__ import annotations
 
 import stat
+from collections.abc import Iterable
+from enum import IntFlag, auto
 
 from scoutfs.files.inode_item import InodeItem
+from scoutfs.mount.kernel_cache.kernel_size import KernelSize
 
 _SET_IDS = stat.S_ISUID | stat.S_ISGID
+CHANGES, CACHES, MAPS = 1, 2, 4
+"""Uses of a handle: it has write access; it writes through the page cache; it can be mapped for writing."""
 READERS_MAX = 64
 """Number of threads that are remembered as readers of a file."""
 
 
 class CachedInode:
-    """An inode that the kernel has cached, or that is open.
+    """An inode that the kernel has cached, or that is open.  Only this package assigns its fields.
 
     lookups: number of replies that named the inode and that the kernel has not forgotten (FUSE lookup count)
     listed_in: inode number of the directory of the last dentry that a reply has introduced
@@ -24,198 +29,219 @@ class CachedInode:
     kept: the kernel may have its attributes cached
     proved: the kernel has sent a request that names the inode, so notifications reach it
     set_ids: the last reply had a mode with S_ISUID or S_ISGID
-    size, doubts: the kernel's size of a regular file, -1 before the first reply, and the number of reasons to doubt it
-        since it was confirmed; see `file_size`
-    setter: thread that may have yet to process a reply whose size the kernel cannot ignore, or 0
+    shared: 0 if no other mount has it open; otherwise it rises with each hand-over of the lock
+    opens, changers, cached_writers, writers: number of open handles: all, and those with each use
+    latest: the inode when it was last opened, until it is closed
+    moves: number of times that blocks were moved, which the inode need not show
     """
 
-    __slots__ = ("_file", "doubts", "kept", "listed_in", "lookups", "proved", "set_ids", "setter", "size", "unlinked")
-
     def __init__(self) -> None:
-        self.lookups = self.listed_in = self.doubts = self.setter = 0
-        self.size = -1
+        self.lookups = self.listed_in = self.opens = self.writers = self.changers = self.cached_writers = self.moves = 0
         self.unlinked = self.kept = self.proved = self.set_ids = False
-        self._file: FileState | None = None
-
-    @property
-    def is_open(self) -> bool:
-        """True if a file handle is open."""
-        return self._file is not None and self._file.opens > 0
-
-    @property
-    def has_writers(self) -> bool:
-        """True if it is open for reading and writing, so that a writable mapping is possible."""
-        return self._file is not None and self._file.writers > 0
-
-    @property
-    def is_changed(self) -> bool:
-        """True if it is open for writing, with or without reading."""
-        return self._file is not None and self._file.changers > 0
+        self.shared, self._first_size = 1, -1
+        self._mode = self._uid = self._gid = self._nlink = 0  # like the size, until `size_state` takes over
+        self._size: KernelSize | None = None
+        self._pages: Pages | None = None
+        self.latest: InodeItem | None = None
 
     @property
     def has_pages(self) -> bool:
         """True if the kernel may have pages of it, or waits for some."""
-        return self._file is not None and bool(self._file.page_end or self._file.reading)
+        return self._pages is not None and self._pages.span() is not None
 
     @property
-    def is_extending(self) -> bool:
-        """True if a direct write may have yet to extend the kernel's size, and others may read pages meanwhile."""
-        return self._file is not None and self._file.extends and (self._file.opens > 1 or self._file.page_end > 0)
+    def is_file(self) -> bool:
+        """True for a regular file."""
+        return self._size is not None or stat.S_ISREG(self._mode)
 
-    @property
-    def is_watched(self) -> bool:
-        """True if the kernel must not cache its dentries, see `FileState.lookers`."""
-        return self._file is not None and self._file.lookers is not None
+    def pages(self) -> Pages:
+        """Return the state of its pages, created at the first call: most inodes are never opened."""
+        if self._pages is None:
+            self._pages = Pages()
+        return self._pages
 
-    def replied(self, inode: InodeItem) -> int:
-        """Record the attributes that a reply contains; return the size for it."""
-        self.unlinked = not inode.nlink
-        is_regular = inode.is_regular
-        self.set_ids = is_regular and inode.mode & _SET_IDS != 0
-        return self.replied_size(inode.size) if is_regular else inode.size
+    def size_state(self) -> KernelSize:
+        """Return the state of its size, likewise."""
+        if self._size is None:
+            self._size = KernelSize(max(self._first_size, 0), (self._mode, self._uid, self._gid, self._nlink))
+        return self._size
 
-    def replied_size(self, size: int) -> int:
-        """Record that a reply is about a regular file of `size` bytes; return the size for it.
+    def replied(self, inode: InodeItem, is_current: bool) -> bool:
+        """Record the attributes that a reply contains; return False if the kernel must ignore them.
 
-        A direct write counts only when it has invalidated the older pages.  Its system call has not returned before.
+        is_current: nothing was awaited since the inode was read
         """
-        self.expect_size(size)
-        if self._file is not None and self._file.size_of_pages is not None:
-            return min(size, self._file.size_of_pages)
-        return size
+        self.unlinked = not inode.nlink
+        self.set_ids = inode.is_regular and inode.mode & _SET_IDS != 0
+        present = inode.size
+        if not inode.is_regular or (self._size is None and self._first_size in (-1, present)):
+            self._first_size = present
+            self._mode, self._uid, self._gid, self._nlink = inode.mode, inode.uid, inode.gid, inode.nlink
+            return True
+        size = self.size_state()
+        if is_current:
+            size.seen(present)
+            size.access_seen((inode.mode, inode.uid, inode.gid, inode.nlink), self.opens > 0)
+        if not self.opens:
+            size.attributes_answered(present)
+        return not self.opens or (present == size.size and size.is_exact() and size.has_access)
 
-    def expect_size(self, size: int) -> None:
-        """Record that the kernel is about to receive a size."""
-        if self.size != size and self.size >= 0:
-            self.doubts += 1
-        self.size = size
+    def lacks_access(self) -> bool:
+        """Return True if it is open, and the kernel may have another mode or owner, or too few links."""
+        return self.opens > 0 and not self.size_state().has_access
 
-    @property
-    def file(self) -> FileState | None:
-        """State of its contents, None if it was never opened."""
-        return self._file
+    def size_shown(self, inode: InodeItem) -> int:
+        """Return the size for a reply with an inode that was just `replied`."""
+        return inode.size if self._size is None or not self.opens else self._size.shown()
 
-    def forgotten(self) -> None:
-        """Reset the lookup count and the open handles."""
-        self.lookups, self._file = 0, None
+    def count_handle(self, change: int, use: int) -> None:
+        """Record that a handle is opened (1) or closed (-1); `use` has the bits `CHANGES`, `CACHES` and `MAPS`."""
+        self.opens += change
+        if not self.opens:
+            self.latest = None
+        if use:
+            self.changers += change
+            self.cached_writers += change if use & CACHES else 0
+            self.writers += change if use & MAPS else 0
+            self.size_state().handles_counted(self.changers, self.cached_writers)
 
-    def contents(self) -> FileState:
-        """Return the state of its contents, created at the first call: most inodes are never opened."""
-        if self._file is None:
-            self._file = FileState()
-        return self._file
+    def read_arrived(self, pid: int, uid: int) -> None:
+        """Record a READ for the page cache.  A write may cause one for its own buffer, but a truncate has returned."""
+        self.pages().add_reader(pid, uid)
+        if 0 < pid == self.size_state().setter:
+            self.size_state().set_ended()
 
-    def add_pages(self, start: int, end: int) -> None:
-        """Record that the kernel may have cached these bytes."""
-        self.contents().add_pages(start, end)
+    def inode_lock_seen(self) -> None:
+        """Record that the caller of a request holds the kernel's inode lock, and not for a write."""
+        if self._size is not None:
+            self._size.inode_lock_seen()
 
-    def may_have(self, start: int, end: int) -> bool:
-        """Return True if the kernel may have cached any of these bytes."""
-        return self._file is not None and self._file.may_have(start, end)
-
-    def take_pages(self, *, written: bool) -> list[tuple[int, int]]:
-        """Return the byte ranges that the kernel may have cached, see `FileState.take_pages`."""
-        return [] if self._file is None else self._file.take_pages(written=written)
-
-    def waits_between(self, start: int, end: int, *, staging: bool = False) -> bool:
-        """Return True if a request for any of these bytes is pending; with `staging` only one blocked on staging."""
-        return self._file is not None and self._file.waits_between(start, end, staging=staging)
+    def lock_revoked(self) -> None:
+        """Record that the mount has lost the lock, and the kernel all pages."""
+        if self._size is not None:
+            self._size.lock_revoked()
+            if self.cached_writers:
+                self.pages().suspect(self._size.low())
 
 
-class FileState:
-    """State of a file's pages in the kernel, and its open handles.  Byte ranges go from a start to an end.
+class Locked(IntFlag):
+    """Reason why a request keeps pages locked."""
 
-    opens, writers, changers: number of open handles: all, those that can be mapped for writing, any with write access
-    page_start, page_end: range that contains all cached pages
+    READ = auto()
+    """It waits for the lock; its pages hold no data yet."""
+    WRITE = auto()
+    """It waits for the lock."""
+    UNWRITTEN = auto()
+    """It is a write that is not finished."""
+    STALLED = auto()
+    """It waits until offline data is staged, or until the kernel has the size."""
+    UNREAD = auto()
+    """It is a READ that is not answered, whatever it waits for."""
+
+
+class Pages:
+    """Pages of a file in the kernel's cache.  Byte ranges go from a start to an end.
+
+    end: end of the range that contains all cached pages, 0 if there are none
     additions: number of times that pages were added
-    bypasses: number of writes with O_DIRECT since then
-    held_end: end of the pages that were cached since the last grace period: readers may hold them, even if invalidated
-    reading: ranges of pending reads, whose pages are locked and hold no data yet
-    writing: ranges of pending writes, whose pages may be locked
-    staging: ranges whose requests wait until offline data is staged, or until the kernel has the size
-    unwritten: ranges of writes that are not finished
-    moves: number of times that blocks were moved, which the inode need not show
-    page_reads: ranges of all pending READs for the page cache
-    readers: the last threads that have opened the file, or have requested its pages or its size
-    provisional: number of grace periods in progress, during which the kernel's size must not grow
-    unread: number of those that follow a failed READ
-    write_start, write_end: range of the last write in its request.  The kernel may yet extend its size to the end,
-        which is 0 if it has certainly done so.
-    extends: that write was direct, has extended the file, and may not have ended
-    writer: thread of that write; 0 until it is answered, or if the thread is in another pid namespace
-    resizer: thread of the last truncate or fallocate, from its reply until a later request shows its end; otherwise 0
-    resizes: number of times that the kernel may have changed its size without a probe
-    own_doubts: `CachedInode.doubts` after the last truncate by this kernel
-    settled_size: size that the kernel keeps at least until the next READ is answered, or None; see `file_size`
-    is_unreachable: the last probe has found no path to the mount
-    is_linkable: this mount has made the file with O_TMPFILE, and it has never had a link.  The kernel's own check is
-        not enough: another mount may have removed the last link of a file.
-    size_of_pages: end of the file in the cached pages while a direct write extends it, otherwise None
-    writes: number of WRITE requests of programs that wait in this mount
-    split_append: offset and thread of the request that may continue the last append through the page cache
-    failed_writer: thread whose write with O_DIRECT has failed last, or 0
-    lookers: threads that have looked the file up while a request waits for staging, see `readwrite.staging`
+    last_page_reads, last_page_read_at: number of READs that have released the kernel's last page, and the latest time
     """
 
     def __init__(self) -> None:
-        self.opens = self.writers = self.changers = self.writes = 0
-        self.writer = self.failed_writer = self.provisional = self.unread = self.resizes = 0
-        self.moves = self.page_start = self.page_end = self.write_start = self.write_end = self.own_doubts = 0
-        self.reading: tuple[tuple[int, int], ...] = ()
-        self.writing: tuple[tuple[int, int], ...] = ()
-        self.staging: tuple[tuple[int, int], ...] = ()
-        self.unwritten: tuple[tuple[int, int], ...] = ()
-        self.page_reads: tuple[tuple[int, int], ...] = ()
-        self.readers: tuple[int, ...] = ()
-        self.settled_size: int | None = None
-        self.held_end = self.resizer = self.additions = self.bypasses = 0
-        self.is_unreachable = self.is_linkable = self.extends = False
-        self.size_of_pages: int | None = None
-        self.split_append: tuple[int, int] | None = None
-        self.lookers: dict[int, bytes] | None = None
+        self._start = self.end = self.additions = self._bypasses = self.last_page_reads = 0
+        self._pending: tuple[tuple[int, int, int], ...] = ()
+        self._readers: dict[int, int] | None = None
+        self._refills: list[tuple[int, int, int]] | None = None
+        self._gap_from, self.last_page_read_at = 0, float("-inf")
 
-    def add_pages(self, start: int, end: int) -> None:
+    def add(self, start: int, end: int) -> None:
         """Record that the kernel may have cached these bytes."""
-        self.held_end, self.additions, self.bypasses = max(self.held_end, end), self.additions + 1, 0
-        if self.page_start == self.page_end:
-            self.page_start, self.page_end = start, end
-        else:
-            self.page_start, self.page_end = min(self.page_start, start), max(self.page_end, end)
+        self.additions, self._bypasses = self.additions + 1, 0
+        self._start, self.end = (min(self._start, start), max(self.end, end)) if self.end else (start, end)
 
     def may_have(self, start: int, end: int) -> bool:
         """Return True if the kernel may have cached any of these bytes."""
-        return start < self.page_end and self.page_start < end
+        return start < self.end and self._start < end
 
-    def take_pages(self, *, written: bool) -> list[tuple[int, int]]:
-        """Return the (start, length) of cached ranges without those of pending requests, and reset them.
+    def span(self) -> tuple[int, int] | None:
+        """Return the range that contains the cached pages and those of pending reads; None if it is empty."""
+        ranges = self.ranges(Locked.READ) + ([(self._start, self.end)] if self.end else [])
+        return (min([start for start, _ in ranges]), max([end for _, end in ranges])) if ranges else None
 
-        `written`: the lock was held for writing, so pending writes can run under it.  Then their ranges are included: a
-        mapping may have dirtied their pages.
+    def take(self, excluded: int) -> list[tuple[int, int]]:
+        """Return the (start, length) of cached ranges without those of some `Locked` requests, and forget all."""
+        start, end, self._start, self.end = self._start, self.end, 0, 0
+        return outside(start, end, self.ranges(excluded))
+
+    def bypassed(self) -> int:
+        """Record a write with O_DIRECT; return their number since pages were added."""
+        self._bypasses += 1
+        return self._bypasses
+
+    def request_arrived(self, reason: int, start: int, end: int) -> None:
+        """Record a `Locked` request."""
+        self._pending += ((reason, start, end),)
+
+    def request_left(self, reason: int, start: int, end: int) -> None:
+        """Record the end of a `Locked` request."""
+        at = self._pending.index((reason, start, end))
+        self._pending = self._pending[:at] + self._pending[at + 1 :]
+
+    def read_ended(self, start: int, end: int, size: int, now: float) -> None:
+        """Record the end of a request that is `Locked.UNREAD`, and the kernel's size."""
+        self.request_left(Locked.UNREAD, start, end)
+        if start < size < end:
+            self.last_page_reads, self.last_page_read_at = self.last_page_reads + 1, now
+
+    def ranges(self, reasons: int) -> list[tuple[int, int]]:
+        """Return the ranges of the requests that are `Locked` for any of these reasons."""
+        return [(start, end) for reason, start, end in self._pending if reason & reasons]
+
+    def is_pending(self, reasons: int, start: int, end: int) -> bool:
+        """Return True if a request for any of these bytes is `Locked` for any of these reasons."""
+        return len(self._pending) > 0 and any(at < end and start < stop for at, stop in self.ranges(reasons))
+
+    def is_read_at(self, size: int) -> bool:
+        """Return True if a READ waits for the page within which a size ends."""
+        return self.is_pending(Locked.UNREAD | Locked.STALLED, size, size)
+
+    def suspect(self, size: int) -> None:
+        """Record that a write, whose request has yet to come, may not match the pages that are read from now on.
+
+        It may have copied its bytes into a page that is gone, or may clear them from the `size` that it has found.
         """
-        at, end = self.page_start, self.page_end
-        self.page_start = self.page_end = 0
-        return outside(at, end, self.staging + (self.reading if written else self.reading + self.writing))
+        if self._refills is None:
+            self._refills, self._gap_from = [], size
+        self._gap_from = min(self._gap_from, size)
 
-    def write_ended(self) -> None:
-        """Record that the kernel has processed the end of all writes and truncates."""
-        self.write_end, self.resizer, self.extends = 0, 0, False
+    def filled(self, start: int, end: int, pid: int) -> None:
+        """Record the reply to a READ of a thread."""
+        if self._refills is not None and len(self._refills) < READERS_MAX:
+            self._refills.append((start, end, pid))
 
-    def add_reader(self, pid: int) -> None:
+    def take_suspects(self, start: int, end: int, pid: int) -> list[tuple[int, int]]:
+        """Return the ranges that may be wrong after the write of a thread, which ends all suspicion."""
+        refills, self._refills, first = self._refills or [], None, min(start, self._gap_from)
+        return [
+            (max(at, first), min(stop, end))
+            for at, stop, by in refills
+            if at < end and first < stop and not 0 < by == pid
+        ]
+
+    def add_reader(self, pid: int, uid: int) -> None:
         """Record a thread that may read the pages."""
-        if pid and pid not in self.readers:
-            self.readers = (pid, *self.readers[: READERS_MAX - 1])
+        if self._readers is None:
+            self._readers = {}
+        self._readers[pid] = uid
+        if len(self._readers) > READERS_MAX:
+            del self._readers[next(iter(self._readers))]
 
-    def is_busy_behind(self, end: int) -> bool:
-        """Return True if a reader may block on a page behind the byte offset `end`."""
-        return self.provisional > 0 or any(end < stop for _, stop in self.page_reads)
-
-    def waits_between(self, start: int, end: int, *, staging: bool) -> bool:
-        """Return True if a request for any of these bytes is pending; with `staging` only one blocked on staging."""
-        waiting = self.staging if staging else self.staging + self.reading + self.writing
-        return any(at < end and start < stop for at, stop in waiting)
+    def readers(self) -> list[tuple[int, int]]:
+        """Return thread and user of the last readers."""
+        return list((self._readers or {}).items())
 
 
-def outside(start: int, end: int, ranges: tuple[tuple[int, int], ...]) -> list[tuple[int, int]]:
+def outside(start: int, end: int, ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     """Return the (start, length) of the parts of a byte range that are in none of `ranges`."""
     pieces = []
     for begin, stop in sorted(ranges):
@@ -225,9 +251,3 @@ def outside(start: int, end: int, ranges: tuple[tuple[int, int], ...]) -> list[t
     if start < end:
         pieces.append((start, end - start))
     return pieces
-
-
-def without(ranges: tuple[tuple[int, int], ...], one: tuple[int, int]) -> tuple[tuple[int, int], ...]:
-    """Return ranges without the first that equals `one`."""
-    at = ranges.index(one)
-    return ranges[:at] + ranges[at + 1 :]

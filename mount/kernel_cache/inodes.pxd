@@ -6,7 +6,7 @@ from libc.stdint cimport uint64_t
 from scoutfs.files.inode_item cimport InodeItem
 from scoutfs.mount.kernel_cache.dentries cimport CachedDentries
 from scoutfs.mount.kernel_cache.directories cimport DirectoryCache
-from scoutfs.mount.kernel_cache.inode_state cimport CachedInode, FileState
+from scoutfs.mount.kernel_cache.inode_state cimport CachedInode
 
 cdef double NEVER
 
@@ -20,6 +20,7 @@ cdef class _Group:
 cdef class KernelInodeCache:
     cdef dict __dict__
     cdef public object _client, _notifications, _groups, _drop_above, sizes, moved_directories
+    cdef readonly set watched
     cdef readonly DirectoryCache directories
     cdef readonly dict _inodes
     cdef readonly CachedDentries _names
@@ -32,14 +33,16 @@ cdef class KernelInodeCache:
     cpdef forget(self, ino, long long count)
 
     @cython.locals(found=CachedInode)
-    cpdef closed(self, ino, bint writes, bint changes=*)
-    cpdef opened(self, ino, bint writes, bint changes=*)
+    cpdef closed(self, ino, int use=*)
+    @cython.locals(found=CachedInode)
+    cpdef opened(self, ino, int use=*, inode=*)
     cdef _drop_if_unused(self, ino, CachedInode found)
 
     @cython.locals(found=CachedInode)
     cpdef double attribute_timeout(self, ino, generation=*, bint named=*) except -1
-    @cython.locals(ino=object)
+    @cython.locals(ino=object, found=CachedInode)
     cpdef tuple remember_entry(self, InodeItem inode, generation=*)
+    cpdef created(self, ino)
     @cython.locals(found=CachedInode)
     cpdef introduced(self, dir_ino, ino, bint keeps, bint is_directory=*)
 

@@ -7,7 +7,7 @@ The package's docstring explains the order of steps when a lock is revoked (spec
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -17,8 +17,8 @@ from scoutfs.client.volume.held_locks import RevokedLock
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.batch import ItemChange
 from scoutfs.files.inode_item import InodeItem
-from scoutfs.files.items import key_fields
-from scoutfs.format.keys import Zone
+from scoutfs.files.items import fs_key, key_fields
+from scoutfs.format.keys import FsType, Zone
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.messages import may_read
 from scoutfs.locks.ranges import LOCK_GROUP
@@ -26,12 +26,13 @@ from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.host.malloc import return_freed_memory
 from scoutfs.mount.kernel_cache.dentries import CachedDentries
 from scoutfs.mount.kernel_cache.directories import DirectoryCache
-from scoutfs.mount.kernel_cache.eviction import InodeEviction
-from scoutfs.mount.kernel_cache.file_size import FileSizeCoherency
+from scoutfs.mount.kernel_cache.file_size import FileSizes
+from scoutfs.mount.kernel_cache.growth import GrowthAnnouncer
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.kernel_cache.listings import ReaddirCache
 from scoutfs.mount.kernel_cache.moved_directories import MovedDirectories
 from scoutfs.mount.kernel_cache.pages import PageCacheInvalidator
+from scoutfs.mount.kernel_cache.pruning import InodePruning
 
 KEPT = 300.0
 """Timeout in seconds of cacheable replies.  A notification ends their validity earlier if the lock is revoked."""
@@ -51,11 +52,9 @@ NAMES_TIMEOUT = 1.0
 DEADLOCK_TIMEOUT = 0.05
 """The same while a request waits for the lock that is about to be revoked: then it is probably the one that blocks."""
 
-LISTING_SIZE = 1 << 40
-"""Upper bound in bytes of a cached listing, which the kernel stores as pages of the directory."""
-
 
 NEVER = float("-inf")
+_ROOT_KEY = fs_key(ROOT_INO, FsType.INODE)
 
 
 class _Group:
@@ -79,6 +78,13 @@ class _Repeated(NamedTuple):
     listings: Sequence[int] = ()
 
 
+class CachedInodes(NamedTuple):
+    """Inodes that the kernel has: lookup counts of regular files, and those of the others with their last directory."""
+
+    files: Mapping[int, int]
+    others: Mapping[int, tuple[int, int]]
+
+
 class KernelInodeCache:
     """Inodes that the kernel has cached.  To be used in one event loop.
 
@@ -97,9 +103,13 @@ class KernelInodeCache:
         self._drop_above = KNOWN_MAX
         self._woken = trio.Event()
         self._blocking_notifications = BlockingNotifications(notifications)
-        self._unused = InodeEviction(client, self._inodes, notifications)
+        self._unused = InodePruning(client, self._inodes, notifications)
         self.pages = PageCacheInvalidator(client, self.known, self._inodes, self._blocking_notifications)
-        self.sizes = FileSizeCoherency(client, self.known, notifications)
+        self.sizes = FileSizes(client, self.known, self.pages, self._blocking_notifications)
+        self.growth = GrowthAnnouncer(client, self._inodes, self.sizes)
+        self.watched: set[int] = set()
+        """Files whose dentries the kernel must not cache, see `readwrite.staging`."""
+        self._changed_root: bytes | None = None
         self.moved_directories = MovedDirectories(client, notifications)
         client.serve_kernel(self)
         self.remember(ROOT_INO)
@@ -140,7 +150,8 @@ class KernelInodeCache:
     def forget_all(self) -> None:
         """Drop all lookup counts and open handles: the connection has ended.  The kernel sends no FUSE_FORGET then."""
         for ino, found in list(self._inodes.items()):
-            found.forgotten()
+            found.lookups = 0
+            found.count_handle(-found.opens, 0)
             self._drop_if_unused(ino, found)
 
     def lost_a_name(self, ino: int) -> None:
@@ -151,37 +162,25 @@ class KernelInodeCache:
         else:
             found.unlinked = True
 
-    def opened(self, ino: int, writes: bool, changes: bool = False) -> None:
-        """Record an open file handle.
-
-        writes: a writable mapping is possible
-        changes: the handle has write access, O_WRONLY included
-        """
+    def opened(self, ino: int, use: int = 0, inode: InodeItem | None = None) -> None:
+        """Record an open file handle; `use` is that of `CachedInode.count_handle`."""
         found = self.known(ino)
-        found.proved = True
-        file = found.contents()
-        file.opens += 1
-        file.writers += writes
-        file.changers += changes
+        found.proved, found.latest = True, inode
+        found.count_handle(1, use)
 
-    def closed(self, ino: int, writes: bool, changes: bool = False) -> None:
-        """Record that a file handle was closed; the arguments are those of `opened`."""
+    def closed(self, ino: int, use: int = 0) -> None:
+        """Record that a file handle was closed."""
         found = self._inodes[ino]
-        file = found.contents()
-        file.opens -= 1
-        file.writers -= writes
-        file.changers -= changes
-        if writes and not file.writers:
+        found.count_handle(-1, use)
+        if use and not found.writers:
             self.pages.mapped.discard(ino)
-        if not file.changers:
-            file.write_ended()
         self._drop_if_unused(ino, found)
 
     def moved(self, ino: int) -> None:
         """Record that blocks of a file were moved: open handles have to read its extents again."""
         found = self._inodes.get(ino)
-        if found is not None and found.is_open:
-            found.contents().moves += 1
+        if found is not None and found.opens:
+            found.moves += 1
 
     def changed(self, ino: int) -> None:
         """Invalidate the attributes of an inode that was changed without a request of the kernel."""
@@ -214,11 +213,11 @@ class KernelInodeCache:
         # if the kernel does not evict them, asking again for each further inode is useless
         self._drop_above = len(self._inodes) + DROPPED_AT_ONCE
         oldest = islice(self._inodes.items(), DROPPED_AT_ONCE)
-        self._unused.forget_oldest([ino for ino, found in oldest if not found.is_open and ino != ROOT_INO])
+        self._unused.forget_oldest([ino for ino, found in oldest if not found.opens and ino != ROOT_INO])
         return_freed_memory()
 
     def _drop_if_unused(self, ino: int, found: CachedInode) -> None:
-        if found.lookups <= 0 and not found.is_open:
+        if found.lookups <= 0 and not found.opens:
             self.directories.outdate(ino)
             del self._inodes[ino]
             self.moved_directories.inos.discard(ino)
@@ -248,13 +247,12 @@ class KernelInodeCache:
         found.kept = True
         return KEPT
 
-    def setattr_timeout(self, ino: int, pid: int) -> float:
-        """Return the timeout for the reply to a SETATTR of the thread `pid`, as `attribute_timeout` does.
+    def setattr_timeout(self, ino: int, generation: int) -> float:
+        """Return the timeout for the reply to a SETATTR, as `attribute_timeout` does.
 
         Kernels before 6.16, which lack epochs, would keep the attributes although a notification has preceded them.
         """
-        self.known(ino).setter = pid
-        return self.attribute_timeout(ino, None, named=True) if self._notifications.supports_epochs else 0.0
+        return self.attribute_timeout(ino, generation, named=True) if self._notifications.supports_epochs else 0.0
 
     def remember_entry(self, inode: InodeItem, generation: int | None = None) -> tuple[int, float]:
         """Count a reply that introduces an inode, as `remember` does; return its size and its timeout for attributes.
@@ -263,10 +261,14 @@ class KernelInodeCache:
         """
         ino = inode.ino
         found = self.remember(ino)
-        size = found.replied(inode)
-        if found.file is not None:
-            self.sizes.looked_up(ino)
-        return size, self.attribute_timeout(ino, generation)
+        if not found.replied(inode, generation is None):
+            self.uncached(ino)
+            return found.size_shown(inode), 0.0
+        return found.size_shown(inode), self.attribute_timeout(ino, generation)
+
+    def created(self, ino: int) -> None:
+        """Record that this mount has just made a file."""
+        self.known(ino).shared = 0
 
     def introduced(self, dir_ino: int, ino: int, keeps: bool, is_directory: bool = False) -> None:
         """Record that a reply has a dentry in the directory `dir_ino`.
@@ -321,16 +323,13 @@ class KernelInodeCache:
         now = trio.current_time()
         return self._may_cache_dentries(dir_ino, generation, now) and self._names.has_room(now)
 
-    def is_listed_alone(self, dir_ino: int) -> bool:
-        """Return True if listings of a directory should take no locks of other inodes.
-
-        Another mount has just used the directory, and probably holds these locks.  A listing alone does not need them.
-        """
-        return self._is_contended(self._group(dir_ino).taken_at)
+    def was_taken(self, ino: int) -> bool:
+        """Return True if another mount has just had to release the lock of an inode for this one."""
+        return self._is_contended(self._group(ino).taken_at)
 
     def entries_used(self, dir_ino: int) -> None:
         """Record that a caller uses entries of a directory: listings should have attributes from now on."""
-        if self.is_listed_alone(dir_ino):
+        if self.was_taken(dir_ino):
             self._group(dir_ino).taken_at = NEVER
             if self._listings.lacks_attributes(dir_ino):
                 self._woken.set()
@@ -410,14 +409,26 @@ class KernelInodeCache:
     def items_changed(self, changes: Collection[ItemChange]) -> None:
         """Update the cached directories; called under the mutex of the items, possibly in another thread."""
         self.directories.changed(changes)
+        for change in changes:
+            if change.key == _ROOT_KEY:
+                self._changed_root = change.value
+
+    def take_changed_root(self) -> bytes | None:
+        """Return the inode item of the root directory if this mount has changed it since the last call."""
+        value, self._changed_root = self._changed_root, None
+        return value
 
     async def deletion_wanted(self, group: int) -> None:
         """Evict unused inodes of a group in which a mount has to delete some.  It cannot while they are cached."""
         await self._unused.deletion_wanted(group)
 
-    async def evict_unlinked(self) -> None:
+    async def files_grown(self, sizes: Mapping[int, int]) -> list[int]:
+        """Give the kernel the sizes of files that another mount has extended; return the open ones."""
+        return await self.growth.received(sizes)
+
+    async def prune_unlinked(self) -> None:
         """Evict the unused inodes that are known to have no links, so that they are deleted."""
-        await self._unused.evict_unlinked()
+        await self._unused.prune_unlinked()
 
     async def give_up(self, lock: RevokedLock) -> None:
         """Invalidate everything that the kernel has cached under a revoked lock; dirty pages are written back first."""
@@ -425,21 +436,16 @@ class KernelInodeCache:
         if zone != Zone.FS or not may_read(lock.old_mode):
             return
         lost = not may_read(lock.new_mode)
-        inodes = [
-            (ino, found)
-            for ino in range(first, first + LOCK_GROUP)
-            if (found := self._inodes.get(ino)) is not None and (lost or found.has_writers)
-        ]
+        inodes = [(ino, found) for ino in range(first, first + LOCK_GROUP) if (found := self._inodes.get(ino))]
         group = self._group(first)
-        for ino, found in inodes:
-            if lost and ino in self._listings:
-                found.add_pages(0, LISTING_SIZE)
-        await self.pages.give_up(lock, inodes)
-        self.pages.begin_grace_period([found for _, found in inodes if found.is_open])
+        for _, found in inodes:
+            found.shared += 1
+        await self.pages.give_up(lock, inodes if lost else [(ino, found) for ino, found in inodes if found.writers])
         if lost:
+            await self._drop_listings(ino for ino, _ in inodes if ino in self._listings)
             await self.forget_names(lock.start)
             self._forget(group, inodes)
-            self._unused.forget([ino for ino, found in inodes if not found.is_open and ino != ROOT_INO])
+            self._unused.forget([ino for ino, found in inodes if not found.opens and ino != ROOT_INO])
         self.pages.wake_waiters(first)
 
     async def expire_dentries(self, names: Iterable[tuple[int, bytes]]) -> None:
@@ -459,11 +465,35 @@ class KernelInodeCache:
             await trio.lowlevel.checkpoint()
         await self._drop_listings([ino for ino in inos if ino in self._listings])
 
+    async def invalidate_all(self) -> None:
+        """Invalidate all dentries, attributes and listings, and evict unused inodes, after the last cacheable reply."""
+        await trio.sleep(CONSUMED)
+        await self.invalidate_inodes()
+        with trio.move_on_after(CONTENDED) as blocked:
+            await self.expire_dentries(self._names.take(list(self._inodes)))
+        if blocked.cancelled_caught:
+            self._notifications.forget_names()
+        with trio.move_on_after(CONTENDED):
+            await self._unused.evict_all()
+
+    def left_behind(self) -> CachedInodes:
+        """Return the inodes that the kernel has, for the next life of the mount."""
+        files = {ino: found.lookups for ino, found in self._inodes.items() if found.is_file}
+        others = {ino: (found.lookups, found.listed_in) for ino, found in self._inodes.items() if ino not in files}
+        return CachedInodes(files, others)
+
+    def inherit(self, inodes: CachedInodes) -> None:
+        """Take over the inodes of the previous life after `invalidate_all`; its files are retired."""
+        for ino, (lookups, listed_in) in inodes.others.items():
+            found = self.known(ino)
+            found.lookups, found.listed_in = lookups, listed_in
+
     async def run(self) -> None:
         """Send deferred notifications for as long as the mount lives."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.pages.run)
             nursery.start_soon(self._unused.run)
+            nursery.start_soon(self.growth.run)
             nursery.start_soon(self._send_deferred)
             nursery.start_soon(self._expire_surplus)
 
@@ -497,14 +527,23 @@ class KernelInodeCache:
                     await self._drop_listings(repeated.listings)
 
     async def _drop_listings(self, dir_inos: Iterable[int]) -> None:
-        await self._blocking_notifications.invalidate_pages([(ino, 0, LISTING_SIZE) for ino in dir_inos])
+        """Invalidate listings.  A reader keeps a page of one locked for as long as its own buffer is not mapped.
+
+        Nobody else gets past that page, and the invalidation is first in line for it.  So it is not awaited for long.
+        """
+        inos = list(dir_inos)
+        for batches in [inos], [[ino] for ino in inos]:
+            with trio.move_on_after(NAMES_TIMEOUT):
+                async with trio.open_nursery() as nursery:
+                    for batch in filter(None, batches):
+                        nursery.start_soon(self._blocking_notifications.invalidate_listings, batch)
+                return
 
     def _forget(self, group: _Group, inodes: list[tuple[int, CachedInode]]) -> None:
         now = trio.current_time()
         missed = []
         for ino, found in inodes:
-            if found.file is not None:
-                found.file.size_of_pages = None
+            found.lock_revoked()
             if found.kept:
                 found.kept = False
                 self.directories.outdate(ino)

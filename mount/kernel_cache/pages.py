@@ -6,9 +6,10 @@ that would have to wait for the revoked lock run under its old mode; the package
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
 from functools import partial
 from mmap import PAGESIZE
 from typing import TypeVar
@@ -21,11 +22,11 @@ from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import key_fields
 from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.format.payloads import LockMode
+from scoutfs.host.scheduling import ThreadProgress
 from scoutfs.locks.messages import may_read, serves
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications
-from scoutfs.mount.host.scheduling import wait_for_progress
-from scoutfs.mount.kernel_cache.inode_state import CachedInode, FileState, outside, without
+from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked, outside
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 
 INVALIDATION_TIMEOUT = 0.002
@@ -38,6 +39,8 @@ BYPASSES = 64
 """Number of writes with O_DIRECT, without a new page in between, after which the pages of a file are dropped."""
 
 _Result = TypeVar("_Result")
+_Pieces = Sequence[tuple[CachedInode, int, int, int]]
+"""Byte ranges of files: state, inode number, start and length."""
 
 
 class _Group:
@@ -47,18 +50,20 @@ class _Group:
     invalidating: (inode, start, length) of the ranges whose invalidation is in progress
     admits_programs: False while reads and writes of programs have to wait, so that the invalidation can finish
     admitted: number of requests that run under the revoked lock
+    written_back: inode and start of the dirty pages that were written during this invalidation
     revocations: number of times that all pages under the lock were invalidated
     changed: set when offline data may have been staged
+    split_appends: by inode, the offset and thread of the request that may continue an append, and the earlier reply
     """
-
-    __slots__ = ("admits_programs", "admitted", "changed", "invalidating", "revocations", "revoked")
 
     def __init__(self) -> None:
         self.revoked: RevokedLock | None = None
         self.invalidating: Sequence[tuple[int, int, int]] = ()
         self.admits_programs = False
+        self.written_back: set[tuple[int, int]] = set()
         self.admitted = self.revocations = 0
         self.changed: trio.Event | None = None
+        self.split_appends: dict[int, tuple[int, int, trio.Event]] = {}
 
     def waits_for(self, mode: LockMode, ino: int, start: int, end: int, *, of_program: bool) -> bool:
         """Return True if an invalidation may block on this request, and the old mode of the lock serves it.
@@ -76,7 +81,7 @@ class PageCacheInvalidator:
 
     known: returns the state of an inode and creates it if there is none
     inodes: all inodes that the kernel has cached
-    past: ranges written by direct I/O, see `invalidate_older_pages`
+    stale_ranges: ranges written by direct I/O, see `invalidate_older_pages`
     """
 
     def __init__(
@@ -109,9 +114,7 @@ class PageCacheInvalidator:
 
     @asynccontextmanager
     async def _awaited(self, request: LockRequest, ino: int, start: int, end: int) -> AsyncIterator[HeldLock]:
-        file = self._known(ino).contents()
-        with _pending_read(file, start, end):
-            self._wake()
+        with self._pending(Locked.READ, ino, start, end):
             normally = self._client.locked(request)
             taken = await self._unless_revoked(ino, request.mode, normally.__aenter__, start, end, of_program=True)
         if isinstance(taken, _Revoked):
@@ -125,7 +128,7 @@ class PageCacheInvalidator:
 
     def will_cache(self, ino: int) -> None:
         """Record a request that leaves pages of a file in the cache."""
-        if self._known(ino).has_writers:
+        if self._known(ino).writers:
             self.mapped.add(ino)
 
     async def run_admitted(
@@ -138,7 +141,7 @@ class PageCacheInvalidator:
         a mapping.
         """
         found = self._inodes.get(ino)
-        if found is None or not found.has_writers:
+        if found is None or not found.writers:
             return await change(self._client)
         done = await self._unless_revoked(ino, LockMode.WRITE, lambda: change(self._client))
         return await self._under_revoked_lock(ino, done, change)
@@ -158,26 +161,30 @@ class PageCacheInvalidator:
 
         of_program: it is not the write-back of dirty pages
         """
-        file = self._known(ino).contents()
-        file.unwritten += ((start, end),)
+        group, normally = self._group(ino), partial(write, self._client)
+        revocations = group.revocations
         try:
-            with self._pending_write(ino, start, end):
-                self._wake()
-                done = await self._unless_revoked(
-                    ino, LockMode.WRITE, partial(write, self._client), start, end, of_program=of_program
-                )
-            return await self._under_revoked_lock(ino, done, write)
+            with self._pending(Locked.UNWRITTEN, ino, start, end):
+                with self._pending(Locked.WRITE, ino, start, end):
+                    done = await self._unless_revoked(ino, LockMode.WRITE, normally, start, end, of_program=of_program)
+                return await self._under_revoked_lock(ino, done, write)
         finally:
-            file.unwritten = without(file.unwritten, (start, end))
+            if group.revoked is not None and not of_program:
+                group.written_back.add((ino, start))
             self._wake()
+            if group.revocations != revocations:
+                # the revocation has left these pages out, and they are stale except for the written bytes
+                self.invalidate_after_reply(ino, start, end)
 
-    def appended(self, ino: int, offset: int, length: int, pid: int) -> None:
+    def appended(self, ino: int, offset: int, length: int, pid: int, answered: trio.Event) -> None:
         """Record an append through the page cache, immediately after its operation.
 
         `fuse_fill_write_pages` sends the bytes for a partly filled first page alone, and the rest of the call follows.
         """
-        may_continue = length < PAGESIZE and not (offset + length) % PAGESIZE
-        self._known(ino).contents().split_append = (offset + length, pid) if may_continue else None
+        appends = self._group(ino).split_appends
+        appends.pop(ino, None)
+        if length < PAGESIZE and not (offset + length) % PAGESIZE:
+            appends[ino] = offset + length, pid, answered
 
     async def wait_for_pending_writes(self, ino: int, start: int, end: int) -> None:
         """Wait until no pending WRITE overlaps these bytes.
@@ -185,13 +192,11 @@ class PageCacheInvalidator:
         The kernel had the new bytes in its pages, but the pages were invalidated.  A READ must not return the old
         bytes.
         """
-        file = self._known(ino).contents()
-        if not file.unwritten:
-            return
-        with _pending_read(file, start, end):
-            self._wake()
-            while any(at < end and start < stop for at, stop in file.unwritten):
-                await self._changed.wait()
+        pages = self._known(ino).pages()
+        if pages.is_pending(Locked.UNWRITTEN, start, end):
+            with self._pending(Locked.READ, ino, start, end):
+                while pages.is_pending(Locked.UNWRITTEN, start, end):
+                    await self._changed.wait()
 
     async def _under_revoked_lock(
         self, ino: int, done: _Result | _Revoked, change: Callable[[VolumeClient | RevokedLock], Awaitable[_Result]]
@@ -207,24 +212,17 @@ class PageCacheInvalidator:
     def _request(self, ino: int) -> LockRequest:
         # pages that are read may be stored to through a mapping, without a request
         found = self._inodes.get(ino)
-        return inode_request(ino // LOCK_GROUP, LockMode.WRITE if found and found.has_writers else LockMode.READ)
+        return inode_request(ino // LOCK_GROUP, LockMode.WRITE if found and found.writers else LockMode.READ)
 
     @contextmanager
-    def _pending_write(self, ino: int, start: int, end: int) -> Iterator[None]:
-        """Exclude bytes from invalidation if the lock is only held for reading: their pages may be locked.
-
-        If the lock is revoked meanwhile, older pages of these bytes are stale except for what is written to them.  They
-        can be invalidated only after the request is answered.
-        """
-        file, group = self._known(ino).contents(), self._group(ino)
-        revocations = group.revocations
-        file.writing += ((start, end),)
+    def _pending(self, reason: Locked, ino: int, start: int, end: int) -> Iterator[None]:
+        pages = self._known(ino).pages()
+        pages.request_arrived(reason, start, end)
+        self._wake()
         try:
             yield
         finally:
-            file.writing = without(file.writing, (start, end))
-            if group.revocations != revocations:
-                self.invalidate_after_reply(ino, start, end)
+            pages.request_left(reason, start, end)
 
     async def _unless_revoked(
         self,
@@ -298,16 +296,14 @@ class PageCacheInvalidator:
         Pages of requests that wait for staging are left out: they are locked until the archive has done its work.
         """
         found = self._inodes.get(ino)
-        if found is None or not found.has_pages:
+        if found is None or (span := found.pages().span()) is None:
             return
-        file = found.contents()
-        cached = [*file.reading, *([(file.page_start, file.page_end)] if file.page_end else [])]
-        start, end = max(start, min(at for at, _ in cached)), min(end, max(stop for _, stop in cached))
-        while pieces := outside(start, end, file.staging):
+        pages, start, end = found.pages(), max(start, span[0]), min(end, span[1])
+        while pieces := outside(start, end, pages.ranges(Locked.STALLED)):
             dropped = trio.Event()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._drop, [(ino, *piece) for piece in pieces], dropped)
-                while not (dropped.is_set() or any(file.waits_between(at, at + n, staging=True) for at, n in pieces)):
+                nursery.start_soon(self._drop, [(found, ino, *piece) for piece in pieces], dropped)
+                while not (dropped.is_set() or any(pages.is_pending(Locked.STALLED, at, at + n) for at, n in pieces)):
                     await self._changed.wait()
                 if dropped.is_set():
                     return
@@ -323,21 +319,27 @@ class PageCacheInvalidator:
         try:
             await self._drop_older_pages(ino, writer)
         except* trio.Cancelled:
-            self._defer(partial(self._drop_older_pages, ino, writer))
+            self.defer(partial(self._drop_older_pages, ino, writer))
 
     async def _drop_older_pages(self, ino: int, writer: object) -> None:
-        found = self._inodes.get(ino)
-        file = FileState() if found is None else found.contents()
-        written = self.stale_ranges.of(ino, writer)
-        is_held = file.extends and any(start < file.held_end for start, _ in written)
-        if is_held:
-            file.held_end = 0
-        for start, end in written:
+        for start, end in self.stale_ranges.of(ino, writer):
             await self.drop(ino, start // BLOCK_SIZE * BLOCK_SIZE, end)
         self.stale_ranges.dropped(ino, writer)
-        if is_held:
-            await wait_for_progress(file.readers)
-        file.size_of_pages = None
+
+    async def drop_suspects(self, ino: int, suspects: list[tuple[int, int]], start: int, end: int) -> None:
+        """Invalidate the result of `Pages.take_suspects`, before the reply to the write of these bytes."""
+
+        async def drop() -> None:
+            for suspect in suspects:
+                await self.drop(ino, *suspect)
+            self.stale_ranges.dropped(ino, dropped)
+            dropped.set()
+
+        self.stale_ranges.written(ino, dropped := trio.Event(), start, end)
+        self.defer(drop)
+        # if such a page has left the cache since, the writer keeps the new one locked
+        with trio.move_on_after(LONGEST_RESERVE, shield=True):
+            await dropped.wait()
 
     def bypassed(self, ino: int) -> None:
         """Record a write with O_DIRECT that had to invalidate pages; drop all pages after `BYPASSES` such writes.
@@ -345,84 +347,33 @@ class PageCacheInvalidator:
         The kernel does not report that pages have left its cache.  Without this, each write to a file that was once
         read through the cache would need an invalidation.
         """
-        found = self._known(ino)
-        file = found.contents()
-        additions = file.additions
+        pages = self._known(ino).pages()
+        additions = pages.additions
 
         async def drop_all() -> None:
             await self.drop(ino)
-            if file.additions == additions:
-                file.page_start = file.page_end = 0
-                self.begin_grace_period([found])
+            if pages.additions == additions:
+                pages.take(0)
 
-        file.bypasses += 1
         # a program may have pinned a mapped page, and would lose what it stores there
-        if file.bypasses == BYPASSES and ino not in self.mapped:
-            self._defer(drop_all)
+        if pages.bypassed() == BYPASSES and ino not in self.mapped:
+            self.defer(drop_all)
 
-    def begin_grace_period(self, inodes: Iterable[CachedInode]) -> None:
-        """Keep the kernel's sizes of open files from growing while readers may hold their invalidated last pages."""
-        files = [file for found in inodes if (file := found.contents()).held_end > found.size]
-        for file in files:
-            file.held_end, file.provisional = 0, file.provisional + 1
-
-        async def wait() -> None:
-            await wait_for_progress({reader for file in files for reader in file.readers})
-            for file in files:
-                file.provisional -= 1
-
-        if files:
-            self._defer(wait)
-
-    @contextmanager
-    def staging(self, ino: int, start: int, end: int) -> Iterator[None]:
+    def staging(self, ino: int, start: int, end: int) -> AbstractContextManager[None]:
         """Exclude bytes from invalidation: a request keeps their pages locked until something else has happened.
 
-        That is the staging of offline data, for which another mount needs the lock, or a probe of the size.
+        That is the staging of offline data, for which another mount needs the lock, or a change of the kernel's size.
         """
-        file = self._known(ino).contents()
-        file.staging += ((start, end),)
-        self._wake()
-        try:
-            yield
-        finally:
-            file.staging = without(file.staging, (start, end))
+        return self._pending(Locked.STALLED, ino, start, end)
 
     def invalidate_after_reply(self, ino: int, start: int, end: int) -> None:
         """Invalidate pages that were excluded, as soon as the request is answered that keeps them locked."""
         if (found := self._inodes.get(ino)) is not None:
-            found.add_pages(start, end)
-            self._defer(partial(self.drop, ino, start, end))
+            found.pages().add(start, end)
+            self.defer(partial(self.drop, ino, start, end))
 
-    @contextmanager
-    def provisional(self, ino: int, start: int, end: int) -> Iterator[None]:
-        """Invalidate the pages of a READ after its reply; the kernel's size does not grow meanwhile (`page_reads`).
-
-        That includes the time until the readers which have blocked on these pages have made progress.
-        """
-        found = self._known(ino)
-        file = found.contents()
-        # the reply may release a writer
-        file.resizes += file.write_end > 0
-        file.settled_size = None
-        file.provisional += 1
-        has_failed = True
-
-        async def invalidate() -> None:
-            await self.drop(ino, start, end)
-            await wait_for_progress(file.readers)
-            file.provisional -= 1
-            file.unread -= has_failed
-
-        try:
-            yield
-            has_failed = False
-        finally:
-            file.unread += has_failed
-            file.add_pages(start, end)
-            self._defer(invalidate)
-
-    def _defer(self, invalidate: Callable[[], Awaitable[None]]) -> None:
+    def defer(self, invalidate: Callable[[], Awaitable[None]]) -> None:
+        """Run a step that may block on pending requests in the background."""
         self._deferred.append(invalidate)
         self._woken.set()
 
@@ -433,72 +384,89 @@ class PageCacheInvalidator:
         _, first, *_ = key_fields(lock.start)
         group = self._group(first)
         # dirty pages of a mapping come back as WRITE requests, which have to be admitted immediately
-        timeout = 0.0 if any(found.has_writers for _, found in inodes) else INVALIDATION_TIMEOUT
+        timeout = 0.0 if any(found.writers for _, found in inodes) else INVALIDATION_TIMEOUT
         written = lock.old_mode == LockMode.WRITE
         group.admits_programs, reserve = True, INVALIDATION_TIMEOUT
-        await self._finish_appends(lock, group, inodes)
-        while pages := [(found, ino, *piece) for ino, found in inodes for piece in found.take_pages(written=written)]:
+        # Under the lock for writing, pending writes can run.  Their pages count: a mapping may have dirtied them.
+        excluded = Locked.STALLED | Locked.READ | (0 if written else Locked.WRITE)
+        await self._finish_appends(lock, group)
+        while pages := [
+            (found, ino, *piece) for ino, found in inodes if found.has_pages for piece in found.pages().take(excluded)
+        ]:
             dropped = trio.Event()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._drop, [(ino, start, length) for _, ino, start, length in pages], dropped)
+                nursery.start_soon(self._drop, pages, dropped)
                 with trio.move_on_after(timeout):
                     await dropped.wait()
                 if written and not dropped.is_set():
                     group.revoked = lock
                     group.invalidating = [(ino, at, length) for _, ino, at, length in pages]
-                    self._wake()
-                    if not group.admits_programs:
-                        with trio.move_on_after(reserve):
-                            await dropped.wait()
-                        group.admits_programs = True
-                        self._wake()
-                    while not (
-                        dropped.is_set()
-                        or any(found.waits_between(at, at + length, staging=True) for found, _, at, length in pages)
-                    ):
-                        await self._changed.wait()
+                    await self._admit(group, pages, dropped, reserve)
                 while not dropped.is_set():
                     # a request that needs a higher mode than this lock had gets it only after the release: exclude its
                     # pages
-                    if any(found.waits_between(start, start + length) for found, _, start, length in pages):
+                    if _is_any_pending(pages, Locked.STALLED | Locked.READ | Locked.WRITE):
                         for found, _, start, length in pages:
-                            found.add_pages(start, start + length)
+                            found.pages().add(start, start + length)
                         break
                     await self._changed.wait()
                 nursery.cancel_scope.cancel()
-            group.revoked, group.invalidating = None, ()
+            group.revoked, group.invalidating, group.written_back = None, (), set()
             # Busy programs have new pages by now.  So they wait longer each time, until no pages are left.
             group.admits_programs, reserve = False, min(2 * reserve, LONGEST_RESERVE)
             while group.admitted:
                 await self._changed.wait()
-            await self._finish_appends(lock, group, inodes)
+            await self._finish_appends(lock, group)
         if not may_read(lock.new_mode):
             group.revocations += 1
 
-    async def _finish_appends(
-        self, lock: RevokedLock, group: _Group, inodes: Sequence[tuple[int, CachedInode]]
-    ) -> None:
+    async def _admit(self, group: _Group, pages: _Pieces, dropped: trio.Event, reserve: float) -> None:
+        """Admit requests until the pages are dropped, or one of them is stalled.
+
+        Programs would dirty pages faster than these are written back.  So after each further page they wait, until the
+        invalidation has written none for `reserve` seconds: it may be blocked on them.  That time doubles whenever
+        it runs out, because the write-back may only be slow.
+        """
+
+        def has_ended() -> bool:
+            return dropped.is_set() or _is_any_pending(pages, Locked.STALLED)
+
+        while not has_ended():
+            self._wake()
+            count = len(group.written_back)
+            with trio.move_on_after(math.inf if group.admits_programs else reserve) as waiting:
+                while not has_ended() and len(group.written_back) == count:
+                    await self._changed.wait()
+            if waiting.cancelled_caught:
+                reserve = min(2 * reserve, LONGEST_RESERVE)
+            group.admits_programs = waiting.cancelled_caught
+
+    async def _finish_appends(self, lock: RevokedLock, group: _Group) -> None:
         """Admit the rest of each append that the kernel has split, so that no other mount appends in between."""
         admits_programs = group.admits_programs
-        files = [(ino, found.file) for ino, found in inodes if found.file and lock.old_mode == LockMode.WRITE]
-        while split := [(ino, file, file.split_append) for ino, file in files if file.split_append]:
-            ino, file, (offset, pid) = split[0]
-            file.split_append = None
+        while group.split_appends:
+            ino, (offset, pid, answered) = group.split_appends.popitem()
+            pages = self._inodes.get(ino, CachedInode()).pages()
             with trio.move_on_after(APPEND_TIMEOUT):
-                while file.write_end == offset and file.writer != pid:
-                    await trio.sleep(INVALIDATION_TIMEOUT)  # the first part is not answered yet
-                await wait_for_progress([pid])
+                await answered.wait()
+                appender = ThreadProgress(pid)
+                while not appender.has_run():
+                    await trio.sleep(INVALIDATION_TIMEOUT)
             await self._notifications.read_queue(ino)
             group.revoked, group.invalidating, group.admits_programs = lock, [(ino, offset, 1)], True
             self._wake()
-            while group.admitted or any(at == offset for at, _ in file.writing):
+            while group.admitted or any(at == offset for at, _ in pages.ranges(Locked.WRITE)):
                 await self._changed.wait()
             group.revoked, group.invalidating, group.admits_programs = None, (), admits_programs
 
-    async def _drop(self, pages: list[tuple[int, int, int]], dropped: trio.Event) -> None:
+    async def _drop(self, pages: _Pieces, dropped: trio.Event) -> None:
+        for found, *_ in pages:
+            found.size_state().pages_dropped()
         try:
-            await self._notifications.invalidate_pages(pages)
+            await self._notifications.invalidate_pages([piece[1:] for piece in pages])
         finally:
+            for found, *_ in pages:
+                found.size_state().pages_dropped()
             dropped.set()
             self._wake()
 
@@ -535,11 +503,5 @@ class _Revoked:
         self.lock = lock
 
 
-@contextmanager
-def _pending_read(file: FileState, start: int, end: int) -> Iterator[None]:
-    """Exclude bytes from invalidation: their pages are locked, and hold no data yet that could be stale."""
-    file.reading += ((start, end),)
-    try:
-        yield
-    finally:
-        file.reading = without(file.reading, (start, end))
+def _is_any_pending(pages: _Pieces, reasons: Locked) -> bool:
+    return any(found.pages().is_pending(reasons, start, start + length) for found, _, start, length in pages)

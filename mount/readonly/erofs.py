@@ -65,7 +65,7 @@ class RefusingChanges:
 
     def refuse_writing(self, flags: int) -> None:
         """Raise OSError (EROFS) if a file is opened for writing."""
-        if flags & (os.O_ACCMODE | os.O_TRUNC):
+        if flags & os.O_ACCMODE:
             self._refuse()
 
     def _refuse(self) -> NoReturn:

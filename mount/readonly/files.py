@@ -82,7 +82,7 @@ class ReadOnlyFiles(RefusingChanges):
         return await self._entry(inode) if inode.nlink or name != b"." else Entry(0)
 
     def forget(self, ino: int, count: int) -> None:
-        """Drop the version of an inode that the kernel has evicted with its pages."""
+        """Drop the version of an inode that the kernel has dropped with its pages."""
         self._versions.pop(ino, None)
         self._sizes.pop(ino, None)
 
@@ -124,11 +124,11 @@ class ReadOnlyFiles(RefusingChanges):
     async def find_hole(self, ino: int, offset: int, request: Request) -> int | None:
         return await self._reader.ask(self._reader.files.find_hole, ino, offset)
 
-    async def opendir(self, ino: int, request: Request) -> OpenDirectory:
+    async def opendir(self, ino: int, request: Request) -> ReadOnlyDirectory:
         inode = await self._inode(ino)
         if not inode.is_directory:
             raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-        return OpenDirectory(self._reader, ino, self._report, self._before_attributes)
+        return ReadOnlyDirectory(self._reader, ino, self._report, self._before_attributes)
 
     async def _last_known_root(self) -> RootDirectory:
         try:
@@ -190,7 +190,7 @@ class _Chunk:
         return islice(self.entries, bisect_left(self._positions, pos), None)
 
 
-class OpenDirectory:
+class ReadOnlyDirectory:
     """An open directory; cookies are positions (spec 06 §3.3), so no entry is repeated or missed."""
 
     def __init__(

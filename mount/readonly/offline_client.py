@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import trio
 
-from scoutfs.host.waiting import Offload
+from scoutfs.host.workers import offload
 from scoutfs.metadata.forest import super_roots
 from scoutfs.metadata.free_space import Statfs, read_statfs
 from scoutfs.metadata.snapshot import Roots
@@ -24,8 +24,10 @@ class OfflineClient:
     unreached_since = None
     waiting_for = lease_text = ""
 
-    def __init__(self, volume: Volume, offload: Offload | None = None) -> None:
-        self._volume, self._offload = volume, offload or Offload()
+    on_end: Callable[[str], str] = staticmethod(str)
+
+    def __init__(self, volume: Volume) -> None:
+        self._volume = volume
         self.ended = trio.Event()
         """Never set: no server can fence this mount."""
 
@@ -39,17 +41,20 @@ class OfflineClient:
 
     async def roots(self) -> Roots:
         """Read the roots from the super block.  Raises VolumeError or DeviceError."""
-        return await self._offload(super_roots, self._volume)
+        return await offload(super_roots, self._volume)
 
     async def statfs(self) -> Statfs:
         """Count the free blocks.  Raises VolumeError, DeviceError or DamagedBlock."""
-        return await self._offload(read_statfs, self._volume)
+        return await offload(read_statfs, self._volume)
 
     async def wait_usable(self) -> None:
         """Return immediately: the volume is open."""
 
     async def farewell(self, report_delay: Callable[[str], None], /) -> None:
         """Return immediately: no server knows this mount."""
+
+    async def confirm_end(self) -> None:
+        """Return immediately: the volume does not record this mount."""
 
     def end(self, reason: str) -> None:
         """Do nothing: no fence concerns a mount without a cluster."""

@@ -47,7 +47,7 @@ class OpenFile:
         self.ino, self._prefetcher, self._kernel_size = ino, prefetcher, kernel_size
         self._version = _Version(-1, 0, KnownExtents())
 
-    async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0) -> Buffer:
+    async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
         """Return up to `size` bytes from `offset` on, fewer only at the end of the file; holes are zeros.
 
         The data is valid until the next call of this method for any file.  `pages`: it is for the page cache.

@@ -15,6 +15,7 @@ import trio
 
 from scoutfs.files.data.extent_map import Piece, spans_of
 from scoutfs.files.filesystem import Filesystem
+from scoutfs.host.workers import event_loop, offload
 from scoutfs.log import Log
 from scoutfs.metadata.blocks import NotCached
 from scoutfs.metadata.snapshot import Roots
@@ -117,7 +118,7 @@ class VolumeReader:
             return question(*arguments)
 
         # the thread keeps its turn until it ends
-        return await trio.to_thread.run_sync(run, limiter=self._turn, abandon_on_cancel=True)
+        return await offload(run, limiter=self._turn)
 
     async def ask_soon(self, question: Callable[..., _Result], *arguments: Any) -> _Result | None:
         """Return the result of `ask`, or None if there is no server or it is slow."""
@@ -195,7 +196,7 @@ class VolumeReader:
         if self._roots is None or self._given is self._roots:
             if self._inline:
                 raise NotCached
-            self._given = trio.from_thread.run(self._fetch)
+            self._given = trio.from_thread.run(self._fetch, trio_token=event_loop())
         else:
             self._given = self._roots
         return self._given

@@ -69,7 +69,8 @@ class Lister:
             self._report(f"listing directory {dir_ino}", error)
         attributes: Mapping[int, _Attributes] = {}
         if part.outdated and self._cache.keeps_dentries(dir_ino, part.generation):
-            attributes = await self._attributes(part, all=not self._cache.is_listed_alone(dir_ino))
+            # a mount that has just used the directory probably holds the other locks, and a listing can do without them
+            attributes = await self._attributes(part, all=not self._cache.was_taken(dir_ino))
         # the kernel invalidates the access time
         self._cache.directories.outdate(dir_ino)
         # no checkpoint from here on: otherwise a lock could be revoked before the kernel gets the reply
@@ -111,7 +112,7 @@ class Lister:
         """Add an entry with attributes to the reply; return False if there is no room for it."""
         ino, next_pos, _, name = decode(encoded)
         cache, entry = self._cache, seen.entry
-        if timeout and (cache.known(ino).is_watched or not cache.keep_listed(dir_ino, name)):
+        if timeout and (ino in cache.watched or not cache.keep_listed(dir_ino, name)):
             timeout = 0.0
         entry.entry_timeout = timeout
         entry.st_size, attr_timeout = cache.remember_entry(seen.inode, seen.generation)

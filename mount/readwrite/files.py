@@ -6,6 +6,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from stat import S_IFDIR, S_IFREG, S_ISDIR
 from typing import TypeVar
@@ -13,6 +14,7 @@ from typing import TypeVar
 import trio
 
 from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import ACL_NAMES, Access, permits, remove_attribute, set_attribute
 from scoutfs.files.attributes import NO_ATTRIBUTES, NewAttributes, prepare_write, set_attributes
 from scoutfs.files.caller import ROOT, Capability
@@ -34,12 +36,12 @@ from scoutfs.mount.host.credentials import (
     creator,
     known_caller,
     may_override,
-    may_write,
     proven_caller,
     writer,
 )
-from scoutfs.mount.kernel_cache.file_size import ATTEMPTS
+from scoutfs.mount.host.threads import in_own_thread, is_write, may_write, system_call, truncated_size
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
+from scoutfs.mount.kernel_cache.kernel_size import Need
 from scoutfs.mount.readwrite.lookup import FileLookup, entry_ino, read_lock
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
@@ -76,50 +78,47 @@ class ReadWriteFiles(FileLookup):
         needs_flush: bool = False,
     ) -> None:
         self._needs_flush = needs_flush
+        # Files of O_TMPFILE that have never had a link.  The kernel's own check is not enough: another mount may have
+        # removed the last link of a file.
+        self._linkable: set[int] = set()
         self.runner = OperationRunner(client, cache, log, preallocation)
         super().__init__(client, cache, self.runner.staging, root, report, acl=acl)
 
+    def forget(self, ino: int, count: int) -> None:
+        self._linkable.discard(ino)
+        self._cache.forget(ino, count)
+
     async def setattr(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> Entry:
         if self._cache.sizes.is_probe(request.pid):
-            return self._probed(await self._cache.sizes.locked(request.pid))
-        self._holds_inode_lock(ino)
-        inode = await self._set_attributes(ino, new, size, request)
-        if size is not None:
-            self._cache.known(ino).contents().resizer = request.pid
-        else:
-            inode = await self._with_kernels_size(inode)
-        entry = attributes_of(inode, 0)
-        entry.st_size = self._cache.known(ino).replied(inode)
-        entry.attr_timeout = self._cache.setattr_timeout(ino, request.pid)
+            await self._cache.sizes.use_inode_lock(ino, request.pid)
+            raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+        found = self._cache.known(ino)
+        async with self._cache.sizes.changing(ino):
+            inode = await self._set_attributes(ino, new, size, request)
+            generation, entry = self._client.generation(ino), attributes_of(inode, 0)
+            # a truncate has reported its size itself, and the lock may have moved since
+            found.replied(inode, size is None)
+            if size:
+                await self._cache.growth.announce({ino: found})
+        if inode.is_regular:
+            if size is None and found.opens and not found.size_state().is_exact():
+                # the reply must not shrink the kernel's size: the file may have grown again by then
+                with suppress(ScoutfsError, trio.Cancelled):  # the change is made
+                    await self._cache.sizes.use_inode_lock(ino, request.pid)
+            entry.st_size = await self._cache.sizes.set(ino, request.pid, True)
+            # the reply replaces the mode that a probe has brought meanwhile
+            found.size_state().access_seen((inode.mode, inode.uid, inode.gid, inode.nlink), found.opens > 0)
+        entry.attr_timeout = self._cache.setattr_timeout(ino, generation)
         return entry
-
-    def _holds_inode_lock(self, ino: int) -> None:
-        """Record that the caller of a request holds the kernel's lock of an inode: no write is in progress."""
-        if (file := self._cache.known(ino).file) is not None:
-            file.write_ended()
-
-    async def _with_kernels_size(self, inode: InodeItem, attempts: int = ATTEMPTS) -> InodeItem:
-        """Return an inode that was just changed, for a reply that the kernel cannot ignore (`kernel_cache.file_size`).
-
-        If the call is cancelled it returns normally: the change is made.
-        """
-        found = self._cache.known(inode.ino)
-        try:
-            if found.file is not None:
-                inode = await self.with_confirmed_size(inode, attempts)
-        except (trio.Cancelled, BaseExceptionGroup) as error:
-            if BaseExceptionGroup("", [error]).split(trio.Cancelled)[1] is not None:
-                raise
-            self._cache.uncached(inode.ino)
-        return inode
 
     async def _set_attributes(self, ino: int, new: NewAttributes, size: int | None, request: Request) -> InodeItem:
         def change(through: Executor) -> Awaitable[InodeItem]:
             caller, capability = (chowner(request), _CHOWN) if _changes_owner(new) else (ROOT, _FOWNER)
             return _as_owner(request, capability, through.run, set_attributes, ino, new, caller)
 
-        if size is not None and self._undoes_failed_write(ino, size, request.pid):
+        if size is not None and await self._undoes_failed_write(ino, size, request.pid):
             inode = await self.inode(ino)
+            self._cache.known(ino).size_state().seen(inode.size)
             if inode.size != size:
                 raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         elif size is not None:
@@ -133,21 +132,23 @@ class ReadWriteFiles(FileLookup):
             inode = await change(self._client)
         return inode
 
-    def _undoes_failed_write(self, ino: int, size: int, pid: int) -> bool:
+    async def _undoes_failed_write(self, ino: int, size: int, pid: int) -> bool:
         """Return True for the truncate to its own size that the kernel requests when a write with O_DIRECT has failed.
 
-        That size may be stale, and the truncate would then drop what other mounts have appended.
+        That size may be stale, and the truncate would then drop what other mounts have appended.  A write from a bad
+        address has sent no request.
         """
         found = self._cache.known(ino)
-        file = found.contents()
-        if not pid or file.failed_writer != pid:
+        if not (found.changers and pid and found.size_state().may_be(size)):
             return False
-        file.failed_writer = 0
-        return size == found.size or found.doubts > 0
+        if found.size_state().has_failed(pid) or is_write(call := await system_call(pid)):
+            return True
+        # the call of a thread of io_uring or of a 32-bit program is unknown; 0 may be for O_TRUNC
+        return size > 0 and found.shared > 0 and call != b"" and truncated_size(call) is None
 
     def _has_stored_pages(self, ino: int, new: NewAttributes) -> bool:
         """Return True if mappings may have dirty pages whose write-back would overwrite a new mtime."""
-        return new.mtime is not None and self._cache.known(ino).has_writers
+        return new.mtime is not None and self._cache.known(ino).writers > 0
 
     async def _change_nothing(
         self, ino: int, change: Callable[[Executor], Awaitable[InodeItem]], request: Request
@@ -157,16 +158,18 @@ class ReadWriteFiles(FileLookup):
         Only the owner may call that.  But the kernel requests the same before a write to a set-id program, whose new
         bytes are in the page cache before the write is requested: the program must have no privileges by then.
         """
-        if self._cache.known(ino).is_changed and may_write(request.pid, ino):
+        if self._cache.known(ino).changers and await in_own_thread(partial(may_write, request.pid, ino)):
             return await self._client.run(prepare_write, ino, changer(request))
         return await change(self._client)
 
     async def mknod(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> Entry:
+        return self._created(dir_ino, name, await self._make(dir_ino, name, mode, device, request))
+
+    async def _make(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> InodeItem:
         ino = await self._client.new_ino(S_ISDIR(mode))
-        inode = await self._client.run(
+        return await self._client.run(
             create, dir_ino, name, ino, mode, creator(request), request.umask, device, self._acl
         )
-        return self._created(dir_ino, name, inode)
 
     def mkdir(self, dir_ino: int, name: bytes, mode: int, request: Request) -> Awaitable[Entry]:
         return self.mknod(dir_ino, name, S_IFDIR | mode & _PERMISSIONS, 0, request)
@@ -177,22 +180,23 @@ class ReadWriteFiles(FileLookup):
         return self._created(dir_ino, name, inode)
 
     async def link(self, ino: int, dir_ino: int, name: bytes, request: Request) -> Entry:
-        self._holds_inode_lock(ino)
-        file = self._cache.known(ino).file
-        inode = await self._client.run(link, ino, dir_ino, name, revive=file is not None and file.is_linkable)
-        if file is not None:
-            file.is_linkable = False
-        generation = self._client.generation(dir_ino)
-        # the caller also holds the lock of the directory, which may be on the path of the probes
-        inode = await self._with_kernels_size(inode, attempts=1)
-        entry = self._entry(inode, dir_ino, self._cache.name_timeout(dir_ino, name, generation))
-        return self._of_old_inode(entry, request)
-
-    def _of_old_inode(self, entry: Entry, request: Request) -> Entry:
-        """Return the reply to a LINK or CREATE whose inode is not new.  No earlier notification affects it."""
-        self._cache.known(entry.st_ino).setter, entry.attr_timeout = request.pid, 0
-        self._cache.directories.outdate(entry.st_ino)
+        self._cache.known(ino).inode_lock_seen()
+        inode = await self._client.run(link, ino, dir_ino, name, revive=ino in self._linkable)
+        self._linkable.discard(ino)
+        generation, entry = self._client.generation(dir_ino), self._entry(inode, dir_ino, 0.0)
+        if self._cache.known(ino).lacks_access():
+            with suppress(ScoutfsError, trio.Cancelled):  # the link is made
+                await self._cache.sizes.use_inode_lock(ino, request.pid)
+        await self._of_old_inode(entry, inode, request)
+        entry.entry_timeout = 0.0 if ino in self._cache.watched else self._cache.name_timeout(dir_ino, name, generation)
         return entry
+
+    async def _of_old_inode(self, entry: Entry, inode: InodeItem, request: Request) -> None:
+        """Complete the reply to a LINK or CREATE whose inode is not new.  No earlier notification affects it."""
+        entry.attr_timeout = 0
+        if inode.is_regular:
+            entry.st_size = await self._cache.sizes.set(inode.ino, request.pid, False)
+        self._cache.directories.outdate(inode.ino)
 
     async def unlink(self, dir_ino: int, name: bytes, request: Request) -> None:
         self._unlinked(await _as_owner(request, _FOWNER, self._client.run, unlink, dir_ino, name))
@@ -220,13 +224,15 @@ class ReadWriteFiles(FileLookup):
         gone = None
         while True:
             try:
-                entry = await self.mknod(dir_ino, name, S_IFREG | mode & _PERMISSIONS, 0, request)
+                inode = await self._make(dir_ino, name, S_IFREG | mode & _PERMISSIONS, 0, request)
             except Exists:
                 # another mount has created the file since the kernel looked
                 if flags & os.O_EXCL:
                     raise
             else:
-                file, info = self._opened(entry.st_ino, flags, request, False)
+                entry = self._created(dir_ino, name, inode)
+                self._cache.created(inode.ino)
+                file, info = self._opened(inode, flags, request)
                 return file, info, entry
             if (entry := await self.lookup(dir_ino, name, request)).st_ino:
                 break
@@ -236,14 +242,21 @@ class ReadWriteFiles(FileLookup):
                 raise DamagedItem(f"directory {dir_ino} has an entry for inode {ino}, which does not exist")
             gone = ino
         try:
-            await self._check_open(await self.inode(entry.st_ino), flags, request)
-            # the kernel holds the lock of the directory, so there is no waiting for staging
-            file, info = await self.open(entry.st_ino, flags | os.O_NONBLOCK, request)
+            ino = entry.st_ino
+            await self._check_open(await self.inode(ino), flags, request)
+            if flags & os.O_TRUNC:
+                await self.runner.truncate(ino, 0, writer(request), request.pid)
+            inode = await self.inode(ino)
+            if self._cache.known(ino).opens or (self._cache.known(ino).has_pages and flags & os.O_RDWR):
+                # it had another name here, and the kernel would change its size without the inode lock
+                raise Stale(f"inode {ino} was there already")
+            self._cache.known(ino).replied(inode, True)
+            await self._of_old_inode(entry, inode, request)
         except BaseException:
             self._cache.forget(entry.st_ino, 1)
             raise
-        entry.st_size = self._cache.known(entry.st_ino).size
-        return file, info, self._of_old_inode(entry, request)
+        file, info = self._opened(inode, flags, request)
+        return file, info, entry
 
     async def _check_open(self, inode: InodeItem, flags: int, request: Request) -> None:
         """Check the permission to open an existing file for a CREATE: the kernel takes it for new, and checks none.
@@ -271,33 +284,37 @@ class ReadWriteFiles(FileLookup):
         ino = await self._client.new_ino(directory=False)
         inode = await self._client.run(create_unlinked, dir_ino, ino, mode, creator(request), request.umask, self._acl)
         entry = self._entry(inode, dir_ino, 0.0)
-        self._cache.known(ino).contents().is_linkable = not flags & os.O_EXCL
-        file, info = self._opened(ino, flags, request, False)
+        self._cache.created(ino)
+        if not flags & os.O_EXCL:
+            self._linkable.add(ino)
+        file, info = self._opened(inode, flags, request)
         return file, info, entry
 
     async def open(self, ino: int, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
         """Open a regular file."""
-        if flags & os.O_TRUNC:
-            # the kernel sets its size to 0 before open(2) returns
-            inode = await self.runner.truncate(ino, 0, writer(request), request.pid)
-        else:
-            inode = await self.inode(ino)
-            if inode.offline_blocks and flags & os.O_APPEND and flags & os.O_ACCMODE and not flags & os.O_NONBLOCK:
-                # The append would wait with the inode lock.  Here the kernel holds no lock.
-                inode = await self._staging.once_staged(
-                    Waits.WRITE, KernelLocks(request.pid), partial(self._online, ino)
-                )
-            inode = await self.with_confirmed_size(inode)
+        inode = await self.inode(ino)
+        if inode.offline_blocks and flags & os.O_APPEND and flags & os.O_ACCMODE and not flags & os.O_NONBLOCK:
+            # The append would wait with the inode lock.  Here the kernel holds no lock.
+            inode = await self._staging.once_staged(Waits.WRITE, KernelLocks(request.pid), partial(self._online, ino))
         if not inode.is_regular:
             raise IsADirectory(f"inode {ino} is a directory") if inode.is_directory else WrongType("not regular")
         found = self._cache.known(ino)
+        size = found.size_state()
+        size.seen(inode.size)
+        size.thread_seen(request.pid)
+        if not size.is_exact():
+            # as an open file, it gets the announcements of other mounts meanwhile
+            self._cache.opened(ino, 0, inode)
+            try:
+                await self._cache.sizes.give(inode)
+            finally:
+                self._cache.closed(ino)
         # pages that were read under a READ lock must not be stored to through a mapping
-        drops = flags & os.O_ACCMODE == os.O_RDWR and not found.has_writers and found.has_pages
-        file, info = self._opened(ino, flags, request, inode.offline_blocks > 0)
+        drops = flags & os.O_ACCMODE == os.O_RDWR and not found.writers and found.has_pages
+        file, info = self._opened(inode, flags, request)
         try:
             if drops:
                 await self._cache.pages.drop(ino)
-                self._cache.pages.begin_grace_period([found])
         except BaseException:
             file.close()
             raise
@@ -312,10 +329,15 @@ class ReadWriteFiles(FileLookup):
     async def fallocate(self, ino: int, mode: int, offset: int, length: int, request: Request) -> None:
         if mode & ~FALLOC_FL_KEEP_SIZE:
             raise Unsupported(f"flags {mode:#x} of fallocate")
-        self._holds_inode_lock(ino)
-        await self.runner.preallocate(ino, offset, length, changer(request), keep_size=bool(mode))
-        found = self._cache.known(ino)
-        found.setter = found.contents().resizer = request.pid
+        size, is_done = self._cache.known(ino).size_state(), False
+        async with self._cache.sizes.changing(ino):
+            while not is_done:
+                await self.runner.preallocate(ino, offset, length, changer(request), keep_size=bool(mode))
+                # the kernel would clear its pages between its size and the end of the range
+                if not mode and not await self._cache.sizes.prepare(ino, Need.SET):
+                    raise InterruptedError(errno.EINTR, os.strerror(errno.EINTR))
+                # unless another mount has truncated the file meanwhile
+                is_done = mode != 0 or size.size >= offset + length
 
     async def finish_deletions(self) -> None:
         """Delete the files that have lost their last link, unless a mount uses them."""
@@ -328,8 +350,8 @@ class ReadWriteFiles(FileLookup):
         """
         await self._client.sync(ino)
 
-    def _opened(self, ino: int, flags: int, request: Request, is_offline: bool) -> tuple[ReadWriteOpenFile, OpenReply]:
-        file = ReadWriteOpenFile(self.runner, ino, flags, request.pid)
+    def _opened(self, inode: InodeItem, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
+        file, is_offline = ReadWriteOpenFile(self.runner, inode.ino, flags, request, inode), inode.offline_blocks > 0
         # keep_cache: the kernel's own invalidation would block on the pages of requests that wait for staging
         # noflush: before Linux 6.16, which lacks epochs, close(2) and the end of the process would block on writes in
         # progress, which for an offline file may wait for the very process that closes it

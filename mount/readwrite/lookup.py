@@ -6,7 +6,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import trio
 
@@ -15,7 +15,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import ACL_NAMES
 from scoutfs.files.data.extents import find_data, find_hole
 from scoutfs.files.errors import DamagedItem, NoAttribute
-from scoutfs.files.inode import AnyInode
+from scoutfs.files.inode import AnyInode, decode_inode
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import Items
 from scoutfs.files.namespace.directory import find_entry
@@ -30,7 +30,7 @@ from scoutfs.mount.control import tree
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import Entry, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
-from scoutfs.mount.kernel_cache.file_size import ATTEMPTS
+from scoutfs.mount.kernel_cache.file_size import existing
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.directory import Lister, OpenDirectory
 from scoutfs.mount.readwrite.staging import StagingWaits
@@ -78,15 +78,20 @@ class FileLookup:
             if ino is None:
                 return Entry(self._cache.name_timeout(parent_ino, name))
             generation = client.generation(parent_ino)
+            if ino in self._staging.watched:
+                await self._staging.looked_up(ino, request.pid)
             inode = await client.ask(read_lock(ino), read_inode_item, ino, client.fmt_vers)
             # "." is looked up for a file handle, which must not open an inode that may be half deleted
             if inode is not None and (inode.nlink or name != b"."):
                 self._cache.entries_used(parent_ino)
-                self._staging.looked_up(ino, request.pid)
                 timeout = self._cache.name_timeout(parent_ino, name, generation, inode.is_directory)
                 entry = self._entry(inode, parent_ino, timeout)
                 if ino in moved.inos and name not in (b".", b".."):
                     moved.looked_up(parent_ino, ino, request.pid)
+                if not entry.attr_timeout and self._cache.known(ino).lacks_access():
+                    entry.entry_timeout = 0.0
+                    with suppress(ScoutfsError, OSError, trio.Cancelled):  # the entry is counted
+                        await self._cache.sizes.give(inode)
                 return entry
             if ino == gone:
                 # a dentry without an inode
@@ -99,50 +104,49 @@ class FileLookup:
 
     async def lookup_probed(self, request: Request) -> Entry | None:
         """Return the file whose size the caller probes (`kernel_cache.file_size`); None for all other callers."""
-        inode = await self._cache.sizes.probed(request.pid)
-        if inode is None:
+        if (probed := await self._cache.sizes.probed(request.pid)) is None:
             return None
-        self._cache.remember(inode.ino)
-        self._cache.directories.outdate(inode.ino)
-        return attributes_of(inode, 0)
+        entry = attributes_of(probed[0], 0)
+        entry.st_size = probed[1]
+        self._cache.remember(entry.st_ino)
+        self._cache.directories.outdate(entry.st_ino)
+        return entry
 
     async def getattr(self, ino: int, request: Request) -> Entry:
         if request.pid in self._cache.moved_directories.callers:
             await self._cache.moved_directories.move_dentry(request.pid)
         if ino == ROOT_INO:
             return await self._root_attributes(request)
-        if self._cache.sizes.is_probe(request.pid):
-            return self._probed(await self._cache.sizes.probed(request.pid))
-        inode = await self.inode(ino)
-        found = self._cache.known(ino)
-        if found.is_open:
-            file = found.contents()
-            if request.pid and request.pid == file.writer:
-                file.write_ended()
-            file.add_reader(request.pid)
-            if found.is_extending and self._cache.sizes.is_expected(inode):
-                inode, _ = await self._probe(ino)
-            inode = await self.with_confirmed_size(inode)
-            if found.is_extending or not (self._cache.sizes.is_expected(inode) or file.is_unreachable):
+        inode, found = await self.inode(ino), self._cache.known(ino)
+        if found.opens and not self._cache.sizes.is_probe(request.pid):
+            found.pages().add_reader(request.pid, request.uid)
+            found.size_state().thread_seen(request.pid)
+            if not found.replied(inode, True):
+                inode, size = await self._cache.sizes.give(inode)
                 self._cache.uncached(ino)
+                if found.lacks_access():
+                    existing(None)  # rather than let the kernel permit a call by an earlier mode
+                entry = attributes_of(inode, 0)
+                entry.st_size = size
+                return entry
         return self._attributes(inode)
 
     async def readlink(self, ino: int, request: Request) -> bytes:
         # the kernel invalidates the access time
         self._cache.directories.outdate(ino)
         async with self._client.locked(read_lock(ino)) as held:
-            return await held.ask(
-                read_target, _existing(ino, await held.ask(read_inode_item, ino, self._client.fmt_vers))
-            )
+            return await held.ask(read_target, existing(await held.ask(read_inode_item, ino, self._client.fmt_vers)))
 
     async def getxattr(self, ino: int, name: bytes, request: Request) -> bytes:
         self._check_attribute(name)
         if ino == ROOT_INO and name == ACCESS_NAME:
             value = await self._root_access_list(request)
         elif self._cache.sizes.is_probe(request.pid):
-            # its chown(2) changes nothing, so there are no capabilities to drop
+            # its chown(2) would remove the capabilities of the file
             value = None
         else:
+            if name == b"security.capability":
+                await self._staging.before_change(ino, request.pid)
             value = await self._client.ask(read_lock(ino), find_xattr, ino, name)
         if value is None:
             raise NoAttribute(f"inode {ino} has no attribute {name!r}")
@@ -171,39 +175,24 @@ class FileLookup:
 
     async def inode(self, ino: int) -> InodeItem:
         """Return an inode that the kernel knows.  Raises OSError (ESTALE) if it is gone."""
-        return _existing(ino, await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers))
+        return existing(await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers))
 
     def kernel_has_size(self, ino: int) -> bool:
         """Return True if the kernel is known to have the present size of a file."""
         found = self._cache.known(ino)
-        return found.kept and not found.doubts
+        return found.kept and found.size_state().is_expected()
 
-    async def with_confirmed_size(self, inode: InodeItem, attempts: int = ATTEMPTS) -> InodeItem:
-        """Return an inode that was just read, or its later state, once the kernel has its size.
-
-        If the kernel does not take the size, only reads through the page cache fail.
-        """
-        ino, sizes = inode.ino, self._cache.sizes
-        while attempts > 0 and inode.is_regular and not sizes.is_expected(inode):
-            inode, used = await self._probe(ino)
-            attempts -= used
-            if self._cache.known(ino).contents().settled_size == inode.size:
-                break
-        return inode
-
-    async def _probe(self, ino: int) -> tuple[InodeItem, int]:
-        """Try to give the kernel the attributes of a file; return the inode afterwards, and the attempts used up."""
-        fmt_vers = self._client.fmt_vers
-        async with self._client.locked(read_lock(ino)) as held:
-            used = await self._cache.sizes.confirm(held, _existing(ino, await held.ask(read_inode_item, ino, fmt_vers)))
-            return _existing(ino, await held.ask(read_inode_item, ino, fmt_vers)), used
+    async def refresh_size(self, ino: int) -> None:
+        """Give the kernel the present size of an open file."""
+        if not self.kernel_has_size(ino):
+            await self._cache.sizes.give(await self.inode(ino))
 
     async def _find(self, find: _Find, ino: int, offset: int, if_all_is_data: int | None) -> int | None:
         async with self._client.locked(read_lock(ino)) as held:
-            inode = _existing(ino, await held.ask(read_inode_item, ino, self._client.fmt_vers))
+            inode = existing(await held.ask(read_inode_item, ino, self._client.fmt_vers))
             if offset >= inode.size:
                 return None
-            if self._cache.known(ino).has_writers:
+            if self._cache.known(ino).writers:
                 # a mapping may have dirty pages where the file has holes; the kernel writes them back later
                 return inode.size if if_all_is_data is None else if_all_is_data
             return await held.ask(find, inode, self._client.total_data_blocks, offset)
@@ -218,7 +207,7 @@ class FileLookup:
             raise DamagedItem(f"inode number {ino} is out of range: it stands for control files of the mount")
         entry = attributes_of(inode, 0)
         entry.st_size, timeout = self._cache.remember_entry(inode)
-        if self._cache.known(ino).is_watched:
+        if ino in self._cache.watched:
             name_timeout = 0.0
         entry.attr_timeout, entry.entry_timeout = timeout, name_timeout
         self._cache.introduced(dir_ino, ino, timeout > 0 and name_timeout > 0, inode.is_directory)
@@ -227,21 +216,19 @@ class FileLookup:
     def _attributes(self, inode: InodeItem) -> Entry:
         """Return the attributes of an inode that the kernel knows."""
         entry = attributes_of(inode, 0)
-        entry.st_size = self._cache.known(inode.ino).replied(inode)
+        if not self._cache.known(inode.ino).replied(inode, True):
+            self._cache.uncached(inode.ino)
         entry.attr_timeout = self._cache.attribute_timeout(inode.ino, None, named=True)
         return entry
-
-    @staticmethod
-    def _probed(inode: AnyInode | None) -> Entry:
-        """Return the reply to a probe of the size.  Raises OSError (EAGAIN) if there is no inode for it."""
-        if inode is None:
-            raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
-        return attributes_of(inode, 0)
 
     async def _root_attributes(self, request: Request) -> Entry:
         with self._root_timeout(request):
             self._root = root = await self.inode(ROOT_INO)
+            self._cache.take_changed_root()
             return self._attributes(root)
+        # the kernel has had later attributes from the replies to changes
+        if value := self._cache.take_changed_root():
+            self._root = decode_inode(ROOT_INO, value, self._client.fmt_vers)
         return attributes_of(self._root, 0)
 
     async def _root_access_list(self, request: Request) -> bytes | None:
@@ -278,13 +265,6 @@ def entry_ino(items: Items, dir_ino: int, name: bytes) -> int | None:
         return dir_ino if dir_ino == ROOT_INO else parent(items, dir_ino) or dir_ino
     entry = find_entry(items, dir_ino, name)
     return None if entry is None else entry.ino
-
-
-def _existing(ino: int, inode: InodeItem | None) -> InodeItem:
-    """Return `inode`.  Raises OSError (ESTALE) if it is None: the kernel then walks the path again."""
-    if inode is None:
-        raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
-    return inode
 
 
 def _visible_names(items: Items, ino: int) -> list[bytes]:

@@ -13,13 +13,14 @@ from os import O_ACCMODE, O_APPEND, O_RDONLY, O_RDWR, O_WRONLY
 from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.files.data.extent_map import KnownExtents, Piece, read_map
 from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items, fs_key
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.keys import FsType
 from scoutfs.mount.fuse.buffers import ZEROS
 from scoutfs.mount.fuse.prefetch import FileView
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.kernel_cache.page_reads import PageRead, Refused
+from scoutfs.mount.kernel_cache.inode_state import CACHES, CHANGES, MAPS
 from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 from scoutfs.mount.readwrite.write import Write, whole_blocks
@@ -29,7 +30,7 @@ class ReadWriteOpenFile:
     """Open regular file.
 
     flags: flags of open(2)
-    pid: thread that opened the file
+    request: the one that opens the file
 
     With `direct_io` the kernel passes each read(2) and write(2) on unchanged, and caches pages only for mappings.  This
     is used for
@@ -39,22 +40,31 @@ class ReadWriteOpenFile:
     * O_WRONLY: through the page cache, one write may become several requests, and a crash may lose some of them;
     * a file whose size the kernel cannot be given, because no path leads to the mount.
 
-    A file that may already be mapped uses the page cache even with O_WRONLY, so that both see the same pages.  If it is
-    mapped or read later, the kernel must invalidate pages that are older than the direct writes (`StaleRanges`).
+    A file that may be mapped through the page cache uses that even with O_WRONLY, so that both see the same pages.
+    Otherwise the kernel must invalidate pages that are older than the direct writes (`StaleRanges`).
+
+    The handles for reading and writing are all direct or all cached, as the first one is: mmap(2) of a direct one drops
+    all pages, also one that a writer has just copied its bytes into.
     """
 
-    def __init__(self, runner: OperationRunner, ino: int, flags: int, pid: int) -> None:
+    def __init__(
+        self, runner: OperationRunner, ino: int, flags: int, request: Request, inode: InodeItem | None = None
+    ) -> None:
         self._runner, self._cache, self.ino, self.flags = runner, runner.cache, ino, flags
         access, found = flags & O_ACCMODE, self._cache.known(ino)
-        file = found.contents()
-        maps_direct_io = self._cache.maps_direct_io
-        appends = flags & O_APPEND != 0 and (access == O_WRONLY or (access == O_RDWR and maps_direct_io))
-        self.direct_io = appends or file.is_unreachable or (access == O_WRONLY and not found.has_writers)
+        size, maps_direct_io = found.size_state(), self._cache.maps_direct_io
+        if access == O_WRONLY:
+            self.direct_io = flags & O_APPEND != 0 or not (found.writers and found.cached_writers)
+        elif access == O_RDWR and maps_direct_io and not found.cached_writers:
+            self.direct_io = flags & O_APPEND != 0 or found.writers > 0
+        else:
+            self.direct_io = False
+        self.direct_io |= size.is_unreachable and not size.is_expected()
         self.may_be_mapped = access == O_RDWR and (maps_direct_io or not self.direct_io)
-        self._changes = access != O_RDONLY
-        self._cache.opened(ino, self.may_be_mapped, self._changes)
+        self._use = 0 if access == O_RDONLY else CHANGES | CACHES * (not self.direct_io) | MAPS * self.may_be_mapped
+        self._cache.opened(ino, self._use, inode)
         if not self.direct_io and access != O_WRONLY:
-            file.add_reader(pid)
+            found.pages().add_reader(request.pid, request.uid)
         self._known: tuple[bytes, int] | None = None
         # both are set with the first read
         self._inode: Inode
@@ -64,19 +74,21 @@ class ReadWriteOpenFile:
         """Release the file in the kernel cache state, and drop prefetched data."""
         if self._known is not None:
             self._runner.prefetcher.forget(self)
-        self._cache.closed(self.ino, self.may_be_mapped, self._changes)
+        self._cache.closed(self.ino, self._use)
 
-    async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0) -> Buffer:
+    async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
         """Return up to `size` bytes from `offset` on, fewer only at the end of the file; holes are zeros.
 
         pages: the bytes are for the page cache, whose pages are locked meanwhile
-        pid: thread of the caller
+        pid, uid: thread and user of the caller
 
         The result is valid until the next read of any file.  A read of offline data blocks until the data is staged or
         the caller is interrupted, as in the original (spec 06 §5.8).
         """
         # the kernel invalidates the access time
         self._cache.directories.outdate(self.ino)
+        if pages:
+            self._cache.known(self.ino).read_arrived(pid, uid)
         if pages and size > mmap.PAGESIZE:
             # Readahead may fail: the kernel then requests the pages that a caller needs, one by one.
             return await self._read_pages(offset, size, pid)
@@ -90,21 +102,24 @@ class ReadWriteOpenFile:
 
     async def _read_direct(self, offset: int, size: int) -> Buffer:
         async with self._cache.pages.reading(self.ino) as held:
-            return await self._read(held, offset, size, None)
+            return await self._read(offset, size, held, None) or b""
 
-    async def _read_pages(self, offset: int, size: int, pid: int) -> Buffer:
-        request = PageRead(self._cache, self.ino, *whole_blocks(offset, size), pid)
-        return await request.answer(lambda held, has_size: self._read(held, offset, size, has_size))
+    def _read_pages(self, offset: int, size: int, pid: int) -> Awaitable[Buffer]:
+        return self._cache.sizes.read_pages(
+            self.ino, *whole_blocks(offset, size), pid, partial(self._read, offset, size)
+        )
 
-    async def _read(self, held: HeldLock, offset: int, size: int, has_size: Callable[[Inode], bool] | None) -> Buffer:
-        """Return the data; the reply must follow without a checkpoint.
+    async def _read(
+        self, offset: int, size: int, held: HeldLock, accepts: Callable[[int], bool] | None
+    ) -> Buffer | None:
+        """Return the data, or None if it is not accepted; the reply must follow without a checkpoint.
 
-        has_size: returns True if the kernel may get pages of an inode; None for a direct read
+        accepts: returns True if the kernel may get pages of a file with this size; None for a direct read
         """
         while True:
-            pieces, length, view = await held.ask(self._pieces, offset, size, has_size is not None)
-            if has_size is not None and not has_size(self._inode):
-                raise Refused(self._inode)
+            pieces, length, view = await held.ask(self._pieces, offset, size, accepts is not None)
+            if accepts is not None and not accepts(self._inode.size):
+                return None
             if view is None:
                 return b""
             if len(pieces) == 1 and not pieces[0].blkno and length <= len(ZEROS):
@@ -136,8 +151,7 @@ class ReadWriteOpenFile:
         if value is None:
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
         client = self._runner.client
-        file = self._cache.known(self.ino).contents()
-        known = value, file.moves
+        known = value, self._cache.known(self.ino).moves
         if known != self._known:
             self._inode, self._known = decode_inode(self.ino, value, client.fmt_vers), known
             self._extents = KnownExtents()

@@ -90,17 +90,17 @@ class OperationRunner:
         lock may block.  The truncation is then done under the lock that is being revoked.
         """
 
+        found = self.cache.known(ino)
+
         async def change(through: Executor) -> InodeItem:
-            old_size, inode = await self.run_through(through, _resize, ino, size, caller)
-            self.cache.sizes.truncated(ino, old_size, size)
+            old_size = await self.run_through(through, _resize, ino, size, caller)
+            found.size_state().seen(size)
             # the kernel's own truncation blocks on the pages of readers that wait for data behind the new end
             self.cache.pages.wake_waiters(ino)
             self.cache.written(ino)
             if size <= old_size:
                 await self._finish_truncate(through, ino)
-            if and_then is not None:
-                return await and_then(through)
-            return inode if size > old_size else await through.run(WriteBatch.open, ino)
+            return await (through.run(WriteBatch.open, ino) if and_then is None else and_then(through))
 
         locks = KernelLocks(pid, (0, SIZE_MAX), inode=True)
         try:
@@ -109,24 +109,23 @@ class OperationRunner:
             )
         except BaseException:
             # after a failure the kernel keeps the old size, but the file may have the new one
-            self.cache.known(ino).contents().own_doubts = 0
             self.cache.changed(ino)
             raise
 
     async def preallocate(self, ino: int, offset: int, length: int, caller: Caller, *, keep_size: bool) -> None:
         """Allocate blocks for a range of bytes, as fallocate(2) does."""
-        begin, end = offset, offset + length
+        begin, end, found = offset, offset + length, self.cache.known(ino)
         try:
             while offset < end:
                 if offset > begin:
                     await trio.lowlevel.checkpoint()
-                old_size, size, offset = await self.run(_preallocate, ino, offset, end - offset, caller, keep_size)
-                if size != old_size:
-                    self.cache.sizes.truncated(ino, old_size, size)
+                size, offset = await self.run(_preallocate, ino, offset, end - offset, caller, keep_size)
+                found.size_state().seen(size)
                 self.cache.written(ino)
+            if not keep_size:  # even if another call has extended the file: that may not be announced yet
+                await self.cache.growth.announce({ino: found})
         except BaseException:
             # after a failure the kernel keeps the old size, but the file may have grown
-            self.cache.known(ino).contents().own_doubts = 0
             self.cache.changed(ino)
             raise
 
@@ -136,16 +135,16 @@ class OperationRunner:
             await trio.lowlevel.checkpoint()  # lets other tasks run, and the caller be interrupted
 
 
-def _resize(batch: WriteBatch, ino: int, size: int, caller: Caller) -> tuple[int, InodeItem]:
-    """Run `set_size`; return the size before it, and the inode."""
+def _resize(batch: WriteBatch, ino: int, size: int, caller: Caller) -> int:
+    """Run `set_size`; return the size before it."""
     old_size = batch.open(ino).size
-    return old_size, set_size(batch, ino, size, caller)
+    set_size(batch, ino, size, caller)
+    return old_size
 
 
 def _preallocate(
     batch: WriteBatch, ino: int, offset: int, length: int, caller: Caller, keep_size: bool
-) -> tuple[int, int, int]:
-    """Run `preallocate`; return the size before and after it, and its result."""
-    old_size = batch.open(ino).size
+) -> tuple[int, int]:
+    """Run `preallocate`; return the size after it, and its result."""
     offset = preallocate(batch, ino, offset, length, caller, keep_size=keep_size)
-    return old_size, batch.open(ino).size, offset
+    return batch.open(ino).size, offset

@@ -7,35 +7,47 @@ The kernel holds locks of its own until a request is answered, and FUSE cannot d
     WRITE, SETATTR of the size   the inode lock         unlink, rename, chmod, setxattr, truncate, writes, fsync ...
 
 A thread that blocks on them cannot be killed, may hold the lock of a directory, and sends no request.  So /proc is
-watched for such threads, and the request that is in their way fails with EINTR.  A thread counts if it is blocked in a
-system call with a descriptor of the file, or in one that has looked the file up.  For that the kernel caches no dentry
-of the file meanwhile.  docs/decisions/waiting-for-offline-data.md has the reasons.
+watched for such threads, and the request that is in their way fails with EINTR.  `obstacles` decides which one that is,
+docs/decisions/waiting-for-offline-data.md has the reasons.
 """
 
 from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Awaitable, Callable, Collection
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import NamedTuple, TypeVar
 
 import trio
 
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.files.data.extents import read_extents
+from scoutfs.errors import ScoutfsError
+from scoutfs.files.data.extents import check_online, read_extents
 from scoutfs.files.errors import OfflineError
-from scoutfs.files.inode import read_inode
+from scoutfs.files.inode import SIZE_MAX, read_inode
+from scoutfs.files.inode_item import read_inode_item
 from scoutfs.files.items import Items
 from scoutfs.files.namespace.links import links
-from scoutfs.files.store import inode_request
+from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
-from scoutfs.mount.host.threads import BlockedThread, blocked_threads, is_in_page_fault, page_waiters, system_call
-from scoutfs.mount.kernel_cache.inode_state import FileState
+from scoutfs.mount.host.threads import (
+    PATIENCE,
+    Calls,
+    Sleep,
+    SystemCall,
+    in_own_thread,
+    sleeps,
+    system_call,
+    truncated_size,
+)
 from scoutfs.mount.kernel_cache.inodes import NAMES_TIMEOUT, KernelInodeCache
+from scoutfs.mount.readwrite.obstacles import FrozenDirectories, HostThreads, obstacles
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waiter, Waits
 
 SCAN_INTERVAL = 0.25
@@ -53,17 +65,29 @@ class _Failure(NamedTuple):
     number: int
 
 
+@dataclass(slots=True)
+class _Watch:
+    """File that requests wait for, or have just waited for.  The kernel caches none of its dentries.
+
+    lookers: system calls in which threads have looked it up
+    failed: errors for the next requests of threads
+    yielders: threads that have given way since the last search, for another thread that is no writer
+    """
+
+    lookers: dict[int, bytes] = field(default_factory=dict)
+    failed: dict[int, _Failure] = field(default_factory=dict)
+    yielders: set[int] = field(default_factory=set)
+    is_used: bool = True
+
+
 class StagingWaits:
     """Requests of a mount that wait for offline data.  To be used in one event loop."""
 
     def __init__(self, client: VolumeClient, cache: KernelInodeCache, log: Log) -> None:
         self._client, self._cache, self._log = client, cache, log
         self.waiters = DataWaiters()
-        self._watched: dict[int, FileState] = {}
-        self._failed: dict[int, dict[int, _Failure]] = {}
-        """Errors for the next requests of threads, by watched file."""
-        self._yielding: set[int] = set()
-        """Files on which the last search has found a blocked thread that is no writer."""
+        self.watched: dict[int, _Watch] = {}
+        self._calls, self._frozen = Calls(), FrozenDirectories()
         self._watch_begun = trio.Event()
 
     async def once_staged(self, op: Waits, locks: KernelLocks, attempt: Callable[[], Awaitable[Result]]) -> Result:
@@ -77,13 +101,14 @@ class StagingWaits:
                 try:
                     return await attempt()
                 except OfflineError as error:
-                    if waiter is None and error.ino not in self._yielding:
+                    if waiter is None and not (error.ino in self.watched and self.watched[error.ino].yielders):
                         self._log(logging.WARNING, f"{error}; a request is blocked until the data is staged")
                     waiter = self.waiters.add(error, op, locks, waiter)
-                self._fail_early(waiter)
                 # staging through another mount needs the lock, whose revocation must not block on these pages
                 with nullcontext() if locks.pages is None else pages.staging(waiter.ino, *locks.pages):
-                    await self._watch(waiter)
+                    if locks.inode or locks.pages:
+                        await self._watch(waiter.ino)
+                    await self._fail_early(waiter)
                     await self._wait(waiter)
         finally:
             if waiter is not None:
@@ -92,59 +117,96 @@ class StagingWaits:
                     # they were left out when the lock was revoked
                     pages.invalidate_after_reply(waiter.ino, *locks.pages)
 
+    async def before_change(self, ino: int, pid: int) -> None:
+        """Let a truncation wait now, while the kernel asks for the file's capabilities and holds no lock yet."""
+        client = self._client
+        inode = await client.ask(_read_lock(ino), read_inode_item, ino, client.fmt_vers)
+        if inode is None or not inode.offline_blocks or inode.retention:
+            return
+        if (size := truncated_size(await _call_of(pid))) is not None:
+            check = partial(client.ask, _read_lock(ino), _check_truncation, ino, size, client)
+            with suppress(ScoutfsError):  # the truncation meets it again
+                try:
+                    await self.once_staged(Waits.CHANGE_SIZE, KernelLocks(pid), check)
+                except OSError as error:
+                    # the kernel ignores the errors of this request
+                    (await self._watch(ino)).failed[pid] = _Failure(range(SIZE_MAX), error.errno or errno.EIO)
+
     async def fail(self, ino: int, first: int, last: int, ops: Waits, number: int) -> int:
         """Fail waiting requests as `DataWaiters.fail` does, and the threads that wait for their pages in the kernel."""
-        file = self._watched.get(ino)
-        if file is not None and ops & Waits.READ:
+        if (watch := self.watched.get(ino)) is not None and ops & Waits.READ:
             # they send requests of their own when the page is unlocked, and a page fault is tried twice
-            threads = await trio.to_thread.run_sync(page_waiters)
-            tids = [thread.tid for thread in threads] + [
-                waiter.locks.pid for waiter in self.waiters if waiter.ino == ino and is_in_page_fault(waiter.locks.pid)
-            ]
-            self._failed[ino] = dict.fromkeys(tids, _Failure(range(first, last + 1), number))
+            tids = [sleep.tid for sleep in await in_own_thread(sleeps) if sleep.waits_for_page]
+            calls = await self._calls.of(waiter.locks.pid for waiter in self.waiters if waiter.ino == ino)
+            tids += [tid for tid, call in calls.items() if call.text.startswith(b"-1")]
+            watch.failed = dict.fromkeys(tids, _Failure(range(first, last + 1), number))
         found = self.waiters.fail(ino, first, last, ops, number)
         self._cache.pages.wake_waiters(ino)
         return found
 
-    def looked_up(self, ino: int, pid: int) -> None:
-        """Record that the thread `pid` resolves a name of a watched file."""
-        file = self._watched.get(ino)
-        if file is not None and file.lookers is not None:
-            file.lookers.pop(pid, None)
-            file.lookers[pid] = system_call(pid)
-            if len(file.lookers) > LOOKERS_MAX:
-                del file.lookers[next(iter(file.lookers))]
+    async def looked_up(self, ino: int, pid: int) -> None:
+        """Record that the thread `pid` resolves a name of a file in `watched`."""
+        lookers = self.watched[ino].lookers
+        lookers.pop(pid, None)
+        lookers[pid] = await _call_of(pid)
+        if len(lookers) > LOOKERS_MAX:
+            del lookers[next(iter(lookers))]
 
     async def run(self) -> None:
         """Make requests give way to the threads that they block, for as long as the mount lives."""
-        before, pause = set[BlockedThread](), SCAN_INTERVAL
+        before, pause = set[Sleep](), SCAN_INTERVAL
         while True:
-            if not self._watched:
+            if not self.watched:
                 self._watch_begun = trio.Event()
                 await self._watch_begun.wait()
-            waited_for = {waiter.ino for waiter in self.waiters}
             await trio.sleep(pause)
-            # a program that has given way usually calls again at once
-            for ino in self._watched.keys() - waited_for - {waiter.ino for waiter in self.waiters}:
-                self._watched.pop(ino).lookers = None
-                self._failed.pop(ino, None)
-            self._yielding.clear()
-            found, begun = set[BlockedThread](), trio.current_time()
-            if self._obstacles():
-                found = await trio.to_thread.run_sync(blocked_threads, abandon_on_cancel=True)
+            waiters = [waiter for waiter in self.waiters if waiter.locks.inode or waiter.locks.pages]
+            waited_for = {waiter.ino for waiter in waiters}
+            for ino, watch in list(self.watched.items()):
+                # a program that has given way usually calls again at once
+                if not (watch.is_used or ino in waited_for):
+                    del self.watched[ino]
+                    self._cache.watched.discard(ino)
+                watch.is_used, watch.yielders = ino in waited_for, set()
+            if waiters:
+                begun = trio.current_time()
+                found = await in_own_thread(sleeps)
                 pause = max(SCAN_INTERVAL, (trio.current_time() - begun) / SCAN_SHARE)
-                self._give_way(found & before)
-            before = found
+                await self._give_way(waiters, found & before)
+                before = found
 
-    def _fail_early(self, waiter: Waiter) -> None:
-        """Raise OSError for a request whose thread was waiting in the kernel when others had to fail."""
-        failed, pid = self._failed.get(waiter.ino, {}), waiter.locks.pid
-        if waiter.op is Waits.READ and pid in failed and waiter.block in failed[pid].blocks:
-            waiter.error = (failed[pid] if is_in_page_fault(pid) else failed.pop(pid)).number
-        elif waiter.locks.inode and waiter.ino in self._yielding:
-            # the blocked thread is behind all writers in the queue of the inode lock
+    async def _give_way(self, waiters: list[Waiter], blocked: set[Sleep]) -> None:
+        calls = await self._calls.of([*(sleep.tid for sleep in blocked), *(waiter.locks.pid for waiter in waiters)])
+        host = HostThreads(blocked, calls, {ino: watch.lookers for ino, watch in self.watched.items()})
+        for waiter in waiters:
+            if waiter.op is Waits.READ and calls.get(waiter.locks.pid, SystemCall()).is_elsewhere:
+                # readahead that nobody waits for: it would keep the locks of its file beyond close(2)
+                waiter.error = errno.EIO
+                self._cache.pages.wake_waiters(waiter.ino)
+        found = [*obstacles(waiters, host), *self._frozen.obstacles(waiters, host, trio.current_time())]
+        for waiter, tid, by_name in found:
+            if by_name and waiter.ino in self.watched:
+                self.watched[waiter.ino].yielders.add(waiter.locks.pid)
+            self._log(
+                logging.WARNING,
+                f"inode {waiter.ino}: thread {waiter.locks.pid} waits for offline data and blocks thread {tid}, so its "
+                "call fails; stage the file and try again",
+            )
             waiter.error = errno.EINTR
-        waiter.check()
+            self._cache.pages.wake_waiters(waiter.ino)
+
+    async def _fail_early(self, waiter: Waiter) -> None:
+        """Set the error of a request whose thread was waiting in the kernel when others had to fail."""
+        if (watch := self.watched.get(waiter.ino)) is None:
+            return
+        pid, failure = waiter.locks.pid, watch.failed.get(waiter.locks.pid)
+        if waiter.op is not Waits.WRITE and failure is not None and waiter.block in failure.blocks:
+            waiter.error = failure.number
+            if not (await _call_of(pid)).startswith(b"-1"):
+                watch.failed.pop(pid, None)
+        elif pid in watch.yielders or (waiter.locks.inode and watch.yielders):
+            # the blocked thread is behind all writers in the queue of the inode lock, and a page fault is tried twice
+            waiter.error = errno.EINTR
 
     async def _wait(self, waiter: Waiter) -> None:
         """Wait until the block of a waiter is not offline, or the file has another size.
@@ -153,59 +215,42 @@ class StagingWaits:
         writing, waiters on two mounts would wake each other for ever.
         """
         client, ino, first = self._client, waiter.ino, None
-        lock = inode_request(ino // LOCK_GROUP, LockMode.READ)
         while True:
             changed = self._cache.pages.next_change(ino)
             waiter.check()
-            size = await client.ask(lock, _size_if_offline, ino, waiter.block, client)
+            size = await client.ask(_read_lock(ino), _size_if_offline, ino, waiter.block, client)
             if size is None or first not in (None, size):
                 return
             first = size
             await changed.wait()
 
-    async def _watch(self, waiter: Waiter) -> None:
-        """Make the kernel look up the names of a file again for each use, if the waiter can block other threads."""
-        ino = waiter.ino
-        if ino in self._watched or not (waiter.locks.inode or waiter.locks.pages):
-            return
-        self._watched[ino] = file = self._cache.known(ino).contents()
-        file.lookers = {}
-        self._watch_begun.set()
-        names = await self._client.ask(inode_request(ino // LOCK_GROUP, LockMode.READ), _names, ino)
-        with trio.move_on_after(NAMES_TIMEOUT):
-            await self._cache.expire_dentries(names)
+    async def _watch(self, ino: int) -> _Watch:
+        """Make the kernel look up the names of a file again for each use."""
+        if (watch := self.watched.get(ino)) is None:
+            watch = self.watched[ino] = _Watch()
+            self._cache.watched.add(ino)
+            self._watch_begun.set()
+            names = await self._client.ask(_read_lock(ino), _names, ino)
+            with trio.move_on_after(NAMES_TIMEOUT):
+                await self._cache.expire_dentries(names)
+        watch.is_used = True
+        return watch
 
-    def _obstacles(self) -> list[Waiter]:
-        """Return the waiters that may block other threads and can fail: those with an inode lock come first."""
-        inodes = {waiter.ino for waiter in self.waiters if waiter.locks.inode}
-        return [
-            waiter
-            for waiter in self.waiters
-            if (file := self._watched.get(waiter.ino)) is not None
-            and (waiter.locks.inode or (waiter.op is Waits.READ and file.changers and waiter.ino not in inodes))
-        ]
 
-    def _give_way(self, blocked: Collection[BlockedThread]) -> None:
-        callers = {waiter.locks.pid for waiter in self.waiters}
-        for waiter in self._obstacles() if blocked else ():
-            ino, lookers = waiter.ino, self._watched[waiter.ino].lookers or {}
-            if not waiter.locks.inode and not (waiter.locks.pages and system_call(waiter.locks.pid)[:1].isdigit()):
-                # a page fault cannot fail without SIGBUS
-                continue
-            others = [thread for thread in blocked if thread.tid not in callers]
-            by_name = [thread for thread in others if lookers.get(thread.tid) in (thread.call, b"")]
-            thread = next(iter(by_name or (thread for thread in others if thread.uses_descriptor_of(ino))), None)
-            if thread is None:
-                continue
-            if by_name:
-                self._yielding.add(ino)
-            self._log(
-                logging.WARNING,
-                f"inode {ino}: thread {waiter.locks.pid} waits for offline data and blocks thread {thread.tid}, so its "
-                "call fails with EINTR; stage the file and try again",
-            )
-            waiter.error = errno.EINTR
-            self._cache.pages.wake_waiters(ino)
+async def _call_of(pid: int) -> bytes:
+    with trio.move_on_after(PATIENCE):
+        return await system_call(pid) if pid else b""
+    return b""
+
+
+def _read_lock(ino: int) -> LockRequest:
+    return inode_request(ino // LOCK_GROUP, LockMode.READ)
+
+
+def _check_truncation(items: Items, ino: int, size: int, client: VolumeClient) -> None:
+    inode = read_inode(items, ino, client.fmt_vers)
+    if inode is not None and inode.size != size:
+        check_online(items, inode, client.total_data_blocks, size)
 
 
 def _size_if_offline(items: Items, ino: int, block: int, client: VolumeClient) -> int | None:

@@ -48,7 +48,7 @@ class Waiter:
             raise OSError(self.error, os.strerror(self.error))
 
 
-class Waiting(NamedTuple):
+class AwaitedBlock(NamedTuple):
     """Block that requests are blocked on; `ops` combines the types of these requests."""
 
     ino: int
@@ -81,7 +81,7 @@ class DataWaiters:
         """Remove a request."""
         self._waiters.discard(waiter)
 
-    def behind(self, ino: int, block: int) -> Iterator[Waiting]:
+    def behind(self, ino: int, block: int) -> Iterator[AwaitedBlock]:
         """Yield the awaited blocks after the given one, ordered by inode and block."""
         places = sorted((waiter.ino, waiter.block, waiter.op) for waiter in self._waiters)
         for (found, at), waiters in groupby(places, key=lambda place: place[:2]):
@@ -89,7 +89,7 @@ class DataWaiters:
                 ops = Waits(0)
                 for _, _, op in waiters:
                     ops |= op
-                yield Waiting(found, at, ops)
+                yield AwaitedBlock(found, at, ops)
 
     def fail(self, ino: int, first: int, last: int, ops: Waits, number: int) -> int:
         """Fail the requests of types `ops` that are blocked on blocks from `first` to `last`; return their number."""

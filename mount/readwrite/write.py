@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 import trio
 
@@ -10,19 +11,14 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.writing import write
 from scoutfs.files.errors import NotPermitted, OfflineError, TruncatePending
-from scoutfs.files.inode import BLOCK_SIZE, read_inode
-from scoutfs.files.store import inode_request
+from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format.checksum import Buffer
-from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.host.credentials import writer
-from scoutfs.mount.host.scheduling import wait_for_progress
+from scoutfs.mount.kernel_cache.growth import INTERVAL
+from scoutfs.mount.kernel_cache.kernel_size import Need
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
-
-
-class _SizeInTransit(Exception):
-    """The kernel may yet clear the last page, or a reader may hold it, so the file must not be written."""
 
 
 class Write:
@@ -34,16 +30,17 @@ class Write:
     direct_io: the file was opened with that flag of FUSE
     """
 
-    __slots__ = ("appends", "cache", "data", "direct", "file", "ino", "offset", "pages", "request", "runner")
-
     def __init__(
         self, runner: OperationRunner, ino: int, offset: int, data: Buffer, request: Request, direct_io: bool
     ) -> None:
         self.runner, self.ino, self.offset, self.data, self.request = runner, ino, offset, data, request
-        self.cache, self.file = runner.cache, runner.cache.known(ino).contents()
+        self.cache, self.found = runner.cache, runner.cache.known(ino)
+        self.cached, self.size = self.found.pages(), self.found.size_state()
         self.pages, self.appends = request.pages, request.flags & os.O_APPEND != 0
         # the kernel does not invalidate pages that were read during an asynchronous write
         self.direct = not self.pages and (direct_io or request.flags & os.O_DIRECT != 0)
+        self._has_hidden = self._is_misplaced = self._announces = False
+        self._answered: trio.Event | None = None
         if not self.direct:
             self.cache.pages.will_cache(ino)
 
@@ -52,85 +49,89 @@ class Write:
 
         For dirty pages, errors are raised even after a part was written: the kernel ignores the number.
         """
-        request, done = self.request, len(self.data)
-        if not done:
+        request, length, done = self.request, len(self.data), 0
+        if not length:
             return 0
-        try:
-            if request.flags & os.O_DSYNC or not self._at_once():
-                pages = None if self.direct else whole_blocks(self.offset, done)
-                locks = KernelLocks(request.pid, pages, inode=not self.pages)
-                done = await self.runner.staging.once_staged(Waits.WRITE, locks, self._as_task)
-        except BaseException:
-            if request.flags & os.O_DIRECT:
-                self.file.failed_writer = request.pid
-            raise
-        if request.flags & os.O_DSYNC:
-            await self.runner.client.sync()
         if not self.pages:
-            self.file.writer = request.pid
-        return done
+            self.size.write_arrived(request.pid)
+        try:
+            if not request.flags & os.O_DSYNC and self._at_once():
+                done = length
+            else:
+                pages = None if self.direct else whole_blocks(self.offset, length)
+                attempt = self._past_the_cache if self.direct else self._through_the_cache
+                done = await self.runner.staging.once_staged(
+                    Waits.WRITE, KernelLocks(request.pid, pages, not self.pages), attempt
+                )
+                if not self.pages:
+                    await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
+            if not (self.direct or self.pages) and (
+                suspects := self.cached.take_suspects(self.offset, self.offset + done, request.pid)
+            ):
+                await self.cache.pages.drop_suspects(self.ino, suspects, self.offset, self.offset + done)
+                await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
+            if self._announces:
+                with trio.move_on_after(INTERVAL, shield=True), suppress(ScoutfsError):  # the data is written
+                    await self.cache.growth.announce({self.ino: self.found})
+            if request.flags & os.O_DSYNC:
+                await self.runner.client.sync()
+            return done
+        finally:
+            if not self.pages:
+                self.size.write_answered(self._has_hidden, not done and request.flags & os.O_DIRECT != 0)
+            if self._answered is not None:
+                self._answered.set()
 
     def _at_once(self) -> bool:
         """Write all bytes without blocking; return False, with nothing changed, if that is impossible."""
-        file, cache, client, length = self.file, self.cache, self.runner.client, len(self.data)
+        client, length = self.runner.client, len(self.data)
+        end = self.offset + length
         if (
             not client.has_room()
-            or (self.direct and file.may_have(self.offset, self.offset + length))
-            or (self.appends and (file.page_end or not self.direct))
-            or (cache.sizes.is_applying(self.ino) if self.direct else file.provisional)
+            or (self.direct and (self.cached.may_have(self.offset, end) or self.size.is_probe_clearing()))
+            or (self.appends and (self.cached.end or not self.direct))
+            or self.size.grace_period(end)
         ):
-            # cached pages have to be invalidated
             return False
         try:
             old_size, found = client.try_run(_write_all, self)
         except (trio.WouldBlock, NotPermitted, OfflineError, TruncatePending):
             return False
-        if not self.pages:
-            cache.sizes.written(self.ino, old_size, self.offset, found, length, direct=self.direct)
-        cache.written(self.ino)
+        self._written(old_size, self.offset, found, length)
         if not self.direct:
             self._add_pages()
         return True
 
-    async def _as_task(self) -> int:
-        self.file.writes += not self.pages
-        try:
-            return await (self._past_the_cache() if self.direct else self._through_the_cache())
-        finally:
-            self.file.writes -= not self.pages
+    def _written(self, old_size: int, offset: int, found: int, length: int) -> None:
+        """Record an operation: `offset` is the kernel's position, and `found` that in the file."""
+        self.cache.written(self.ino)
+        if self.pages:
+            return
+        self.size.written(max(old_size, found + length), offset + length)
+        self._is_misplaced |= found != offset
+        if found + length > old_size:
+            self._announces |= self.cache.growth.extended(self.ino, self.cache.was_taken(self.ino))
+            if self.direct and self.cached.end and not self._has_hidden:
+                self._has_hidden = True
+                self.size.hide(old_size)
 
     async def _past_the_cache(self) -> int:
         cache = self.cache
-        if self.appends and self.file.page_reads:
-            await self._shrink_before_append()
         try:
             done = await self._in_steps(self.runner.client)
         except BaseException:
             # nothing was written, though a failed attempt may have recorded the range
             cache.pages.stale_ranges.dropped(self.ino, self)
             raise
-        if self.appends and cache.known(self.ino).doubts:
+        await cache.sizes.prepare(self.ino, Need.WRITE)
+        if self._is_misplaced:
             # the kernel is about to extend its size from a stale offset, which would expose pages of zeros
             with trio.CancelScope(shield=True):
                 await cache.pages.drop(self.ino)
         await cache.pages.invalidate_older_pages(self.ino, self)
-        if self.request.flags & os.O_DIRECT and self.file.page_end:
+        if self.request.flags & os.O_DIRECT and self.cached.end:
             cache.pages.bypassed(self.ino)
         return done
-
-    async def _shrink_before_append(self) -> None:
-        """Give the kernel the size of a file that has become shorter than the stale offset of an append.
-
-        Pending READs behind the end are then answered before the write.  Otherwise its end would block on their pages,
-        and would restore the stale size just when their readers continue with pages that a probe has cleared.
-        """
-        client, sizes = self.runner.client, self.cache.sizes
-        async with client.locked(inode_request(self.ino // LOCK_GROUP)) as held:
-            inode = await held.ask(read_inode, self.ino, client.fmt_vers)
-            if inode is not None and inode.size < self.offset:
-                sizes.earlier_writes_ended(self.ino)
-                if not sizes.is_confirmed(inode):
-                    await sizes.confirm(held, inode)
 
     async def _through_the_cache(self) -> int:
         cache, ino = self.cache, self.ino
@@ -144,49 +145,38 @@ class Write:
             raise
         # the lock may have been revoked meanwhile, which drops the record of cached pages
         self._add_pages()
-        if self.appends and cache.known(ino).doubts and self.file.may_have(start, end):
-            # The pages may be at another offset than the data.  A partly written one may be locked, and is not
-            # valid then.
+        if self._is_misplaced and self.cached.may_have(start, end):
+            # The pages are at another offset than the data.  A partly written one may be locked, and is not valid then.
             with trio.CancelScope(shield=True):  # the data is written
                 await cache.pages.drop(ino, *self._filled_pages())
             cache.pages.invalidate_after_reply(ino, start, end)
-        if self.file.provisional and not self.pages:
-            # the end of the grace period may need these pages unlocked, so only its readers are awaited
-            with trio.CancelScope(shield=True):
-                await wait_for_progress(self.file.readers)
         return done
 
     def _add_pages(self) -> None:
         """Record the pages that the write makes valid.  A partly written page is valid only if it was before."""
         start, end = self._filled_pages()
         if self.pages or start < end:
-            self.file.add_pages(*(whole_blocks(self.offset, len(self.data)) if self.pages else (start, end)))
+            self.cached.add(*(whole_blocks(self.offset, len(self.data)) if self.pages else (start, end)))
 
     def _filled_pages(self) -> tuple[int, int]:
         return -(-self.offset // BLOCK_SIZE) * BLOCK_SIZE, (self.offset + len(self.data)) // BLOCK_SIZE * BLOCK_SIZE
 
     async def _in_steps(self, through: Executor) -> int:
         """Write the bytes in as many operations as they need."""
-        sizes, done = self.cache.sizes, 0
+        done = 0
         while done < len(self.data):
             try:
                 await self.runner.client.wait_for_room()
                 old_size, found, length = await self.runner.run_through(through, _write_next, self, done)
-            except _SizeInTransit:
-                await sizes.wait_until_applied(self.ino)
-                continue
             except (ScoutfsError, OSError, trio.Cancelled):
                 if done and not self.pages:
                     break
                 raise
-            self.cache.written(self.ino)
-            if self.direct:
-                sizes.growing(self.ino)
-            if not self.pages:
-                sizes.written(self.ino, old_size, self.offset + done, found, length, direct=self.direct)
+            self._written(old_size, self.offset + done, found, length)
             done += length
         if self.appends and not self.direct:
-            self.cache.pages.appended(self.ino, self.offset, done, self.request.pid)
+            self._answered = trio.Event()
+            self.cache.pages.appended(self.ino, self.offset, done, self.request.pid, self._answered)
         return done
 
 
@@ -201,8 +191,6 @@ def _write_all(batch: WriteBatch, job: Write) -> tuple[int, int]:
 
 def _write_next(batch: WriteBatch, job: Write, done: int) -> tuple[int, int, int]:
     """Write the bytes behind the first `done` as `_write_some` does, while the kernel may have older pages."""
-    if job.direct and not done and job.cache.sizes.is_applying(job.ino):
-        raise _SizeInTransit
     old_size, offset, length = _write_some(batch, job, job.offset + done, memoryview(job.data)[done:])
     if job.direct:
         job.cache.pages.stale_ranges.written(job.ino, job, offset, offset + length)

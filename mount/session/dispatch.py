@@ -16,7 +16,6 @@ import trio
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import Capability
 from scoutfs.format.checksum import Buffer
-from scoutfs.ioctl.client import SOCKET_ATTRIBUTE
 from scoutfs.log import Log
 from scoutfs.mount.control import tree as control
 from scoutfs.mount.control.handlers import ControlFile, ControlHandlers
@@ -25,16 +24,18 @@ from scoutfs.mount.fuse.dispatcher import Dispatcher
 from scoutfs.mount.fuse.handlers import Files, Ioctl, OpenedDirectory, OpenedFile
 from scoutfs.mount.fuse.init_flags import DIRECT_IO_ALLOW_MMAP, MAX_WRITE, init_reply
 from scoutfs.mount.fuse.notify import Notifications
-from scoutfs.mount.fuse.protocol import DirectoryReply, OpenReply, Request
-from scoutfs.mount.fuse.statfs import Statfs, statvfs_of
+from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
+from scoutfs.mount.fuse.statfs import ReportedSpace, statvfs_of
 from scoutfs.mount.host.credentials import known_caller
+from scoutfs.mount.host.direct_replies import DirectReplies
+from scoutfs.mount.host.threads import process_of
 from scoutfs.mount.session.inflight import InflightRequests
+from scoutfs.mount.session.lost_changes import LostChanges
 from scoutfs.mount.session.syncing import commit_in_time
 from scoutfs.storage.device import DeviceError
 
-_CONTROL_ERRORS = {"readlink": errno.EINVAL, "fallocate": errno.EOPNOTSUPP}
+_CONTROL_ERRORS = {"readlink": errno.EINVAL, "fallocate": errno.EOPNOTSUPP, "getxattr": errno.ENODATA}
 """Errors other than EPERM for requests that control files have no handler for."""
-_SOCKET_ATTRIBUTE = os.fsencode(SOCKET_ATTRIBUTE)
 _FITRIM = 0xC0185879
 """Request of fstrim(8), see docs/decisions/no-online-trim.md."""
 
@@ -49,7 +50,7 @@ class RequestErrors:
     """
 
     def __init__(self, log: Log, has_ended: Callable[[], bool] = lambda: False) -> None:
-        self._log, self._has_ended = log, has_ended
+        self._log, self.has_ended = log, has_ended
         self._unexpected: Counter[str] = Counter()
         self._damage: Counter[str] = Counter()
         self._device: Counter[str] = Counter()
@@ -67,7 +68,7 @@ class RequestErrors:
 
         An error of a device is counted apart: it may pass, and fsck cannot mend it.
         """
-        if self._has_ended():
+        if self.has_ended():
             return
         counts = self._device if isinstance(error, DeviceError) else self._damage
         text = str(error) if str(error) in counts or len(counts) < TEXTS_MAX else "more"
@@ -110,7 +111,6 @@ class Operations:
     owner: user and group of the control files
     connection_lost: returns True once the kernel has ended the connection
     waiting_for: returns what blocked requests wait for, as far as that is known
-    ioctl_path: socket for the ioctls of the original; every inode has it as an attribute
     before_unmount: called with a function that commits everything; umount(2) blocks until this returns
     file_locks: None if the kernel keeps file locks itself
     notifications: those that `files` sends
@@ -121,7 +121,7 @@ class Operations:
         fuse: int,
         files: Files,
         tree: control.ControlTree,
-        statfs: Callable[[], Awaitable[Statfs]],
+        statfs: Callable[[], Awaitable[ReportedSpace]],
         errors: RequestErrors,
         log: Log,
         *,
@@ -131,7 +131,6 @@ class Operations:
         owner: tuple[int, int] = (0, 0),
         connection_lost: Callable[[], bool] = lambda: False,
         waiting_for: Callable[[], str] = str,
-        ioctl_path: str = "",
         before_unmount: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]] = _call,
         file_locks: LockHandlers | None = None,
         notifications: Notifications | None = None,
@@ -140,19 +139,26 @@ class Operations:
         self._statfs, self._waiting_for, self._log, self._before_unmount = statfs, waiting_for, log, before_unmount
         self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages, locks=file_locks is not None)
         self._locks, self._notifications = file_locks, notifications or Notifications(fuse)
-        self._ioctl_path = os.fsencode(ioctl_path)
-        self._control = ControlHandlers(tree, owner, root_ctime, files.lookup_probed)
+        self._control = ControlHandlers(tree, owner, root_ctime, self._probed)
         self.initialized = trio.Event()
         """Set once FUSE_INIT is answered."""
         self.is_unmounted = False
         """True once the kernel has unmounted the filesystem, if it has the type fuseblk."""
+        self.lost_changes = LostChanges()
+        self.retired = Counter[int]()
+        """Lookup counts of the inodes that earlier lives have retired, until the kernel forgets them."""
+        self.retired_closed = trio.Event()
+        """Set when a handle of an earlier life is closed."""
+        self.retiring: Callable[[Request], Entry | None] = lambda request: None
+        """See `Retirement.entry`."""
         self.ioctls: dict[int, Ioctl] = {}
         """Handlers of ioctl(2) by request number."""
         self.inflight = InflightRequests(log, connection_lost=connection_lost, waiting_for=waiting_for)
         # a read must not block the event loop if the caller of the request is killed just before
         os.set_blocking(fuse, False)
         names = control.FIRST_INO, control.NAME
-        self.raw_handler = Dispatcher(fuse, MAX_WRITE, self._handlers, names, self.inflight, errors)
+        self.direct = DirectReplies(fuse)
+        self.raw_handler = Dispatcher(fuse, MAX_WRITE, self._handlers, names, self.inflight, errors, self.direct)
         self.latencies, self._open = self.raw_handler.latencies, self.raw_handler.handles
 
     def _handlers(self, name: str) -> tuple[Any, Any]:
@@ -190,24 +196,48 @@ class Operations:
         """Commit everything for sync(2) and syncfs(2)."""
         await self.files.finish_deletions()
         await commit_in_time("sync", self.files.sync, self._waiting_for, self._log)
+        self._report_loss(None, request)
 
     def forget(self, counts: list[tuple[int, int]], request: Request) -> None:
         for ino, count in counts:
-            (self._control if ino >= control.FIRST_INO else self.files).forget(ino, count)
+            # A retired inode shares its node id with a new one.  Charged first, it never ends that one too early.
+            owed = self.retired.pop(ino, 0)
+            if owed > count:
+                self.retired[ino] = owed - count
+            elif owed < count:
+                (self._control if ino >= control.FIRST_INO else self.files).forget(ino, count - owed)
+
+    async def _probed(self, request: Request) -> Entry | None:
+        return self.retiring(request) or await self.files.lookup_probed(request)
 
     def read(self, fh: int, offset: int, size: int, request: Request) -> Awaitable[Buffer]:
-        file: OpenedFile = self._open[fh]
-        return file.read(offset, size, pages=request.pages, pid=request.pid)
+        file: OpenedFile = self._open.get(fh) or _refuse(errno.EIO)  # a control file of an earlier life
+        return file.read(offset, size, pages=request.pages, pid=request.pid, uid=request.uid)
 
     def write(self, fh: int, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
-        file: OpenedFile = self._open[fh]
-        return file.write(offset, data, request)
+        file: OpenedFile = self._open.get(fh) or _refuse(errno.EIO)
+        written = file.write(offset, data, request)
+        return self._write_back(written, request.ino) if request.pages else written
+
+    async def _write_back(self, written: Awaitable[int], ino: int) -> int:
+        """Record the loss of mapped pages: the kernel reports it only through the inode that the fence retires."""
+        try:
+            return await written
+        except (OSError, ScoutfsError):
+            if self.errors.has_ended():
+                self.lost_changes.add(ino)
+            raise
 
     async def fsync(self, ino: int, request: Request) -> None:
         if ino < control.FIRST_INO:
             await self.files.sync(ino)
+            self._report_loss(ino, request)
 
     fsyncdir = fsync
+
+    def _report_loss(self, ino: int | None, request: Request) -> None:
+        if self.lost_changes.tell(ino, request.pid, process_of):
+            _refuse(errno.EIO)
 
     async def lseek(self, ino: int, offset: int, whence: int, request: Request) -> int:
         if ino >= control.FIRST_INO:
@@ -229,7 +259,10 @@ class Operations:
     def release(self, fh: int, request: Request) -> None:
         if self._locks is not None:
             self._locks.release(request.ino, fh)
-        self._open.pop(fh).close()
+        if (file := self._open.pop(fh, None)) is not None:
+            file.close()
+        else:
+            self.retired_closed.set()
 
     async def opendir(self, ino: int, request: Request) -> tuple[OpenedDirectory, OpenReply]:
         if self.files.keeps_listings:
@@ -238,7 +271,7 @@ class Operations:
         return await self._directory(ino, request), OpenReply()
 
     async def readdir(self, ino: int, fh: int, start: int, size: int, request: Request) -> Buffer:
-        directory, reply = self._open[fh] if fh else await self._directory(ino, request), DirectoryReply(size)
+        directory, reply = self._open.get(fh) or await self._directory(ino, request), DirectoryReply(size)
         await directory.readdir(start, reply)
         return reply.contents()
 
@@ -253,10 +286,9 @@ class Operations:
             names = [name for name in names if name not in hidden]
         return b"".join(name + b"\0" for name in names)
 
-    def getxattr(self, ino: int, name: bytes, request: Request) -> bytes | Awaitable[bytes]:
-        if name == _SOCKET_ATTRIBUTE and self._ioctl_path:
-            return self._ioctl_path
-        return _refuse(errno.ENODATA) if ino >= control.FIRST_INO else self.files.getxattr(ino, name, request)
+    def unanswered(self) -> list[Request]:
+        """Return the requests that are in flight, or whose replies are being written."""
+        return self.inflight.pending() + self.direct.pending()
 
     def open_files(self) -> list[int]:
         """Return the inodes of the open files of the volume; last those that may have dirty pages."""

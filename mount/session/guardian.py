@@ -3,6 +3,8 @@
 The kernel does so when the last thread has ended.  But a thread that invalidates pages may be blocked on requests that
 only the mount process could answer, and no signal ends that.  Then the mount would hang half dead: it would keep its
 locks and its connection to the server, and programs in its directory would block forever.
+
+It also holds the FUSE descriptor: the last close of that ends all requests, and may wait for pages of their callers.
 """
 
 from __future__ import annotations
@@ -11,19 +13,22 @@ import contextlib
 import errno
 import os
 import signal
+import socket
+import time
 from pathlib import Path
 from typing import BinaryIO
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Process
 from scoutfs.host import linux
-from scoutfs.host.mount_table import mount_table
 from scoutfs.mount.host import syscalls
 
 _PR_SET_PDEATHSIG = 1
 _DEATH_SIGNAL = signal.SIGUSR1
 _POLL_INTERVAL = 1.0
 """Seconds between two looks at the mount process: its exit waits for asynchronous I/O before it sends the signal."""
+_ABORT_TIMEOUT = 2.0
+"""Seconds for which the mount process waits for the abort, which may block on pages of callers."""
 _NAME = "scoutfs-guard"
 """Process name in ps and top."""
 _MINOR_BITS = 20
@@ -40,7 +45,7 @@ class Guardian:
         that ends last.
         """
         self._device = ""
-        reading_end, self._writing_end = os.pipe()
+        reading_end, self._writing_end = socket.socketpair()
         parent = os.getpid()
         # the signal stays blocked in the child, so that it is not lost before the child waits for it
         before = signal.pthread_sigmask(signal.SIG_BLOCK, {_DEATH_SIGNAL})
@@ -48,8 +53,8 @@ class Guardian:
             self._pid = os.fork()
         except OSError as error:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
-            os.close(reading_end)
-            os.close(self._writing_end)
+            reading_end.close()
+            self._writing_end.close()
             text = f"cannot fork the guardian process of the mount: {error.strerror}"
             raise ScoutfsError(text, error.errno or errno.EAGAIN) from error
         if self._pid == 0:
@@ -58,34 +63,31 @@ class Guardian:
             finally:
                 os._exit(0)
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
-        os.close(reading_end)
+        reading_end.close()
 
-    def guard(self, device: str) -> None:
-        """Name the connection by its device number in the mount table."""
+    def guard(self, device: str, fuse: int) -> None:
+        """Name the connection by its device number in the mount table, and by its descriptor."""
         self._device = device
-        os.write(self._writing_end, device.encode())
+        socket.send_fds(self._writing_end, [device.encode()], [fuse])
 
     def dismiss(self) -> None:
-        """End the process now, or after this process has ended if the directory is still attached.
-
-        The kernel may keep the connection of a detached directory for open files.  No process answers them any more, so
-        the guardian aborts the connection.
-        """
-        with contextlib.suppress(OSError):  # no descriptor for the mount table
-            if all(entry.device != self._device for entry in mount_table()):
-                os.kill(self._pid, _DEATH_SIGNAL if self._device else signal.SIGKILL)
-                os.waitpid(self._pid, 0)
-        os.close(self._writing_end)
+        """Have the connection aborted, which the kernel may keep for open files, and the process ended."""
+        deadline = time.monotonic() + _ABORT_TIMEOUT
+        with contextlib.suppress(OSError):
+            os.kill(self._pid, _DEATH_SIGNAL if self._device else signal.SIGKILL)
+            while not os.waitpid(self._pid, os.WNOHANG)[0] and time.monotonic() < deadline:
+                time.sleep(0.001)
+        self._writing_end.close()
 
 
-def _wait_for_death(parent: int, reading_end: int) -> None:
+def _wait_for_death(parent: int, reading_end: socket.socket) -> None:
     # files of the mount process must be closed when it ends
-    os.closerange(0, reading_end)
-    os.closerange(reading_end + 1, os.sysconf("SC_OPEN_MAX"))
+    os.closerange(0, reading_end.fileno())
+    os.closerange(reading_end.fileno() + 1, os.sysconf("SC_OPEN_MAX"))
     Path("/proc/self/comm").write_text(_NAME)
     # sent when the forking thread ends, even if other threads are still blocked
     linux.prctl(_PR_SET_PDEATHSIG, _DEATH_SIGNAL)
-    device = os.read(reading_end, 100).decode()
+    device = socket.recv_fds(reading_end, 100, 1)[0].decode()
     if not device:
         return
     # Opened in advance: later, another mount may have the same device number, but not the same file.
@@ -93,7 +95,7 @@ def _wait_for_death(parent: int, reading_end: int) -> None:
         # /proc may belong to another pid namespace
         process = Process.of(int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[1]))
         while os.getppid() == parent and not (process and process.is_ending):
-            if signal.sigtimedwait({_DEATH_SIGNAL}, _POLL_INTERVAL):
+            if linux.await_signal(_DEATH_SIGNAL, _POLL_INTERVAL):
                 break
         abort.write(b"1")
 

@@ -6,13 +6,10 @@ signal of any kind.  From then on /proc tells if a fatal one is pending (docs/de
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 import trio
 
@@ -86,19 +83,6 @@ class InflightRequests:
             waiting.is_watched = True
             if waiting.request.interruptible is not None:
                 waiting.request.interruptible.cancel()
-
-    @contextmanager
-    def request(self, name: str, arguments: tuple[Any, ...], pid: int) -> Iterator[None]:
-        """Register a request from a socket for the time of a `with`.  Raises OSError (EINTR) if the mount ends."""
-        request = Request(name, arguments, pid=pid)
-        self.add(request)
-        try:
-            with trio.CancelScope() as request.scope:
-                yield
-                return
-        finally:
-            self.remove(request)
-        raise OSError(errno.EINTR, os.strerror(errno.EINTR))
 
     def blocked(self, now: float) -> list[float]:
         """Return the duration of each blocked request in seconds, the longest first."""

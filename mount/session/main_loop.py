@@ -1,13 +1,12 @@
 """Event loop of a running mount: its tasks, the events that end it, and the steps of leaving (spec 02 §1.3, §8.3).
 
-There is one loop, in the mount process.  Its tasks are the link to the quorum member, the client, the FUSE loop, the
-signals and the socket for umount.  The first event that ends the mount decides the way it leaves.
+There is one loop for each life, in the mount process.  Its tasks are the link to the quorum member, the client, the
+FUSE loop, the signals and the control socket.  The first event that ends the mount decides the way it leaves.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import logging
 import os
 import re
@@ -15,8 +14,6 @@ import select
 import signal
 import socket
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from enum import Enum
 from functools import partial
 from typing import Protocol, cast
 
@@ -25,33 +22,39 @@ import trio
 
 from scoutfs.client.connection.renewals import Renewals
 from scoutfs.errors import ScoutfsError
-from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.host.paths import mount_name
+from scoutfs.host.workers import offload, run_in_thread
 from scoutfs.metadata.free_space import Statfs as StoredStatfs
 from scoutfs.metadata.free_space import read_statfs
-from scoutfs.mount.control import tree as control
-from scoutfs.mount.control.tree import ControlTree, control_directory
+from scoutfs.mount.cluster.detached_fences import serve_detached_fences
+from scoutfs.mount.cluster.device_key import keep_key
+from scoutfs.mount.cluster.membership import Membership
+from scoutfs.mount.cluster.twins import answer_questions
+from scoutfs.mount.control.control_dentry import ControlDentry
+from scoutfs.mount.control.listener import ControlListener
+from scoutfs.mount.control.metrics import MountMetrics
+from scoutfs.mount.control.state import ConnectionState, MemberProcess, MountView
+from scoutfs.mount.control.tree import control_directory
+from scoutfs.mount.fuse.free_space import FreeSpace, NoChanges
 from scoutfs.mount.fuse.handlers import Files
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.fuse.root import RootDirectory
-from scoutfs.mount.fuse.statfs import Statfs
+from scoutfs.mount.fuse.statfs import ReportedSpace
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.host.daemonize import ExitCode, not_ignored, notify_service_manager
-from scoutfs.mount.ioctl.call import Cluster
+from scoutfs.mount.ioctl.call import Cluster, MountParts
 from scoutfs.mount.ioctl.caller import Callers
-from scoutfs.mount.ioctl.native import Mount
 from scoutfs.mount.ioctl.requests import handlers
 from scoutfs.mount.readonly.files import ReadOnlyFiles
 from scoutfs.mount.readonly.volume_reader import RootsSource, VolumeReader
-from scoutfs.mount.session.control_dentry import ControlDentry
-from scoutfs.mount.session.detached_fences import serve_detached_fences
-from scoutfs.mount.session.device_key import keep_key
+from scoutfs.mount.session.attached import Attached
 from scoutfs.mount.session.dispatch import Operations, RequestErrors
+from scoutfs.mount.session.endings import Departure, MountOutcome
 from scoutfs.mount.session.expiry import invalidate_without_lease
-from scoutfs.mount.session.free_space import FreeSpace, NoChanges
-from scoutfs.mount.session.metrics import MountMetrics
-from scoutfs.mount.session.state import Connection, MemberProcess, MountView
-from scoutfs.mount.session.umount_socket import Watchers
+from scoutfs.mount.session.legacy import Legacy
+from scoutfs.mount.session.life import Life
+from scoutfs.mount.session.rejoining import Rejoining
+from scoutfs.mount.session.retirement import evict_retired
 from scoutfs.mount.session.writable import WritableVolume
 from scoutfs.storage.reservations import MountKey
 from scoutfs.storage.volume import Volume
@@ -91,12 +94,18 @@ ABORT_TIMEOUT = 5.0
 ABORT_CHECKS = 10
 """Number of checks in that time for a directory or a command that refers to the mount."""
 
+DRAIN_TIMEOUT = 3.0
+"""Seconds for the last requests of a life to be answered, and again for their replies to be written."""
+DRAIN_POLL = 0.005
+
 DETACH_TIMEOUT = 5.0
 """Timeout in seconds for detaching the directory of an abandoned mount."""
 
 
-class Client(Connection, RootsSource, Protocol):
+class SessionClient(ConnectionState, RootsSource, Protocol):
     """The client of this mount, see `scoutfs.client`."""
+
+    on_end: Callable[[str], str]
 
     @property
     def renewals(self) -> Renewals | None: ...
@@ -107,15 +116,16 @@ class Client(Connection, RootsSource, Protocol):
     @property
     def stays_recorded(self) -> bool: ...
     async def run(self, *, task_status: trio.TaskStatus[None] = ...) -> None: ...
-    async def statfs(self) -> Statfs: ...
+    async def statfs(self) -> ReportedSpace: ...
     async def wait_usable(self) -> None: ...
     async def farewell(self, report_delay: Callable[[str], None], /) -> None: ...
+    async def confirm_end(self) -> None: ...
     def leased(self, volume: Volume, /) -> Volume: ...
     def end(self, reason: str, /) -> None: ...
     def abandon(self) -> None: ...
 
 
-class Member(MemberProcess, Protocol):
+class SessionMember(MemberProcess, Protocol):
     """The member of this mount, see `scoutfs.member.handle`."""
 
     async def run(self, log: Callable[[int, str], None], task_status: trio.TaskStatus[None] = ...) -> None: ...
@@ -124,98 +134,15 @@ class Member(MemberProcess, Protocol):
     def kill(self) -> None: ...
 
 
-class Departure(Enum):
-    """Reasons for the end of a mount."""
-
-    UNMOUNTED = "the directory was detached by another process"
-    ASKED = "a signal was received, or the mount did not become ready in time"
-    FORCED = "the unmount was forced: no further writes"
-
-
-@dataclass(frozen=True, slots=True)
-class Attached:
-    """The place of a mount: directory, FUSE descriptor, device number in the mount table.
-
-    is_fuseblk: the kernel passes on sync(2) and the end of umount(2), see `scoutfs.mount.host.fuseblk`
-    """
-
-    directory: str
-    fuse: int
-    device: str
-    is_fuseblk: bool = False
-
-    def is_mounted(self) -> bool:
-        """Return True if the directory still shows this mount; False also if no descriptor is free to find out."""
-        with contextlib.suppress(OSError):
-            mounted = mounted_at(self.directory)
-            return mounted is not None and mounted.device == self.device
-        return False
-
-    def may_be_shown(self) -> bool:
-        """Return False if certainly no directory shows this mount or a part of it."""
-        with contextlib.suppress(OSError):
-            return any(entry.device == self.device for entry in mount_table())
-        return True
-
-    def drop_unused(self) -> None:
-        """Make the kernel evict all unused inodes of the mount, if it is visible and this is permitted."""
-        with contextlib.suppress(syscalls.AttachError):
-            if self.is_mounted():
-                syscalls.drop_unused(self.directory)
-
-    def revalidate(self, ino: int) -> None:
-        """Make the kernel drop the dentry of a removed directory, see `syscalls.revalidate`."""
-        with contextlib.suppress(OSError):
-            if self.is_mounted():
-                syscalls.revalidate(self.directory, ino)
-
-    def walk(self, names: list[bytes]) -> int:
-        """Look up a path of directories, see `syscalls.walk`."""
-        return syscalls.walk(self.directory, names) if self.is_mounted() else errno.ENOENT
-
-    def open_control(self) -> int | None:
-        """Return a descriptor of `.scoutfs`, see `syscalls.open_dentry`; None if the mount is not visible."""
-        with contextlib.suppress(OSError):
-            return syscalls.open_dentry(self.directory, control.NAME) if self.is_mounted() else None
-        return None
-
-    def probe_size(self, name: bytes, locks_inode: bool, end: Callable[[], None]) -> int | None:
-        """Return the size that the kernel uses for the file `name` in `.scoutfs`, see `syscalls.probe_size`."""
-        return syscalls.probe_size(self._shown_at(), control.NAME + b"/" + name, locks_inode, end)
-
-    def _shown_at(self) -> str:
-        """Return a directory that shows the root of this mount: the mount point may have been moved or covered."""
-        with contextlib.suppress(OSError):
-            table = mount_table()
-            for entry in table:
-                if entry.device == self.device and entry.root == "/" and mount_of(entry.target, table) is entry:
-                    return entry.target
-        return self.directory
-
-
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """Result of a mount.
-
-    clean: True if it has left the cluster cleanly
-    code: exit code of its process
-    text: the reason for a failure
-    """
-
-    clean: bool
-    code: ExitCode = ExitCode.SUCCESS
-    text: str = ""
-
-
 class RunningMount:
-    """A mount from the moment at which its directory is attached.
+    """One life of a mount whose directory is attached.
 
     root: snapshot of the root directory
     writing: None for a read-only mount
-    listening: socket for umount
-    ioctl_socket: socket for the ioctls of the original
-    keep_membership: changes the role of the mount until it is cancelled
+    listening: control socket
+    membership: None for a mount without a cluster
     on_detached: called as soon as the directory is free for other mounts
+    successor: see `Rejoining`
     """
 
     def __init__(
@@ -223,26 +150,27 @@ class RunningMount:
         attached: Attached,
         root: RootDirectory,
         view: MountView,
-        client: Client,
-        member: Member | None,
+        client: SessionClient,
+        member: SessionMember | None,
         *,
         writing: WritableVolume | None = None,
         listening: socket.socket | None,
-        ioctl_socket: socket.socket | None = None,
-        keep_membership: Callable[[], Awaitable[None]] = trio.sleep_forever,
+        membership: Membership | None,
         on_detached: Callable[[], None],
+        legacy: Legacy,
+        successor: Callable[[], Life],
     ) -> None:
         self._attached, self._view, self._client, self._member = attached, view, client, member
         self._writing, self._listening, self._on_detached = writing, listening, on_detached
-        self._ioctl_socket, self._keep_membership = ioctl_socket, keep_membership
-        self._log = view.log
-        self._watchers = Watchers(
-            lambda: view.pids().values(), lambda: self._end_as(Departure.FORCED), self._report_use
-        )
+        self._membership, self._log = membership, view.log
         self._departure: Departure | None = None
         self._ending, self._forced, self._session_over = trio.Event(), trio.Event(), trio.Event()
+        obey = None if membership is None else membership.obey
+        self._commands = ControlListener(obey, self._ending, partial(self._end_as, Departure.FORCED), self._report_use)
         self._control = ControlDentry(attached.open_control, attached.is_mounted, client)
-        self._keeping_key = trio.CancelScope()
+        self._keeping_key, self._key_kept = trio.CancelScope(), trio.Event()
+        self._legacy, self._next_life = legacy, cast(Life | None, None)
+        self._holders_told = trio.Event()
         self._aborted = False
         self._fuse_poll = select.poll()
         self._fuse_poll.register(attached.fuse, 0)
@@ -250,7 +178,7 @@ class RunningMount:
         errors = RequestErrors(self._log, client.ended.is_set)
         self._free_space = FreeSpace(
             client.statfs,
-            partial(trio.to_thread.run_sync, _stored_statfs, view.volume),
+            partial(run_in_thread, _stored_statfs, view.volume),
             lambda: client.connected,
             NoChanges() if writing is None else writing.space,
         )
@@ -259,13 +187,14 @@ class RunningMount:
         callers, locks = Callers(attached.fuse, attached.device, self._log), None
         if writing is not None:
             files: Files = writing.files(root, errors.damaged, acl=acl)
-            locks = writing.lock_handlers(callers, lambda: self.operations.inflight.pending())
+            locks = writing.lock_handlers(callers, lambda: self.operations.unanswered())
         else:
             files = ReadOnlyFiles(reader, root, self._log, errors.damaged, Notifications(attached.fuse), acl=acl)
+        legacy.tree.root = control_directory(view)
         self.operations: Operations = Operations(
             attached.fuse,
             files,
-            ControlTree(control_directory(view)),
+            legacy.tree,
             self._free_space.statfs,
             errors,
             self._log,
@@ -275,40 +204,44 @@ class RunningMount:
             owner=(os.geteuid(), os.getegid()),
             connection_lost=self._connection_lost,
             waiting_for=lambda: view.waiting_text().strip() if writing is None else writing.waiting_for,
-            ioctl_path=view.ioctl_path,
             before_unmount=self._before_unmount,
             file_locks=locks,
             notifications=None if writing is None else writing.notifications,
         )
         self.operations.raw_handler.mapped = writing and writing.cache.pages.mapped
+        legacy.give_to(self.operations, None if writing is None else writing.cache)
+        self._rejoining = Rejoining(view, self.operations, writing, legacy, attached, successor)
+        client.on_end = self._rejoining.ended
         # a read-only mount asks its client only for the free space
         runner = None if writing is None else writing.runner
-        parts = Mount(runner, cast(Cluster, client), reader, view.rid, attached.is_fuseblk)
+        parts = MountParts(runner, cast(Cluster, client), reader, view.rid, attached.is_fuseblk, view.options.given)
         self.operations.ioctls.update(handlers(parts, callers))
         if writing is not None and writing.file_locks is not None:
             view.list_locks = writing.file_locks.listing
-        view.metrics = MountMetrics(self._free_space.statfs, self.operations, view.counters, writing, view.health)
+        view.metrics = MountMetrics(
+            self._free_space.statfs, self.operations, view.counters, writing, view.health, legacy.fields
+        )
         view.errors_text, view.request_count = errors.text, self.operations.raw_handler.count
         if writing is not None:
             view.failing_text = lambda: writing.failing
         view.requests_text = lambda: self.operations.inflight.text(trio.current_time())
 
     async def run(
-        self, ready: Callable[[], None], wait: float | None, say: Callable[[str], None] | None = None
-    ) -> Outcome:
-        """Serve until the mount ends and has left.
+        self, ready: Callable[[], None] | None, wait: float | None, say: Callable[[str], None] | None = None
+    ) -> MountOutcome | Life:
+        """Serve until the mount ends and has left, or until it has a next life after a fence.
 
         `ready` is called once it serves, or if `wait` seconds are given, once it is usable.  `say` gets the reasons why
-        it is not usable yet.
+        it is not usable yet.  No command waits for a later life: its `ready` is None.
         """
-        failure: Outcome | None = None
+        failure: MountOutcome | None = None
         clean = False
         async with trio.open_nursery() as nursery:
             await nursery.start(self._take_signals)
             if self._member is not None:
                 await nursery.start(self._member.run, self._log)
                 nursery.start_soon(self._report_unreached, self._member)
-                nursery.start_soon(self._end_with_client, self._member)
+            nursery.start_soon(self._end_with_client)
             if self._writing is not None:
                 await nursery.start(self._writing.run)
             await nursery.start(self._client.run)
@@ -316,6 +249,7 @@ class RunningMount:
             nursery.start_soon(self._free_space.run)
             nursery.start_soon(self._serve_kernel)
             nursery.start_soon(self._hold_devices)
+            nursery.start_soon(evict_retired, self.operations, self._attached.drop_unused)
             if (renewals := self._client.renewals) is not None:
                 notifications = BlockingNotifications(Notifications(self._attached.fuse))
                 cache = None if self._writing is None else self._writing.cache
@@ -323,23 +257,24 @@ class RunningMount:
             if self._view.volume.key is not None:
                 nursery.start_soon(self._keep_key, self._view.volume.key)
             nursery.start_soon(self._keep_control_cached)
-            nursery.start_soon(self._change_membership)
+            if self._membership is not None:
+                nursery.start_soon(self._change_membership, self._membership)
             if self._listening is not None:
-                nursery.start_soon(self._watchers.serve, self._listening)
-            if self._writing is not None and self._ioctl_socket is not None:
-                operations = self.operations
-                nursery.start_soon(
-                    self._writing.serve_programs, self._ioctl_socket, operations.errors, operations.inflight
-                )
+                nursery.start_soon(self._commands.serve, self._listening)
             with trio.move_on_after(CONTROL_TIMEOUT):
                 await self._control.cached.wait()
-            failure = await self._become_ready(ready, wait, say)
-            await self._ending.wait()
-            clean = await self._leave()
+            failure = None if ready is None else await self._become_ready(ready, wait, say)
+            await self._wait_for_end()
+            if self._next_life is None:
+                clean = await self._leave()
+            else:
+                await self._stop_serving()
             nursery.cancel_scope.cancel()
-        return Outcome(clean) if failure is None else Outcome(clean, failure.code, failure.text)
+        if self._next_life is not None:
+            return self._next_life
+        return MountOutcome(clean) if failure is None else MountOutcome(clean, failure.code, failure.text)
 
-    async def _report_unreached(self, member: Member) -> None:
+    async def _report_unreached(self, member: SessionMember) -> None:
         """Make the member write its quorum block while the leader's server is unreachable: then that leader resigns."""
         while True:
             await trio.sleep(UNREACHED_INTERVAL)
@@ -347,49 +282,54 @@ class RunningMount:
             if since is not None and trio.current_time() - since >= UNREACHED_TIMEOUT:
                 member.report_unreachable_server()
 
-    async def _change_membership(self) -> None:
+    async def _change_membership(self, membership: Membership) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_membership)
+            nursery.start_soon(membership.take_wanted_slot)
+            nursery.start_soon(answer_questions, self._view.volume, self._view.rid, self._client.ended)
             await _cancel_on(self._ending, nursery.cancel_scope)
 
-    async def _end_with_client(self, member: Member) -> None:
-        """Kill the member when the mount has ended for good: it must not lead or write any more."""
+    async def _end_with_client(self) -> None:
+        """Stop those who act in the name of a life that has ended: the member, and the holders of file locks."""
         await self._client.ended.wait()
-        member.kill()
+        if self._member is not None:
+            self._member.kill()
+        await self._rejoining.signal_lock_holders()
+        self._holders_told.set()
 
     async def _keep_key(self, key: MountKey) -> None:
         with self._keeping_key:
             await keep_key(key, self._log, self._client.ended, self._client.end)
+        self._key_kept.set()
 
     async def _hold_devices(self) -> None:
         """Keep tools of other filesystems from the devices after the mount that did so has left."""
         volume = self._view.volume
-        while not volume.is_held:
+        while not (volume.is_held or self._client.ended.is_set()):
             await trio.sleep(HOLD_INTERVAL)
             # in a thread, because an open may wait until another process has flushed the device
-            await trio.to_thread.run_sync(volume.hold, abandon_on_cancel=True)
+            await offload(volume.hold)
 
     # -- how it begins -------------------------------------------------------------------------------------------------
 
     async def _become_ready(
         self, ready: Callable[[], None], wait: float | None, say: Callable[[str], None] | None
-    ) -> Outcome | None:
+    ) -> MountOutcome | None:
         """Report readiness; return an outcome if the mount does not become usable in time, or is refused."""
         if wait is None or await self._usable_within(wait, say):
             if refusal := await self._refusal_within(wait or ADMISSION_TIMEOUT):
                 self._end_as(Departure.ASKED)
-                return Outcome(False, ExitCode.FAILURE, refusal)
+                return MountOutcome(False, ExitCode.FAILURE, refusal)
             with trio.move_on_after(CONTROL_TIMEOUT):
                 await self._control.close_unneeded()
             ready()
             return None
         if self._ending.is_set():
-            return Outcome(False, ExitCode.INTERRUPTED, "interrupted while waiting for a server; unmounted again")
+            return MountOutcome(False, ExitCode.INTERRUPTED, "interrupted while waiting for a server; unmounted again")
         reason = self._view.waiting_text().strip() or "no server responds"
         text = f"not usable within {wait:.0f} s: {reason}"
         self._log(logging.ERROR, text)
         self._end_as(Departure.ASKED)
-        return Outcome(False, ExitCode.FAILURE, f"{text}; unmounted again")
+        return MountOutcome(False, ExitCode.FAILURE, f"{text}; unmounted again")
 
     async def _refusal_within(self, seconds: float) -> str:
         """Return the reason if the server has no room for this mount; servers admit all members."""
@@ -435,6 +375,9 @@ class RunningMount:
     async def _serve_kernel(self) -> None:
         """Answer the kernel until the session is over."""
         await pyfuse3.main(min_tasks=IDLE_TASKS, max_tasks=MAX_TASKS)
+        if self._next_life is not None:
+            self._session_over.set()
+            return
         # An aborted connection had pending requests, or is still mounted.  Without pending requests, only the missing
         # request for the end of a fuseblk mount tells an abort from a normal unmount.
         aborted = self._aborted or self._attached.is_mounted()
@@ -458,7 +401,7 @@ class RunningMount:
         unused = 0
         while unused < ABORT_CHECKS:
             await trio.sleep(ABORT_TIMEOUT / ABORT_CHECKS)
-            unused = 0 if self._attached.may_be_shown() or self._watchers.connected.is_set() else unused + 1
+            unused = 0 if self._attached.may_be_shown() or self._commands.has_followers.is_set() else unused + 1
         self._end_as(Departure.FORCED)
 
     async def _keep_control_cached(self) -> None:
@@ -480,7 +423,7 @@ class RunningMount:
     async def _before_unmount(self, commit: Callable[[], Awaitable[None]]) -> None:
         """Block umount(2) until everything is committed, or until its caller waits for this mount in another way."""
         async with trio.open_nursery() as nursery:
-            for event in (self._ending, self._watchers.connected):
+            for event in (self._ending, self._commands.has_followers):
                 nursery.start_soon(_cancel_on, event, nursery.cancel_scope)
             # umount(2) has no error for this, and the mount commits again when it leaves
             with contextlib.suppress(OSError, ScoutfsError):
@@ -489,8 +432,48 @@ class RunningMount:
 
     # -- how it ends ---------------------------------------------------------------------------------------------------
 
+    async def _wait_for_end(self) -> None:
+        """Wait until the mount is to leave, or has a next life."""
+        life = None
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_cancel_on, self._ending, nursery.cancel_scope)
+            await self._holders_told.wait()
+            if self._view.options.given.rejoins and self._membership is not None:
+                life = await self._rejoining.next_life(self._stop_writers, is_member=self._membership.wants_slot)
+                await self._control.release()
+                # a command that waits for the end of this process would take the end of its socket for that
+                while self._commands.has_followers.is_set() or self.operations.is_unmounted:
+                    await trio.sleep(HOLD_INTERVAL)
+                if not self._ending.is_set():
+                    self._next_life = life
+                    nursery.cancel_scope.cancel()
+        if life is not None and self._next_life is None:
+            with trio.move_on_after(DETACH_TIMEOUT):
+                await offload(life.withdraw)
+
+    async def _stop_writers(self) -> None:
+        if self._member is not None:
+            await self._member.leave()
+        if self._view.volume.key is not None:
+            await self._key_kept.wait()
+
+    async def _stop_serving(self) -> None:
+        """Answer the requests that were read, and leave all others to the next life."""
+        pyfuse3.terminate()
+        with trio.move_on_after(DRAIN_TIMEOUT):
+            await self._session_over.wait()
+        for request in self.operations.inflight.pending():
+            request.scope.cancel()
+        await self._session_over.wait()
+        with trio.move_on_after(DRAIN_TIMEOUT):
+            while not self.operations.direct.is_idle:
+                await trio.sleep(DRAIN_POLL)
+        self._legacy.take_from(self.operations, None if self._writing is None else self._writing.cache)
+
     def _end_as(self, departure: Departure) -> None:
-        if departure is Departure.FORCED:
+        if self._next_life is not None:
+            self._legacy.signals.append(signal.SIGTERM)
+        elif departure is Departure.FORCED:
             self._departure = departure
             self._forced.set()
         elif self._departure is None:
@@ -503,6 +486,8 @@ class RunningMount:
         with trio.open_signal_receiver(*taken) as signals:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)
             task_status.started()
+            while self._legacy.signals:
+                signal.raise_signal(self._legacy.signals.pop())
             async for number in signals:
                 if number == signal.SIGHUP and in_background:
                     continue
@@ -526,7 +511,7 @@ class RunningMount:
                 clean = await self._leave_cleanly()
                 if (key := self._view.volume.key) is not None:
                     self._keeping_key.cancel()  # a check would take the missing key for a fence
-                    await trio.to_thread.run_sync(key.leave, abandon_on_cancel=True)
+                    await offload(key.leave)
                 nursery.cancel_scope.cancel()
         if self._forced.is_set() and not clean:
             await self._abandon()
@@ -547,13 +532,14 @@ class RunningMount:
             await self._member.leave()
             if not (left := self._view.member is None or self._member.left is None):
                 self._log(logging.WARNING, f"the member did not leave cleanly: {self._member.left}")
+        await self._client.confirm_end()
         self._log(logging.INFO, "unmounted")
         return left and not self._client.stays_recorded
 
     async def _detach(self) -> None:
         directory = self._attached.directory
         try:
-            await trio.to_thread.run_sync(syscalls.detach, directory, abandon_on_cancel=True)
+            await offload(syscalls.detach, directory)
         except syscalls.AttachError as error:
             self._log(logging.WARNING, f"{error}: detaching it lazily, open files return errors from now on")
             await self._detach_lazily()
@@ -563,7 +549,7 @@ class RunningMount:
             syscalls.detach(self._attached.directory, lazy=True)
 
         try:
-            await trio.to_thread.run_sync(detach, abandon_on_cancel=True)
+            await offload(detach)
         except syscalls.AttachError as error:
             self._log(logging.WARNING, f"cannot detach {error}")
 
@@ -577,7 +563,7 @@ class RunningMount:
 
     def _held_back(self, text: str) -> None:
         self._log(logging.INFO, f"cannot leave yet: {text}")
-        self._watchers.say(text)
+        self._commands.say(text)
 
     async def _abandon(self) -> None:
         """Leave after a forced unmount: no farewell, no datagram, no write."""
@@ -591,7 +577,7 @@ class RunningMount:
         self._on_detached()
 
 
-def _stored_statfs(volume: Volume) -> Statfs:
+def _stored_statfs(volume: Volume) -> ReportedSpace:
     """Return the free space as it is on the devices; a damaged volume counts as full until a server answers."""
     try:
         return read_statfs(volume)

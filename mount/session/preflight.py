@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
 from scoutfs.fencing.registration import Host, MountRecord, live_mounts
-from scoutfs.format.quorum import QuorumBlock, QuorumConfig
+from scoutfs.format.quorum import QuorumBlock
 from scoutfs.host.addresses import is_local
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.host.paths import mounts_directory
@@ -23,12 +23,13 @@ from scoutfs.host.threads import start_thread
 from scoutfs.keys.ring import KeyRing
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.damaged import Report
+from scoutfs.mount.cluster.device_key import check_key, needs_key
+from scoutfs.mount.cluster.shared_keys import checked_keys
+from scoutfs.mount.cluster.slots import check_writable, find_slot
 from scoutfs.mount.control.tree import NAME as CONTROL_NAME
 from scoutfs.mount.fuse.root import RootDirectory, read_root
 from scoutfs.mount.host import syscalls
-from scoutfs.mount.options import NOT_A_MEMBER, MountOptions, check_combination
-from scoutfs.mount.session.device_key import check_key, needs_key
-from scoutfs.mount.session.shared_keys import checked_keys
+from scoutfs.mount.options import MountOptions, check_combination
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.damaged import open_readable
@@ -84,6 +85,13 @@ def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO |
     check_combination(request.options)
     directory = check_directory(request.directory, say)
     _check_log(request.options.log, directory)
+    return prepare_volume(request, directory, say, io=io)
+
+
+def prepare_volume(
+    request: MountRequest, directory: str, say: Callable[[str], None], *, io: SystemIO | None = None
+) -> Prepared:
+    """Do the part of `prepare` that does not concern the directory."""
     source, metadata = request.source, request.options.metadev_path
     report: Report | None = None
     if request.options.norecovery:
@@ -100,6 +108,7 @@ def prepare(request: MountRequest, say: Callable[[str], None], *, io: SystemIO |
         check_writable(volume, request.options)
         if not request.options.norecovery:
             check_not_a_copy(volume)
+            check_direct(volume)
         check_slot(volume, request.options, say)
         shared_keys = KeyRing() if request.options.norecovery else checked_keys(volume, request.options.key_file)
         if not request.options.is_member and not request.options.norecovery:
@@ -138,20 +147,6 @@ def check_directory(path: str, say: Callable[[str], None]) -> str:
     return directory
 
 
-def check_writable(volume: Volume, options: MountOptions) -> None:
-    """Check that the devices which the mount has to write are writable.  Raises ScoutfsError (EROFS).
-
-    A member writes its quorum block even if it is mounted read-only.
-    """
-    written = [volume.meta] if options.is_member or not options.read_only else []
-    written += [] if options.read_only else [volume.data]
-    for device in written:
-        if device.is_read_only:
-            remedy = f"'blockdev --setrw {device.path}' may change that, and ro,norecovery reads the volume as it is"
-            fence = "if a fence command has done this, it can be undone once no earlier mount runs on this host"
-            raise ScoutfsError(f"{device.path}: the device is read-only: {remedy}; {fence}", errno.EROFS)
-
-
 def check_not_a_copy(volume: Volume) -> None:
     """Raise ScoutfsError (EBUSY) if a live mount of this host has the same volume on another device.
 
@@ -165,15 +160,14 @@ def check_not_a_copy(volume: Volume) -> None:
                 raise ScoutfsError(f"{device.path}: {text}: {remedy}", errno.EBUSY)
 
 
-def find_slot(config: QuorumConfig, say: Callable[[str], None]) -> int:
-    """Return the slot with an address of this host, or `NOT_A_MEMBER`.  Raises ScoutfsError if there are several."""
-    own = [slot for slot, address in sorted(config.slots.items()) if is_local(address.address)]
-    if len(own) > 1:
-        text = f"the slots {', '.join(map(str, own))} have addresses of this host: give the number of one"
-        raise ScoutfsError(f"quorum_slot_nr=auto: {text}", errno.EINVAL)
-    if not own:
-        say("quorum_slot_nr=auto: no slot has an address of this host, so the mount is only a client until one has")
-    return own[0] if own else NOT_A_MEMBER
+def check_direct(volume: Volume) -> None:
+    """Raise ScoutfsError (EINVAL) if this host would cache an image file that other hosts write."""
+    others = [slot.address for slot in volume.quorum_config.slots.values() if not is_local(slot.address)]
+    for device in (volume.meta, volume.data):
+        if others and not device.is_direct:
+            text = f"its filesystem has no O_DIRECT, so this host would miss the writes of others, such as {others[0]}"
+            remedy = "use a block device or another filesystem; ro,norecovery reads a copy"
+            raise ScoutfsError(f"{device.path}: {text}: {remedy}", errno.EINVAL)
 
 
 def check_slot(volume: Volume, options: MountOptions, say: Callable[[str], None]) -> None:

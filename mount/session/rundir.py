@@ -1,4 +1,4 @@
-"""Entries of a mount in the run directory: the link for daemons, and the sockets for umount and programs."""
+"""Entries of a mount in the run directory: the link for daemons, and the control socket."""
 
 from __future__ import annotations
 
@@ -13,12 +13,11 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Host, live_mounts
 from scoutfs.host.mount_table import mount_table
 from scoutfs.host.paths import mount_name, mounts_directory, run_directory, sysfs_directory
-from scoutfs.member.orders import SOCKET_SUFFIX
 from scoutfs.mount.control.tree import NAME
 
 _ALL_ONES = 2**64 - 1
 _ATTEMPTS = 100
-_SOCKET_SUFFIX, _IOCTL_SUFFIX = ".socket", ".ioctl"
+_SOCKET_SUFFIX = ".socket"
 
 
 def draw_rid(fsid: int, draw: Callable[[int], int] = secrets.randbits) -> int:
@@ -59,7 +58,7 @@ def remove_stale_links(directory: Path) -> None:
     mounted = {entry.target for entry in mount_table() if entry.is_scoutfs}
     unregistered = mounted - {record.mount_point for record in records}
     for path in sorted(directory.glob("f.*.r.*"), reverse=True):
-        name = path.name.removesuffix(_SOCKET_SUFFIX).removesuffix(_IOCTL_SUFFIX).removesuffix(SOCKET_SUFFIX)
+        name = path.name.removesuffix(_SOCKET_SUFFIX)
         with contextlib.suppress(OSError):
             link = directory / name
             if name not in alive and not (link.is_symlink() and str(link.readlink().parent) in unregistered):
@@ -74,13 +73,8 @@ def remove(path: Path) -> None:
 
 
 def socket_path(link: Path) -> Path:
-    """Return the path of the umount socket for the link of a mount."""
+    """Return the path of the control socket for the link of a mount."""
     return link.with_name(link.name + _SOCKET_SUFFIX)
-
-
-def ioctl_path(socket_path: Path) -> Path:
-    """Return the path of the ioctl socket for the umount socket of a mount."""
-    return socket_path.with_suffix(_IOCTL_SUFFIX)
 
 
 def private_directory() -> Path | None:

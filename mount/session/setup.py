@@ -2,7 +2,7 @@
 
 The order of steps: check everything; register the mount; fork the quorum member, before this process has an event loop
 or a FUSE descriptor that the member could inherit; attach the directory; run the event loop until the mount has left.
-A step that fails undoes the previous ones.
+A step that fails undoes the previous ones.  After a fence, the next life has a member and an event loop of its own.
 """
 
 from __future__ import annotations
@@ -16,9 +16,7 @@ import signal
 import socket
 import sys
 import traceback
-from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TextIO, cast
 
@@ -30,11 +28,10 @@ from scoutfs.client.connection.discovery import find, lacking_members_text, read
 from scoutfs.client.connection.proofs import Proofs
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.registration import LocalFencer, Registration
+from scoutfs.fencing.registration import LocalFencer
 from scoutfs.format.block import FormatError
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host import sockets
-from scoutfs.host.addresses import source_for
 from scoutfs.host.background_log import LogStream
 from scoutfs.host.linux import SHORTAGES
 from scoutfs.host.mount_table import mounted_at
@@ -42,29 +39,32 @@ from scoutfs.host.paths import mount_name
 from scoutfs.host.workers import WorkerPool
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.member.handle import MemberHandle, MemberOptions, spawn_member
-from scoutfs.member.orders import SOCKET_SUFFIX
 from scoutfs.member.process import MonotonicClock
+from scoutfs.mount.cluster.membership import Membership, WantedRole
+from scoutfs.mount.cluster.shared_keys import MountKeys
+from scoutfs.mount.control.health import ClusterHealth
+from scoutfs.mount.control.state import MountView
 from scoutfs.mount.control.tree import RunningOptions
+from scoutfs.mount.control.volume_options import LiveVolumeOptions
 from scoutfs.mount.fuse.notify import Notifications
-from scoutfs.mount.host import fuseblk, loop_devices, syscalls, utab
-from scoutfs.mount.host.daemonize import ExitCode, LogFile, MountLog, Readiness
+from scoutfs.mount.host import fuseblk, loop_devices, programs, syscalls, utab
+from scoutfs.mount.host.daemonize import ExitCode, LogFile, MountLog, Readiness, not_ignored
 from scoutfs.mount.host.malloc import reuse_freed_memory
 from scoutfs.mount.host.privileges import ask_for_protection
-from scoutfs.mount.options import NUMBERS, MountOptions, option_string
+from scoutfs.mount.options import NOT_A_MEMBER, NUMBERS, MountOptions, option_string
 from scoutfs.mount.readonly.offline_client import OfflineClient
 from scoutfs.mount.session import rundir
-from scoutfs.mount.session.device_key import register_key
+from scoutfs.mount.session.attached import Attached
+from scoutfs.mount.session.endings import MountOutcome
 from scoutfs.mount.session.guardian import Guardian
-from scoutfs.mount.session.health import ClusterHealth
-from scoutfs.mount.session.main_loop import ENDING_SIGNALS, Attached, Client, Outcome, RunningMount
-from scoutfs.mount.session.membership import Membership
+from scoutfs.mount.session.legacy import Legacy
+from scoutfs.mount.session.life import Life
+from scoutfs.mount.session.main_loop import ENDING_SIGNALS, RunningMount, SessionClient
 from scoutfs.mount.session.preflight import MountRequest, Prepared, lacks_fence_daemon, prepare
-from scoutfs.mount.session.shared_keys import MountKeys
-from scoutfs.mount.session.state import MountView
-from scoutfs.mount.session.volume_options import LiveVolumeOptions
 from scoutfs.mount.session.writable import COMMIT_INTERVAL, WritableVolume
 from scoutfs.network.connection import Connected, connect
 from scoutfs.storage.confirmations import is_confirmed
+from scoutfs.storage.volume import Volume
 
 _RESOURCE_ERRORS = SHORTAGES | {errno.EAGAIN}
 
@@ -75,7 +75,7 @@ _GC_THRESHOLDS = 50_000, 10, 10
 """Thresholds of the garbage collector.  With the defaults, a tenth of the time of a create passes in it: new items are
 objects that stay."""
 _SWITCH_INTERVAL = 0.0001
-"""Seconds after which a thread hands over the interpreter: with the default, each request waits 5 ms for a merge."""
+"""Seconds after which a thread yields the interpreter: with the default, each request waits 5 ms for a merge."""
 
 
 def run_mount(request: MountRequest, readiness: Readiness) -> int:
@@ -125,31 +125,42 @@ class _MountProcess:
     def __init__(
         self, request: MountRequest, prepared: Prepared, readiness: Readiness, log_file: LogFile | None
     ) -> None:
-        self._request, self._prepared, self._readiness = request, prepared, readiness
+        self._request, self._readiness = request, readiness
         self._options: MountOptions = request.options
-        self._volume = prepared.volume
-        self._rid = rundir.draw_rid(self._volume.fsid)
+        self._life, self._legacy = Life(prepared, rundir.draw_rid(prepared.volume.fsid)), Legacy()
         name = mount_name(self._volume.fsid, self._rid)
         self._log = MountLog(name, foreground=self._options.foreground, file=log_file)
         self._keys = CurrentKeys(prepared.shared_keys)
         self._link: Path | None = None
         self._socket_path: Path | None = None
-        self._ioctl_path: Path | None = None
-        self._orders_path: Path | None = None
         self._recorded = False
         self._table_error = ""
         self._member_ran = False
         self._take_slot(self._options.slot)
+        slot = self._options.slot
+        self._role = WantedRole(self._options.finds_slot, slot, self._volume.quorum_config.slots.get(slot))
+        self._running = RunningOptions(self._options, self._log, self._option_changed)
+        self._member: MemberHandle | None = None
+        self._writing: WritableVolume | None = None
+
+    @property
+    def _prepared(self) -> Prepared:
+        return self._life.prepared
+
+    @property
+    def _volume(self) -> Volume:
+        return self._life.prepared.volume
+
+    @property
+    def _rid(self) -> int:
+        return self._life.rid
 
     def run(self) -> int:
-        # a mount without a cluster never needs to be fenced
-        registration = None if self._options.norecovery else self._register()
         clean = False
-        outcome: Outcome | ScoutfsError | FormatError
+        outcome: MountOutcome | ScoutfsError | FormatError
         try:
-            if self._prepared.needs_key:
-                register_key(self._volume, self._rid)
-            outcome = self._serve(registration)
+            self._life.register(self._log)
+            outcome = self._serve()
             clean = outcome.clean
         except (ScoutfsError, FormatError) as error:
             # nothing was attached; but a member that has run may have been elected, and then it needs fencing
@@ -159,14 +170,11 @@ class _MountProcess:
                 self._volume.key.leave()
         finally:
             self._unpublish()
-            if self._socket_path is not None:
-                rundir.remove(self._socket_path)
-            self._volume.close()
-            if registration is not None:
-                registration.release(clean=clean)
+            self._remove_socket()
+            self._life.end(clean=clean)
             self._log.close()
         # reported last: the parent returns only when nothing is left
-        if not isinstance(outcome, Outcome):
+        if not isinstance(outcome, MountOutcome):
             return _refuse(self._request, self._readiness, outcome)
         if outcome.code:
             self._readiness.failed(outcome.code, outcome.text)
@@ -178,29 +186,7 @@ class _MountProcess:
         address = self._volume.quorum_config.slots.get(slot)
         self._slot_address = "" if address is None else address.address
 
-    def _register(self) -> Registration | None:
-        """Register the mount on this host.
-
-        Without a registration only the fence daemon can fence it, so a failure is no error.
-        """
-        slots = self._volume.super.quorum_config.slots
-        devices = dict.fromkeys((self._volume.metadata_path, self._volume.data_path))
-        try:
-            return Registration.create(
-                fsid=self._volume.fsid,
-                rid=self._rid,
-                slot=self._options.slot,
-                mount_point=self._prepared.directory,
-                devices=devices,
-                places=(self._volume.meta.place, self._volume.data.place),
-                address=self._slot_address or next((source_for(to.address, to.port) for to in slots.values()), ""),
-            )
-        except ScoutfsError as error:
-            level = logging.WARNING if os.geteuid() == 0 else logging.INFO
-            self._log(level, f"{error}: this host cannot fence the mount by itself")
-            return None
-
-    def _serve(self, registration: Registration | None) -> Outcome:
+    def _serve(self) -> MountOutcome:
         if not self._options.read_only:
             reuse_freed_memory()
         sys.setswitchinterval(_SWITCH_INTERVAL)
@@ -211,30 +197,67 @@ class _MountProcess:
         ask_for_protection()
         guardian = Guardian()
         try:
-            return self._serve_guarded(registration, guardian)
+            return self._serve_guarded(guardian)
         finally:
             guardian.dismiss()
             loop_devices.remove_unused()
 
-    def _serve_guarded(self, registration: Registration | None, guardian: Guardian) -> Outcome:
-        member = None if self._options.norecovery else self._spawn_member(registration)
+    def _serve_guarded(self, guardian: Guardian) -> MountOutcome:
+        member = self._member = None if self._options.norecovery else self._spawn_member()
         self._member_ran = self._options.is_member
         with contextlib.ExitStack() as stack:
             try:
                 stack.enter_context(self._log.running())
                 WorkerPool(RESERVE_THREADS, self._log).install()
-                if registration is not None:
-                    registration.cover_aio()
+                self._cover_aio()
                 attached = self._attach()
             except ScoutfsError:
                 if member is not None:
                     member.reap()
                 raise
-            guardian.guard(attached.device)
+            guardian.guard(attached.device, attached.fuse)
             self._say("attached")
             if self._options.is_member and self._options.wait is None:
                 self._note_missing_majority()
-            return self._run_loop(attached, member, registration)
+            stack.callback(os.close, attached.fuse)
+            for number in not_ignored(*ENDING_SIGNALS):
+                old = signal.signal(number, lambda number, frame: self._legacy.signals.append(number))
+                stack.callback(signal.signal, number, old)
+            notifications = Notifications(
+                attached.fuse, attached.drop_unused, attached.probe_size, attached.revalidate, attached.walk
+            )
+            while isinstance(outcome := self._run_loop(attached, notifications), Life):
+                self._begin(outcome)
+            return outcome
+
+    def _cover_aio(self) -> None:
+        if self._life.registration is not None:
+            self._life.registration.cover_aio()
+
+    def _successor(self) -> Life:
+        """Return the next life, which begins as a client; called in a thread."""
+        options = replace(self._running.given.with_slot(NOT_A_MEMBER), finds_slot=False)
+        return self._life.successor(replace(self._request, options=options), self._log)
+
+    def _begin(self, life: Life) -> None:
+        """Continue as another life.  Raises ScoutfsError.
+
+        The other threads of this process are idle, or blocked in the kernel, so it can fork.
+        """
+        self._unlink()
+        self._remove_socket()
+        programs.end_all()
+        self._life, self._member, self._writing = life, None, None
+        self._log(logging.INFO, f"rejoining the cluster with the rid {life.rid:016x}")
+        self._log.name = mount_name(self._volume.fsid, life.rid)
+        self._keys, self._member_ran = CurrentKeys(life.prepared.shared_keys), True
+        self._running.set("quorum_slot_nr", NOT_A_MEMBER)
+        try:
+            self._member = self._spawn_member()
+            self._cover_aio()
+        except ScoutfsError as error:
+            self._log(logging.CRITICAL, f"cannot rejoin: {error}; mount the volume again")
+            raise
 
     def _note_missing_majority(self) -> None:
         """Tell the user of a member that files cannot be used yet, if too few members run for an election."""
@@ -243,19 +266,19 @@ class _MountProcess:
             if find(quorum) is None and (lacking := lacking_members_text(quorum)):
                 self._readiness.say(f"{lacking}; until then, operations on files wait")
 
-    def _run_loop(self, attached: Attached, member: MemberHandle | None, registration: Registration | None) -> Outcome:
+    def _run_loop(self, attached: Attached, notifications: Notifications) -> MountOutcome | Life:
         try:
             with contextlib.redirect_stderr(cast("TextIO", LogStream(self._log))):
-                return trio.run(self._serve_until_left, attached, member, registration, clock=MonotonicClock())
+                return trio.run(self._serve_until_left, attached, notifications, clock=MonotonicClock())
         except Exception as error:  # noqa: BLE001 (outermost frame: any error has to be reported)
             # the directory stays attached: programs must get errors, not the files below the mount point
             self._log(logging.CRITICAL, f"internal error, nothing more is written: {_described(error)}")
-            return Outcome(False, ExitCode.INTERNAL, f"internal error: {_described(error)}")
+            return MountOutcome(False, ExitCode.INTERNAL, f"internal error: {_described(error)}")
         finally:
             pyfuse3.close(unmount=False)
 
-    def _spawn_member(self, registration: Registration | None) -> MemberHandle:
-        numbers = self._options.numbers
+    def _spawn_member(self) -> MemberHandle:
+        numbers, registration = self._running, self._life.registration
         member_options = MemberOptions(
             heartbeat_timeout_ms=numbers["quorum_heartbeat_timeout_ms"],
             tcp_keepalive_timeout_ms=numbers["tcp_keepalive_timeout_ms"],
@@ -284,36 +307,32 @@ class _MountProcess:
         mounted = mounted_at(directory)
         return Attached(directory, fuse, "" if mounted is None else mounted.device, is_fuseblk)
 
-    async def _serve_until_left(
-        self, attached: Attached, member: MemberHandle | None, registration: Registration | None
-    ) -> Outcome:
-        counters = Counters()
-        writing: WritableVolume | None = None
+    def _option_changed(self, name: str, value: int) -> None:
+        self._log(logging.INFO, f"{name} is {value} now")
+        if name == "quorum_slot_nr":
+            self._take_slot(value)
+            if self._life.registration is not None:
+                with contextlib.suppress(OSError):
+                    self._life.registration.set_slot(value, self._slot_address)
+        elif self._member is not None:
+            self._member.set_option(name, value)
+        if self._writing is not None:
+            self._writing.option_changed(name)
+        if self._recorded:
+            # mount(8) passes the recorded options again for a remount
+            self._record_options()
 
-        def changed(name: str, value: int) -> None:
-            self._log(logging.INFO, f"{name} is {value} now")
-            if name == "quorum_slot_nr":
-                self._take_slot(value)
-                if registration is not None:
-                    with contextlib.suppress(OSError):
-                        registration.set_slot(value)
-            elif member is not None:
-                member.set_option(name, value)
-            if writing is not None:
-                writing.option_changed(name)
-            if self._recorded:
-                # mount(8) passes the recorded options again for a remount
-                self._record_options({name: options[name] for name in NUMBERS})
+    async def _serve_until_left(self, attached: Attached, notifications: Notifications) -> MountOutcome | Life:
+        counters, member, options = Counters(), self._member, self._running
 
         async def change_keys(path: str) -> None:
             await keys.change(path, member.set_keys if member and member.alive else None, lambda: client.connected)
             self._options = options.given = replace(self._options, key_file=path)
             if self._recorded:
-                self._record_options({name: options[name] for name in NUMBERS})
+                self._record_options()
 
         keys = MountKeys(self._keys, self._volume, self._rid, self._connect, self._log)
-        options = RunningOptions(self._options, self._log, changed)
-        client: Client
+        client: SessionClient
         health: ClusterHealth | None = None
         volume_options = LiveVolumeOptions(self._volume, None)
         membership: Membership | None = None
@@ -325,22 +344,17 @@ class _MountProcess:
             connected.is_confirmed_dead = lambda: is_confirmed(
                 volume.meta, volume.fsid, volume.quorum_config, self._rid
             )
-            membership = Membership(volume, connected, member, options, keys.check, change_keys, self._log)
+            membership = Membership(volume, connected, member, options, keys.check, change_keys, self._log, self._role)
             volume_options = LiveVolumeOptions(self._volume, connected.ask)
             health = ClusterHealth(
                 connected, lambda: None if member.slot is None else member.alive, self._lacks_fencing
             )
             if not self._options.read_only:
-                notifications = Notifications(
-                    attached.fuse, attached.drop_unused, attached.probe_size, attached.revalidate, attached.walk
-                )
-                writing = WritableVolume(
+                self._writing = WritableVolume(
                     self._volume, connected, notifications, options, self._log, is_synced=attached.is_fuseblk
                 )
 
         listening = self._publish()
-        ioctl_socket = None if writing is None else self._listen_to_programs()
-        orders = None if membership is None else self._listen_to_orders()
         view = MountView(
             volume=self._volume,
             rid=self._rid,
@@ -351,7 +365,6 @@ class _MountProcess:
             log=self._log,
             volume_options=volume_options,
             control_path=str(self._socket_path or ""),
-            ioctl_path=str(self._ioctl_path or ""),
             health=health,
             keys=self._keys,
         )
@@ -361,13 +374,18 @@ class _MountProcess:
             view,
             client,
             member,
-            writing=writing,
+            writing=self._writing,
             listening=listening,
-            ioctl_socket=ioctl_socket,
-            keep_membership=trio.sleep_forever if membership is None else partial(membership.run, orders),
+            membership=membership,
             on_detached=self._unpublish,
+            legacy=self._legacy,
+            successor=self._successor,
         )
-        pyfuse3.init(running.operations, f"/dev/fd/{attached.fuse}", set())
+        # the binding closes its descriptor at the end of the life
+        pyfuse3.init(running.operations, f"/dev/fd/{os.dup(attached.fuse)}", set())
+        if self._legacy.fences:
+            gc.collect()  # the caches of the previous life
+            return await running.run(None, None)
         role = f"as member of quorum slot {self._options.slot}" if self._options.is_member else "as client"
         if self._options.norecovery:
             role = "without a cluster, as it is on the devices"
@@ -421,44 +439,16 @@ class _MountProcess:
             try:
                 listening = sockets.listening_socket(self._socket_path)
             except OSError as error:
-                self._log(logging.WARNING, f"umount cannot wait for this mount: {error}")
+                self._log(logging.WARNING, f"umount, remounts and 'scoutfs member' cannot reach this mount: {error}")
                 self._socket_path = None
         self._record_options()
         return listening
 
-    def _listen_to_programs(self) -> socket.socket | None:
-        """Create the socket for the ioctls of the original.
-
-        Any user may connect: each request checks permissions.
-        """
-        if self._socket_path is None:
-            return None
-        path = rundir.ioctl_path(self._socket_path).absolute()
-        try:
-            listening = sockets.listening_socket(path, 0o666)
-        except OSError as error:
-            self._log(logging.WARNING, f"commands that need this mount cannot reach it: {error}")
-            return None
-        self._ioctl_path = path
-        return listening
-
-    def _listen_to_orders(self) -> socket.socket | None:
-        """Create the socket for the orders of commands."""
-        if self._socket_path is None:
-            return None
-        path = self._socket_path.with_suffix(SOCKET_SUFFIX)
-        try:
-            listening = sockets.listening_socket(path)
-        except OSError as error:
-            self._log(logging.WARNING, f"'scoutfs member' and remounts cannot reach this mount: {error}")
-            return None
-        self._orders_path = path
-        return listening
-
-    def _record_options(self, numbers: Mapping[str, int] | None = None) -> None:
-        """Record the options for mount(8), with the present values in `numbers` of those that were changed."""
+    def _record_options(self) -> None:
+        """Record the options for mount(8), with their present values."""
         if os.geteuid() != 0 or not self._request.record:
             return
+        numbers = {name: self._running[name] for name in NUMBERS}
         items = [option_string(self._options, numbers), *self._options.recorded]
         try:
             utab.record(self._volume.data_path, self._prepared.directory, ",".join(items))
@@ -472,13 +462,21 @@ class _MountProcess:
 
     def _unpublish(self) -> None:
         """Undo `_publish` as soon as the directory is free for other mounts."""
-        for path in filter(None, (self._link, self._ioctl_path, self._orders_path)):
-            rundir.remove(path)
-        self._link = self._ioctl_path = self._orders_path = None
+        self._unlink()
         if self._recorded:
             self._recorded = False
             with contextlib.suppress(OSError):
                 utab.remove(self._prepared.directory)
+
+    def _unlink(self) -> None:
+        if self._link is not None:
+            rundir.remove(self._link)
+            self._link = None
+
+    def _remove_socket(self) -> None:
+        if self._socket_path is not None:
+            rundir.remove(self._socket_path)
+            self._socket_path = None
 
     def _say(self, text: str) -> None:
         if self._request.verbose:

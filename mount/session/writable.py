@@ -1,8 +1,7 @@
-"""Parts of a writable mount: volume client, background work, kernel cache state and ioctl listener."""
+"""Parts of a writable mount: volume client, background work and kernel cache state."""
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -14,22 +13,21 @@ from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.log import Log
+from scoutfs.mount.control.metrics import Commits
 from scoutfs.mount.control.tree import RunningOptions
 from scoutfs.mount.file_locks.handlers import LockHandlers
 from scoutfs.mount.file_locks.releases import Releases
+from scoutfs.mount.fuse.free_space import OwnSpace
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.ioctl.caller import Callers
-from scoutfs.mount.ioctl.listener import InflightRequests, IoctlListener, Reports
-from scoutfs.mount.ioctl.table import HANDLERS
+from scoutfs.mount.kernel_cache import growth
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.options import COMPACT_DELAY
 from scoutfs.mount.readwrite.files import ReadWriteFiles
 from scoutfs.mount.readwrite.runner import OperationRunner
-from scoutfs.mount.session.free_space import OwnSpace
-from scoutfs.mount.session.metrics import Commits
 from scoutfs.storage.volume import Volume
 
 COMMIT_INTERVAL = 2.0
@@ -67,6 +65,7 @@ class WritableVolume:
         self._client.ino_pools.reset(options["ino_alloc_per_lock"])
         self.option_changed("lock_idle_count")
         self.option_changed("orphan_scan_delay_ms")
+        self.option_changed(COMPACT_DELAY.name)
 
     @property
     def waiting_for(self) -> str:
@@ -93,6 +92,10 @@ class WritableVolume:
     def failing(self) -> str:
         """Reason why commits fail; empty if they do not."""
         return self._client.transactions.failing
+
+    def unsynced_inodes(self) -> set[int]:
+        """Return the inodes with uncommitted changes."""
+        return self._client.unsynced_inodes()
 
     async def refusal(self) -> str:
         """Wait for the first transaction; return the reason if the server refuses it.  Does not wait for a server."""
@@ -135,10 +138,6 @@ class WritableVolume:
         assert self._files is not None
         return self._files.runner
 
-    async def serve_programs(self, sock: socket.socket, reports: Reports, in_progress: InflightRequests) -> None:
-        """Serve ioctl requests on a listening socket until cancelled; `files` must have been called."""
-        await IoctlListener(self.runner, self._client.client, HANDLERS, reports, in_progress).serve(sock)
-
     def option_changed(self, name: str) -> None:
         """Apply the new value of an option."""
         if name == "lock_idle_count":
@@ -174,6 +173,8 @@ class WritableVolume:
         report_delay: receives the reason of a delay, and the remedy if commits fail
         """
         self.cache.forget_all()
+        with trio.move_on_after(growth.INTERVAL):  # `leave` waits for a missing server, and says so
+            await self.cache.growth.flush()
 
         def explain(text: str) -> None:
             # failing commits are the only relevant reason

@@ -27,7 +27,7 @@ from typing import Any
 from scoutfs.errors import ScoutfsError
 from scoutfs.host import linux
 from scoutfs.host.addresses import is_local
-from scoutfs.host.paths import mounts_directory
+from scoutfs.host.paths import mounts_directory, sync_directory
 
 KILL_DEADLINE = 10.0
 """Seconds that a fencer waits for the lock after killing the processes."""
@@ -240,7 +240,7 @@ class Registration:
                 os.pwrite(fd, record.build(), 0)
                 os.fsync(fd)
                 os.rename(unfinished, path)
-                _sync_directory(directory)
+                sync_directory(directory)
             except OSError:
                 os.close(fd)
                 with contextlib.suppress(OSError):
@@ -273,10 +273,16 @@ class Registration:
         self.record = replace(self.record, processes=(*self.record.processes[:1], *children))
         os.pwrite(self._fd, self.record.build(), 0)
 
-    def set_slot(self, slot: int) -> None:
-        """Record another quorum slot, -1 for none.  Raises OSError."""
-        self.record = replace(self.record, slot=slot)
+    def set_slot(self, slot: int, address: str = "") -> None:
+        """Record another quorum slot, -1 for none, and its address.  Raises OSError."""
+        self.record = replace(self.record, slot=slot, address=address or self.record.address)
         os.pwrite(self._fd, self.record.build(), 0)
+
+    def disown(self) -> None:
+        """Record that no process belongs to this rid any more: the mount continues with another one."""
+        self.record = replace(self.record, processes=())
+        with contextlib.suppress(OSError):
+            os.pwrite(self._fd, self.record.build(), 0)
 
     def release(self, *, clean: bool) -> None:
         """Close the descriptor.
@@ -304,10 +310,14 @@ class FenceOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Result of a fencer, with the proof of death or the reason for the uncertainty as text."""
+    """Result of a fencer, with the proof of death or the reason for the uncertainty as text.
+
+    is_first_hand: the mount has ended in this boot, so the proof does not rest on the IDs and the address of the host
+    """
 
     outcome: FenceOutcome
     text: str
+    is_first_hand: bool = False
 
     @property
     def dead(self) -> bool:
@@ -470,7 +480,9 @@ def _verdict_of_free_lock(record: MountRecord, host: Host, file: tuple[int, int]
     # a clone may have all IDs of its original, but it cannot run beside it with the same address
     if record.address and not is_local(record.address):
         return _unknown(f"this host does not have its address {record.address}")
-    return _dead("no process holds its lock" if same_boot else "this host has rebooted since")
+    return (
+        _dead("no process holds its lock") if same_boot else Verdict(FenceOutcome.DEAD, "this host has rebooted since")
+    )
 
 
 def _optional_text(path: str) -> str:
@@ -523,20 +535,12 @@ def _has_open(pid: int, file: os.stat_result) -> bool:
     return False
 
 
-def _sync_directory(directory: Path) -> None:
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
 def _pids(killed: list[int]) -> str:
     return f"{'process' if len(killed) == 1 else 'processes'} {', '.join(map(str, killed))}"
 
 
 def _dead(text: str) -> Verdict:
-    return Verdict(FenceOutcome.DEAD, text)
+    return Verdict(FenceOutcome.DEAD, text, is_first_hand=True)
 
 
 def _unknown(text: str) -> Verdict:

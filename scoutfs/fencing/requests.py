@@ -18,6 +18,7 @@ import trio
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import FenceOutcome, Host, LocalFencer, Registration, Verdict
 from scoutfs.host.addresses import is_local
+from scoutfs.host.workers import offload
 from scoutfs.log import Log
 
 __all__ = [
@@ -77,6 +78,7 @@ class FenceView:
     started: monotonic seconds
     fenced: the mount cannot write any more; unless it is also `dead`, it may still read
     dead: the host of the mount has proved that it has ended; only the server knows this
+    confirmed: its death is confirmed on the device; only the server knows this
     """
 
     rid: int
@@ -86,6 +88,7 @@ class FenceView:
     fenced: bool = False
     error: bool = False
     dead: bool = False
+    confirmed: bool = False
 
     def age(self, now: float) -> int:
         """Return the whole seconds since creation, the value of `elapsed_secs`."""
@@ -95,7 +98,7 @@ class FenceView:
 class _Request:
     def __init__(self, rid: int, address: str, reason: FenceReason, started: float) -> None:
         self.rid, self.address, self.reason, self.started = rid, address, reason, started
-        self.fenced = self.error = self.dead = False
+        self.fenced = self.error = self.dead = self.confirmed = False
         self.shown = False
         self.scope = trio.CancelScope()
         self.is_settled = False
@@ -108,7 +111,8 @@ class _Request:
         return self.is_settled
 
     def view(self) -> FenceView:
-        return FenceView(self.rid, self.address, str(self.reason), self.started, self.fenced, self.error, self.dead)
+        state = self.fenced, self.error, self.dead, self.confirmed
+        return FenceView(self.rid, self.address, str(self.reason), self.started, *state)
 
 
 class FenceRequests:
@@ -162,7 +166,7 @@ class FenceRequests:
     async def is_dead(self, rid: int) -> bool:
         """Return True if this host has proof or a confirmation that the mount `rid` is dead, without a request."""
         fencer = self._fencer
-        if fencer is not None and (await trio.to_thread.run_sync(fencer.look, rid, abandon_on_cancel=True)).dead:
+        if fencer is not None and (await offload(fencer.look, rid)).dead:
             return True
         return await self._has_confirmation(rid)
 
@@ -259,9 +263,7 @@ class FenceRequests:
         if self._fencer is None:
             reason = "local fencing is disabled"
         else:
-            verdict = await trio.to_thread.run_sync(
-                self._fencer.fence, request.rid, request.given_up, abandon_on_cancel=True
-            )
+            verdict = await offload(self._fencer.fence, request.rid, request.given_up)
             if verdict.dead:
                 self.mark_dead(request.rid, verdict.text)
                 return
@@ -283,7 +285,7 @@ class FenceRequests:
         """Fence by the devices.  After a failure, the fence daemon may answer while this is repeated."""
         while not request.fenced:
             try:
-                await trio.to_thread.run_sync(fence, request.rid, request.address, abandon_on_cancel=True)
+                await offload(fence, request.rid, request.address)
                 self._log(logging.INFO, f"fenced rid {request.rid:016x}: the devices have no key of it any more")
                 request.fenced = True
             except ScoutfsError as error:
@@ -304,14 +306,14 @@ class FenceRequests:
         confirmed = await self._has_confirmation(request.rid)
         if confirmed and not (request.fenced or request.is_settled):
             self._log(logging.INFO, f"fenced rid {request.rid:016x}: its death is confirmed on the metadata device")
-            request.shown, request.fenced, request.error = True, True, False
+            request.shown, request.fenced, request.confirmed, request.error = True, True, True, False
             request.give_up()
             self._publish()
         return confirmed
 
     async def _has_confirmation(self, rid: int) -> bool:
         ask = self._is_confirmed
-        return ask is not None and await trio.to_thread.run_sync(ask, rid, abandon_on_cancel=True)
+        return ask is not None and await offload(ask, rid)
 
     async def _until_fenced(self, request: _Request) -> None:
         while not request.fenced:

@@ -102,6 +102,9 @@ class Unit(Protocol):
     def paths(self) -> frozenset[str]:
         """Return the names of the paths that work at present."""
 
+    def initiators(self) -> frozenset[str]:
+        """Return the iSCSI initiator names of the paths; there are none for other transports."""
+
     def read(self) -> UnitState:
         """Return the present state."""
 
@@ -150,23 +153,35 @@ class Registrant:
         """False from the start of a registration until the records were read again, and for a fenced mount."""
         return self._shared[_STANDING] == _Standing.VERIFIED
 
+    def take_free_paths(self) -> set[int]:
+        """Register on the paths without a key, and return the keys of the others, which `join` would replace."""
+        found: set[int] = set()
+        for unit in self._units:
+            for path in sorted(unit.paths()):
+                try:
+                    unit.register(path, self._key, replace=False)
+                except ReservationError:
+                    found.update(_key_of(unit, path))
+        return found - {self._key}
+
     def join(self, dead: frozenset[int]) -> None:
         """Register for the first time, in place of the key of this host; no earlier mount of the host may be alive.
 
         dead: keys of such mounts.  They are removed, also from paths that are down or renamed, and recorded as dead:
             also those that a leader has not fenced yet.
         """
-        for _ in range(_JOIN_ATTEMPTS - 1):
+        # No leader knows this mount yet, so each fence removes its key.  And see `register_paths` for each removal.
+        for attempt in range(_JOIN_ATTEMPTS - 1 + len(dead) * len(self._units)):
             try:
-                return self._join(dead)
+                return self._join(dead, from_scratch=attempt > 0)
             except KeyRemoved:
                 raise
             except ScoutfsError:
-                continue  # no leader knows this mount yet, so each fence removes its key
-        return self._join(dead)
+                continue
+        return self._join(dead, from_scratch=True)
 
-    def _join(self, dead: frozenset[int]) -> None:
-        self.mend()
+    def _join(self, dead: frozenset[int], *, from_scratch: bool) -> None:
+        self.mend(from_scratch=from_scratch)
         for unit in self._units:
             for key in (dead | {PLACEHOLDER}).intersection(unit.read().keys):
                 remove_key(unit, self._key, key)
@@ -182,15 +197,14 @@ class Registrant:
 
         No write of the mount may be in flight or begin meanwhile.
 
-        from_scratch: unregister each path first.  Linux's SCSI target needs that after it has removed another key of
-            the same initiator.
+        from_scratch: see `register_paths`
         """
         if self._shared[_STANDING] == _Standing.FENCED:
             raise KeyRemoved(f"{self._units[0].name}: this mount was fenced")
         try:
             self._check_not_removed()
             self._shared[_STANDING] = _Standing.UNVERIFIED
-            self._registered = [self._register(unit, from_scratch) for unit in self._units]
+            self._registered = [register_paths(unit, self._key, from_scratch=from_scratch) for unit in self._units]
             self._read_unfenced()
         except KeyRemoved:
             self.leave()
@@ -277,22 +291,6 @@ class Registrant:
             raise KeyRemoved(f"{self._units[0].name}: another host has fenced this mount")
         return recorded
 
-    def _register(self, unit: Unit, from_scratch: bool) -> set[str]:
-        """Return the paths that have the key now; raises ReservationError if there is none."""
-        registered, failure = set(), ReservationError(f"{unit.name}: no path works")
-        for path in sorted(unit.paths()):
-            try:
-                unit.register(path, self._key, replace=True)
-                if from_scratch:
-                    unit.unregister(path, self._key)
-                    unit.register(path, self._key, replace=True)
-                registered.add(path)
-            except ReservationError as error:
-                failure = error
-        if not registered:
-            raise failure
-        return registered
-
 
 class Visitor:
     """Key of a tool that writes to a device, on a host without a mount.  The methods raise ReservationError.
@@ -316,13 +314,14 @@ class Visitor:
     def exclude_others(self, record: Callable[[int], None] = lambda key: None) -> None:
         """Reserve the device until `leave`, and fence all other keys; `record` is that of `Registrant.fence`."""
         self._is_registered = True
-        for path in sorted(self.unit.paths()):
-            self.unit.register(path, self.key, replace=True)
+        if refused := self.unit.paths() - register_paths(self.unit, self.key, from_scratch=True):
+            raise ReservationError(f"{self.unit.name}: the path {min(refused)} refuses a key")
         self.unit.reserve(self.key)
         for key in set(self.unit.read().keys) - {self.key}:
             if key != PLACEHOLDER:
                 record(key)
             remove_key(self.unit, self.key, key)
+            register_paths(self.unit, self.key, from_scratch=True)
         if not self.unit.read().admits(self.key):
             raise ReservationError(f"{self.unit.name}: the device accepts a reservation, but does not keep it")
 
@@ -331,6 +330,28 @@ class Visitor:
         if self._is_registered:
             self._is_registered = False
             withdraw_key(self.unit, self.key, lambda others: self.stays_reserved)
+
+
+def register_paths(unit: Unit, key: int, *, from_scratch: bool) -> set[str]:
+    """Register `key` in place of any other; return the paths that have it.  Raises ReservationError if there is none.
+
+    from_scratch: unregister each path first.  When Linux's SCSI target removes the key of an earlier login, it refuses
+        all sessions of that initiator until one registers anew.
+    """
+    registered, failure = set(), ReservationError(f"{unit.name}: no path works")
+    for path in sorted(unit.paths()):
+        try:
+            unit.register(path, key, replace=True)
+            # never the last key: the reservation would end
+            if from_scratch and len(unit.read().keys) > 1:
+                unit.unregister(path, key)
+                unit.register(path, key, replace=True)
+            registered.add(path)
+        except ReservationError as error:
+            failure = error
+    if not registered:
+        raise failure
+    return registered
 
 
 def remove_key(unit: Unit, key: int, victim: int) -> None:
@@ -384,6 +405,15 @@ def reserved_otherwise(name: str) -> str:
     """Return the message for a device with a reservation that is not of ScoutFS."""
     text = "another program has reserved the device, such as fence_scsi: see 'sg_persist --read-full-status'"
     return f"{name}: {text}, stop that program, and remove its reservation with 'sg_persist --out --clear'"
+
+
+def _key_of(unit: Unit, path: str) -> list[int]:
+    """Return the key of a path, if it has one.  A device does not tell it, but lets the path change only that key."""
+    for key in set(unit.read().keys):
+        with contextlib.suppress(ReservationError):
+            unit.change(path, key, key)
+            return [key]
+    return []
 
 
 class _Standing(IntEnum):

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from scoutfs.file_locks.table import LockTable, answer
 from scoutfs.format.block import FormatError
-from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, Lock, Message, Op, Owner, Result
+from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, FileLockMessage, Lock, Op, Owner, Result
 
 USER_MAX = 16_384
 """Maximum number of locks and pending requests of one user on one mount."""
@@ -29,28 +29,39 @@ class MountLocks:
 
     def __init__(self, rid: int) -> None:
         self.table = LockTable()
-        self.outgoing: list[Message] = []
-        self.answers: list[Message] = []
+        self.outgoing: list[FileLockMessage] = []
+        self.answers: list[FileLockMessage] = []
         self.is_served = False
         self._mount = Owner(rid)
         self._delegated: dict[int, None] = {}
-        self._pending: dict[int, dict[int, Message]] = {}
+        self._pending: dict[int, dict[int, FileLockMessage]] = {}
         """Requests without an answer, by inode and id."""
         self._cancelled: set[int] = set()
         self._last_id = 0
+        self._told = LockTable()
+        """Locks as the programs know them from the calls that have returned."""
+        self._calls: dict[tuple[int, Owner], dict[int, Lock]] = {}
+        """Calls that take a lock and have not ended, by inode and owner, and by id."""
+        self._unsettled: set[int] = set()
+        """Calls on whose bytes a killed call of their owner may have left a lock."""
 
-    def request(self, op: Op, lock: Lock) -> Message:
-        """Start TRY, WAIT or TEST, and return the request."""
+    def request(self, op: Op, lock: Lock) -> FileLockMessage:
+        """Start TRY, WAIT or TEST, and return the request.  `end` has to follow unless it is an unlock."""
         table = self.table
         if lock.owner.is_flock and lock.mode == EXCLUSIVE and any(it.mode == SHARED for it in table.of_owner(lock)):
             # as in Linux the shared lock goes first, so that two such conversions do not wait for each other
             self.request(Op.TRY, lock._replace(mode=UNLOCKED))
         self._last_id += 1
-        request = Message(op, lock, self._last_id)
+        request = FileLockMessage(op, lock, self._last_id)
         unlocks = lock.mode == UNLOCKED and op is not Op.TEST
         if (not self.is_served and not unlocks) or self._exceeds_limit(request):
             self.answers.append(answer(request, Result.ENOLCK))
-        elif unlocks and lock.ino not in self._delegated:
+            return request
+        if unlocks:
+            self._told.put(lock)
+        elif op is not Op.TEST:
+            self._calls.setdefault((lock.ino, lock.owner), {})[request.id] = lock
+        if unlocks and lock.ino not in self._delegated:
             # The caller does not wait: before the server refuses a request of another mount, it pings this one.
             if self.is_served and self.involves(lock):
                 self._start(request)
@@ -61,6 +72,21 @@ class MountLocks:
         else:
             self._start(request)
         return request
+
+    def end(self, request: FileLockMessage, result: Result | None) -> None:
+        """End a call with the result that its program gets; None if that is killed, which undoes the request."""
+        lock = request.lock
+        others = self._calls.get((lock.ino, lock.owner), {})
+        if others.pop(request.id, None) is None:
+            return
+        if not others:
+            del self._calls[lock.ino, lock.owner]
+        if result is Result.OK:
+            self._told.put(lock)
+        if result is None or request.id in self._unsettled:
+            self._unsettled.discard(request.id)
+            self.cancel(request)
+            self._restore(lock, others)
 
     def uses(self, ino: int) -> bool:
         """Return True if the mount has a lock on a file, or a pending request."""
@@ -73,11 +99,10 @@ class MountLocks:
     def involves(self, lock: Lock) -> bool:
         """Return True if the owner of `lock` holds some of its bytes, or may get a lock that it has given up on."""
         pending = self._pending.get(lock.ino, {}).values() if self._cancelled else ()
-        return self.table.overlaps(lock) or any(
-            each.lock.owner == lock.owner and each.id in self._cancelled for each in pending
-        )
+        has_given_up = any(each.lock.owner == lock.owner and each.id in self._cancelled for each in pending)
+        return has_given_up or self.table.overlaps(lock) or self._told.overlaps(lock)
 
-    def cancel(self, request: Message) -> None:
+    def cancel(self, request: FileLockMessage) -> None:
         """End a request early.  Its answer tells whether it was granted before."""
         if request.id in self._pending.get(request.lock.ino, ()):
             self._cancelled.add(request.id)
@@ -95,12 +120,12 @@ class MountLocks:
                 is_unlock = request.lock.mode == UNLOCKED and request.op is not Op.TEST
                 self._answered(answer(request, Result.OK if is_unlock else Result.ENOLCK))
             return
-        self.outgoing += [Message(Op.HELD, lock) for ino in self.table.held for lock in self.table.of_file(ino)]
+        self.outgoing += [FileLockMessage(Op.HELD, lock) for ino in self.table.held for lock in self.table.of_file(ino)]
         for ino in self._pending:
             self._submit_again(ino)
-        self.outgoing.append(Message(Op.REPORTED, Lock(0, self._mount)))
+        self.outgoing.append(FileLockMessage(Op.REPORTED, Lock(0, self._mount)))
 
-    def received(self, message: Message) -> None:
+    def received(self, message: FileLockMessage) -> None:
         """Handle ANSWER, DELEGATE, RECALL or LIST.  Raises FormatError for another message."""
         ino = message.lock.ino
         if message.op is Op.ANSWER:
@@ -117,11 +142,30 @@ class MountLocks:
             listed = [(Op.LISTED_HELD, lock) for ino in self.table.held for lock in self.table.of_file(ino)]
             listed += [(Op.LISTED_WAITING, each.lock) for each in self._requests() if each.op is Op.WAIT]
             listed.append((Op.LISTED, Lock(0, self._mount)))
-            self.outgoing += [Message(op, lock, message.id) for op, lock in listed]
+            self.outgoing += [FileLockMessage(op, lock, message.id) for op, lock in listed]
         else:
             raise FormatError(f"FILE_LOCKS: {message.op.name} is no message to a mount")
 
-    def _exceeds_limit(self, request: Message) -> bool:
+    def _restore(self, lock: Lock, others: dict[int, Lock]) -> None:
+        """Give the bytes of `lock` the modes that their owner knows; those of its `others` calls when these end."""
+        rest = LockTable()
+        rest.put(lock)
+        for id, other in others.items():
+            if other.start <= lock.end and lock.start <= other.end:
+                self._unsettled.add(id)
+                rest.put(other._replace(mode=UNLOCKED))
+        for held in self._told.of_owner(lock):
+            for part in rest.of_owner(lock):
+                start, end = max(held.start, part.start), min(held.end, part.end)
+                if start <= end and self.is_served:
+                    self._last_id += 1
+                    self._start(request := FileLockMessage(Op.TRY, held._replace(start=start, end=end), self._last_id))
+                    self.cancel(request)  # after a PING the server would execute it behind later requests
+            rest.put(held._replace(mode=UNLOCKED))
+        for part in rest.of_file(lock.ino):
+            self.request(Op.TRY, part._replace(mode=UNLOCKED))
+
+    def _exceeds_limit(self, request: FileLockMessage) -> bool:
         lock, usage = request.lock, self.table.usage
         if usage.get(lock.uid, 0) < USER_MAX and (not lock.uid or usage.total() < MOUNT_MAX):
             return False
@@ -130,15 +174,15 @@ class MountLocks:
         splits = (it.start < lock.start and lock.end < it.end for it in self.table.of_owner(lock))
         return any(splits)
 
-    def _requests(self) -> Iterator[Message]:
+    def _requests(self) -> Iterator[FileLockMessage]:
         return (request for file in self._pending.values() for request in file.values())
 
-    def _start(self, request: Message) -> None:
+    def _start(self, request: FileLockMessage) -> None:
         self._pending.setdefault(request.lock.ino, {})[request.id] = request
         self.table.count(request.lock.uid, _weight(request))
         self._submit(request)
 
-    def _submit(self, request: Message) -> None:
+    def _submit(self, request: FileLockMessage) -> None:
         if request.lock.ino in self._delegated:
             for each in self.table.execute(request):
                 self._answered(each)
@@ -151,7 +195,7 @@ class MountLocks:
             if request.id in self._cancelled:
                 self._submit(request._replace(op=Op.CANCEL))
 
-    def _answered(self, message: Message) -> None:
+    def _answered(self, message: FileLockMessage) -> None:
         ino = message.lock.ino
         request = self._pending.get(ino, {}).pop(message.id, None)
         if request is None:
@@ -166,10 +210,10 @@ class MountLocks:
 
     def _return(self, ino: int) -> None:
         del self._delegated[ino]
-        self.outgoing += [Message(Op.HELD, lock) for lock in self.table.of_file(ino)]
+        self.outgoing += [FileLockMessage(Op.HELD, lock) for lock in self.table.of_file(ino)]
         self.outgoing += [each._replace(op=Op.WAITING) for each in self.table.take_waiters(ino)]
-        self.outgoing.append(Message(Op.RETURN, Lock(ino, self._mount)))
+        self.outgoing.append(FileLockMessage(Op.RETURN, Lock(ino, self._mount)))
 
 
-def _weight(request: Message) -> int:
+def _weight(request: FileLockMessage) -> int:
     return WAITER_WEIGHT if request.op is Op.WAIT else 1

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from scoutfs.file_locks.table import LockTable, answer
 from scoutfs.format.block import FormatError
-from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, Lock, Message, Op, Owner, Result
+from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, FileLockMessage, Lock, Op, Owner, Result
 
 STREAK = 64
 """Number of requests in a row after which a file that was shared is delegated again."""
@@ -20,7 +20,7 @@ SHARED_MAX = 4096
 class _Doubt(NamedTuple):
     """Request that is about to be refused; `asked` has the mounts that were pinged for it, the one in turn last."""
 
-    request: Message
+    request: FileLockMessage
     asked: tuple[int, ...]
 
 
@@ -33,11 +33,11 @@ class ServerLocks:
 
     def __init__(self, recovering: Collection[int]) -> None:
         self.table = LockTable()
-        self.outgoing: list[tuple[int, Message]] = []
+        self.outgoing: list[tuple[int, FileLockMessage]] = []
         self._recovering = set(recovering)
         self._hosts: dict[int, str] = {}
         self._delegates: dict[int, int] = {}
-        self._deferred: dict[int, list[Message]] = {}
+        self._deferred: dict[int, list[FileLockMessage]] = {}
         """Requests that wait for the end of the recovery or of a recall, by inode."""
         self._streaks: dict[int, tuple[int, int]] = {}
         """Last mount that has used a shared file, and the number of its requests in a row."""
@@ -55,7 +55,7 @@ class ServerLocks:
         else:
             self._hosts[rid] = address
 
-    def received(self, rid: int, message: Message) -> None:
+    def received(self, rid: int, message: FileLockMessage) -> None:
         """Handle a message of a mount.  Raises FormatError."""
         op, lock = message.op, message.lock
         is_delegate = self._delegates.get(lock.ino) == rid
@@ -113,13 +113,13 @@ class ServerLocks:
         pings = [(doubt.asked[-1], (Op.PING, id)) for id, doubt in self._doubts.items()]
         return [*held, *recalls, *pings, *((rid, Op.REPORTED.name) for rid in self._recovering if self._deferred)]
 
-    def _request(self, request: Message) -> None:
+    def _request(self, request: FileLockMessage) -> None:
         ino, rid = request.lock.ino, request.lock.owner.rid
         delegate = self._delegates.get(ino)
         if delegate == rid:
             return  # it has crossed DELEGATE, so the mount executes it
         if delegate is not None and ino not in self._deferred:
-            self.outgoing.append((delegate, Message(Op.RECALL, Lock(ino, Owner(delegate)))))
+            self.outgoing.append((delegate, FileLockMessage(Op.RECALL, Lock(ino, Owner(delegate)))))
             self._remember(ino, 0, 0)
         if delegate is not None or self._recovering:
             self._deferred.setdefault(ino, []).append(request)
@@ -129,7 +129,7 @@ class ServerLocks:
             self.table.remove(rid, [ino])
             self._streaks.pop(ino, None)
             self._delegates[ino] = rid
-            self.outgoing.append((rid, Message(Op.DELEGATE, Lock(ino, Owner(rid)))))
+            self.outgoing.append((rid, FileLockMessage(Op.DELEGATE, Lock(ino, Owner(rid)))))
         else:
             self._execute(request, ())
 
@@ -151,7 +151,7 @@ class ServerLocks:
         if len(self._streaks) > SHARED_MAX:
             del self._streaks[next(iter(self._streaks))]
 
-    def _execute(self, request: Message, asked: tuple[int, ...]) -> None:
+    def _execute(self, request: FileLockMessage, asked: tuple[int, ...]) -> None:
         """Execute a request.  Ping the mount of a lock that refuses it: the release of that lock may be on its way."""
         rid = request.lock.owner.rid
         holders = [held.owner.rid for held in self.table.conflicts(request.lock)]
@@ -159,11 +159,11 @@ class ServerLocks:
         if holders and request.op is not Op.WAIT and {rid, *asked}.isdisjoint(holders):
             id = next(self._ids)
             self._doubts[id] = _Doubt(request, (*asked, holders[0]))
-            self.outgoing.append((holders[0], Message(Op.PING, Lock(request.lock.ino, Owner(holders[0])), id)))
+            self.outgoing.append((holders[0], FileLockMessage(Op.PING, Lock(request.lock.ino, Owner(holders[0])), id)))
         else:
             self._send(self.table.execute(request))
 
-    def _cancel(self, cancel: Message) -> None:
+    def _cancel(self, cancel: FileLockMessage) -> None:
         for id, (request, _) in list(self._doubts.items()):
             if (request.lock, request.id) == (cancel.lock, cancel.id):
                 del self._doubts[id]
@@ -195,11 +195,11 @@ class ServerLocks:
         self._listings[passed] = rid, id
         for each, text in self._hosts.items():
             high, low = divmod(int(ipaddress.IPv6Address(text if ":" in text else f"::ffff:{text}")), 1 << 64)
-            self.outgoing.append((rid, Message(Op.HOST, Lock(0, Owner(each), UNLOCKED, high, low), id)))
-            self.outgoing.append((each, Message(Op.LIST, Lock(0, Owner(each)), passed)))
+            self.outgoing.append((rid, FileLockMessage(Op.HOST, Lock(0, Owner(each), UNLOCKED, high, low), id)))
+            self.outgoing.append((each, FileLockMessage(Op.LIST, Lock(0, Owner(each)), passed)))
 
     def _forget_listing(self, rid: int) -> None:
         self._listings = {id: listing for id, listing in self._listings.items() if listing[0] != rid}
 
-    def _send(self, answers: Iterable[Message]) -> None:
+    def _send(self, answers: Iterable[FileLockMessage]) -> None:
         self.outgoing += [(each.lock.owner.rid, each) for each in answers]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from scoutfs.format.file_locks import MESSAGES_MAX, Message, build_messages
+from scoutfs.format.file_locks import MESSAGES_MAX, FileLockMessage, build_messages
 
 WINDOW = 32
 """Maximum number of requests without a response: a peer closes the connection if there are thousands."""
@@ -20,10 +20,10 @@ class Stream:
 
     def __init__(self, send: Callable[[bytes], int]) -> None:
         self._send = send
-        self._queued = deque[Message]()
+        self._queued = deque[FileLockMessage]()
         self.in_flight: set[int] = set()
 
-    def send(self, messages: Iterable[Message] = ()) -> None:
+    def send(self, messages: Iterable[FileLockMessage] = ()) -> None:
         """Send messages, now or after responses."""
         queued = self._queued
         queued += messages

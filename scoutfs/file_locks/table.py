@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from operator import attrgetter
 
-from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, Lock, Message, Op, Owner, Result
+from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, FileLockMessage, Lock, Op, Owner, Result
 
 DEADLOCK_STEPS = 20_000
 """Number of comparisons after which the search for a deadlock gives up, as that of Linux does after ten owners."""
@@ -30,14 +30,14 @@ class LockTable:
 
     def __init__(self) -> None:
         self.held: dict[int, dict[Owner, list[Lock]]] = {}
-        self.waiting: dict[int, dict[tuple[int, int], Message]] = {}
+        self.waiting: dict[int, dict[tuple[int, int], FileLockMessage]] = {}
         self.usage = Counter[int]()
         self._exclusive: dict[tuple[int, Owner], list[Lock]] = {}
         """By inode and owner, the exclusive ones among `held`, unless they have changed since they were needed."""
         self._blockers: dict[tuple[int, int], Owner] = {}
         """By rid and id of a waiter, the owner that excluded it last."""
 
-    def execute(self, request: Message) -> list[Message]:
+    def execute(self, request: FileLockMessage) -> list[FileLockMessage]:
         """Handle TRY, WAIT, TEST or CANCEL."""
         op, lock = request.op, request.lock
         if op is Op.CANCEL:
@@ -74,7 +74,7 @@ class LockTable:
         """Return True if the owner of `lock` holds any of its bytes."""
         return _first_within(self.of_owner(lock), lock) is not None
 
-    def deadlocks(self, lock: Lock, requests: Iterable[Message]) -> bool:
+    def deadlocks(self, lock: Lock, requests: Iterable[FileLockMessage]) -> bool:
         """Return True if the owner of `lock` would wait for itself, given other requests.
 
         As in Linux only the waits for POSIX locks count: any thread may release the lock of an open file.
@@ -120,18 +120,18 @@ class LockTable:
         if not owners:
             del self.held[lock.ino]
 
-    def enqueue(self, request: Message) -> None:
+    def enqueue(self, request: FileLockMessage) -> None:
         """Add a waiter, without a check."""
         self.waiting.setdefault(request.lock.ino, {})[request.lock.owner.rid, request.id] = request
 
-    def take_waiters(self, ino: int) -> list[Message]:
+    def take_waiters(self, ino: int) -> list[FileLockMessage]:
         """Remove the waiters of a file without an answer, and return them."""
         waiters = list(self.waiting.get(ino, {}).values())
         for request in waiters:
             self._dequeue(request)
         return waiters
 
-    def remove(self, rid: int, inos: Iterable[int]) -> list[Message]:
+    def remove(self, rid: int, inos: Iterable[int]) -> list[FileLockMessage]:
         """Remove the locks and waiters that a mount has on some files."""
         answers = []
         for ino in inos:
@@ -169,7 +169,7 @@ class LockTable:
     def _is_blocked(self, key: tuple[int, int], lock: Lock, likely: set[Owner]) -> bool:
         """Return True if a waiter has to go on waiting.  Each change of a file asks this for all its waiters.
 
-        likely: owners that have taken over as blockers of other waiters; they are tried first, and a new one is added
+        likely: owners that have become the blockers of other waiters; they are tried first, and a new one is added
         """
         if key in self._blockers and self._conflict(lock, self._blockers[key]):
             return True
@@ -180,7 +180,7 @@ class LockTable:
                 return True
         return False
 
-    def _grant(self, ino: int) -> list[Message]:
+    def _grant(self, ino: int) -> list[FileLockMessage]:
         answers, again, likely = [], ino in self.waiting, set[Owner]()
         while again:
             again = False
@@ -193,7 +193,7 @@ class LockTable:
                     answers.append(answer(request))
         return answers
 
-    def _dequeue(self, request: Message) -> bool:
+    def _dequeue(self, request: FileLockMessage) -> bool:
         waiters = self.waiting.get(request.lock.ino, {})
         self._blockers.pop((request.lock.owner.rid, request.id), None)
         found = waiters.pop((request.lock.owner.rid, request.id), None)
@@ -202,9 +202,9 @@ class LockTable:
         return found is not None
 
 
-def answer(request: Message, result: Result = Result.OK) -> Message:
+def answer(request: FileLockMessage, result: Result = Result.OK) -> FileLockMessage:
     """Return the answer to a request."""
-    return Message(Op.ANSWER, request.lock, request.id, result)
+    return FileLockMessage(Op.ANSWER, request.lock, request.id, result)
 
 
 def _first_within(locks: list[Lock], wanted: Lock) -> Lock | None:

@@ -45,11 +45,11 @@ def may_access(
     return _acl_allows(acl, inode, want, uid, groups)
 
 
-def permits(items: Items, inode: InodeItem, want: int, caller: Caller) -> bool:
+def permits(items: Items, inode: InodeItem, want: int, caller: Caller, uses_acl: bool = True) -> bool:
     """Return True if the mode, the list or a capability grants `want`.  Raises as `read_acl` does."""
     if caller.capabilities & (Capability.DAC_OVERRIDE | (0 if want & Access.WRITE else Capability.DAC_READ_SEARCH)):
         return True
-    acl = read_acl(items, inode.ino, ACCESS_NAME) if inode.next_xattr_id else None
+    acl = read_acl(items, inode.ino, ACCESS_NAME) if uses_acl and inode.next_xattr_id else None
     return may_access(inode, want, caller.uid, caller.groups, acl, root=-1)
 
 

@@ -6,7 +6,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.store import ChangeKind, DataSpace, LockRequest, OperationContext, Quotas, Transaction
 from scoutfs.format.checksum import Buffer
-from scoutfs.format.srch import Entry
+from scoutfs.format.srch import SearchEntry
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.snapshot import Batch
 
@@ -120,7 +120,7 @@ class WriteBatch:
     def add_total(self, name: tuple[int, int, int], total: int, count: int) -> None:
         """Add to a total of attributes (spec 06 §8.4)."""
 
-    def add_search_entry(self, entry: Entry) -> None:
+    def add_search_entry(self, entry: SearchEntry) -> None:
         """Log an entry for the search of attributes by name."""
 
     def allocate(self, count: int) -> tuple[int, int]:

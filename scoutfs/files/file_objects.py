@@ -23,7 +23,7 @@ _OfInstance = ParamSpec("_OfInstance")
 _Owner = TypeVar("_Owner")
 
 
-class Files(Protocol):
+class ContentSource(Protocol):
     """Source of file contents; see `scoutfs.files.filesystem.Filesystem`."""
 
     def inode(self, ino: int) -> Inode: ...
@@ -32,7 +32,13 @@ class Files(Protocol):
 
 
 def file_object(
-    files: Files, inode: Inode, name: object, mode: str, encoding: str | None, errors: str | None, newline: str | None
+    files: ContentSource,
+    inode: Inode,
+    name: object,
+    mode: str,
+    encoding: str | None,
+    errors: str | None,
+    newline: str | None,
 ) -> IO[Any]:
     """Return a buffered file object for `inode`, with the attribute `name`; see `Filesystem.open_file`."""
     if mode not in ("rb", "r", "rt"):
@@ -72,7 +78,7 @@ class _RawFile(io.RawIOBase):
 
     mode = "rb"
 
-    def __init__(self, files: Files, ino: int, name: object) -> None:
+    def __init__(self, files: ContentSource, ino: int, name: object) -> None:
         self.name = name
         self._files, self._ino = files, ino
         self._position = 0

@@ -34,7 +34,7 @@ from scoutfs.files.xattr.indexes import Total
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.keys import ORPHAN_TYPE, RENAME_TYPE, InodeIndexType, Key, Zone
 from scoutfs.format.payloads import LockMode
-from scoutfs.format.srch import Entry
+from scoutfs.format.srch import SearchEntry
 from scoutfs.locks.ranges import LOCK_GROUP, LockRange, index_lock, inode_lock, lock_of
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.snapshot import Batch
@@ -187,7 +187,7 @@ class Transaction(Protocol):
     inodes: int
     """Number of created inodes minus number of deleted ones."""
 
-    def add_search_entry(self, entry: Entry) -> None:
+    def add_search_entry(self, entry: SearchEntry) -> None:
         """Log an entry for the search of attributes by name (spec 06 §8.1)."""
 
 

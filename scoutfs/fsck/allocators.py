@@ -13,22 +13,22 @@ from scoutfs.fsck.blocks import Blocks
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.reconcile import Reconciliation
 from scoutfs.fsck.report import Report
-from scoutfs.fsck.space import DataSpace, MetadataSpace
+from scoutfs.fsck.space import DataOwners, MetadataSpace
 from scoutfs.fsck.text import extent_text
-from scoutfs.fsck.tree import Tree, Walker, of_sizes
+from scoutfs.fsck.tree import TreeRules, Walker, of_sizes
 
 FREE_EXTENTS = of_sizes({Zone.FREE_EXTENT_BLKNO: 0, Zone.FREE_EXTENT_ORDER: 0})
-"""`Tree.problem_of` for trees of free extents."""
+"""`TreeRules.problem_of` for trees of free extents."""
 _MAX = 2**64 - 1
 
 
-class FreeSpace:
+class FreeSpaceChecker:
     """Checker for free lists and free extents; it claims their blocks.
 
     A tree indexes each extent by position and by size; `halves` compares the two indexes.
     """
 
-    def __init__(self, blocks: Blocks, walker: Walker, data: DataSpace, data_total: int) -> None:
+    def __init__(self, blocks: Blocks, walker: Walker, data: DataOwners, data_total: int) -> None:
         self.halves = Reconciliation()
         self.knows_metadata = True
         """False if a record of free metadata blocks is unreadable."""
@@ -109,7 +109,7 @@ class FreeSpace:
         previous: Extent | None = None
         total = 0
         lost = self._blocks.lost
-        for item in self._walker.items(root.root, Tree(name, FREE_EXTENTS)):
+        for item in self._walker.items(root.root, TreeRules(name, FREE_EXTENTS)):
             key = item.key
             extent = free_extent(key)
             if key.zone == Zone.FREE_EXTENT_ORDER:

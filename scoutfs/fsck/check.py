@@ -17,19 +17,19 @@ from scoutfs.format.block import (
     SMALL_BLOCK_SIZE,
     Ref,
 )
-from scoutfs.format.btree import Item
+from scoutfs.format.btree import BlockItem
 from scoutfs.format.extent import Extent
 from scoutfs.format.keys import InodeIndexType, Key, Zone
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.fsck import forest, logs, quorum, quota, superblock
-from scoutfs.fsck.allocators import FreeSpace
+from scoutfs.fsck.allocators import FreeSpaceChecker
 from scoutfs.fsck.bitmap import Bitmap
 from scoutfs.fsck.blocks import Blocks, VolumeChanged
 from scoutfs.fsck.inodes import InodeItems
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.links import Links
 from scoutfs.fsck.report import Report
-from scoutfs.fsck.space import OWNERS_MAX, DataSpace, MetadataSpace
+from scoutfs.fsck.space import OWNERS_MAX, DataOwners, MetadataSpace
 from scoutfs.fsck.srch import SearchFiles
 from scoutfs.fsck.text import blocks_text
 from scoutfs.fsck.tree import Walker
@@ -158,7 +158,7 @@ class _Check:
             self._data_total = min(self._data_total, data.size // SMALL_BLOCK_SIZE)
         self._data_total = max(self._data_total, DATA_START_BLKNO)
         self._metadata = MetadataSpace(max(total, META_START_BLKNO))
-        self._space = DataSpace(DATA_START_BLKNO, self._data_total)
+        self._space = DataOwners(DATA_START_BLKNO, self._data_total)
         self._links = Links()
         self._blocks = Blocks(
             meta,
@@ -170,7 +170,7 @@ class _Check:
             progress=self._read_blocks,
         )
         self._walker = Walker(self._blocks)
-        self._free = FreeSpace(self._blocks, self._walker, self._space, self._data_total)
+        self._free = FreeSpaceChecker(self._blocks, self._walker, self._space, self._data_total)
         self._inode: InodeItems | None = None
         self._files_lost = self._used_lost = 0
         self._knows_merge = True
@@ -260,7 +260,7 @@ class _Check:
             self._used_lost = blocks.lost
         self._walk_free_space(trees, merge, compactions)
 
-    def _walk_free_space(self, trees: list[logs.LogTree], merge: logs.Merge, compactions: list[Any]) -> None:
+    def _walk_free_space(self, trees: list[logs.CheckedLogTree], merge: logs.Merge, compactions: list[Any]) -> None:
         raw, free = self._raw, self._free
         for name in ("server_meta_avail", "server_meta_freed"):
             for index, head in enumerate(raw[name]):
@@ -295,7 +295,7 @@ class _Check:
             self._free.list(completion.meta_freed, f"{name}, meta_freed", softly=True)
             logs.claim_completion(completion, self._blocks)
 
-    def _take(self, item: Item) -> None:
+    def _take(self, item: BlockItem) -> None:
         key = item.key
         if key.zone == Zone.FS:
             if self._inode is None or self._inode.ino != key.first:

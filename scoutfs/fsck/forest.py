@@ -7,17 +7,17 @@ from collections.abc import Callable, Iterator
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from scoutfs.format.btree import Item, ItemFlag
+from scoutfs.format.btree import BlockItem, ItemFlag
 from scoutfs.format.dirent import NAME_MAX
 from scoutfs.format.inode import InodeV1, inode_size
 from scoutfs.format.keys import ORPHAN_TYPE, QUOTA_RULE_TYPE, FsType, InodeIndexType, Key, Zone
 from scoutfs.format.quota import QuotaRule
 from scoutfs.format.xattr import XattrTotl
 from scoutfs.fsck.kinds import Kind
-from scoutfs.fsck.logs import LogTree
+from scoutfs.fsck.logs import CheckedLogTree
 from scoutfs.fsck.report import Report
 from scoutfs.fsck.text import key_text
-from scoutfs.fsck.tree import FOREIGN, Tree, Walker
+from scoutfs.fsck.tree import FOREIGN, TreeRules, Walker
 from scoutfs.locks.ranges import LockRange, lock_of
 
 _DIRENT_SIZE = 32
@@ -27,7 +27,7 @@ _DELETION = int(ItemFlag.DELETION)
 _V2_ZONES = (Zone.QUOTA, Zone.XATTR_INDX)
 
 
-class Total(NamedTuple):
+class StoredTotal(NamedTuple):
     """Stored total of the .totl. attributes with one name: sum and count, modulo 2^64."""
 
     total: int
@@ -39,20 +39,20 @@ class _Version(NamedTuple):
 
     sort_bytes: bytes
     order: int
-    item: Item
+    item: BlockItem
 
 
 def check_items(
     walker: Walker,
     report: Report,
     fs_root: Any,
-    trees: list[LogTree],
+    trees: list[CheckedLogTree],
     *,
     fmt_vers: int,
     seq: int,
     merge_seq: int,
-    take: Callable[[Item], None],
-    take_total: Callable[[Key, Total], None],
+    take: Callable[[BlockItem], None],
+    take_total: Callable[[Key, StoredTotal], None],
 ) -> None:
     """Walk all trees with items of files in parallel, and pass on the valid version of each item.
 
@@ -64,9 +64,9 @@ def check_items(
     take_total: called with each total instead of `take`
     """
     problem_of = problems(fmt_vers)
-    sources = [_of_volume(walker, report, fs_root, Tree("fs_root", problem_of), seq)]
+    sources = [_of_volume(walker, report, fs_root, TreeRules("fs_root", problem_of), seq)]
     sources += [
-        _of_log(walker, report, tree, Tree(tree.name, problem_of, deletions=True), order)
+        _of_log(walker, report, tree, TreeRules(tree.name, problem_of, deletions=True), order)
         for order, tree in enumerate(trees, 1)
     ]
     for _, group in groupby(heapq.merge(*sources), key=lambda version: version.sort_bytes):
@@ -85,14 +85,14 @@ def check_items(
             take(winner)
 
 
-def _of_volume(walker: Walker, report: Report, root: Any, tree: Tree, seq: int) -> Iterator[_Version]:
+def _of_volume(walker: Walker, report: Report, root: Any, tree: TreeRules, seq: int) -> Iterator[_Version]:
     for item in walker.items(root, tree):
         if item.seq > seq:
             report.add(Kind.ITEM_SEQ, tree.name, key=key_text(item.key), seq=item.seq, limit=seq)
         yield _Version(item.key.sort_bytes, 0, item)
 
 
-def _of_log(walker: Walker, report: Report, log: LogTree, tree: Tree, order: int) -> Iterator[_Version]:
+def _of_log(walker: Walker, report: Report, log: CheckedLogTree, tree: TreeRules, order: int) -> Iterator[_Version]:
     limit = log.parsed.max_item_seq
     lock: LockRange | None = None
     for item in walker.items(log.parsed.item_root, tree):
@@ -105,7 +105,7 @@ def _of_log(walker: Walker, report: Report, log: LogTree, tree: Tree, order: int
         yield _Version(item.key.sort_bytes, order, item)
 
 
-def _check_newer(versions: list[_Version], trees: list[LogTree], merge_seq: int, report: Report) -> None:
+def _check_newer(versions: list[_Version], trees: list[CheckedLogTree], merge_seq: int, report: Report) -> None:
     """Check that unmerged items are newer than those of the volume's tree: a merge does not compare seqs."""
     volume = versions[0].item.seq
     for version in versions[1:]:
@@ -115,31 +115,31 @@ def _check_newer(versions: list[_Version], trees: list[LogTree], merge_seq: int,
             report.add(Kind.ITEM_OUTDATED, tree.name, key=key_text(version.item.key), **details)
 
 
-def _sum(versions: list[_Version], trees: list[LogTree], merge_seq: int) -> Total:
-    volume, merging, other = Total(0, 0), Total(0, 0), Total(0, 0)
+def _sum(versions: list[_Version], trees: list[CheckedLogTree], merge_seq: int) -> StoredTotal:
+    volume, merging, other = StoredTotal(0, 0), StoredTotal(0, 0), StoredTotal(0, 0)
     volume_seq = merging_seq = 0
     for version in versions:
         item = version.item
         parsed = XattrTotl.parse(item.value) if item.value else XattrTotl.parse(bytes(XattrTotl.sizeof()))
         if version.order == 0:
-            volume, volume_seq = Total(parsed.total, parsed.count), item.seq
+            volume, volume_seq = StoredTotal(parsed.total, parsed.count), item.seq
             continue
         tree = trees[version.order - 1]
         if tree.finalized and tree.parsed.finalize_seq < merge_seq:
-            merging = Total(merging.total + parsed.total, merging.number + parsed.count)
+            merging = StoredTotal(merging.total + parsed.total, merging.number + parsed.count)
             merging_seq = max(merging_seq, item.seq)
         else:
-            other = Total(other.total + parsed.total, other.number + parsed.count)
+            other = StoredTotal(other.total + parsed.total, other.number + parsed.count)
     # Items that are already merged count in the volume's tree too; the seqs show that (spec 04 §13).
     if not (merging_seq > volume_seq if volume_seq else merging.number > 0):
-        merging = Total(0, 0)
-    return Total(
+        merging = StoredTotal(0, 0)
+    return StoredTotal(
         (volume.total + merging.total + other.total) & _MASK, (volume.number + merging.number + other.number) & _MASK
     )
 
 
-def problems(fmt_vers: int) -> Callable[[Item], str | None]:
-    """Return the `Tree.problem_of` function for trees with items of files."""
+def problems(fmt_vers: int) -> Callable[[BlockItem], str | None]:
+    """Return the `TreeRules.problem_of` function for trees with items of files."""
     types: dict[tuple[int, int], tuple[int, int]] = {
         (Zone.INODE_INDEX, InodeIndexType.META_SEQ): (0, 0),
         (Zone.INODE_INDEX, InodeIndexType.DATA_SEQ): (0, 0),
@@ -160,7 +160,7 @@ def problems(fmt_vers: int) -> Callable[[Item], str | None]:
     }
     inode = (int(Zone.FS), int(FsType.INODE))
 
-    def problem_of(item: Item) -> str | None:
+    def problem_of(item: BlockItem) -> str | None:
         kind = (item.key.zone, item.key.type)
         sizes = types.get(kind)
         if sizes is None:

@@ -8,7 +8,7 @@ from types import MappingProxyType
 
 from scoutfs.files.inode import SIZE_MAX, Inode, decode_inode
 from scoutfs.format.block import DATA_START_BLKNO, SMALL_BLOCK_SIZE, BlockError, FormatError
-from scoutfs.format.btree import Item
+from scoutfs.format.btree import BlockItem
 from scoutfs.format.dirent import LINK_MAX, DirentType, is_possible_name, type_of_mode
 from scoutfs.format.extent import Extent, ExtentFlag, data_extent
 from scoutfs.format.hashes import dirent_name_hash
@@ -18,9 +18,9 @@ from scoutfs.format.parts import join_target
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.links import Links
 from scoutfs.fsck.report import Report
-from scoutfs.fsck.space import DataSpace
+from scoutfs.fsck.space import DataOwners
 from scoutfs.fsck.text import dirent_type_text, extent_text, mode_text, name_text
-from scoutfs.fsck.xattrs import Attribute, Attributes
+from scoutfs.fsck.xattrs import CheckedXattr, XattrChecker
 
 _DIRENT = struct.Struct("<QQQB7x")
 _EXTENT = struct.Struct("<QB7x")
@@ -61,7 +61,7 @@ class InodeItems:
     """
 
     def __init__(
-        self, ino: int, report: Report, links: Links, space: DataSpace, data_total: int, fmt_vers: int
+        self, ino: int, report: Report, links: Links, space: DataOwners, data_total: int, fmt_vers: int
     ) -> None:
         self.ino = ino
         self.is_incomplete = False
@@ -74,7 +74,7 @@ class InodeItems:
         self._inode: Inode | None = None
         self._nanoseconds: tuple[int, ...] = ()
         self._seen: dict[int, None] = {}
-        self._attributes: Attributes | None = None
+        self._attributes: XattrChecker | None = None
         self._hash, self._names = -1, set[bytes]()
         # Number, length of names, and directories among the entries by name and by position.
         self._by_name, self._by_position = [0, 0, 0], [0, 0, 0]
@@ -94,7 +94,7 @@ class InodeItems:
             FsType.DATA_EXTENT: self._take_extent,
         }
 
-    def take(self, item: Item) -> None:
+    def take(self, item: BlockItem) -> None:
         """Take the next item."""
         type_ = item.key.type
         self._seen[type_] = None
@@ -152,12 +152,12 @@ class InodeItems:
 
     def _take_xattr(self, key: Key, value: bytes) -> None:
         if self._attributes is None:
-            self._attributes = Attributes(self.ino, self._report)
+            self._attributes = XattrChecker(self.ino, self._report)
             self._attributes.are_incomplete = self._inode is not None and not self._inode.nlink
         self._attributes.are_incomplete |= self.is_incomplete
         self._promise(self._attributes.part(key, value))
 
-    def _promise(self, attribute: Attribute | None) -> None:
+    def _promise(self, attribute: CheckedXattr | None) -> None:
         if attribute is not None:
             self._links.attribute(self.ino, attribute)
 

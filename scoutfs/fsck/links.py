@@ -9,16 +9,16 @@ from collections.abc import Hashable, Iterator
 from typing import Any
 
 from scoutfs.files.inode import Inode
-from scoutfs.format.btree import Item
+from scoutfs.format.btree import BlockItem
 from scoutfs.format.hashes import hash64
 from scoutfs.format.keys import InodeIndexType, Key, Zone
-from scoutfs.format.srch import Entry
-from scoutfs.fsck.forest import Total
+from scoutfs.format.srch import SearchEntry
+from scoutfs.fsck.forest import StoredTotal
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.reconcile import Reconciliation
 from scoutfs.fsck.report import Report
 from scoutfs.fsck.text import index_name, indx_text, name_text
-from scoutfs.fsck.xattrs import Attribute
+from scoutfs.fsck.xattrs import CheckedXattr
 
 _DIRENT = struct.Struct("<QQQB7x")
 _ROOT = 1
@@ -91,10 +91,10 @@ class Links:
         """Add the item that finds an entry by the inode that it refers to."""
         self.backrefs.add((directory, pos, value), -1)
 
-    def attribute(self, ino: int, attribute: Attribute) -> None:
+    def attribute(self, ino: int, attribute: CheckedXattr) -> None:
         """Add an attribute."""
         if attribute.srch:
-            entry = Entry(hash64(attribute.name), ino, attribute.id)
+            entry = SearchEntry(hash64(attribute.name), ino, attribute.id)
             self.srch.add(entry)
             if self.srch.may_differ(entry):
                 self._existing_srch[entry] = attribute.name
@@ -104,7 +104,7 @@ class Links:
         if attribute.indx is not None:
             self.indx.add(attribute.indx)
 
-    def item(self, item: Item) -> None:
+    def item(self, item: BlockItem) -> None:
         """Add an item of an index."""
         key = item.key
         if key.zone == Zone.INODE_INDEX:
@@ -114,13 +114,13 @@ class Links:
         else:
             self.indx.add(key, -1)
 
-    def total(self, key: Key, total: Total) -> None:
+    def total(self, key: Key, total: StoredTotal) -> None:
         """Add a stored total."""
         name = (key.first, key.second, key.third)
         self.totals.add(name, -total.total)
         self.numbers.add(name, -total.number)
 
-    def search_entry(self, entry: Entry) -> None:
+    def search_entry(self, entry: SearchEntry) -> None:
         """Add an entry of a search file; a second equal entry marks the attribute as deleted."""
         self.srch.add(entry)
 

@@ -24,10 +24,10 @@ from scoutfs.format.logs import (
 from scoutfs.fsck.blocks import Blocks
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.text import key_text
-from scoutfs.fsck.tree import Tree, Walker, of_sizes
+from scoutfs.fsck.tree import TreeRules, Walker, of_sizes
 
-_LOG_TREES = Tree("logs_root", of_sizes({Zone.LOG_TREES: LogTrees.sizeof()}))
-_MOUNTED_CLIENTS = Tree("mounted_clients", of_sizes({Zone.MOUNTED_CLIENT: 40}))
+_LOG_TREES = TreeRules("logs_root", of_sizes({Zone.LOG_TREES: LogTrees.sizeof()}))
+_MOUNTED_CLIENTS = TreeRules("mounted_clients", of_sizes({Zone.MOUNTED_CLIENT: 40}))
 _STRUCTURES: dict[int, Any] = {
     Zone.LOG_MERGE_STATUS: LogMergeStatus,
     Zone.LOG_MERGE_RANGE: LogMergeRange,
@@ -35,11 +35,11 @@ _STRUCTURES: dict[int, Any] = {
     Zone.LOG_MERGE_COMPLETE: LogMergeComplete,
     Zone.LOG_MERGE_FREEING: LogMergeFreeing,
 }
-_MERGE = Tree("log_merge", of_sizes({zone: structure.sizeof() for zone, structure in _STRUCTURES.items()}))
+_MERGE = TreeRules("log_merge", of_sizes({zone: structure.sizeof() for zone, structure in _STRUCTURES.items()}))
 
 
 @dataclass
-class LogTree:
+class CheckedLogTree:
     """Log tree.
 
     parsed: its `LogTrees` structure
@@ -83,7 +83,7 @@ def mounted_clients(walker: Walker, root: Any, blocks: Blocks) -> Container[int]
     return rids if blocks.lost == lost else range(1 << 64)
 
 
-def log_trees(walker: Walker, root: Any, mounted: Container[int], seq: int, blocks: Blocks) -> list[LogTree]:
+def log_trees(walker: Walker, root: Any, mounted: Container[int], seq: int, blocks: Blocks) -> list[CheckedLogTree]:
     """Check the root items and bloom blocks of all log trees; return the trees in order. `seq`: of the super block."""
     trees = []
     for item in walker.items(root, _LOG_TREES):
@@ -91,7 +91,7 @@ def log_trees(walker: Walker, root: Any, mounted: Container[int], seq: int, bloc
         if (parsed.rid, parsed.nr) != (item.key.first, item.key.second):
             details = {"key": key_text(item.key), "rid": parsed.rid, "nr": parsed.nr}
             blocks.report.add(Kind.LOG_ITEM, "logs_root", **details)
-        tree = LogTree(parsed)
+        tree = CheckedLogTree(parsed)
         _check_bloom(tree, blocks)
         trees.append(tree)
     for tree, later in zip(trees, [*trees[1:], None]):
@@ -99,7 +99,7 @@ def log_trees(walker: Walker, root: Any, mounted: Container[int], seq: int, bloc
     return trees
 
 
-def _check_bloom(tree: LogTree, blocks: Blocks) -> None:
+def _check_bloom(tree: CheckedLogTree, blocks: Blocks) -> None:
     ref = tree.parsed.bloom_ref
     if not ref.blkno:
         return
@@ -113,7 +113,9 @@ def _check_bloom(tree: LogTree, blocks: Blocks) -> None:
         blocks.report.add(Kind.BLOOM_COUNT, tree.name, stored=stored, expected=found)
 
 
-def _check_state(tree: LogTree, later: LogTree | None, mounted: Container[int], seq: int, blocks: Blocks) -> None:
+def _check_state(
+    tree: CheckedLogTree, later: CheckedLogTree | None, mounted: Container[int], seq: int, blocks: Blocks
+) -> None:
     parsed, report = tree.parsed, blocks.report
     for name in ("get_trans_seq", "commit_trans_seq", "max_item_seq", "finalize_seq"):
         if parsed[name] > seq:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from scoutfs.fsck.text import Message, error, note
+from scoutfs.fsck.text import FindingText, error, note
 
-MESSAGES: Mapping[str, Message] = MappingProxyType(
+MESSAGES: Mapping[str, FindingText] = MappingProxyType(
     {
         # Inodes
         "root-missing": error(

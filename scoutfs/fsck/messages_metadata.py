@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from scoutfs.fsck.text import Message, error, note
+from scoutfs.fsck.text import FindingText, error, note
 
-MESSAGES: Mapping[str, Message] = MappingProxyType(
+MESSAGES: Mapping[str, FindingText] = MappingProxyType(
     {
         # Super blocks and quorum blocks
         "super-damaged": error(
@@ -30,9 +30,9 @@ MESSAGES: Mapping[str, Message] = MappingProxyType(
             "have wrong contents.",
         ),
         "meta-outdated": error(
-            "its generation is {stored}, but the metadata device has only {expected}",
-            "The metadata device is an earlier copy, such as a snapshot: mounts refuse it. Its files may have wrong "
-            "contents, and the blocks of newer files count as free.",
+            "its generation is {stored}, but the metadata device has {expected}",
+            "The metadata device is an earlier copy, or one that was mounted separately: mounts refuse it. Its files "
+            "may have wrong contents, and the blocks of newer files count as free.",
         ),
         "super-total": error(
             "{field} is {total}, but must be {limit}",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from scoutfs.format.btree import Item
+from scoutfs.format.btree import BlockItem
 from scoutfs.format.hashes import hash64
 from scoutfs.format.quota import QuotaNameFlag, QuotaOp, QuotaRule, QuotaRuleFlag, QuotaSource
 from scoutfs.fsck.kinds import Kind
@@ -10,7 +10,7 @@ from scoutfs.fsck.report import Report
 from scoutfs.fsck.text import key_text
 
 
-def check_rule(item: Item, report: Report) -> None:
+def check_rule(item: BlockItem, report: Report) -> None:
     """Check the item of a quota rule."""
     rule = QuotaRule.parse(item.value)
     problem = None

@@ -65,7 +65,7 @@ class MetadataSpace:
         return self._claimed.gaps(first)
 
 
-class DataSpace:
+class DataOwners:
     """Owners of the blocks `first` to `total` - 1 of the data device.
 
     If `agrees` is False after a walk, a second walk finds the ranges with no owner or several owners, and a third walk

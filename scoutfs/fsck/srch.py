@@ -10,7 +10,7 @@ from scoutfs.format.keys import Key, SrchType, Zone
 from scoutfs.format.srch import (
     COMPACT_FILES,
     PARENT_REFS,
-    Entry,
+    SearchEntry,
     SrchBlock,
     SrchCompact,
     SrchCompactFlag,
@@ -21,7 +21,7 @@ from scoutfs.format.srch import (
 from scoutfs.fsck.blocks import Blocks
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.text import key_text
-from scoutfs.fsck.tree import FOREIGN, Tree, Walker
+from scoutfs.fsck.tree import FOREIGN, TreeRules, Walker
 
 _FILE, _COMPACT = SrchFile.sizeof(), SrchCompact.sizeof()
 _SIZES = {SrchType.LOG: _FILE, SrchType.BLOCKS: _FILE, SrchType.PENDING: _COMPACT, SrchType.BUSY: _COMPACT}
@@ -36,13 +36,13 @@ def _problem_of(item: Any) -> str | None:
     return None if len(item.value) == size else f"{len(item.value)} bytes, expected {size}"
 
 
-_SRCH = Tree("srch_root", _problem_of)
+_SRCH = TreeRules("srch_root", _problem_of)
 
 
 class SearchFiles:
     """Checker for search files; it passes each entry of each file to `take`."""
 
-    def __init__(self, blocks: Blocks, walker: Walker, take: Callable[[Entry], None]) -> None:
+    def __init__(self, blocks: Blocks, walker: Walker, take: Callable[[SearchEntry], None]) -> None:
         self._blocks, self._walker, self._take = blocks, walker, take
         self._report = blocks.report
 
@@ -107,7 +107,7 @@ class SearchFiles:
         if lost != self._blocks.lost:
             return
         ends = _entry(file.first), _entry(file.last)
-        if first is None and ends != (Entry(), Entry()):
+        if first is None and ends != (SearchEntry(), SearchEntry()):
             self._report.add(Kind.SRCH_EMPTY, name)
         for field, stored, expected in (
             ("blocks", file.blocks, blocks),
@@ -174,9 +174,9 @@ class SearchFiles:
             ]
             pending += reversed(children)
 
-    def _block(self, data: bytes, blkno: int, name: str) -> list[Entry]:
+    def _block(self, data: bytes, blkno: int, name: str) -> list[SearchEntry]:
         head = SrchBlock.parse(data[:_ENTRIES_OFFSET])
-        entries: list[Entry] = []
+        entries: list[SearchEntry] = []
         size = 0
         try:
             for entry, length in read_entries(data, "entries"):
@@ -186,7 +186,9 @@ class SearchFiles:
             self._report.add(Kind.SRCH_BLOCK, name, blkno=blkno, problem=str(error))
             self._blocks.lost += 1
             return entries
-        expected = (min(entries), max(entries), entries[-1]) if entries else (Entry(), Entry(), Entry())
+        expected = (
+            (min(entries), max(entries), entries[-1]) if entries else (SearchEntry(), SearchEntry(), SearchEntry())
+        )
         for field, wanted in zip(("first", "last", "tail"), expected):
             if entries and _entry(head[field]) != wanted:
                 text = f"{field} is {_text(_entry(head[field]))}, but its entries have {_text(wanted)}"
@@ -203,9 +205,9 @@ class SearchFiles:
         self._report.add(Kind.SRCH_FILE, name, field=field, stored=stored, expected=expected)
 
 
-def _entry(parsed: Any) -> Entry:
-    return Entry(parsed.hash, parsed.ino, parsed.id)
+def _entry(parsed: Any) -> SearchEntry:
+    return SearchEntry(parsed.hash, parsed.ino, parsed.id)
 
 
 def _text(value: Any) -> Any:
-    return f"{value.hash:016x}.{value.ino}.{value.id}" if isinstance(value, Entry) else value
+    return f"{value.hash:016x}.{value.ino}.{value.id}" if isinstance(value, SearchEntry) else value

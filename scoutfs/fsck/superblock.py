@@ -13,7 +13,7 @@ from scoutfs.format.block import (
     BlockError,
 )
 from scoutfs.format.checksum import checksum
-from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
+from scoutfs.format.superblock import EXTENSION_FLAGS, SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
 from scoutfs.storage.device import Device
@@ -46,7 +46,7 @@ def read(device: Device, report: Report) -> SuperBlock | None:
 def check(device: Device, super_block: SuperBlock, *, is_meta: bool, report: Report) -> None:
     """Check the role of the device and the reserved fields."""
     raw, where = super_block.raw, f"super block of {device.path}"
-    if raw.flags & ~int(SuperFlag.RESERVATIONS) != (SuperFlag.IS_META_BDEV if is_meta else 0):
+    if raw.flags & ~EXTENSION_FLAGS != (SuperFlag.IS_META_BDEV if is_meta else 0):
         report.add(Kind.SUPER_ROLE, where, flags=raw.flags, role="metadata" if is_meta else "data")
     tail = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)[SuperBlockStruct.sizeof() :]
     if any(tail):
@@ -73,10 +73,10 @@ def check_pair(device: Device, meta: SuperBlock, data: SuperBlock, where: str, r
     ):
         if stored != expected:
             report.add(Kind.SUPER_MISMATCH, where, field=field, stored=stored, expected=expected)
-    if data.generation < meta.generation:
-        report.add(Kind.DATA_OUTDATED, where, stored=data.generation, expected=meta.generation)
+    if data.generation.lead(meta.generation) < 0:
+        report.add(Kind.DATA_OUTDATED, where, stored=str(data.generation), expected=str(meta.generation))
     elif is_earlier_metadata(device, meta, data):
-        report.add(Kind.META_OUTDATED, where, stored=data.generation, expected=meta.generation)
+        report.add(Kind.META_OUTDATED, where, stored=str(data.generation), expected=str(meta.generation))
 
 
 def check_counters(super_block: SuperBlock, report: Report) -> None:

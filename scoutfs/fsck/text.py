@@ -22,7 +22,7 @@ class Severity(Enum):
     NOTE = "note"
 
 
-class Message(NamedTuple):
+class FindingText(NamedTuple):
     """Text of a kind of finding: a template for its details, and the consequence for the user."""
 
     severity: Severity
@@ -30,14 +30,14 @@ class Message(NamedTuple):
     meaning: str
 
 
-def error(template: str, meaning: str) -> Message:
+def error(template: str, meaning: str) -> FindingText:
     """Return the message of a finding that is damage."""
-    return Message(Severity.ERROR, template, meaning)
+    return FindingText(Severity.ERROR, template, meaning)
 
 
-def note(template: str, meaning: str) -> Message:
+def note(template: str, meaning: str) -> FindingText:
     """Return the message of a finding that is not damage."""
-    return Message(Severity.NOTE, template, meaning)
+    return FindingText(Severity.NOTE, template, meaning)
 
 
 _FS_TEXT: Mapping[int, Callable[[Key], str]] = MappingProxyType(

@@ -9,7 +9,7 @@ from types import MappingProxyType
 from typing import Any
 
 from scoutfs.format.block import BlockError, Magic, Ref
-from scoutfs.format.btree import MAX_HEIGHT, Item, ItemBlock, ItemFlag, read_items
+from scoutfs.format.btree import MAX_HEIGHT, BlockItem, ItemBlock, ItemFlag, read_items
 from scoutfs.format.btree_check import check_items
 from scoutfs.format.keys import ORPHAN_TYPE, QUOTA_RULE_TYPE, FsType, InodeIndexType, Key, SrchType, Zone
 from scoutfs.fsck.blocks import Blocks
@@ -40,7 +40,7 @@ _MADE_BY_MKFS_MAX = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Tree:
+class TreeRules:
     """Rules for the items of a tree.
 
     name: name of the tree in findings
@@ -50,7 +50,7 @@ class Tree:
     """
 
     name: str
-    problem_of: Callable[[Item], str | None]
+    problem_of: Callable[[BlockItem], str | None]
     deletions: bool = False
 
 
@@ -114,7 +114,7 @@ class Walker:
         self.unusable: set[int] = set()
         """Numbers of the blocks of `lost`, and of those with keys of other ranges."""
 
-    def items(self, root: Any, tree: Tree) -> Iterator[Item]:
+    def items(self, root: Any, tree: TreeRules) -> Iterator[BlockItem]:
         """Yield the leaf items below a parsed `BtreeRoot`, in strictly increasing order.
 
         Unreadable blocks are reported and skipped; `Blocks.lost` counts them.
@@ -146,7 +146,7 @@ class Walker:
                 else:
                     self.damaged.append((item.key, item.key))
 
-    def _block(self, ref: Ref, level: int, start: Key, end: Key, tree: Tree) -> tuple[ItemBlock | None, bool]:
+    def _block(self, ref: Ref, level: int, start: Key, end: Key, tree: TreeRules) -> tuple[ItemBlock | None, bool]:
         """Return the items of a block, None if it cannot be decoded, and True if the block is valid."""
         data = self._blocks.read(ref, Magic.BTREE, tree.name)
         if data is None:
@@ -176,7 +176,7 @@ class Walker:
             return None, False
 
     def _children(
-        self, block: ItemBlock, blkno: int, start: Key, end: Key, tree: Tree
+        self, block: ItemBlock, blkno: int, start: Key, end: Key, tree: TreeRules
     ) -> list[tuple[Ref, int, Key, Key]]:
         if len(block.items) < 2:
             self._report.add(Kind.TREE_CHILDREN, tree.name, blkno=blkno, count=len(block.items))
@@ -190,7 +190,7 @@ class Walker:
             start = item.key.increment()
         return children
 
-    def _is_right(self, item: Item, blkno: int, tree: Tree) -> bool:
+    def _is_right(self, item: BlockItem, blkno: int, tree: TreeRules) -> bool:
         if is_misplaced(item.key):
             self._report.add(Kind.TREE_FOREIGN_ITEM, tree.name, blkno=blkno, key=key_text(item.key))
             return False
@@ -219,7 +219,7 @@ def _problem(error: BlockError) -> str:
     return f"{where}: {text}" if where else text
 
 
-def _in_order(block: ItemBlock, start: Key, end: Key) -> Iterator[Item]:
+def _in_order(block: ItemBlock, start: Key, end: Key) -> Iterator[BlockItem]:
     """Yield the usable items of a damaged block: those in its key range, and the first of several with equal keys."""
     previous: Key | None = None
     for item in block.items:
@@ -228,10 +228,10 @@ def _in_order(block: ItemBlock, start: Key, end: Key) -> Iterator[Item]:
             yield item
 
 
-def of_sizes(zones: Mapping[int, int]) -> Callable[[Item], str | None]:
+def of_sizes(zones: Mapping[int, int]) -> Callable[[BlockItem], str | None]:
     """Return a `problem_of` function for a tree with a fixed value length for each zone."""
 
-    def problem_of(item: Item) -> str | None:
+    def problem_of(item: BlockItem) -> str | None:
         size = zones.get(item.key.zone)
         if size is None:
             return FOREIGN

@@ -19,7 +19,7 @@ _PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")
 
 
 @dataclass(frozen=True, slots=True)
-class Attribute:
+class CheckedXattr:
     """Attribute with the index entries that its tags require.
 
     srch: True if search files must contain it
@@ -36,7 +36,7 @@ class Attribute:
     indx: Key | None = None
 
 
-class Attributes:
+class XattrChecker:
     """Checker for the attributes of inode `ino`; it takes their parts in key order.
 
     greatest_id: greatest attribute id so far
@@ -53,7 +53,7 @@ class Attributes:
         self._hash = -1
         self._names: set[bytes] = set()
 
-    def part(self, key: Key, value: bytes) -> Attribute | None:
+    def part(self, key: Key, value: bytes) -> CheckedXattr | None:
         """Take a part; return the previous attribute if this part begins a new one."""
         previous = None
         if (key.second, key.third) != self._place:
@@ -63,7 +63,7 @@ class Attributes:
         self._numbers.append(key.fourth)
         return previous
 
-    def finish(self) -> Attribute | None:
+    def finish(self) -> CheckedXattr | None:
         """Return the last attribute, None if there is none or it is damaged."""
         if self._place is None:
             return None
@@ -108,7 +108,7 @@ class Attributes:
         except BlockError as error:
             self._wrong(Kind.XATTR_ACL, name_text(name), problem=str(error))
 
-    def _tagged(self, name: bytes, id_: int, first: bytes) -> Attribute:
+    def _tagged(self, name: bytes, id_: int, first: bytes) -> CheckedXattr:
         total = indx = None
         amount = 0
         try:
@@ -119,8 +119,8 @@ class Attributes:
                 indx = indx_key(IndxEntry(*indx_name(name), self._ino, id_))
         except BadTag as error:
             self._wrong(Kind.XATTR_TAG, name_text(name), problem=str(error))
-            return Attribute(name, id_)
-        return Attribute(name, id_, tags.srch, total, amount, indx)
+            return CheckedXattr(name, id_)
+        return CheckedXattr(name, id_, tags.srch, total, amount, indx)
 
     def _wrong(self, kind: Kind, name: str, **details: object) -> None:
         if not (self.are_incomplete and kind is Kind.XATTR_PARTS):

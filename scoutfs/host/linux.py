@@ -45,9 +45,27 @@ def syncfs(fd: int) -> None:
     _call("syncfs", fd)
 
 
+def ioctl(fd: int, number: int, address: int) -> int:
+    """Call ioctl(2).  `fcntl.ioctl` would block all other threads for a large argument."""
+    return _call("ioctl", fd, number, address)
+
+
 def prctl(option: int, value: int) -> None:
     """Set an option of the calling thread, see prctl(2)."""
     _call("prctl", option, value, 0, 0, 0)
+
+
+def await_signal(number: int, seconds: float) -> bool:
+    """Wait at most `seconds` for a blocked signal; return True if it has arrived.
+
+    `signal.sigtimedwait` returns garbage in place of None if the process was stopped until after the timeout.
+    """
+    signals = (ctypes.c_uint64 * 16)(1 << number - 1)
+    timeout = (ctypes.c_long * 2)(int(seconds), int(seconds % 1 * 1e9))
+    try:
+        return _call("sigtimedwait", ctypes.addressof(signals), 0, ctypes.addressof(timeout)) == number
+    except (BlockingIOError, InterruptedError):
+        return False
 
 
 @contextmanager

@@ -13,6 +13,15 @@ KERNEL_DIRECTORY = Path("/sys/fs/scoutfs")
 """Directory with the control directories of the mounts of the kernel module."""
 
 
+def sync_directory(directory: str | Path) -> None:
+    """Write the entries of a directory to stable storage; raises OSError."""
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
 def run_directory() -> Path:
     """Return `/run/scoutfs`, which has a link to the control directory of each mount; SCOUTFS_RUN_DIR overrides it."""
     return Path(os.environ.get("SCOUTFS_RUN_DIR") or "/run/scoutfs")

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 
-def listening_socket(path: Path, mode: int = 0o600) -> socket.socket:
-    """Return a Unix socket that listens at `path`, by default for its owner and root only.  Raises OSError.
+def listening_socket(path: Path) -> socket.socket:
+    """Return a Unix socket that listens at `path`, for its owner and root only.  Raises OSError.
 
     The bind goes through a descriptor of the directory, because `path` may exceed the length of a socket address.
     """
@@ -21,7 +21,7 @@ def listening_socket(path: Path, mode: int = 0o600) -> socket.socket:
     try:
         with _short_path(path) as short:
             sock.bind(short)
-            os.chmod(short, mode)
+            os.chmod(short, 0o600)
         sock.listen(16)
     except OSError:
         sock.close()

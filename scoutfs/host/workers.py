@@ -1,21 +1,27 @@
-"""Worker threads for trio whose jobs wait if no thread can be started (docs/decisions/shortages.md).
+"""Blocking functions in worker threads.
 
-trio's own pool ends all idle threads, and raises RuntimeError in the task whose job finds none.
+A task has two ways to run one, which differ in what a cancellation does: `run_in_thread` waits for the end of the
+function, `offload` leaves it behind.  Both are built on `start_in_thread` and `start_job`, which also serve callers
+that cannot await.  `trio.to_thread` is not used: it fails if the host refuses a thread (docs/decisions/shortages.md).
 """
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import logging
 import threading
 import time
 import traceback
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from typing import Any, ClassVar, TypeVar
 
 import outcome
-from trio._core import _thread_cache
+import trio
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.log import Log
 
@@ -25,22 +31,118 @@ RETRY_PAUSE = 0.1
 """Seconds between attempts to start a thread for jobs that wait."""
 LOG_INTERVAL = 60.0
 """Minimum seconds between two warnings."""
+THREADS_MAX = 40
+"""Maximum number of threads in which `offload` runs one function."""
 
 _Deliver = Callable[[Any], object]
 _Job = tuple[Callable[[], object], _Deliver]
+_Result = TypeVar("_Result")
+
+_limiters = trio.lowlevel.RunVar[defaultdict[str, trio.CapacityLimiter]]("limiters")
+"""Limiters of `offload` in an event loop, by the name of the function."""
+_thread = threading.local()
+"""State of a thread during a function of `start_in_thread`: `token` and `cancelled`."""
 
 
-class WorkerPool(_thread_cache.ThreadCache):
+async def run_in_thread(function: Callable[..., _Result], *arguments: Any) -> _Result:
+    """Run a blocking function in a thread, to its end even if the caller is cancelled; return its result.
+
+    The thread starts before any other task runs.  The function may give up with EINTR if `is_cancelled`; the caller
+    then gets Cancelled.
+    """
+    await trio.lowlevel.checkpoint_if_cancelled()
+    cancelled: list[object] = []
+
+    def abort(raise_cancel: object) -> trio.lowlevel.Abort:
+        cancelled.append(raise_cancel)
+        return trio.lowlevel.Abort.FAILED
+
+    ended = partial(trio.lowlevel.reschedule, trio.lowlevel.current_task())
+    start_in_thread(partial(function, *arguments), ended, cancelled)
+    try:
+        return await trio.lowlevel.wait_task_rescheduled(abort)
+    except ScoutfsError as error:
+        if error.errno == errno.EINTR:
+            await trio.lowlevel.checkpoint_if_cancelled()
+        raise
+
+
+async def offload(
+    function: Callable[..., _Result], *arguments: Any, limiter: trio.CapacityLimiter | None = None
+) -> _Result:
+    """Run a blocking function in a thread, and return its result.  If the caller is cancelled, the function continues.
+
+    limiter: has a token taken until the function ends.  By default each function has its own: calls that hang must not
+        hold up others, such as the reads that renew a lease.
+    """
+    limiter = _limiter_of(function) if limiter is None else limiter
+    task, borrower = trio.lowlevel.current_task(), object()
+    cancelled: list[object] = []
+
+    def abort(raise_cancel: object) -> trio.lowlevel.Abort:
+        cancelled.append(raise_cancel)
+        return trio.lowlevel.Abort.SUCCEEDED
+
+    def ended(result: Any) -> None:
+        limiter.release_on_behalf_of(borrower)
+        if not cancelled:
+            trio.lowlevel.reschedule(task, result)
+
+    await limiter.acquire_on_behalf_of(borrower)
+    start_in_thread(partial(function, *arguments), ended, cancelled)
+    return await trio.lowlevel.wait_task_rescheduled(abort)
+
+
+def start_in_thread(function: Callable[[], object], ended: _Deliver, cancelled: list[object]) -> None:
+    """Start a blocking function in a thread; `ended` gets its outcome in the event loop.
+
+    cancelled: the function `is_cancelled` once this is not empty
+    """
+    token = trio.lowlevel.current_trio_token()
+
+    def deliver(result: Any) -> None:
+        with contextlib.suppress(trio.RunFinishedError):
+            token.run_sync_soon(ended, result)
+
+    def run() -> object:
+        _thread.token, _thread.cancelled = token, cancelled
+        try:
+            return function()
+        finally:
+            _thread.cancelled = ()
+
+    start_job(run, deliver)
+
+
+def start_job(function: Callable[[], object], deliver: _Deliver) -> None:
+    """Start a blocking function in a thread; `deliver` gets its outcome in that thread."""
+    pool = WorkerPool.installed
+    (trio.lowlevel.start_thread_soon if pool is None else pool.start)(function, deliver)
+
+
+def is_cancelled() -> bool:
+    """Return True in a worker thread if the task that has started it is cancelled."""
+    return bool(getattr(_thread, "cancelled", ()))
+
+
+def event_loop() -> trio.lowlevel.TrioToken:
+    """Return the token for `trio.from_thread` in a thread of `start_in_thread`."""
+    return _thread.token
+
+
+class WorkerPool:
     """Pool with a reserve of threads that never end, and a queue for jobs that find no thread.  Thread-safe.
 
     The reserve does the jobs in turn while the host refuses new threads.  All of it may block on jobs that depend on
     queued ones.  So one more thread does nothing but try to start others.
 
-    reserve: number of threads that are started now; raises NoThread.  The process must not fork afterwards.
+    reserve: number of threads that are started now; raises NoThread.  A forked child needs a pool of its own.
     """
 
+    installed: ClassVar[WorkerPool | None] = None
+    """Pool of this process; one without uses the threads of trio."""
+
     def __init__(self, reserve: int, log: Log) -> None:
-        super().__init__()
         self._log = log
         self._logged_at = float("-inf")
         self._lock = threading.Lock()
@@ -53,13 +155,13 @@ class WorkerPool(_thread_cache.ThreadCache):
         start_thread(self._retry)
 
     def install(self) -> None:
-        """Run all jobs of `trio.to_thread` and `trio.lowlevel.start_thread_soon` of this process from now on."""
-        _thread_cache.THREAD_CACHE = self
+        """Run all jobs of this process from now on."""
+        WorkerPool.installed = self
 
-    def start_thread_soon(self, fn: Callable[[], object], deliver: _Deliver, name: str | None = None) -> None:
-        """Call `deliver` in a thread with the outcome of `fn`; never blocks on other jobs."""
+    def start(self, function: Callable[[], object], deliver: _Deliver) -> None:
+        """Call `deliver` in a thread with the outcome of `function`; never blocks on other jobs."""
         with self._lock:
-            self._jobs.append((fn, deliver))
+            self._jobs.append((function, deliver))
             if self._idle:
                 self._idle.pop().release()
                 return
@@ -120,3 +222,13 @@ class WorkerPool(_thread_cache.ThreadCache):
                 return self._jobs.popleft()
             self._idle.append(wake)
             return None
+
+
+def _limiter_of(function: Callable[..., object]) -> trio.CapacityLimiter:
+    while isinstance(function, partial):
+        function = function.func
+    try:
+        limiters = _limiters.get()
+    except LookupError:
+        _limiters.set(limiters := defaultdict(partial(trio.CapacityLimiter, THREADS_MAX)))
+    return limiters[getattr(function, "__qualname__", type(function).__qualname__)]

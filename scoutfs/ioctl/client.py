@@ -1,190 +1,198 @@
-"""Client for the request socket of a mount, whose path is an attribute of every file (spec 06 §11.3)."""
+"""Requests of commands to a mount of this project or of the kernel module (spec 06 §7, §11.3)."""
 
 from __future__ import annotations
 
-import contextlib
+import ctypes
 import errno
 import os
-import socket
+import stat
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, NamedTuple, Self
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.format import ioctl as abi
+from scoutfs.format.fixed import FixedStruct
+from scoutfs.host import linux
 from scoutfs.host.mount_table import mount_of, mount_table
-from scoutfs.host.sockets import connected_socket
-from scoutfs.host.waiting import await_readable
-from scoutfs.ioctl.framing import BadMessage, Decoder, build
-
-SOCKET_ATTRIBUTE = "scoutfs.ctl.socket"
-"""Extended attribute of every file and directory of a mount: the path of its socket.  Not listed by listxattr(2)."""
-
-CONNECT_TIMEOUT = 10.0
-"""Seconds until connecting to a mount times out."""
 
 REPORT_TIMEOUT = 3.0
-"""Seconds without a response after which the reason for the delay is reported."""
+"""Seconds between two checks for a reason why the mount waits."""
 
-_RECEIVE_SIZE = 1 << 18
-_SOCKET_SUFFIX = ".ioctl"
-"""Suffix of the socket; the link to the control directory has the same path without it."""
+ROOM = abi.ENVELOPE_SIZE - abi.BUFFER_AT
+"""Size in bytes of the buffer for results."""
+
+_REASONS = MappingProxyType(
+    {
+        errno.EPERM: "this needs root, or the file is retained",
+        errno.ESTALE: "the file has another data version, or is not in use on this mount",
+        errno.EINVAL: "a range is not whole blocks of 4 KiB, or the request does not fit the file",
+        errno.EROFS: "the volume is mounted read-only here",
+        errno.EOPNOTSUPP: "volumes of format version 1 do not support this",
+        errno.ENOTTY: "no ScoutFS volume is mounted here",
+    }
+)
+"""Likely reasons of errors that have only a number, as those of the kernel module."""
 
 
-class NotMounted(ScoutfsError):
-    """The path is not on a mount that accepts requests (ENOTTY)."""
+class Reply(NamedTuple):
+    """Result of an ioctl, the fields of its argument afterwards, and its buffer for results."""
 
-    def __init__(self, text: str) -> None:
-        super().__init__(text, errno.ENOTTY)
+    result: int
+    fields: dict[str, Any]
+    rows: bytes
+
+    def entries(self, entry: FixedStruct) -> list[dict[str, Any]]:
+        """Return the buffer as an array of `result` entries."""
+        size = entry.sizeof()
+        return [entry.parse(self.rows[at : at + size]) for at in range(0, self.result * size, size)]
 
 
-def _print_error(text: str) -> None:
-    print(text, file=sys.stderr)
+class MountedPath:
+    """File or directory on a mount, through which requests are made; symbolic links are followed.
 
-
-class MountedVolume:
-    """Connection to a mount.  Closing it cancels pending requests.
-
-    control: control directory of the mount; if a response is delayed, the reason found there is reported once
-    say: function that reports a line of text to the user
+    Requests have no timeout; the reason for a delay is reported once on standard error.
+    The constructor and all methods raise ScoutfsError.
     """
 
-    def __init__(
-        self,
-        sock: socket.socket,
-        control: Path | None = None,
-        say: Callable[[str], None] = _print_error,
-    ) -> None:
-        self._socket, self._decoder, self._last_id = sock, Decoder(), 0
-        self._control, self._say = control, say
-
-    @classmethod
-    def at(cls, path: str | os.PathLike[str]) -> Self:
-        """Connect to the mount of a path.  Raises NotMounted, or ScoutfsError if the path does not exist."""
-        with explained(os.fspath(path)):
-            socket_path = socket_of(path)
-        try:
-            sock = connected_socket(Path(socket_path), CONNECT_TIMEOUT)
-        except OSError as error:
-            text = f"{path}: cannot connect to its mount at {socket_path}: {error.strerror or error}"
-            raise ScoutfsError(text, error.errno or errno.EIO) from error
-        sock.settimeout(None)
-        return cls(sock, Path(socket_path.removesuffix(_SOCKET_SUFFIX)))
-
-    def close(self) -> None:
-        """Close the connection."""
-        self._socket.close()
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self._path = os.fspath(path)
+        self._descriptors: dict[int, int] = {}
+        self._is_in_reach = True
+        with ExitStack() as stack, self._errors():
+            stack.callback((closed := threading.Event()).set)
+            threading.Thread(target=self._explain_delay, args=(closed,), daemon=True).start()
+            self.status = os.stat(path)
+            # opening a device or a FIFO has effects, and its ioctls go elsewhere
+            if stat.S_IFMT(self.status.st_mode) not in (stat.S_IFREG, stat.S_IFDIR):
+                raise ScoutfsError(f"{path}: not a regular file or directory", errno.ENOTTY)
+            self._open = stack.pop_all()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self.close()
+        self._open.close()
 
-    def ask(self, request: str, /, payload: bytes = b"", **arguments: Any) -> dict[str, Any]:
-        """Send a request; return the fields of the last response.  Has no timeout.  Raises ScoutfsError."""
-        *_, last = self.answers(request, payload, **arguments)
-        return last
+    def descriptor(self, access: int = os.O_RDONLY) -> int:
+        """Return a descriptor of the file, which stays open."""
+        with self._errors():
+            return self._descriptor(access)
 
-    def answers(self, request: str, /, payload: bytes = b"", **arguments: Any) -> Iterator[dict[str, Any]]:
-        """Send a request; yield the fields of each response, several for a listing.  Raises ScoutfsError."""
-        self._last_id += 1
-        message = build({"id": self._last_id, "op": request, **arguments}, payload)
-        try:
-            self._socket.sendall(message)
-        except OSError as error:
-            raise _lost(error) from error
-        while True:
-            fields = self._receive()
-            if fields.get("id") != self._last_id:
-                # response to an earlier listing whose iteration was ended early
-                continue
-            number = fields.get("errno")
-            if number:
-                raise ScoutfsError(str(fields.get("text") or os.strerror(number)), number)
-            yield fields
-            if not fields.get("more"):
-                return
+    def call(self, ioctl: abi.Ioctl, access: int = os.O_RDONLY, buffer: bytes = b"", /, **fields: Any) -> Reply:
+        """Make a request through a descriptor for `access`.  Fields are 0 by default; `rows` is set here.
 
-    def _receive(self) -> dict[str, Any]:
-        while (message := self._decoder.next_message()) is None:
+        buffer: bytes for the start of the buffer of the envelope
+        """
+        envelope = ctypes.create_string_buffer(abi.ENVELOPE_SIZE)
+        start, head = ctypes.addressof(envelope), abi.EnvelopeHead.build({"number": ioctl.number, "result": 0})
+
+        def fill(rows: int) -> None:
+            envelope.raw = (head + ioctl.build({**fields, "rows": rows})).ljust(abi.BUFFER_AT, b"\0") + buffer
+
+        with self._errors():
+            fd = self._descriptor(access)
             try:
-                while self._control and not await_readable(self._socket.fileno(), REPORT_TIMEOUT):
-                    self._report_delay(self._control)
-                await_readable(self._socket.fileno())
-                data = self._socket.recv(_RECEIVE_SIZE)
+                fill(abi.BUFFER_AT)
+                linux.ioctl(fd, abi.ENVELOPE, start)
+                result = abi.EnvelopeHead.parse(envelope.raw).result
             except OSError as error:
-                raise _lost(error) from error
-            if not data:
-                raise ScoutfsError("the mount closed the connection: it was unmounted", errno.ENOTCONN)
-            self._decoder.feed(data)
-        fields = message.fields
-        if not isinstance(fields.get("errno"), int):
-            raise BadMessage("the response of the mount has no errno")
-        return fields
+                if error.errno != errno.ENOTTY:
+                    raise
+                # the kernel module knows no envelopes
+                fill(start + abi.BUFFER_AT)
+                result = linux.ioctl(fd, ioctl.number, start + abi.ARGUMENT_AT)
+        argument, rows = envelope.raw[abi.ARGUMENT_AT : abi.BUFFER_AT], envelope.raw[abi.BUFFER_AT :]
+        if result < 0:
+            raise ScoutfsError(rows.partition(b"\0")[0].decode(errors="replace"), -result)
+        return Reply(result, ioctl.argument.parse(argument), rows)
 
-    def _report_delay(self, control: Path) -> None:
+    def attributes(self) -> dict[str, Any]:
+        """Return all attributes of GET_ATTR_X that the format version has; times are nanoseconds since the epoch."""
+        names = list(abi.ATTRIBUTE_ENDS)
         try:
-            reason = (control / "waiting").read_text().strip()
-        except OSError:
-            # the control directory vanishes during an unmount
-            reason = ""
-        if reason:
-            self._say(f"scoutfs: {reason}")
-            self._control = None
+            reply = self.call(abi.GET_ATTR_X, mask=abi.attribute_mask(names))
+        except ScoutfsError as error:
+            if error.errno != errno.EOPNOTSUPP:
+                raise
+            reply = self.call(abi.GET_ATTR_X, mask=abi.attribute_mask(names[:-2]))
+        return abi.masked_attributes(reply.fields)
 
+    def set_attributes(self, *, size_offline: bool = False, **new: int | None) -> None:
+        """Change the attributes that are not None, see `attributes`."""
+        given = {name: value for name, value in new.items() if value is not None}
+        self.call(abi.SET_ATTR_X, flags=size_offline, **abi.attribute_fields(given))
 
-class MountedFile(NamedTuple):
-    """Open connection to the mount of a file, with the file's inode number and size in bytes."""
+    def release(self, offset: int, length: int, data_version: int) -> None:
+        """Free the blocks of a range of bytes."""
+        self.call(abi.RELEASE, os.O_WRONLY, offset=offset, length=length, data_version=data_version)
 
-    volume: MountedVolume
-    ino: int
-    size: int
+    def stage(self, offset: int, data: bytes, data_version: int) -> None:
+        """Write data from the archive; in pieces that fit an envelope if the mount cannot read this process."""
+        if self._is_in_reach:
+            address = ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0
+            try:
+                return self._stage(offset, address, len(data), data_version)
+            except ScoutfsError as error:
+                if error.errno != errno.EPERM:
+                    raise
+                self._is_in_reach = False
+        size = ROOM // BLOCK_SIZE * BLOCK_SIZE
+        for at in range(0, len(data), size):
+            piece = data[at : at + size]
+            self._stage(offset + at, abi.BUFFER_AT, len(piece), data_version, piece)
+        return None
 
+    def sync(self) -> None:
+        """Commit all changes of the mount."""
+        try:
+            self.call(abi.SYNC)
+        except ScoutfsError as error:
+            if error.errno != errno.ENOTTY:
+                raise
+            self.call(abi.STATFS_MORE)  # fails unless it is the kernel module
+            with self._errors():
+                linux.syncfs(self._descriptor(os.O_RDONLY))
 
-def socket_of(path: str | os.PathLike[str]) -> str:
-    """Return the path of the socket of a path's mount.  Raises as `MountedVolume.at`."""
-    try:
-        return os.fsdecode(os.getxattr(path, SOCKET_ATTRIBUTE))
-    except OSError as error:
-        if error.errno in (errno.ENODATA, errno.EOPNOTSUPP):
-            raise NotMounted(f"{os.fspath(path)}: {_without_socket(os.fspath(path))}") from error
-        raise ScoutfsError(f"{os.fspath(path)}: {error.strerror}", error.errno or errno.EIO) from error
+    def _stage(self, offset: int, address: int, length: int, data_version: int, buffer: bytes = b"") -> None:
+        fields = {"offset": offset, "data": address, "length": length, "data_version": data_version}
+        if (staged := self.call(abi.STAGE, os.O_WRONLY, buffer, **fields).result) != length:
+            raise ScoutfsError(f"{self._path}: only {staged} of {length} bytes were staged", errno.EIO)
 
+    def _descriptor(self, access: int) -> int:
+        if access not in self._descriptors:
+            try:
+                fd = os.open(self._path, access | os.O_CLOEXEC | os.O_NOCTTY)
+            except OSError as error:
+                if error.errno != errno.ETXTBSY:
+                    raise
+                # a running program, which may wait for staging
+                return self._descriptor(os.O_RDONLY)
+            self._open.callback(os.close, fd)
+            # all requests concern the file of `status`, even if another one gets its name
+            if not os.path.samestat(os.fstat(fd), self.status):
+                raise ScoutfsError(f"{self._path}: it was replaced meanwhile", errno.ESTALE)
+            self._descriptors[access] = fd
+        return self._descriptors[access]
 
-def _without_socket(path: str) -> str:
-    """Return the reason why no mount takes requests for a path."""
-    try:
-        mount = mount_of(os.path.realpath(path), mount_table())
-    except OSError:
-        mount = None
-    if mount is not None and mount.type == "scoutfs":
-        return "the kernel module takes this request only for regular files and directories"
-    if mount is None or not mount.is_scoutfs:
-        return "no ScoutFS volume is mounted here"
-    return "the volume is mounted read-only, or its mount could not create a socket in the run directory: see its log"
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        """Raise an OSError as a ScoutfsError."""
+        try:
+            yield
+        except OSError as error:
+            number = error.errno or errno.EIO
+            raise ScoutfsError(f"{self._path}: {_REASONS.get(number, error.strerror)}", number) from error
 
-
-@contextlib.contextmanager
-def explained(path: str) -> Iterator[None]:
-    """Report on standard error why a system call on a path is blocked: a mount without a server blocks lookups."""
-
-    def explain() -> None:
-        with contextlib.suppress(OSError):
-            mount = mount_of(os.path.abspath(path), mount_table())
-            text = Path(mount.target, ".scoutfs/waiting").read_text() if mount is not None and mount.is_scoutfs else ""
-            if text:
-                _print_error(f"scoutfs: {text.strip()}")
-
-    timer = threading.Timer(REPORT_TIMEOUT, explain)
-    timer.daemon = True
-    timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
-
-
-def _lost(error: OSError) -> ScoutfsError:
-    return ScoutfsError(f"the connection to the mount was lost: {error.strerror or error}", error.errno or errno.EIO)
+    def _explain_delay(self, closed: threading.Event) -> None:
+        with suppress(OSError):
+            while not closed.wait(REPORT_TIMEOUT):
+                mount = mount_of(os.path.abspath(self._path), mount_table())
+                if mount and mount.is_scoutfs and (text := Path(mount.target, ".scoutfs/waiting").read_text()):
+                    print(f"scoutfs: {text.strip()}", file=sys.stderr)
+                    return

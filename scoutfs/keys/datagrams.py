@@ -18,7 +18,7 @@ DATAGRAM_MAX = _BODY_SIZE + KEYS_MAX * _TAG_SIZE
 """Size in bytes of the longest datagram."""
 
 
-class Run(NamedTuple):
+class MemberRun(NamedTuple):
     """One run of a member process, named by its BEGIN record: a restart keeps the rid, but writes BEGIN again.
 
     id: rid xor time of the record; a mount may begin with one write number in several slots, or in an emptied block
@@ -28,13 +28,13 @@ class Run(NamedTuple):
     write_nr: int = 0
 
     @classmethod
-    def of(cls, block: QuorumBlock) -> Run:
+    def of(cls, block: QuorumBlock) -> MemberRun:
         """Return the last run in the slot of a block."""
         begin = block.event(Event.BEGIN)
         return cls((begin.rid ^ begin.ts) % 2**64, begin.write_nr)
 
 
-class Verdict(Enum):
+class DatagramVerdict(Enum):
     """Result of the check of a datagram."""
 
     FRESH = "made with a key of ours for this run, and not seen before"
@@ -50,32 +50,32 @@ class Sealer:
     """
 
     def __init__(self) -> None:
-        self.own: Run | None = None
-        self.runs: dict[int, Run] = {}
+        self.own: MemberRun | None = None
+        self.runs: dict[int, MemberRun] = {}
         self._sent = 0
-        self._received: dict[Run, int] = {}
+        self._received: dict[MemberRun, int] = {}
 
     def seal(self, ring: KeyRing, to: int, message: bytes) -> bytes:
         """Return the datagram that carries the 32 bytes of a message to the slot `to`."""
         assert self.own is not None
         self._sent += 1
-        body = message + _NUMBERS.pack(*self.own, *self.runs.get(to, Run()), self._sent)
+        body = message + _NUMBERS.pack(*self.own, *self.runs.get(to, MemberRun()), self._sent)
         return body + b"".join(_tag(key, body) for key in ring.keys)
 
-    def check(self, ring: KeyRing, sender: int, datagram: bytes) -> Verdict:
+    def check(self, ring: KeyRing, sender: int, datagram: bytes) -> DatagramVerdict:
         """Check a datagram whose message names the slot `sender`.  Each one is FRESH once at most."""
         body = datagram[:_BODY_SIZE]
         tags = [datagram[at : at + _TAG_SIZE] for at in range(_BODY_SIZE, DATAGRAM_MAX, _TAG_SIZE)]
         expected = [_tag(key, body) for key in ring.keys]
         if not any(hmac.compare_digest(ours, theirs) for ours in expected for theirs in tags):
-            return Verdict.FORGED
+            return DatagramVerdict.FORGED
         numbers = _NUMBERS.unpack_from(body, MESSAGE_SIZE)
-        run, receiver, counter = Run(*numbers[:2]), Run(*numbers[2:4]), numbers[4]
-        is_replaced = run.write_nr < self.runs.get(sender, Run()).write_nr
+        run, receiver, counter = MemberRun(*numbers[:2]), MemberRun(*numbers[2:4]), numbers[4]
+        is_replaced = run.write_nr < self.runs.get(sender, MemberRun()).write_nr
         if receiver != self.own or is_replaced or counter <= self._received.get(run, 0):
-            return Verdict.STALE
+            return DatagramVerdict.STALE
         self.runs[sender], self._received[run] = run, counter
-        return Verdict.FRESH
+        return DatagramVerdict.FRESH
 
 
 def _tag(key: SharedKey, body: bytes) -> bytes:

@@ -10,6 +10,7 @@ import sys
 import tempfile
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.paths import sync_directory
 from scoutfs.keys.ring import TEXT_MAX, KeyRefused, KeyRing, SharedKey
 
 
@@ -42,11 +43,7 @@ def write_key_file(path: str, ring: KeyRing, *, replace: bool) -> None:
                 file.flush()
                 os.fsync(file.fileno())
             (os.replace if replace else os.link)(f"{private}/key", target)
-        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync_directory(directory)
     except FileExistsError as error:
         text = f"{path} exists: choose another name, or change its key with 'scoutfs key add'"
         raise ScoutfsError(text, errno.EEXIST) from error

@@ -23,19 +23,11 @@ from scoutfs.fencing.registration import Registration
 from scoutfs.fencing.requests import Answer, FenceView
 from scoutfs.format.quorum import QuorumConfig
 from scoutfs.host import linux
+from scoutfs.host.lines import LinkDecoder, LinkError, LinkMessage, decode_pair, receive
+from scoutfs.host.workers import offload
 from scoutfs.keys.ring import KeyRefused, KeyRing
 from scoutfs.log import Log
-from scoutfs.member.link import (
-    Decoder,
-    Entry,
-    LinkError,
-    Outbox,
-    decode_counters,
-    decode_fences,
-    decode_pair,
-    decode_status,
-    receive,
-)
+from scoutfs.member.link import LinkOutbox, decode_counters, decode_fences, decode_status
 from scoutfs.member.process import MemberOptions, ServerFactory, record_end, run_member, server_thread
 from scoutfs.member.supervisor import END_SIGNAL, START_SIGNAL, WantedSlot, supervise
 from scoutfs.quorum.slots import verify_slots
@@ -138,9 +130,9 @@ class MemberHandle:
         self._sock, self._record_end, self._registration = sock, record_end, registration
         self._pidfd = linux.pidfd_open(supervisor)
         self._options: dict[str, int] = {}
-        self._decoder = Decoder()
+        self._decoder = LinkDecoder()
         self._early_lines: list[tuple[int, str]] = []
-        self._outbox = Outbox()
+        self._outbox = LinkOutbox()
         self._status: QuorumStatus | None = None
         self._leaving = self._is_resigning = False
         self._has_left = self._is_idle = slot is None
@@ -322,37 +314,37 @@ class MemberHandle:
                 linux.pidfd_send_signal(self._pidfd, END_SIGNAL)
                 linux.pidfd_send_signal(self._pidfd, signal.SIGCONT)
 
-    def _take(self, entry: Entry) -> None:
+    def _take(self, entry: LinkMessage) -> None:
         match entry:
-            case Entry("status", payload):
+            case LinkMessage("status", payload):
                 self._status = decode_status(payload)
-            case Entry("counters", payload):
+            case LinkMessage("counters", payload):
                 self.counters.update(decode_counters(payload))
-            case Entry("fences", payload):
+            case LinkMessage("fences", payload):
                 self.fences = decode_fences(payload)
-            case Entry("server", dict(payload)):
+            case LinkMessage("server", dict(payload)):
                 self.server = payload
-            case Entry("log", payload):
+            case LinkMessage("log", payload):
                 level, text = decode_pair(payload, int, str)
                 self._log(level, text)
                 return
-            case Entry("keys", str(refusal)):
+            case LinkMessage("keys", str(refusal)):
                 if self._key_requests:
                     self._key_requests.popleft().send_nowait(refusal)
-            case Entry("started", int(pid)):
+            case LinkMessage("started", int(pid)):
                 self._started(pid)
-            case Entry("died", str(reason)):
+            case LinkMessage("died", str(reason)):
                 self._died(self._failure or reason)
                 self._failure = ""
-            case Entry("failed", payload):
+            case LinkMessage("failed", payload):
                 code, text = decode_pair(payload, int, str)
                 if not self.pid:
                     self._start_failure = ScoutfsError(text, code)
                 self._failure = text
                 self._died(text)
-            case Entry("left", None | str() as reason):
+            case LinkMessage("left", None | str() as reason):
                 self._has_left, self.left = True, reason
-            case Entry("idle", None):
+            case LinkMessage("idle", None):
                 self._is_idle, self.alive, self.fences = True, False, ()
                 if self._leaving:
                     self._end_processes()
@@ -419,7 +411,7 @@ class MemberHandle:
         failure = ""
         while not self._is_killed and self.slot is not None:
             try:
-                if await trio.to_thread.run_sync(self._record_end, self.slot, abandon_on_cancel=True):
+                if await offload(self._record_end, self.slot):
                     self._log(logging.INFO, "the end of the member is recorded in its quorum block")
                 return
             except ScoutfsError as error:

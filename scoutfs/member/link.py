@@ -1,4 +1,4 @@
-"""Protocol between a mount and its member process: lines of JSON over a socketpair, each `[kind, payload]`.
+"""Protocol between a mount and its member process: entries of `scoutfs.host.lines` over a socketpair.
 
 | kind from the member | payload |
 |---|---|
@@ -28,61 +28,23 @@ No side ever blocks on the other: a new value of a kind replaces an older one th
 
 from __future__ import annotations
 
-import json
 import logging
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import trio
 
-from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceView
+from scoutfs.host.lines import LinkError, encode, send
 from scoutfs.quorum.status import QuorumStatus
-
-LINE_MAX = 1 << 20
-"""Maximum length of a line in bytes, including the newline."""
 
 QUEUE_MAX = 1000
 """Maximum number of queued log lines; further ones are dropped and counted."""
 
-_CHUNK = 65536
 
-
-class LinkError(ScoutfsError):
-    """The peer sent an invalid line, or the link is broken."""
-
-
-class Entry(NamedTuple):
-    """One message of the link."""
-
-    kind: str
-    payload: Any
-
-
-class Decoder:
-    """Decoder of received bytes.  Pure."""
-
-    def __init__(self) -> None:
-        self._buffer = bytearray()
-
-    def feed(self, data: bytes) -> list[Entry]:
-        """Return the entries that `data` completes; raises LinkError."""
-        self._buffer += data
-        *lines, rest = self._buffer.split(b"\n")
-        self._buffer = bytearray(rest)
-        if max(map(len, [*lines, rest])) >= LINE_MAX:
-            raise LinkError(f"a line of the link is longer than {LINE_MAX} bytes")
-        return [_decode(line) for line in lines]
-
-
-def encode(kind: str, payload: Any = None) -> bytes:
-    """Return the line for an entry."""
-    return json.dumps([kind, payload], separators=(",", ":")).encode() + b"\n"
-
-
-class Outbox:
+class LinkOutbox:
     """Queue of entries to send.  All threads may add entries; one task sends them.
 
     `put` keeps only the latest value of a kind, which is produced when it is sent.  `append` keeps all entries in
@@ -137,7 +99,7 @@ class Outbox:
             wake = self._wake
             data = self.take()
             if data:
-                await _send(stream, data)
+                await send(stream, data)
             elif self._closed:
                 return
             else:
@@ -154,19 +116,6 @@ class Outbox:
     def _wake_sender(self) -> None:
         self._wake.set()
         self._wake = trio.Event()
-
-
-async def receive(stream: trio.SocketStream, decoder: Decoder) -> list[Entry]:
-    """Return the next entries, at least one; raises LinkError for invalid data and at the end of the stream."""
-    while True:
-        try:
-            data = await stream.receive_some(_CHUNK)
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise LinkError("the link is broken") from error
-        if not data:
-            raise LinkError("the link has ended")
-        if entries := decoder.feed(bytes(data)):
-            return entries
 
 
 def encode_fences(views: tuple[FenceView, ...]) -> list[list[Any]]:
@@ -198,29 +147,3 @@ def decode_counters(payload: Any) -> dict[str, int]:
     if not isinstance(payload, dict) or not all(isinstance(value, int) for value in payload.values()):
         raise LinkError("bad counters")
     return payload
-
-
-def decode_pair(payload: Any, first: type, second: type) -> tuple[Any, Any]:
-    """Return a payload of two values of the given types; raises LinkError."""
-    if not isinstance(payload, list) or len(payload) != 2:
-        raise LinkError(f"{payload!r} is not a pair")
-    if not isinstance(payload[0], first) or not isinstance(payload[1], second):
-        raise LinkError(f"{payload!r} is not a pair of {first.__name__} and {second.__name__}")
-    return payload[0], payload[1]
-
-
-def _decode(line: bytearray) -> Entry:
-    try:
-        entry = json.loads(line)
-    except (ValueError, RecursionError) as error:
-        raise LinkError(f"bad line: {error}") from error
-    if not isinstance(entry, list) or len(entry) != 2 or not isinstance(entry[0], str):
-        raise LinkError("a line is not a pair of kind and payload")
-    return Entry(*entry)
-
-
-async def _send(stream: trio.SocketStream, data: bytes) -> None:
-    try:
-        await stream.send_all(data)
-    except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-        raise LinkError("the link is broken") from error

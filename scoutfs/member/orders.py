@@ -1,25 +1,22 @@
-"""Orders of commands to a mount of this host that change its keys, its role or the members, over a Unix socket.
+"""Orders of commands to a mount of this host that change its keys, its role or the members, over its control socket.
 
-Messages are lines of JSON.  The command sends one `Order`.  The mount sends `{"say": text}` while it waits, then
-`{"done": true}` or `{"errno": number, "refused": text}`.  It stops waiting when the command has gone.
+`scoutfs.mount.control.listener` has the protocol.  A mount stops waiting when the command has gone.
 """
 
 from __future__ import annotations
 
 import errno
-import json
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
+from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
+from scoutfs.host.lines import decode_pair, encode, entries_of
 from scoutfs.host.sockets import connected_socket
-
-SOCKET_SUFFIX = ".orders"
-"""Suffix of the socket, in place of that of the path in `.scoutfs/control`."""
 
 TIMEOUT_DEFAULT = 90.0
 """Seconds that a mount waits for a change to become possible: enough to notice and fence a lost host."""
@@ -58,24 +55,23 @@ class Order:
     def build(self) -> bytes:
         """Encode the order to a line."""
         slots = [[nr, address.address, address.port] for nr, address in self.config.slots.items()]
-        return line([self.verb, self.slot, self.config.version, slots, self.force, self.timeout, self.path])
+        return encode("order", [self.verb, self.slot, self.config.version, slots, self.force, self.timeout, self.path])
 
     @classmethod
-    def parse(cls, data: bytes) -> Order:
-        """Decode a line.  Raises ScoutfsError (EPROTO)."""
+    def parse(cls, payload: Any) -> Order:
+        """Decode the payload of a line.  Raises ScoutfsError (EPROTO)."""
         try:
-            verb, slot, version, slots, force, timeout, path = json.loads(data)
+            verb, slot, version, slots, force, timeout, path = payload
             if slot not in (None, *range(QUORUM_MAX_SLOTS)) or not timeout > 0:
                 raise ValueError(f"slot {slot}, timeout {timeout}")
             addresses = {int(nr): SlotAddress(str(address), int(port)) for nr, address, port in slots}
             return cls(Verb(verb), slot, QuorumConfig(int(version), addresses), bool(force), float(timeout), str(path))
-        except (ValueError, TypeError, OverflowError, RecursionError) as error:
+        except (ValueError, TypeError, OverflowError) as error:
             raise ScoutfsError(f"invalid order: {error}", errno.EPROTO) from error
 
 
-def line(message: object) -> bytes:
-    """Encode a message."""
-    return json.dumps(message).encode() + b"\n"
+Obey = Callable[[Order, Callable[[str], Awaitable[None]]], Awaitable[None]]
+"""Function that carries out an order, and passes the reasons for waiting to its second argument."""
 
 
 def send_order(control: Path, order: Order, say: Callable[[str], None]) -> None:
@@ -86,18 +82,19 @@ def send_order(control: Path, order: Order, say: Callable[[str], None]) -> None:
     said = ""
     try:
         path = (control / "control").read_text().strip()
-        with connected_socket(Path(path or "none").with_suffix(SOCKET_SUFFIX), order.timeout + _MARGIN) as sock:
+        with connected_socket(Path(path or "none"), order.timeout + _MARGIN) as sock:
             sock.sendall(order.build())
-            for message in map(json.loads, sock.makefile("rb")):
-                if "refused" in message:
-                    raise ScoutfsError(message["refused"], message["errno"])
-                if "done" in message:
+            for kind, payload in entries_of(sock):
+                if kind == "refused":
+                    number, text = decode_pair(payload, int, str)
+                    raise ScoutfsError(text, number)
+                if kind == "done":
                     return
-                if message["say"] != said:
-                    say(said := message["say"])
+                if payload != said:
+                    say(said := str(payload))
         text, number = "the mount is leaving, or has ended: see 'scoutfs member list'", errno.ECONNRESET
     except FileNotFoundError:
-        text, number = "the mount takes no orders: mount it again with the present version", errno.EOPNOTSUPP
+        text, number = "the mount has no control socket: its log says why", errno.EOPNOTSUPP
     except PermissionError:
         text, number = "only root and the owner of the mount may change it", errno.EACCES
     except OSError as error:

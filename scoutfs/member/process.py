@@ -29,28 +29,22 @@ from scoutfs.fencing import daemon
 from scoutfs.fencing.requests import FenceRequests, FenceView, LocalFencer
 from scoutfs.format.quorum import Event, QuorumConfig
 from scoutfs.host.background_log import LogStream
+from scoutfs.host.lines import LinkDecoder, LinkError, LinkMessage, decode_pair, receive
 from scoutfs.host.workers import WorkerPool
 from scoutfs.keys.current import CurrentKeys
-from scoutfs.member.link import (
-    Decoder,
-    Entry,
-    LinkError,
-    Outbox,
-    decode_pair,
-    encode_fences,
-    receive,
-)
+from scoutfs.member.link import LinkOutbox, encode_fences
 from scoutfs.member.supervisor import traceback_lines
 from scoutfs.metadata.btree import tree_of
 from scoutfs.metadata.mounts import mount_addresses, of_other_hosts
 from scoutfs.quorum.agent import Agent, bind_socket
 from scoutfs.quorum.blocks import update_block
+from scoutfs.quorum.doubts import DurableDoubt
 from scoutfs.quorum.leaders import dead_leader
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import MemberWatch, may_resume, running_rids
 from scoutfs.quorum.status import Exchange, QuorumStatus
-from scoutfs.server.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
-from scoutfs.server.takeover import read_all_blocks
+from scoutfs.server.fencing.earlier_leaders import read_all_blocks
+from scoutfs.server.fencing.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
 from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.reservations import MountKey
 from scoutfs.storage.volume import Volume
@@ -86,7 +80,7 @@ class MemberOptions:
         return Limits(self.evict_timeout_ms / 1000, self.heartbeat_timeout_ms / 1000)
 
 
-class Server(Protocol):
+class MemberServer(Protocol):
     """Server of this member; no method blocks."""
 
     config: QuorumConfig
@@ -99,7 +93,7 @@ class Server(Protocol):
 
     @property
     def status(self) -> ServerStatus: ...
-    def start(self, term: int, *, confirm: bool = False) -> None: ...
+    def start(self, term: int, *, confirm: bool = False, doubt: DurableDoubt | None = None) -> None: ...
     def go_on(self) -> None: ...
     def stop(self) -> None: ...
     def info(self) -> ServerInfo: ...
@@ -124,10 +118,10 @@ class ServerSetup:
     on_status: Callable[[ServerStatus], None]
 
 
-ServerFactory = Callable[[ServerSetup], Server]
+ServerFactory = Callable[[ServerSetup], MemberServer]
 
 
-def server_thread(setup: ServerSetup) -> Server:
+def server_thread(setup: ServerSetup) -> MemberServer:
     """Return the real server."""
     # imported late: only the member process needs the server
     from scoutfs.server.lifecycle import ServerThread
@@ -222,9 +216,9 @@ class _Member:
             self._fencer = LocalFencer(fsid=volume.fsid, own_rid=rid, directory=registrations)
         self._counters = Counters()
         self._counted: dict[str, int] = self._counters.snapshot()
-        self._outbox = Outbox()
+        self._outbox = LinkOutbox()
         self._fences: FenceRequests | None = None
-        self._server: Server
+        self._server: MemberServer
         self._server_changed = trio.Event()
         self._info_sent = -float("inf")
         self._agent: Agent
@@ -342,7 +336,7 @@ class _Member:
             _end_now()
 
     async def _receive_requests(self, stream: trio.SocketStream) -> None:
-        decoder = Decoder()
+        decoder = LinkDecoder()
         while True:
             try:
                 for entry in await receive(stream, decoder):
@@ -350,7 +344,7 @@ class _Member:
             except LinkError:
                 _end_now()
 
-    def _handle(self, entry: Entry) -> None:
+    def _handle(self, entry: LinkMessage) -> None:
         if entry.kind == "leave":
             self._agent.leave()
         elif entry.kind == "server unreachable":

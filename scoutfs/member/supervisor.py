@@ -1,7 +1,7 @@
 """Supervisor: the parent of the member process, which starts it again (docs/decisions/two-processes.md).
 
-The mount process has threads by then, and cannot fork.  The supervisor has none.  It passes its end of the link to one
-member process after the other, and never outlives the mount.  A client has a supervisor too: it may become a member.
+The mount process has busy threads by then, and cannot fork.  The supervisor has none.  It passes its end of the link to
+one member process after the other, and never outlives the mount.  A client has one too: it may become a member.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 
 from scoutfs.host import linux
-from scoutfs.member.link import encode
+from scoutfs.host.lines import encode
 
 NAME, MEMBER_NAME = "scoutfs-restart", "scoutfs-member"
 """Process names in ps and top."""
@@ -109,7 +109,7 @@ def _drop_requests(link: socket.socket) -> None:
 def _run_until_left(link: socket.socket, run_member: Callable[[bool], bool]) -> bool:
     """Run member processes until one has left; return False after END_SIGNAL."""
     pause, is_restart = 0.0, False
-    while signal.sigtimedwait({END_SIGNAL}, pause) is None:
+    while not linux.await_signal(END_SIGNAL, pause):
         began = time.monotonic()
         try:
             code = _wait(_fork(link, run_member, is_restart))

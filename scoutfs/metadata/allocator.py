@@ -18,7 +18,7 @@ from scoutfs.format.extent import Extent
 from scoutfs.metadata.block_lists import NO_LIST, BlockList, ListHead, ListNode, read_first, read_node
 from scoutfs.metadata.extents import NoExtent
 from scoutfs.metadata.free_extents import BudgetedAllocator, FreeExtents, blocks_of_change
-from scoutfs.metadata.writer import BlockWriter, NoSpace
+from scoutfs.metadata.writer import BlockWriter, NoBlocks
 
 META_FILL_TARGET = LIST_MAX_BLOCKS
 """Target of the block list of a client or of the server, in 64 KiB blocks."""
@@ -98,7 +98,7 @@ class ListAllocator:
     def exchange(self, count: int, freed: Sequence[int] = ()) -> list[int]:
         """Allocate `count` blocks and free others, all or nothing.
 
-        Raises NoSpace if there are too few free blocks, ScoutfsError if the freed list is full, and DamagedBlock or
+        Raises NoBlocks if there are too few free blocks, ScoutfsError if the freed list is full, and DamagedBlock or
         DeviceError if the lists cannot be read.  Impossible numbers of freed blocks are reported and left out.
         """
         if not count and not freed:
@@ -112,7 +112,7 @@ class ListAllocator:
             self._open = self._opened()
         available, returned = self._open
         if count > len(available.blknos):
-            raise NoSpace(f"{count} blocks are needed, {len(available.blknos)} are left for this transaction")
+            raise NoBlocks(f"{count} blocks are needed, {len(available.blknos)} are left for this transaction")
         if len(returned.blknos) + len(freed) > LIST_MAX_BLOCKS:
             raise ScoutfsError("too many blocks were freed in this transaction", errno.EIO)
         returned.add(freed)
@@ -136,7 +136,7 @@ class ListAllocator:
         """Make the first block of each list dirty.  An error changes nothing."""
         writer = self.writer
         if not self.avail.ref.blkno:
-            raise NoSpace("no free metadata block is left")
+            raise NoBlocks("no free metadata block is left")
         available, first_freed = read_first(writer, self._avail), read_first(writer, self._freed)
         avail, freed = self.avail, self.freed
         rotate = freed.ref.blkno != 0 and LIST_MAX_BLOCKS - freed.first_nr < _ROTATION_SPACE
@@ -145,7 +145,7 @@ class ListAllocator:
         copies_avail = not writer.is_dirty(avail.ref)
         copies_freed = rotate or not freed.ref.blkno or not writer.is_dirty(freed.ref)
         if avail.first_nr < copies_avail + copies_freed:
-            raise NoSpace(f"only {avail.first_nr} metadata blocks are left, two are needed for the lists of them")
+            raise NoBlocks(f"only {avail.first_nr} metadata blocks are left, two are needed for the lists of them")
         blknos = available.take(copies_avail + copies_freed)
         self._avail.counted(-len(blknos))
         available.sort()
@@ -180,7 +180,7 @@ def has_room(allocator: BudgetedAllocator, extents: int, height: int, blocks: in
 def fill_list(allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, low: int, target: int) -> None:
     """Fill the first block of a list up to `target` entries from a tree, if it has fewer than `low`.
 
-    The list may get fewer if `allocator` runs low.  Raises NoSpace if the tree runs out, after moving what it had.
+    The list may get fewer if `allocator` runs low.  Raises NoBlocks if the tree runs out, after moving what it had.
 
     allocator: allocator for the changed blocks; the list must not be one of its own
     """
@@ -191,7 +191,7 @@ def fill_list(allocator: RoomyAllocator, list: BlockList, extents: FreeExtents, 
         try:
             extent = extents.allocate(target - list.head.first_nr)
         except NoExtent as error:
-            raise NoSpace(f"no free metadata block is left: a list got {list.head.first_nr} of {target}") from error
+            raise NoBlocks(f"no free metadata block is left: a list got {list.head.first_nr} of {target}") from error
         if extent.start < META_START_BLKNO or not allocator.writer.reader.is_metadata(extent.last):
             extents.report_damage(f"{extent.start}+{extent.length} is not on the device")
             continue

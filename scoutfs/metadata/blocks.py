@@ -150,6 +150,11 @@ class BlockReader:
         self.keep(ref, magic, content, cost)
         return content
 
+    def peek(self, ref: Ref) -> object:
+        """Return the decoded block if it is cached, else None.  Safe while another thread uses this reader."""
+        cached = self._cache.get(ref.blkno)
+        return cached.content if cached is not None and cached.seq == ref.seq else None
+
     @contextmanager
     def only_cached(self) -> Iterator[None]:
         """Return a context that never blocks: a block that is not in the cache raises NotCached."""

@@ -61,7 +61,7 @@ class BtreeBlocks(Protocol):
         """Return the decoded block that `ref` refers to, a `Leaf` at level 0."""
 
 
-class LeafRange(NamedTuple):
+class CoveringLeaf(NamedTuple):
     """Leaf with the range of keys that it covers, `first` to `last`, both included.
 
     Ignore items of the leaf outside the range.
@@ -103,7 +103,7 @@ class Btree:
         self.blocks = blocks
         self.root = root
 
-    def leaf(self, key: bytes) -> LeafRange:
+    def leaf(self, key: bytes) -> CoveringLeaf:
         """Return the leaf that covers `key`; for an empty tree, a leaf without items that covers all keys.
 
         The range of the leaf is limited by all its parents.  So walks from leaf to leaf always advance and terminate,
@@ -129,7 +129,7 @@ class Btree:
             ref = parent.refs[index]
         leaf = self.blocks.btree_block(ref, 0)
         assert isinstance(leaf, Leaf)
-        return LeafRange(leaf, first, last)
+        return CoveringLeaf(leaf, first, last)
 
     def lookup(self, key: bytes) -> TreeItem | None:
         """Return the item with this key, deletions included; None if there is none."""
@@ -152,22 +152,22 @@ class Btree:
             key = after(end)
         return None
 
-    def leaves(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[LeafRange]:
+    def leaves(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[CoveringLeaf]:
         """Yield the leaves that cover `first` to `last` in ascending order, with ranges limited to these bounds."""
         while first <= last:
             found = self.leaf(first)
             end = min(found.last, last)
-            yield LeafRange(found.leaf, first, end)
+            yield CoveringLeaf(found.leaf, first, end)
             if end == LAST_KEY:
                 return
             first = after(end)
 
-    def leaves_reversed(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[LeafRange]:
+    def leaves_reversed(self, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> Iterator[CoveringLeaf]:
         """Yield the leaves that cover `first` to `last` in descending order, with ranges limited to these bounds."""
         while first <= last:
             found = self.leaf(last)
             start = max(found.first, first)
-            yield LeafRange(found.leaf, start, last)
+            yield CoveringLeaf(found.leaf, start, last)
             if start == FIRST_KEY:
                 return
             last = before(start)
@@ -183,7 +183,7 @@ class Btree:
             yield from map(TreeItem, *(column[::-1] for column in found.columns()))
 
 
-_EMPTY = LeafRange(NO_ITEMS, FIRST_KEY, LAST_KEY)
+_EMPTY = CoveringLeaf(NO_ITEMS, FIRST_KEY, LAST_KEY)
 
 
 def tree_of(volume: Volume, root: Any) -> Btree:

@@ -24,7 +24,7 @@ from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock, StaleBlockError
-from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, LeafRange, Root, TreeItem, after, before
+from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, CoveringLeaf, Root, TreeItem, after, before
 from scoutfs.metadata.log_trees import LogTree, parse_log_trees
 from scoutfs.metadata.salvage import FoundTree, Salvaged, layers, salvage
 from scoutfs.metadata.snapshot import Batch, Cursor, Cursors, Roots, Snapshot
@@ -343,7 +343,7 @@ class DamagedSnapshot(Snapshot):
         query.rebuilds = not self.damage.has_rebuilt(self.roots)
         return query
 
-    def _merged(self, cursors: Cursors, ranges: list[LeafRange], first: bytes, last: bytes) -> Batch:
+    def _merged(self, cursors: Cursors, ranges: list[CoveringLeaf], first: bytes, last: bytes) -> Batch:
         assert isinstance(cursors, _Query)
         needs = cursors.needs
         lost = [cursor for cursor, found in zip(cursors, ranges) if found.leaf is _LOST]
@@ -409,7 +409,7 @@ class _DamagedTree(Btree):
         self._snapshot, self._lose, self._in_logs = snapshot, lose, in_logs
         self._is_damaged = False
 
-    def leaf(self, key: bytes) -> LeafRange:
+    def leaf(self, key: bytes) -> CoveringLeaf:
         """Return the leaf that covers `key`; the range of a damaged parent block is one leaf."""
         if not self._is_damaged:
             try:
@@ -419,7 +419,7 @@ class _DamagedTree(Btree):
                 self._is_damaged = True
         return self._leaf_or_hole(key)
 
-    def _leaf_or_hole(self, key: bytes) -> LeafRange:
+    def _leaf_or_hole(self, key: bytes) -> CoveringLeaf:
         ref, height = self.root
         first, last = FIRST_KEY, LAST_KEY
         reason = f"{self.blocks.name(ref)}: tree height is {height}"
@@ -427,12 +427,12 @@ class _DamagedTree(Btree):
             read = partial(self.blocks.btree_block, ref, level)
             block = self._snapshot.damage.read(ref, read, self._snapshot.is_current)
             if isinstance(block, Leaf):
-                return LeafRange(block, first, last)
+                return CoveringLeaf(block, first, last)
             if isinstance(block, str):
                 reason = block
                 if level and self._lose is None:
                     # The leaves of the search are trees of their own.
-                    return LeafRange(_EMPTY, first, last)
+                    return CoveringLeaf(_EMPTY, first, last)
                 break
             index = bisect_left(block.keys, key)
             if index:
@@ -446,7 +446,7 @@ class _DamagedTree(Btree):
             self._lose(reason)
         else:
             self._snapshot.damage.add(Hole(first, last, self._in_logs, reason))
-        return LeafRange(_LOST, first, last)
+        return CoveringLeaf(_LOST, first, last)
 
 
 class _OneLeaf(Btree):
@@ -454,13 +454,13 @@ class _OneLeaf(Btree):
 
     def __init__(self, snapshot: DamagedSnapshot, leaf: Leaf, first: bytes = FIRST_KEY, last: bytes = LAST_KEY) -> None:
         super().__init__(snapshot.blocks, Root())
-        self._leaf = LeafRange(leaf, first, last)
+        self._leaf = CoveringLeaf(leaf, first, last)
 
-    def leaf(self, key: bytes) -> LeafRange:
+    def leaf(self, key: bytes) -> CoveringLeaf:
         """Return the leaf, or an empty one for keys outside of it."""
         if key < self._leaf.first:
-            return LeafRange(_EMPTY, FIRST_KEY, before(self._leaf.first))
-        return self._leaf if key <= self._leaf.last else LeafRange(_EMPTY, after(self._leaf.last), LAST_KEY)
+            return CoveringLeaf(_EMPTY, FIRST_KEY, before(self._leaf.first))
+        return self._leaf if key <= self._leaf.last else CoveringLeaf(_EMPTY, after(self._leaf.last), LAST_KEY)
 
 
 def _needs(first: bytes, last: bytes) -> _Needs:

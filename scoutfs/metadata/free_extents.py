@@ -12,7 +12,7 @@ from scoutfs.format.keys import Key, Zone
 from scoutfs.metadata.btree import NO_ROOT, Root, after
 from scoutfs.metadata.btree_writer import BtreeWriter, ItemExists, NoItem
 from scoutfs.metadata.extents import MappedExtent, NoExtent, carry_out, insertion, removal
-from scoutfs.metadata.writer import BlockAllocator, BlockWriter, NoSpace
+from scoutfs.metadata.writer import BlockAllocator, BlockWriter, NoBlocks
 
 MOVE_RESERVE = 50
 """Metadata blocks that `move_extents` leaves in the allocator for other changes."""
@@ -251,7 +251,7 @@ def move_extents(
 ) -> Moved:
     """Move up to `total` free blocks from `source` to `target`.
 
-    Raises NoSpace if the allocator is too low to move anything, and errors of the trees.  Extents that were moved
+    Raises NoBlocks if the allocator is too low to move anything, and errors of the trees.  Extents that were moved
     before an error stay moved, so the caller has to keep both roots.
 
     allocator: allocator for the blocks of both trees
@@ -278,7 +278,7 @@ def move_extents(
             return Moved(moved, Stop.BUDGET)
         if allocator.is_low(MOVE_RESERVE + needed):
             if not moved:
-                raise NoSpace("too few free metadata blocks are left to move free extents")
+                raise NoBlocks("too few free metadata blocks are left to move free extents")
             return Moved(moved, Stop.LOW)
         source.remove(part)
         try:

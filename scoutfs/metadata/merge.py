@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from scoutfs.format.btree_columns import Leaf, Parent, as_list
-from scoutfs.metadata.btree import LAST_KEY, Btree, LeafRange, after
+from scoutfs.metadata.btree import LAST_KEY, Btree, CoveringLeaf, after
 from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.item_columns import Columns, newest_items
 from scoutfs.metadata.nodes import ParentNode
@@ -47,7 +47,7 @@ def merged_items(inputs: Sequence[Btree], first: bytes, last: bytes, path: str) 
 
     path: path of the device, for errors
     """
-    found: list[LeafRange | None] = [None] * len(inputs)
+    found: list[CoveringLeaf | None] = [None] * len(inputs)
     while inputs and first <= last:
         end = last
         for index, tree in enumerate(inputs):

@@ -6,7 +6,7 @@ from scoutfs.format.keys import Key
 from scoutfs.format.quorum import MountedClient, address_from_struct
 from scoutfs.metadata.btree import Btree
 
-_NO_ADDRESS = "0.0.0.0"
+NO_ADDRESS = "0.0.0.0"
 
 
 def mount_addresses(clients: Btree) -> dict[int, str]:
@@ -16,9 +16,9 @@ def mount_addresses(clients: Btree) -> dict[int, str]:
 
 def of_other_hosts(mounts: dict[int, str], rid: int, address: str) -> set[int]:
     """Return those of `mount_addresses` that are on another host than the mount `rid`, which was seen at `address`."""
-    return {other for other, found in mounts.items() if found not in (address, mounts.get(rid), _NO_ADDRESS)}
+    return {other for other, found in mounts.items() if found not in (address, mounts.get(rid), NO_ADDRESS)}
 
 
 def _address(value: bytes) -> str:
     address = address_from_struct(MountedClient.parse(value).addr) if len(value) == MountedClient.sizeof() else None
-    return _NO_ADDRESS if address is None else address.address
+    return NO_ADDRESS if address is None else address.address

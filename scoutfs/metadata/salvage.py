@@ -31,7 +31,7 @@ from scoutfs.format.logs import LogMergeComplete, LogMergeFreeing, LogMergeReque
 from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock, NotCached, StaleBlockError
-from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, BtreeBlocks, LeafRange, Root, after
+from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Btree, BtreeBlocks, CoveringLeaf, Root, after
 from scoutfs.storage.device import Device, DeviceError
 
 UNREADABLE = (StaleBlockError, DamagedBlock, DeviceError)
@@ -179,16 +179,16 @@ class FoundTree(Btree):
         super().__init__(blocks, Root(leaves[0].ref, 1))
         self._leaves = leaves
 
-    def leaf(self, key: bytes) -> LeafRange:
+    def leaf(self, key: bytes) -> CoveringLeaf:
         """Return the leaf that covers `key`, or an empty one behind the last leaf."""
         leaves = self._leaves
         index = bisect_left(leaves, key, key=_LAST)
         first = after(leaves[index - 1].last) if index else FIRST_KEY
         if index == len(leaves):
-            return LeafRange(Leaf((), (), (), ()), first, LAST_KEY)
+            return CoveringLeaf(Leaf((), (), (), ()), first, LAST_KEY)
         leaf = self.blocks.btree_block(leaves[index].ref, 0)
         assert isinstance(leaf, Leaf)
-        return LeafRange(leaf, first, leaves[index].last)
+        return CoveringLeaf(leaf, first, leaves[index].last)
 
 
 def _gaps(extents: Iterable[Extent], total: int) -> Iterator[Extent]:

@@ -20,7 +20,7 @@ from scoutfs.format.keys import Key, Zone
 from scoutfs.format.payloads import NetRoots
 from scoutfs.locks.ranges import LOCK_GROUP, bloom_key
 from scoutfs.metadata.blocks import BlockReader
-from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, NO_ROOT, Btree, LeafRange, Root, after, before
+from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, NO_ROOT, Btree, CoveringLeaf, Root, after, before
 from scoutfs.metadata.log_trees import LogTree, read_log_trees, read_merge_seq
 from scoutfs.metadata.totals import DELTA_FIRST, DELTA_LAST, TreeKind, Versions, sum_deltas
 
@@ -190,7 +190,7 @@ class Snapshot(Batches):
         """Return False if the bloom filter of `tree` excludes items of the lock with these bits."""
         return tree.may_hold(self.blocks, bits)
 
-    def _merged(self, cursors: Cursors, ranges: list[LeafRange], first: bytes, last: bytes) -> Batch:
+    def _merged(self, cursors: Cursors, ranges: list[CoveringLeaf], first: bytes, last: bytes) -> Batch:
         spans = []
         for cursor, found in zip(cursors, ranges):
             start, end = found.leaf.span(first, last)
@@ -228,9 +228,9 @@ class Cursor:
     def __init__(self, btree: Btree, tree: LogTree | None) -> None:
         self.tree = tree
         self._btree = btree
-        self._found: LeafRange | None = None
+        self._found: CoveringLeaf | None = None
 
-    def at(self, key: bytes) -> LeafRange:
+    def at(self, key: bytes) -> CoveringLeaf:
         """Return the leaf that covers `key`."""
         found = self._found
         if found is None or not found.first <= key <= found.last:

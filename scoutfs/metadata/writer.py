@@ -27,7 +27,7 @@ WRITES_IN_TURN = 4
 _HEADER_SIZE = 32
 
 
-class NoSpace(ScoutfsError):
+class NoBlocks(ScoutfsError):
     """Too few free blocks (ENOSPC)."""
 
     def __init__(self, text: str) -> None:
@@ -41,7 +41,7 @@ class BlockAllocator(Protocol):
         """Allocate `count` blocks and free others, all or nothing.
 
         A freed block is not allocated again before the change that removed the reference to it is committed.  Raises
-        NoSpace or another ScoutfsError.
+        NoBlocks or another ScoutfsError.
         """
 
 

@@ -23,8 +23,8 @@ from scoutfs.format.block import FormatError
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.addresses import socket_for
 from scoutfs.keys.tls import KeyedStream, Unauthenticated
-from scoutfs.network.framing import Decoder, Frame, Side
-from scoutfs.network.session import Batch, Request, Response, Session, SessionError
+from scoutfs.network.framing import Frame, FrameDecoder, Side
+from scoutfs.network.session import PeerRequest, Response, Session, SessionError, Transmission
 
 CONNECT_TIMEOUT = 1.0
 """Seconds that a client waits for a TCP connection."""
@@ -136,7 +136,7 @@ class Connection:
         self.session: Session | None = None
         self.reason = ""
         self._stream = stream
-        self._decoder = Decoder(side)
+        self._decoder = FrameDecoder(side)
         self._counters = counters
         self._greeting = b""
         self._finishing = False
@@ -190,7 +190,7 @@ class Connection:
         self.greeted()
         self.wake()
 
-    def receive(self, frame: Frame) -> Request | Response | None:
+    def receive(self, frame: Frame) -> PeerRequest | Response | None:
         """Pass a message other than a greeting to the session; see `Session.receive`.  Raises SessionError."""
         session = self.session
         if session is None:
@@ -256,12 +256,12 @@ class Connection:
             self._counters.add("net_send_error")
             self.close(_reason(error))
 
-    def _next(self) -> Batch:
+    def _next(self) -> Transmission:
         """Return the next batch to send, the greeting first; empty once closed: the session may have a new socket."""
         if self._greeting:
             greeting, self._greeting = self._greeting, b""
-            return Batch(greeting, 1)
-        return Batch(b"", 0) if self.session is None or self.closed else self.session.take()
+            return Transmission(greeting, 1)
+        return Transmission(b"", 0) if self.session is None or self.closed else self.session.take()
 
 
 def _reason(error: BaseException) -> str:

@@ -30,7 +30,7 @@ class Frame:
         return self.header.build() + self.payload
 
 
-class Decoder:
+class FrameDecoder:
     """Decoder of the bytes that one socket receives.
 
     The first message must be the only greeting: a request at the server, a response at the client (spec 03 §1.4).

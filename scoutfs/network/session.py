@@ -41,7 +41,7 @@ class SessionError(FormatError):
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class PeerRequest:
     """Request of the peer; answer it with `Session.respond`.  `epoch` identifies the server that sent it."""
 
     command: Command
@@ -60,7 +60,7 @@ class Response:
     payload: bytes
 
 
-class Batch(NamedTuple):
+class Transmission(NamedTuple):
     """Bytes to transmit, and the number of messages in them."""
 
     data: bytes
@@ -111,7 +111,7 @@ class Session:
         if seq is not None:
             self._open.pop(seq, None)
 
-    def respond(self, request: Request, payload: bytes = b"", error: NetError = NetError.NONE) -> bool:
+    def respond(self, request: PeerRequest, payload: bytes = b"", error: NetError = NetError.NONE) -> bool:
         """Queue the response to a request; returns False if the request came from an earlier server."""
         if request.epoch != self.epoch:
             return False
@@ -122,7 +122,7 @@ class Session:
         self._responses.append(self._queue(_Queued(request.command, request.id, payload, True, error)))
         return True
 
-    def take(self, limit: int = BATCH) -> Batch:
+    def take(self, limit: int = BATCH) -> Transmission:
         """Return up to `limit` messages to transmit, in order; empty if there are none or no socket is attached.
 
         They are not returned again until another socket is attached.
@@ -145,7 +145,7 @@ class Session:
             )
             parts += [header.build(), queued.payload]
             messages += 1
-        return Batch(b"".join(parts), messages)
+        return Transmission(b"".join(parts), messages)
 
     @property
     def has_unsent(self) -> bool:
@@ -173,7 +173,7 @@ class Session:
 
     # -- receiving -----------------------------------------------------------------------------------------------
 
-    def receive(self, frame: Frame) -> Request | Response | None:
+    def receive(self, frame: Frame) -> PeerRequest | Response | None:
         """Process a message other than a greeting; returns None if the caller has nothing to do.  Raises SessionError.
 
         Each request, and each response to a request of ours, is returned exactly once, even if it is resent.
@@ -192,7 +192,7 @@ class Session:
         self._acknowledged(header.recv_seq)
         if not header.response:
             self._unanswered[about_lock] += 1
-            return Request(header.command, header.id, frame.payload, self.epoch)
+            return PeerRequest(header.command, header.id, frame.payload, self.epoch)
         return self._answered(frame)
 
     @property
@@ -231,7 +231,7 @@ class Session:
 class ServerSession(Session):
     """Session of a server with one client, for one term.
 
-    greeting_id: id of the greeting that attached the newest socket; an older socket cannot take over the session
+    greeting_id: id of the greeting that attached the newest socket; an older socket cannot claim the session
     received: greatest sequence number that the client received in an earlier session of the same term; new messages
         must have greater ones
     """

@@ -17,11 +17,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-import trio
-
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.addresses import family_of, socket_for
 from scoutfs.host.linux import SHORTAGES, network_namespace_of
+from scoutfs.host.workers import offload
 
 _REQUEST = struct.Struct("=IHHII BBBBI 2s2s16s16sIII")
 """nlmsghdr and inet_diag_req_v2 of linux/inet_diag.h; zeros follow an IPv4 address."""
@@ -33,7 +32,7 @@ _NOBODY = SlotAddress("0.0.0.0", 0)
 _OVERFLOW_UID = 65534
 
 
-class Owner(NamedTuple):
+class SocketOwner(NamedTuple):
     """Owner of a socket; `inode` is 0 if no process has the socket, and `uid` is meaningless then."""
 
     uid: int
@@ -54,7 +53,7 @@ class PeerCheck:
         try:
             owner = owner_of(peer, own)
             if owner is None:
-                owner = await trio.to_thread.run_sync(_owner_in_container, peer, own, abandon_on_cancel=True)
+                owner = await offload(_owner_in_container, peer, own)
             return "" if owner is None else self._refusal(owner)
         except OSError as error:
             return f"its owner cannot be checked: {error.strerror}"
@@ -83,7 +82,7 @@ class PeerCheck:
             return ""
         return next(filter(None, map(self._refusal, owners)), "") if owners else "no process uses the address"
 
-    def _refusal(self, owner: Owner) -> str:
+    def _refusal(self, owner: SocketOwner) -> str:
         if not owner.inode:
             return "its process has closed the socket"
         if owner.uid in (0, os.geteuid()) or self._may_write(owner.uid):
@@ -108,7 +107,7 @@ class PeerCheck:
         return False
 
 
-def owner_of(address: SlotAddress, peer: SlotAddress) -> Owner | None:
+def owner_of(address: SlotAddress, peer: SlotAddress) -> SocketOwner | None:
     """Return the owner of a TCP socket in this network namespace, None if there is none.
 
     address: the address of the socket
@@ -146,16 +145,16 @@ def owner_of(address: SlotAddress, peer: SlotAddress) -> Owner | None:
     _, kind, _, _, _, _, state, port, _, _, _, uid, inode = _ANSWER.unpack_from(answer)
     # a listening socket may be found instead of a connected one
     is_other = port != address.port.to_bytes(2, "big") or (state == _LISTEN) != (peer.port == 0)
-    return None if kind != _SOCK_DIAG_BY_FAMILY or is_other else Owner(uid, inode)
+    return None if kind != _SOCK_DIAG_BY_FAMILY or is_other else SocketOwner(uid, inode)
 
 
-def _owner_in_container(address: SlotAddress, peer: SlotAddress) -> Owner | None:
+def _owner_in_container(address: SlotAddress, peer: SlotAddress) -> SocketOwner | None:
     """Return the owner of a connected TCP socket in another network namespace of this host."""
     found = (_owner_in_namespace(pid, address, peer) for pid in _network_namespaces())
     return next((owner for owner in found if owner is not None), None)
 
 
-def _owner_in_namespace(pid: str, address: SlotAddress, peer: SlotAddress) -> Owner | None:
+def _owner_in_namespace(pid: str, address: SlotAddress, peer: SlotAddress) -> SocketOwner | None:
     """Return the owner of a connected TCP socket in the network namespace of a process.
 
     To print a table, the kernel walks over the sockets of all namespaces.  With many containers that takes seconds, in
@@ -170,7 +169,7 @@ def _owner_in_namespace(pid: str, address: SlotAddress, peer: SlotAddress) -> Ow
     return _owner_in_table(pid, address, peer)
 
 
-def _owner_in_table(pid: str, address: SlotAddress, peer: SlotAddress) -> Owner | None:
+def _owner_in_table(pid: str, address: SlotAddress, peer: SlotAddress) -> SocketOwner | None:
     """Return the owner of a connected TCP socket in the network namespace of a process."""
     for name in ("tcp", "tcp6"):
         row = f" {_in_table(name, address)} {_in_table(name, peer)} "
@@ -183,11 +182,11 @@ def _owner_in_table(pid: str, address: SlotAddress, peer: SlotAddress) -> Owner 
             continue
         if found:
             fields = rest.split(None, 7)
-            return Owner(int(fields[4]), int(fields[6]))
+            return SocketOwner(int(fields[4]), int(fields[6]))
     return None
 
 
-def _owners_of_port(address: SlotAddress) -> Iterator[Owner]:
+def _owners_of_port(address: SlotAddress) -> Iterator[SocketOwner]:
     """Yield the owners of the UDP sockets that can send from a local address."""
     wildcards = ("::", "0.0.0.0") if family_of(address.address) == socket.AF_INET else ("::",)
     for name in ("udp", "udp6"):
@@ -196,7 +195,7 @@ def _owners_of_port(address: SlotAddress) -> Iterator[Owner]:
             for line in Path(f"/proc/self/net/{name}").read_text().splitlines()[1:]:
                 fields = line.split()
                 if fields[1] in addresses:
-                    yield Owner(int(fields[7]), int(fields[9]))
+                    yield SocketOwner(int(fields[7]), int(fields[9]))
 
 
 def _is_local(address: SlotAddress) -> bool:

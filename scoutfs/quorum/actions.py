@@ -7,6 +7,7 @@ from typing import NamedTuple, TypeAlias
 
 from scoutfs.format.message import Message
 from scoutfs.format.quorum import Event
+from scoutfs.quorum.doubts import DurableDoubt
 
 
 class Send(NamedTuple):
@@ -39,10 +40,12 @@ class StartServer(NamedTuple):
 
     confirm: True if our block still names an earlier leader.  The server then reports FENCED once every earlier leader
         is fenced, and waits for ContinueServer.
+    doubt: our doubt of the previous leader
     """
 
     term: int
     confirm: bool = False
+    doubt: DurableDoubt | None = None
 
 
 class ContinueServer(NamedTuple):
@@ -53,7 +56,7 @@ class StopServer(NamedTuple):
     """Ask the server to stop, without blocking."""
 
 
-class Reading(Enum):
+class ReadPurpose(Enum):
     """Purpose of a read of the quorum blocks."""
 
     CAMPAIGN = 1
@@ -62,7 +65,7 @@ class Reading(Enum):
     UNLED = 4
 
 
-class Report(NamedTuple):
+class LogLine(NamedTuple):
     """Log a line; `level` is a level of the standard library's logging."""
 
     level: int
@@ -87,7 +90,7 @@ class Left(NamedTuple):
 
 
 Action: TypeAlias = (
-    Send | WriteEvent | ReadBlocks | StartServer | ContinueServer | StopServer | Report | Count | Publish | Left
+    Send | WriteEvent | ReadBlocks | StartServer | ContinueServer | StopServer | LogLine | Count | Publish | Left
 )
 
 
@@ -124,6 +127,9 @@ class Rules(NamedTuple):
     count_remaining_members: bool = True
     break_ties_by_disk: bool = True
     follow_changes: bool = True
+    campaign_before_module: bool = True
+    challenge_module: bool = True
+    doubt_silent_leader: bool = True
 
 
 STRICT_RULES = Rules()

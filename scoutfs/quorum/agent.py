@@ -22,6 +22,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.message import Message, MessageError, MessageType
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.host.addresses import socket_for
+from scoutfs.host.workers import offload
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.keys.datagrams import DATAGRAM_MAX
 from scoutfs.log import Log
@@ -32,9 +33,9 @@ from scoutfs.quorum.actions import (
     ContinueServer,
     Count,
     Left,
+    LogLine,
     Publish,
     ReadBlocks,
-    Report,
     Rules,
     Send,
     StartServer,
@@ -43,6 +44,7 @@ from scoutfs.quorum.actions import (
 )
 from scoutfs.quorum.blocks import QuorumBlockError, UpdateRefused, update_block
 from scoutfs.quorum.changes import change_in_progress
+from scoutfs.quorum.doubts import DurableDoubt
 from scoutfs.quorum.election import Election
 from scoutfs.quorum.key_guard import KeyGuard
 from scoutfs.quorum.key_rules import has_foreign_leader, leader_refusal
@@ -81,13 +83,13 @@ Input = Callable[[float], list[Action]]
 RunSync = Callable[[Callable[[], object]], Awaitable[object]]
 
 
-class Server(Protocol):
+class ControlledServer(Protocol):
     """Interface of the server that an agent controls; no method blocks."""
 
     config: QuorumConfig
     """Configuration in which the member was elected; set before each start."""
 
-    def start(self, term: int, *, confirm: bool = False) -> None:
+    def start(self, term: int, *, confirm: bool = False, doubt: DurableDoubt | None = None) -> None:
         """Start the server of `term`; see `StartServer`."""
 
     def go_on(self) -> None:
@@ -122,11 +124,6 @@ def _addresses_of(config: QuorumConfig) -> dict[int, tuple[str, int]]:
     return {nr: (address.address, address.port) for nr, address in config.slots.items()}
 
 
-async def in_thread(function: Callable[[], object]) -> object:
-    """Run `function` in a worker thread; a cancelled caller abandons the thread."""
-    return await trio.to_thread.run_sync(function, abandon_on_cancel=True)
-
-
 class Agent:
     """Election agent of `slot`.
 
@@ -146,13 +143,13 @@ class Agent:
         rid: int,
         heartbeat_timeout: float,
         sock: socket.socket,
-        server: Server,
+        server: ControlledServer,
         log: Log,
         counters: Counters,
         publish: Callable[[QuorumStatus], None],
         random: _random.Random | None = None,
         rules: Rules = STRICT_RULES,
-        run_sync: RunSync = in_thread,
+        run_sync: RunSync = offload,
         dead: Collection[int] = (),
         keys: CurrentKeys | None = None,
     ) -> None:
@@ -382,14 +379,14 @@ class Agent:
                     self._nursery.start_soon(self._write, action)
                 case ReadBlocks():
                     self._nursery.start_soon(self._read)
-                case StartServer(term, confirm):
+                case StartServer(term, confirm, doubt):
                     self._server.config = self._config
-                    self._server.start(term, confirm=confirm)
+                    self._server.start(term, confirm=confirm, doubt=doubt)
                 case ContinueServer():
                     self._server.go_on()
                 case StopServer():
                     self._server.stop()
-                case Report(level, text):
+                case LogLine(level, text):
                     self._log(level, text)
                 case Count(counter, number):
                     self._counters.add(counter, number)
@@ -448,6 +445,7 @@ class Agent:
     def _senders_checked(self, blocks: Blocks, now: float) -> list[Action]:
         """Pass the messages on that the blocks admit."""
         checked = self._senders.end_read(blocks, now)
+        self._perform(self._election.senders_read(blocks, now))
         for message in checked.admitted:
             self._perform(self._election.received(message, now))
         self._senders.timer_waited(self._election.deadline, now)

@@ -9,12 +9,14 @@ import logging
 
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.actions import Publish, Reading
+from scoutfs.quorum.actions import Publish, ReadPurpose
 from scoutfs.quorum.candidacy import NO_SLOT, Candidacy, is_recorded_leader, next_candidacy
-from scoutfs.quorum.leaders import Blocks, find_server, greatest_stop, named_successor
+from scoutfs.quorum.doubts import due_doubt
+from scoutfs.quorum.leaders import Blocks, find_server, greatest_stop, greatest_term, named_successor
 from scoutfs.quorum.leadership import Leadership
 from scoutfs.quorum.outbox import Outbox
 from scoutfs.quorum.own_block import QuorumBlockUpdates
+from scoutfs.quorum.preference import HEAD_START, Challenges, has_yielded, module_members
 from scoutfs.quorum.roster import Roster
 from scoutfs.quorum.status import Role
 from scoutfs.quorum.tiebreak import UnheardLeader
@@ -56,6 +58,10 @@ class Campaign:
         self._start_stop = greatest_stop(blocks)  # a greater STOP shows that as well
         self._takes_over = False  # the own vote is enough, once
 
+        # beside the kernel module
+        self._challenges = Challenges()
+        self._challenged = NO_SLOT  # leader whose vote we need before we ask the others
+
     @property
     def disk_breaks_tie(self) -> bool:
         """True if the own vote elects, so that only the blocks can show whether the leader lives."""
@@ -89,7 +95,7 @@ class Campaign:
         voter = self._voter
         if now <= voter.timeout:
             self.life_due, self.is_unled = now + LIFE_INTERVAL, True
-            self._out.read(Reading.UNLED, now)
+            self._out.read(ReadPurpose.UNLED, now)
             return
         voter.note_heartbeat(False, now)
         if not self._leadership.server.is_gone or self._block.delays_campaign:
@@ -97,23 +103,40 @@ class Campaign:
             voter.wait_for_election(now)
         elif self._rules.read_before_campaign:
             self._read_for = voter.timeout
-            self._out.read(Reading.CAMPAIGN, now)
+            self._out.read(ReadPurpose.CAMPAIGN, now)
         else:
             self._campaign(voter.term + 1, now)
 
-    def blocks_read(self, reading: Reading, blocks: Blocks, now: float) -> None:
+    def blocks_read(self, reading: ReadPurpose, blocks: Blocks, now: float) -> None:
         """Handle the blocks of any read, and continue if it was ours."""
         voter = self._voter
         if voter.role is Role.CANDIDATE:
             self._count_voters(blocks)
-        if reading is Reading.CAMPAIGN:
+        if reading is ReadPurpose.CAMPAIGN:
             self._watch_unheard_leader(blocks, now)
             if voter.role is not Role.LEADER and voter.timeout == self._read_for and not voter.is_leaving:
                 self._campaign_or_defer(blocks, now)
-        elif reading is Reading.UNLED and self.is_unled:
+        elif reading is ReadPurpose.UNLED and self.is_unled:
             self._watch_unheard_leader(blocks, now)
             if not voter.is_leaving:
                 self._show_life(blocks, now)
+
+    def prefer_ours(self, blocks: Blocks, now: float) -> None:
+        """Take the head start while a member of the kernel module runs, and challenge it if it leads (spec 07 §9)."""
+        voter, heard = self._voter, self._voter.leader.slot
+        voter.head_start = HEAD_START if self._rules.campaign_before_module and module_members(blocks) else 0.0
+        if not self._rules.challenge_module or voter.role is not Role.FOLLOWER:
+            return
+        if has_yielded(blocks.get(heard)):
+            voter.end_lease()
+        self._challenges = self._challenges.read(blocks, voter.slot, heard, now)
+        is_idle = self._leadership.server.is_gone and not (self._block.writes or self._out.reading or voter.is_leaving)
+        if self._challenges.is_due(now) and is_idle and now < voter.leader.lease_until:
+            self._out.report(logging.INFO, f"asking the kernel module in slot {heard} to give up the leadership")
+            self._challenges, self._challenged = self._challenges.made(now), heard
+            self._count_voters(blocks)
+            self._leadership.watch_anew(blocks, self._isolated_at + RETURN_TIME, now)
+            self._campaign(max(voter.term, greatest_term(blocks)) + 1, now)
 
     def term_is_durable(self, now: float) -> None:
         """Send the requests that waited for the TERM update."""
@@ -133,6 +156,12 @@ class Campaign:
     def lead_if_elected(self, now: float) -> None:
         """Begin to lead if we are a candidate with the votes of a majority of the slots, or of the roster."""
         voter = self._voter
+        if self._challenged != NO_SLOT:
+            # a leader that does not hear us would be fenced
+            if not voter.ballot.has_vote_of(self._challenged):
+                return
+            self._challenged = NO_SLOT
+            self._request_votes(now)
         of_roster = (voter.ballot.received & self._voters).bit_count()
         is_elected = voter.ballot.total >= voter.votes_needed or of_roster >= self._votes_to_win
         if voter.role is Role.CANDIDATE and is_elected:
@@ -150,6 +179,10 @@ class Campaign:
         elif is_vacant and has_stopped:
             voter.leader_has_stopped(now)
         elif not self._block.writes:
+            if self._rules.doubt_silent_leader:
+                # without the jitter, so that all followers doubt at once
+                until_election = voter.leader.heard_at + voter.timeouts.heartbeat_timeout - voter.head_start - now
+                self._block.begin_doubt(due_doubt(blocks, until_election))
             voter.record(Event.TERM)
 
     def _watch_unheard_leader(self, blocks: Blocks, now: float) -> None:
@@ -161,8 +194,8 @@ class Campaign:
             self._out.add(Publish())
 
     def _campaign_or_defer(self, blocks: Blocks, now: float) -> None:
-        voter = self._voter
-        is_fresh = now - voter.leader.heard_at < voter.timeouts.heartbeat_timeout
+        voter, self._challenged = self._voter, NO_SLOT
+        is_fresh = now - voter.leader.heard_at < voter.timeouts.heartbeat_timeout - voter.head_start
         if self._rules.defer_to_heard_leader and is_fresh and is_recorded_leader(blocks, voter.leader.slot, voter.slot):
             voter.defer()
             self._out.add(Publish())
@@ -216,7 +249,8 @@ class Campaign:
         voter = self._voter
         self._heard_since_request = False
         self._out.count("quorum_send_request")
-        self._out.send(voter.others, MessageType.REQUEST_VOTE, voter.term)
+        asked = voter.others if self._challenged == NO_SLOT else (self._challenged,)
+        self._out.send(asked, MessageType.REQUEST_VOTE, voter.term)
         voter.wait_until(voter.timeouts.repeated_election(self._repeats, now))
 
     def _rival_asked_first(self) -> bool:

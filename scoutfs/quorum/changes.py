@@ -10,7 +10,7 @@ import ipaddress
 from collections.abc import Collection, Mapping
 from typing import NamedTuple, TypeAlias
 
-from scoutfs.format.members import MembersReply, MembersRequest, Outcome, Wish
+from scoutfs.format.members import MembersOutcome, MembersReply, MembersRequest, Wish
 from scoutfs.format.quorum import Event, MemberFeature, QuorumConfig, SlotAddress
 from scoutfs.keys.ring import can_talk
 from scoutfs.quorum.leaders import Blocks, named_successor, was_fenced_while_serving
@@ -104,6 +104,11 @@ def without_moved(old: Slots, new: Slots) -> Slots:
     return {slot: address for slot, address in old.items() if new.get(slot, address) == address}
 
 
+def moves_only_slot(old: Slots, new: Slots) -> bool:
+    """Return True for a valid change of the address of the only slot, which no server can commit (R2)."""
+    return len(old) == 1 and old.keys() == new.keys() and old != new and _invalid(old, new) is None
+
+
 def change_in_progress(config: QuorumConfig, blocks: Blocks) -> str:
     """Return what the blocks of the configured slots show of an unfinished change, empty if nothing."""
     if (named := named_successor(blocks)) is not None:
@@ -151,7 +156,7 @@ def _lead(situation: Situation, slot: int) -> Step:
         return _DONE
     if slot not in slots:
         return _refused(f"the volume has no slot {slot}, only {usable_slots(situation.config)}")
-    if objection := _foreign_member(situation, slots):
+    if objection := _foreign_member(situation, slots, among=[slot]):
         return objection
     if slot not in situation.running:
         return _refused(f"no member runs in {_listed(slots, [slot])}: mount it first, or choose another slot")
@@ -194,12 +199,17 @@ def _loopback_slots(slots: Slots) -> list[int]:
     return [slot for slot, address in slots.items() if ipaddress.ip_address(address.address).is_loopback]
 
 
-def _foreign_member(situation: Situation, kept: Collection[int]) -> MembersReply | None:
-    """Object to a member that would not notice a change.  An unreadable block may hide one, but can be removed."""
+def _foreign_member(situation: Situation, kept: Collection[int], among: Collection[int] = ()) -> MembersReply | None:
+    """Object to a member that would not notice a change.  An unreadable block may hide one, but can be removed.
+
+    among: the only slots whose members have to notice it; empty for all
+    """
     for slot, block in sorted(situation.used_blocks.items()):
         name = _listed(situation.config.slots, [slot])
         if block is None and slot in kept:
             return _again(f"the quorum block of {name} cannot be read; if it is damaged, remove the slot")
+        if among and slot not in among:
+            continue
         if block is not None and (rid := situation.occupant(slot)) and not block.has(MemberFeature.CHANGES):
             text = f"the member in {name} is a mount of the kernel module or of an earlier version"
             return _refused(f"{text}: unmount it first; if it is dead, run 'scoutfs confirm-dead {rid:016x}'")
@@ -224,12 +234,12 @@ def _listed(slots: Slots, numbers: Collection[int]) -> str:
 
 
 def _again(text: str) -> MembersReply:
-    return MembersReply(Outcome.AGAIN, text)
+    return MembersReply(MembersOutcome.AGAIN, text)
 
 
 def _refused(text: str) -> MembersReply:
-    return MembersReply(Outcome.REFUSED, text)
+    return MembersReply(MembersOutcome.REFUSED, text)
 
 
-_DONE = MembersReply(Outcome.DONE)
+_DONE = MembersReply(MembersOutcome.DONE)
 _ABSENT = "the running members cannot elect a leader until the absent ones are fenced"

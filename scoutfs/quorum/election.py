@@ -10,7 +10,8 @@
 | message of a greater term | record the term, then handle it | likewise, become follower | likewise, stop the server |
 | message of an older term | ignore, unless it defers to the sender | ignore | ignore |
 | blocks show a later leader | campaign above its term | likewise | become follower, stop the server |
-| no heartbeat for a second | write the block twice a second | likewise | |
+| the kernel module leads | request its vote, then those of the others | | |
+| no heartbeat for a second | write the block twice a second, in time with a doubt | likewise | |
 | block update fails | repeat it until it is durable | likewise | stop the server, resign, repeat it |
 | server is down | record STOP | record STOP | resign, record STOP |
 | the slots change | take them, or leave without its slot | likewise, become follower | take those of its server |
@@ -49,7 +50,7 @@ from random import Random
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, Mark, MemberFeature
-from scoutfs.quorum.actions import STRICT_RULES, Action, Left, Publish, Reading, Rules, StopServer
+from scoutfs.quorum.actions import STRICT_RULES, Action, Left, Publish, ReadPurpose, Rules, StopServer
 from scoutfs.quorum.campaign import Campaign
 from scoutfs.quorum.leaders import (
     Blocks,
@@ -66,7 +67,7 @@ from scoutfs.quorum.outbox import Outbox
 from scoutfs.quorum.own_block import QuorumBlockUpdates
 from scoutfs.quorum.roster import MemberWatch, marked_as_fenced
 from scoutfs.quorum.status import QuorumStatus, Role
-from scoutfs.quorum.timeouts import BOOT_TIMEOUTS, LEAVE_TIMEOUT, RETRY_INTERVAL, STOP_TIMEOUT, Timeouts
+from scoutfs.quorum.timeouts import BOOT_TIMEOUTS, LEAVE_TIMEOUT, RETRY_INTERVAL, Timeouts
 from scoutfs.quorum.voter import Voter
 
 _FOREVER = float("inf")
@@ -118,7 +119,7 @@ class Election:
             block.update(Event.STOP, ended.term, ended.rid)  # so that no server fences its host
             out.report(logging.INFO, f"leader {ended.rid:016x} of term {ended.term} is dead: recording its STOP")
         elif rules.remember_overwritten_leader and own is not None:
-            block.take_over(own, rid)
+            block.inherit(own, rid)
         recorded = find_server(blocks)
         has_crashed = own is not None and own.agent_may_run and own.event(Event.BEGIN).rid in dead
         self._awaits_boot = has_crashed and recorded is not None and recorded.rid not in dead
@@ -168,8 +169,9 @@ class Election:
         if self.rules.follow_changes:
             features |= MemberFeature.CHANGES
         leads, is_unled = self.role is Role.LEADER and self.rules.break_ties_by_disk, self._campaign.is_unled
-        mark = Mark(self.rid, features, self._leadership.fenced, is_unled, leads, self._leadership.successor)
-        return mark if features or is_unled or leads else None
+        fenced, successor, terms = self._leadership.fenced, self._leadership.successor, self._leadership.lease_terms
+        mark = Mark(self.rid, features, fenced, is_unled, leads, successor, leases=terms, doubt=self._block.doubt)
+        return mark if features or is_unled or leads or terms else None
 
     @property
     def status(self) -> QuorumStatus:
@@ -232,7 +234,7 @@ class Election:
             if self._leadership.timer(now):
                 self._campaign.has_leader(now)
         elif self._block.retry_at is not None:
-            self._out.read(Reading.RETRY, now)
+            self._out.read(ReadPurpose.RETRY, now)
         else:
             self._campaign.timer(now)
         return self._finish_input(now)
@@ -240,7 +242,7 @@ class Election:
     def wrote(self, now: float) -> list[Action]:
         """Continue after the last WriteEvent, which is durable."""
         write, had_failed = self._block.writes[0], self._block.has_failed
-        self._block.written()
+        self._block.written(now)
         if self.finished:
             return []
         if had_failed:
@@ -286,25 +288,34 @@ class Election:
     def blocks_read(self, blocks: Blocks, now: float) -> list[Action]:
         """Handle the result of ReadBlocks; None stands for an unreadable block."""
         reading = self._out.end_read()
-        if self.finished or reading is None or (self._ending and reading is not Reading.RETRY):
+        if self.finished or reading is None or (self._ending and reading is not ReadPurpose.RETRY):
             return []
         own = blocks.get(self.slot)
         if own is not None and own.event(Event.BEGIN).rid not in (0, self.rid):
             other = own.event(Event.BEGIN).rid
             return self._fail(f"mount {other:016x} has taken quorum slot {self.slot}: two mounts with one slot")
         marked = marked_as_fenced(blocks) if self.rules.count_remaining_members else frozenset()
-        if self.rid in marked or (reading is Reading.RETRY and was_fenced_while_serving(blocks, self.slot, self.rid)):
-            return self._fail("the quorum blocks show that this mount was fenced")
+        if self.rid in marked or (
+            reading is ReadPurpose.RETRY and was_fenced_while_serving(blocks, self.slot, self.rid)
+        ):
+            return self._fail("the quorum blocks show that this mount was fenced", is_fenced=True)
         self._leadership.learn_fenced(marked, blocks)
         self._block.all_are_fenced_before(greatest_fence(blocks))
         self._campaign.blocks_read(reading, blocks, now)
-        if reading is Reading.WATCH:
+        if reading is ReadPurpose.WATCH:
             self._leadership.polled(blocks, now)
-        elif reading is Reading.RETRY and own is None and now <= self._leave_by:
+        elif reading is ReadPurpose.RETRY and own is None and now <= self._leave_by:
             self._block.failed(now + RETRY_INTERVAL)
-        elif reading is Reading.RETRY:
+        elif reading is ReadPurpose.RETRY:
             self._block.resume()
         return self._finish_input(now)
+
+    def senders_read(self, blocks: Blocks, now: float) -> list[Action]:
+        """Handle the blocks that were read for `SenderFilter`, before the messages that have waited for them."""
+        if self.finished or self._ending or not self._begun:
+            return []
+        self._campaign.prefer_ours(blocks, now)
+        return self._take_actions()
 
     def server_changed(self, status: ServerStatus, now: float) -> list[Action]:
         """Handle a new status of our server."""
@@ -332,8 +343,7 @@ class Election:
 
     def storage_blocked(self, seconds: float, now: float) -> list[Action]:
         """Resign if I/O on the metadata device has not returned for too many `seconds`; polls may still work."""
-        limit = max(STOP_TIMEOUT, self._timeouts.heartbeat_timeout)
-        if self.finished or self.role is not Role.LEADER or seconds <= limit:
+        if self.finished or self.role is not Role.LEADER or seconds <= self._timeouts.storage:
             return []
         text = "the metadata device does not answer: shutting down the server, another member will lead"
         self._leadership.resign(text, now)
@@ -433,9 +443,20 @@ class Election:
         self._campaign.heard(is_followed=voter.term > term or (beat and voter.role is not Role.LEADER))
         if message.type is MessageType.HEARTBEAT:
             self._campaign.has_leader(now)
+            self._withdraw_doubt(now, writes=message.term == term)
         elif message.type is MessageType.VOTE and message.term == term:
             self._campaign.lead_if_elected(now)
         voter.note_heartbeat(beat, now)
+
+    def _withdraw_doubt(self, now: float, *, writes: bool) -> None:
+        """Let the leader extend its leases again, sooner than by its answer.
+
+        writes: False for a heartbeat of another term: a greater one is recorded anyway, an older one causes no action
+        """
+        if self._block.doubt is not None:
+            self._block.end_doubt(now)
+            if writes:
+                self._voter.record(Event.TERM)
 
     def _receive_held(self, now: float) -> None:
         while (message := self._voter.dequeue()) is not None:
@@ -461,15 +482,13 @@ class Election:
         self._ending = True
         self._voter.record(Event.END)
 
-    def _fail(self, error: str) -> list[Action]:
+    def _fail(self, error: str, *, is_fenced: bool = False) -> list[Action]:
         """End the agent after a fatal error; stop its server first: no heartbeat covers it any more (remedy W6)."""
         self.finished = True
         if self.rules.stop_server_on_fatal_error:
             self._leadership.stop_server()
             self._voter.fail()
-        self._out.report(
-            logging.ERROR,
-            f"{error}. This mount no longer takes part in quorum; remount it to restore that.",
-        )
+        remedy = "" if is_fenced else ". This mount no longer takes part in quorum; remount it to restore that."
+        self._out.report(logging.ERROR, error + remedy)
         self._out.add(Publish(), Left(error))
         return self._take_actions()

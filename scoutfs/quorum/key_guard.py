@@ -9,10 +9,11 @@ from scoutfs.counters import Counters
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Mark, QuorumBlock
 from scoutfs.keys.current import CurrentKeys
-from scoutfs.keys.datagrams import Run, Sealer, Verdict
+from scoutfs.keys.datagrams import DatagramVerdict, MemberRun, Sealer
 from scoutfs.keys.ring import can_talk
 from scoutfs.log import Log
 from scoutfs.quorum.leaders import Blocks
+from scoutfs.quorum.preference import module_members
 
 
 class KeyGuard:
@@ -23,6 +24,7 @@ class KeyGuard:
         self._sealer = Sealer()
         self._blocks: Blocks = {}
         self._logged: set[int] = set()
+        self._strays: frozenset[int] = frozenset()
 
     @property
     def ids(self) -> tuple[int, ...]:
@@ -36,14 +38,20 @@ class KeyGuard:
     def learn(self, blocks: Blocks) -> None:
         """Note the blocks of a read: datagrams name the run of their receiver."""
         self._blocks = blocks
-        self._sealer.runs |= {slot: Run.of(block) for slot, block in blocks.items() if block is not None}
+        self._sealer.runs |= {slot: MemberRun.of(block) for slot, block in blocks.items() if block is not None}
+        strays = module_members(blocks) if self.ids else frozenset()
+        for slot in sorted(strays - self._strays):
+            text = f"slot {slot} has a mount of the kernel module, which cannot join a cluster with a key"
+            risk = "it may elect itself when the leader is lost, and then mounts with a key are refused"
+            self._log(logging.WARNING, f"{text}: end that mount; {risk}")
+        self._strays = strays
 
     def begun(self, own: QuorumBlock) -> dict[int, Message]:
         """Note our block with its BEGIN.  Return messages by slot that tell the other members about this run.
 
         Without them, we would not hear a leader until its next read of the blocks.
         """
-        self._sealer.own = Run.of(own)
+        self._sealer.own = MemberRun.of(own)
         return {
             slot: Message(0, MessageType.VOTE, self._slot)
             for slot, block in self._blocks.items()
@@ -62,10 +70,10 @@ class KeyGuard:
         if not self.ids:
             return True
         verdict = self._sealer.check(self._keys.ring, message.sender, datagram)
-        if verdict is Verdict.FRESH:
+        if verdict is DatagramVerdict.FRESH:
             return message.term > 0  # the messages of `begun` have term 0
         self._counters.add("quorum_recv_invalid")
-        if verdict is Verdict.FORGED and message.sender not in self._logged:
+        if verdict is DatagramVerdict.FORGED and message.sender not in self._logged:
             self._logged.add(message.sender)
             text = f"message of slot {message.sender} was not made with a key of this mount"
             self._log(logging.WARNING, f"{text}: dropped (further ones are not logged)")

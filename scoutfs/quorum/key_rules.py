@@ -31,6 +31,8 @@ def leader_refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
     block = _block_of_leader(blocks)
     if block is None or _is_dead(volume, _rid(block)):
         return ""
+    if block.is_of_module:
+        return _module_leads(block)
     return mismatch_text(f"the leader in slot {block.slot} has", block.key_ids, ids)
 
 
@@ -39,6 +41,10 @@ def refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
 
     Raises ScoutfsError or FormatError if the volume cannot be read.
     """
+    if ids and volume.read_super().has_kernel_hosts:
+        text = "hosts with the kernel module belong to the volume, and the module cannot use a key"
+        remedy = "if there are none any more, unmount the volume on all hosts, and run 'scoutfs change-kernel-hosts no'"
+        return f"{text}: {remedy}; otherwise mount without key_file"
     readable = [block for block in blocks.values() if block is not None]
     if all(can_talk(ids, block.key_ids) for block in readable):
         return ""
@@ -46,8 +52,13 @@ def refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
     members = [block for block in readable if _rid(block) in running and not _is_dead(volume, _rid(block))]
     leader = _block_of_leader(blocks)
     if leader is not None and leader in members:
+        if ids and leader.is_of_module:
+            return _module_leads(leader)
         # a member that the leader does not understand, as one of the original, is no part of the cluster
         members = [block for block in members if can_talk(leader.key_ids, block.key_ids)]
+    elif ids:
+        # it may only have waited for a server with a key; if it had a server, the volume records it
+        members = [block for block in members if not block.is_of_module]
     if others := [block for block in members if not can_talk(ids, block.key_ids)]:
         text = mismatch_text(f"the member in slot {others[0].slot} has", others[0].key_ids, ids)
         return f"{text}; {_if_crashed([_rid(block) for block in others])}"
@@ -64,10 +75,15 @@ def refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
 def mismatch_text(start: str, theirs: Collection[int], ours: Collection[int]) -> str:
     """Return a line about mounts that share no key, with the remedy.  `start` ends in front of the keys `theirs`."""
     if not theirs:
-        remedy = "mount without key_file, or unmount the volume on all hosts before the first mount with a key"
+        remedy = "unmount the volume on all hosts before the first mount with a key, or mount without key_file"
     else:
         remedy = f"give key_file a copy of the key file of {'that mount' if ours else 'the cluster'}"
     return f"no common key: {start} {ids_text(theirs)}, and this mount has {ids_text(ours)}: {remedy}"
+
+
+def _module_leads(block: QuorumBlock) -> str:
+    text = f"no common key: the leader in slot {block.slot} is a mount of the kernel module, which cannot use a key"
+    return f"{text}: unmount the volume on all hosts with the module; {_if_crashed([_rid(block)])}"
 
 
 def _block_of_leader(blocks: Blocks) -> QuorumBlock | None:

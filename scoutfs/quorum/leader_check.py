@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import BlockError
 from scoutfs.format.quorum import QuorumBlock
-from scoutfs.quorum.leaders import later_leader
+from scoutfs.quorum.leaders import Blocks, later_leader
 from scoutfs.storage.volume import Volume
 
 
@@ -23,8 +23,8 @@ class LeaderCheck:
         self._volume, self._slots = volume, slots
         self._damage: set[str] = set()
 
-    def __call__(self, term: int) -> None:
-        """Read the blocks.  Raises ScoutfsError if they show a leader after `term` (ESTALE), or may hide one (EIO)."""
+    def __call__(self, term: int) -> Blocks:
+        """Return the blocks.  Raises ScoutfsError for a leader after `term` (ESTALE), or if they may hide one (EIO)."""
         found = self._volume.read_quorum_blocks(self._slots())
         known, self._damage = self._damage, {str(block) for block in found.values() if isinstance(block, BlockError)}
         blocks = {slot: block for slot, block in found.items() if isinstance(block, QuorumBlock)}
@@ -34,3 +34,4 @@ class LeaderCheck:
         for slot, block in found.items():
             if slot not in blocks and str(block) not in known:
                 raise ScoutfsError(f"error reading quorum block of slot {slot}: {block}", errno.EIO)
+        return blocks

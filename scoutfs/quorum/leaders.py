@@ -18,6 +18,9 @@ Blocks = Mapping[int, QuorumBlock | None]
 TIME_TO_NOTICE = 1.5
 """Seconds in which a live leader finds its successor in the blocks, which it reads once a second, and records that."""
 
+KNOCKS, KNOCK_TIMEOUT = 2, 0.3
+"""Connections to the host of a `silent_predecessor`, and the seconds for each; without an answer it is lost."""
+
 TIME_TO_STOP = 5.0
 """Seconds in which a leader that has noticed its successor completes its last commit and records STOP."""
 
@@ -141,14 +144,14 @@ def has_stepped_down(leader: Leader, last_received: Mapping[int, Exchange]) -> b
     return last is not None and (last.term > leader.term or last[:2] == (leader.term, MessageType.RESIGNATION))
 
 
-def silent_predecessor(blocks: Blocks, term: int, last_received: Mapping[int, Exchange]) -> int | None:
-    """Return the rid of the last leader before `term`, unless it has stepped down: its heartbeats have timed out."""
+def silent_predecessor(blocks: Blocks, term: int, last_received: Mapping[int, Exchange]) -> Leader | None:
+    """Return the last leader before `term`, unless it has stepped down: its heartbeats have timed out."""
     elected = {slot: block.event(Event.ELECT) for slot, block in blocks.items() if block is not None}
     earlier = (Leader(slot, event.term, event.rid) for slot, event in elected.items() if 0 < event.term < term)
     last = max(earlier, key=lambda leader: leader.term, default=None)
     if last is None or last.slot not in last_received or has_stepped_down(last, last_received):
         return None
-    return last.rid
+    return last
 
 
 def dead_leader(blocks: Blocks, slot: int, dead: Collection[int]) -> Leader | None:

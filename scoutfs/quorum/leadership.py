@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import logging
 
+from scoutfs.fencing.leases import LENGTH, outlasted
 from scoutfs.format.message import MessageType
-from scoutfs.format.quorum import Event
-from scoutfs.quorum.actions import ContinueServer, Publish, Reading, StartServer, StopServer, WriteEvent
+from scoutfs.format.quorum import Event, LeaseTerms
+from scoutfs.quorum.actions import ContinueServer, Publish, ReadPurpose, StartServer, StopServer, WriteEvent
+from scoutfs.quorum.doubts import doubters, first_terms
 from scoutfs.quorum.leaders import Blocks, later_leader
 from scoutfs.quorum.led_server import LedServer, ServerStatus
 from scoutfs.quorum.liveness import UnreachableMembers
@@ -18,8 +20,10 @@ from scoutfs.quorum.own_block import QuorumBlockUpdates
 from scoutfs.quorum.roster import MemberWatch, marked_as_fenced, running_rids
 from scoutfs.quorum.status import Role
 from scoutfs.quorum.tiebreak import is_asked_for_life
-from scoutfs.quorum.timeouts import POLL_INTERVAL, RESIGNATION_BACK_OFF
+from scoutfs.quorum.timeouts import LIFE_INTERVAL, POLL_INTERVAL, RESIGNATION_BACK_OFF
 from scoutfs.quorum.voter import Voter
+
+_FOREVER = float("inf")
 
 
 class Leadership:
@@ -35,16 +39,19 @@ class Leadership:
         self.server = LedServer()  # the server that we run while leading
         self.watch = MemberWatch()  # what the polls show
         self.fenced = marked_as_fenced(blocks) & running_rids(blocks)  # fenced members, for our mark
-        self._poll_due = float("inf")  # next poll, which detects a later leader
+        self._poll_due = _FOREVER  # next poll, which detects a later leader
         self._unreachable = UnreachableMembers()  # members that cannot connect to our server
         self._hand_over: tuple[int, int] | None = None  # our term as a leader, and the slot of our successor
+        self.lease_terms: LeaseTerms | None = None  # of our last leadership, for our mark
+        self._earlier_leases_end = _FOREVER  # time by which the leases of all earlier servers have ended
+        self._answer_by = _FOREVER  # time at which we answer doubts, however many there are
 
     @property
     def poll_deadline(self) -> float:
-        """Time of the next poll, or the time at which the read in progress has taken a heartbeat timeout."""
+        """Time of the next poll, or the time at which the read in progress has taken too long."""
         if self._out.reading is None:
             return self._poll_due
-        return self._out.read_since + self._voter.timeouts.heartbeat_timeout
+        return self._out.read_since + self._voter.timeouts.storage
 
     @property
     def successor(self) -> int | None:
@@ -67,6 +74,9 @@ class Leadership:
         if self._rules.watch_blocks_while_leading:
             self._poll_due = now + POLL_INTERVAL
         self._unreachable = UnreachableMembers()
+        if self._rules.doubt_silent_leader:
+            self.lease_terms = first_terms(self._voter.term, self._voter.timeouts.heartbeat_timeout)
+            self._earlier_leases_end = self._answer_by = _FOREVER
         self._out.add(Publish())
         self.server = self.server.elected()
         self._block.elected(self._voter.term)
@@ -87,9 +97,9 @@ class Leadership:
             return beats
         if self._out.reading is None:
             self._poll_due = now + POLL_INTERVAL
-            self._out.read(Reading.WATCH, now)
+            self._out.read(ReadPurpose.WATCH, now)
         else:
-            limit = voter.timeouts.heartbeat_timeout
+            limit = voter.timeouts.storage
             self.resign(f"reading quorum blocks took over {limit:g} s: shutting down the server", now)
         return beats
 
@@ -104,7 +114,7 @@ class Leadership:
         if later is None:
             if blocks.get(voter.slot) is not None:
                 voter.renew_own_lease(now)
-            if is_asked and not self._block.writes:
+            if self._revise_lease_terms(blocks, now) or (is_asked and not self._block.writes):
                 voter.record(Event.TERM)
             self._resign_if_unreachable(blocks)
             return
@@ -156,10 +166,11 @@ class Leadership:
         """Start or continue the server, unless a greater term has arrived since; `settle` then records STOP."""
         if self.server.elect_is_due:
             self.server = self.server.elect_is_durable(write.term)
+            doubt = self._block.end_doubt(now)
             if self.leads_its_server:
                 self.server = self.server.started()
                 self._voter.timeouts.server_started(now)
-                self._out.add(StartServer(write.term, confirm=write.rid != 0))
+                self._out.add(StartServer(write.term, confirm=write.rid != 0, doubt=doubt))
         elif self.server.status is ServerStatus.FENCED and not self.server.stop_requested:
             self._out.add(ContinueServer())
 
@@ -219,6 +230,24 @@ class Leadership:
         self._out.report(level, text)
         self._voter.step_down()
         self._voter.wait_for_heartbeat(now)
+
+    def _revise_lease_terms(self, blocks: Blocks, now: float) -> bool:
+        """Answer doubts, and note when only our leases remain; return True if our block has to be written for that.
+
+        Members that can elect a leader get their time for it: an answer would only make them wait for longer leases.
+        """
+        before = terms = self.lease_terms
+        if terms is None or self.server.recorded != Event.FENCE:
+            return False
+        self._earlier_leases_end = min(self._earlier_leases_end, now + outlasted(LENGTH))
+        if now >= self._earlier_leases_end:
+            terms = terms._replace(longest_ms=terms.length_ms)
+        count = doubters(blocks, terms.term, terms.answers)
+        self._answer_by = min(self._answer_by, now + terms.longest_ms / 1000 + LIFE_INTERVAL) if count else _FOREVER
+        if count and (now >= self._answer_by or not 2 <= self.watch.roster.votes_needed <= count):
+            terms, self._answer_by = terms._replace(answers=terms.answers + 1), _FOREVER
+        self.lease_terms = terms
+        return terms != before
 
     def _resign_if_unreachable(self, blocks: Blocks) -> None:
         """Stop the server if a majority of members is alive but cannot connect to it.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from scoutfs.format.message import Message, MessageType
-from scoutfs.quorum.actions import Action, Count, ReadBlocks, Reading, Report, Send
+from scoutfs.quorum.actions import Action, Count, LogLine, ReadBlocks, ReadPurpose, Send
 
 
 class Outbox:
@@ -19,7 +19,7 @@ class Outbox:
     def __init__(self, slot: int) -> None:
         self._slot = slot
         self._actions: list[Action] = []
-        self.reading: Reading | None = None
+        self.reading: ReadPurpose | None = None
         self.read_since = 0.0
 
     def add(self, *actions: Action) -> None:
@@ -37,14 +37,14 @@ class Outbox:
 
     def report(self, level: int, text: str) -> None:
         """Write a line to the log."""
-        self._actions.append(Report(level, text))
+        self._actions.append(LogLine(level, text))
 
-    def read(self, reading: Reading, now: float) -> None:
+    def read(self, reading: ReadPurpose, now: float) -> None:
         """Read all quorum blocks."""
         self.reading, self.read_since = reading, now
         self._actions.append(ReadBlocks())
 
-    def end_read(self) -> Reading | None:
+    def end_read(self) -> ReadPurpose | None:
         """Note the result of the read in progress, and return its purpose."""
         reading, self.reading = self.reading, None
         return reading

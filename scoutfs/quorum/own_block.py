@@ -7,10 +7,12 @@ we die before that, the next leader still finds the mount that must be fenced.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
-from scoutfs.format.quorum import Event, QuorumBlock
+from scoutfs.format.quorum import Doubt, Event, QuorumBlock
 from scoutfs.quorum.actions import WriteEvent
+from scoutfs.quorum.doubts import DurableDoubt
 from scoutfs.quorum.leaders import Leader
 
 
@@ -23,6 +25,8 @@ class QuorumBlockUpdates:
     writing: True while the first of them is being written
     retry_at: monotonic seconds at which to read the blocks before the first one is repeated; None unless it has failed
     has_failed: True from a failure until an update is durable
+    doubt: our doubt of the leader, which every update writes
+    doubted_at: monotonic seconds at which the first of these updates was durable
     """
 
     earlier: Leader | None = None
@@ -30,8 +34,10 @@ class QuorumBlockUpdates:
     writing: bool = False
     retry_at: float | None = None
     has_failed: bool = False
+    doubt: Doubt | None = None
+    doubted_at: float = math.inf
 
-    def take_over(self, block: QuorumBlock, rid: int) -> None:
+    def inherit(self, block: QuorumBlock, rid: int) -> None:
         """Keep the leader that a mount before ours, `rid`, has left in `block`."""
         if (left := block.leader) is not None and left.rid != rid:
             self.earlier = Leader(block.slot, left.term, left.rid)
@@ -61,9 +67,22 @@ class QuorumBlockUpdates:
         self.writing = True
         return self.writes[0]
 
-    def written(self) -> None:
+    def written(self, now: float) -> None:
         """Remove the update in progress, which is durable."""
         self.writes, self.writing, self.has_failed = self.writes[1:], False, False
+        if self.doubt is not None:
+            self.doubted_at = min(self.doubted_at, now)
+
+    def begin_doubt(self, doubt: Doubt | None) -> None:
+        """Write a doubt from the next update on, unless we have one.  No update may be in progress."""
+        assert not self.writing
+        self.doubt = self.doubt or doubt
+
+    def end_doubt(self, now: float) -> DurableDoubt | None:
+        """Write our doubt no more; return it if it is durable."""
+        doubt, age = self.doubt, now - self.doubted_at
+        self.doubt, self.doubted_at = None, math.inf
+        return DurableDoubt(doubt, age) if doubt is not None and age >= 0 else None
 
     def failed(self, retry_at: float) -> None:
         """Suspend all updates after a failure.

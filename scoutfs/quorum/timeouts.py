@@ -63,6 +63,11 @@ class Timeouts:
         self._started = 0.0
         self._waiting_since = float("inf")
 
+    @property
+    def storage(self) -> float:
+        """Time for which I/O of a leader may hang: enough for a path failover, even with a short heartbeat timeout."""
+        return max(STOP_TIMEOUT, self.heartbeat_timeout)
+
     def elected(self) -> None:
         """Note the election; ELECT is not recorded yet."""
         self._waiting_since = float("inf")

@@ -52,6 +52,7 @@ class Voter:
         self.ballot = Ballot()  # votes of the current term
         self.timeout = now  # next campaign, or next heartbeat of a leader
         self.leader = LeaderLease(lease_until=now)  # last heartbeat received, and the lease of that leader
+        self.head_start = 0.0  # seconds by which we campaign earlier after the loss of a leader
         self.is_leaving = False  # a clean unmount was requested
         self.is_holding = False  # a TERM update is not durable yet
         self.held: deque[Message] = deque(maxlen=_HELD_MESSAGES_MAX)  # messages received while holding
@@ -120,7 +121,7 @@ class Voter:
 
     def wait_for_heartbeat(self, since: float) -> None:
         """Start the heartbeat timeout."""
-        self.timeout = self.timeouts.heartbeat(since)
+        self.timeout = self.timeouts.heartbeat(since - self.head_start)
 
     def wait_for_election(self, since: float) -> None:
         """Start an election timeout."""
@@ -150,6 +151,10 @@ class Voter:
         """Take the STOP of the sender of the last heartbeat for a RESIGNATION that was lost."""
         self.leader = self.leader.resignation_of(self.leader.slot).not_deferring()
         self.campaign_soon(now)
+
+    def end_lease(self) -> None:
+        """Stop declining vote requests: the leader has stepped down."""
+        self.leader = self.leader.expired()
 
     def note_heartbeat(self, beat: bool, now: float) -> None:
         """Count the delay since the previous heartbeat (step 16)."""
@@ -201,7 +206,7 @@ class Voter:
             self.leader = self.leader.leased(now)
         elif message.type is MessageType.RESIGNATION:
             self.leader = self.leader.not_deferring()
-            self.wait_for_election(now)
+            self.wait_for_election(now - self.head_start)
 
     def _declines(self, message: Message, now: float) -> bool:
         """Return True if a message of a greater term is ignored."""
@@ -249,7 +254,7 @@ class Voter:
             self.end_candidacy()
         if self.role is Role.FOLLOWER:
             self._out.count("quorum_recv_resignation")
-            self.wait_for_election(now)
+            self.wait_for_election(now - self.head_start)
 
     def _receive_vote(self, sender: int) -> None:
         if self.role is not Role.CANDIDATE:

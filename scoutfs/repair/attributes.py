@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from scoutfs.format.acl import ACCESS_NAME
-from scoutfs.format.btree import Item
+from scoutfs.format.btree import BlockItem
 from scoutfs.format.hashes import hash64, xattr_name_hash
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.format.xattr import xattr_name
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
-from scoutfs.fsck.xattrs import Attribute, Attributes
-from scoutfs.repair.output import NEW_SEQ, Output
+from scoutfs.fsck.xattrs import CheckedXattr, XattrChecker
+from scoutfs.repair.output import NEW_SEQ, NewItems
 
 
 class AttributeMender:
@@ -22,17 +22,17 @@ class AttributeMender:
     holds: True while the inode may turn out to be lost; `release` writes its attributes then
     """
 
-    def __init__(self, ino: int, output: Output) -> None:
+    def __init__(self, ino: int, output: NewItems) -> None:
         self.greatest_id = -1
         self.is_incomplete = self.lost_acl = False
         self.holds = False
-        self._held: list[tuple[Attribute, list[Item]]] = []
+        self._held: list[tuple[CheckedXattr, list[BlockItem]]] = []
         self._ino, self._output = ino, output
         self._place: tuple[int, int] | None = None
-        self._parts: list[Item] = []
+        self._parts: list[BlockItem] = []
         self._names: set[bytes] = set()
 
-    def take(self, item: Item) -> None:
+    def take(self, item: BlockItem) -> None:
         """Take a part of an attribute, in key order."""
         place = item.key.second, item.key.third
         if place != self._place:
@@ -46,7 +46,7 @@ class AttributeMender:
         if not parts:
             return
         report = Report()
-        checker = Attributes(self._ino, report)
+        checker = XattrChecker(self._ino, report)
         for part in parts:
             checker.part(part.key, part.value)
         attribute = checker.finish()
@@ -68,14 +68,14 @@ class AttributeMender:
         for attribute, parts in self._held:
             self._write(attribute, parts)
 
-    def _write(self, attribute: Attribute, parts: list[Item]) -> None:
+    def _write(self, attribute: CheckedXattr, parts: list[BlockItem]) -> None:
         hash_ = xattr_name_hash(attribute.name)
         for part in parts:
             key = Key(Zone.FS, self._ino, FsType.XATTR, hash_, attribute.id, part.key.fourth)
             self._output.item(key, part.value, part.seq)
         self._tagged(attribute)
 
-    def _tagged(self, attribute: Attribute) -> None:
+    def _tagged(self, attribute: CheckedXattr) -> None:
         if attribute.srch:
             self._output.search_entry(hash64(attribute.name), self._ino, attribute.id)
         if attribute.total is not None:

@@ -10,7 +10,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from scoutfs.format.keys import Key, Zone
-from scoutfs.fsck.logs import LogTree
+from scoutfs.fsck.logs import CheckedLogTree
 from scoutfs.host.sorter import Sorter
 from scoutfs.locks.ranges import LOCK_GROUP, inode_lock
 
@@ -51,10 +51,10 @@ class Doubts:
     """
 
     def __init__(self) -> None:
-        self._ranges: list[tuple[Ranges, LogTree | None]] = []
+        self._ranges: list[tuple[Ranges, CheckedLogTree | None]] = []
         self._group: tuple[int, list[Ranges]] | None = None
 
-    def add(self, ranges: Ranges, tree: LogTree | None = None) -> None:
+    def add(self, ranges: Ranges, tree: CheckedLogTree | None = None) -> None:
         """Add the inodes with keys in `ranges`, but not those that the bloom filter of the log tree `tree` excludes."""
         if ranges:
             self._ranges.append((ranges, tree))

@@ -9,13 +9,13 @@ from enum import IntEnum
 from itertools import groupby
 from typing import NamedTuple
 
-from scoutfs.format.btree import Item
+from scoutfs.format.btree import BlockItem
 from scoutfs.format.dirent import FIRST_POS, NAME_MAX, DirentType, is_possible_name
 from scoutfs.format.hashes import dirent_name_hash
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.host.sorter import Sorter
 from scoutfs.repair.doubts import Named, Reason
-from scoutfs.repair.output import NEW_SEQ, Output
+from scoutfs.repair.output import NEW_SEQ, NewItems
 from scoutfs.repair.table import ROOT, InodeTable
 
 LOST_FOUND = b"lost+found"
@@ -35,7 +35,7 @@ class Copy(IntEnum):
     LINK = 2
 
 
-class Entry(NamedTuple):
+class FoundEntry(NamedTuple):
     """Entry `name` at position `pos` of `directory`."""
 
     directory: int
@@ -51,10 +51,10 @@ class Entries:
     doubts: inodes whose copies may be outdated
     """
 
-    def __init__(self, table: InodeTable, output: Output, doubts: Container[int], named: Named) -> None:
+    def __init__(self, table: InodeTable, output: NewItems, doubts: Container[int], named: Named) -> None:
         self._table, self._output, self._doubts, self._named = table, output, doubts, named
         self._copies, self._entries = Sorter(), Sorter()
-        self._displaced: list[Entry] = []
+        self._displaced: list[FoundEntry] = []
         self.dropped = 0
         """Entries without an inode, and surplus names of directories."""
         self.renamed = 0
@@ -63,7 +63,7 @@ class Entries:
         """Inode of lost+found, or of another inode with this name."""
         self._names_there: set[bytes] = set()
 
-    def add(self, directory: int, pos: int, copy: Copy, item: Item) -> None:
+    def add(self, directory: int, pos: int, copy: Copy, item: BlockItem) -> None:
         """Add a copy; the keys of the items tell more than their values."""
         ino = item.key.first if copy is Copy.LINK else int.from_bytes(item.value[:8], "little")
         # Later positions come first: of two entries with the same name, the later one has replaced the other.
@@ -129,9 +129,9 @@ class Entries:
         index = self._table.find(directory)
         assert index is not None
         pos = max(self._table.last_pos[index] + 1, FIRST_POS)
-        self._write(Entry(directory, pos, ino, name, NEW_SEQ))
+        self._write(FoundEntry(directory, pos, ino, name, NEW_SEQ))
 
-    def _positions(self, records: Iterator[bytes]) -> Iterator[list[tuple[Copy, Entry]]]:
+    def _positions(self, records: Iterator[bytes]) -> Iterator[list[tuple[Copy, FoundEntry]]]:
         """Yield the copies of each position of a directory, but not those of entries that were removed.
 
         An entry was removed if only one of its two inodes has copies, and only this one is doubtful.
@@ -145,14 +145,14 @@ class Entries:
                     continue
             yield copies
 
-    def _drop(self, entry: Entry) -> None:
+    def _drop(self, entry: FoundEntry) -> None:
         self.dropped += 1
         if self._table.find(entry.ino) is None:
             self._named.add_lost(entry.ino, entry.directory, entry.name)
         else:
             self._named.add(entry.ino, Reason.CHANGED_NAME)
 
-    def _resolve_directory(self, positions: Iterator[list[tuple[Copy, Entry]]]) -> None:
+    def _resolve_directory(self, positions: Iterator[list[tuple[Copy, FoundEntry]]]) -> None:
         names: set[int] = set()
         for copies in positions:
             entry = self._chosen(copies)
@@ -176,7 +176,7 @@ class Entries:
             else:
                 self._displaced.append(entry)
 
-    def _chosen(self, copies: list[tuple[Copy, Entry]]) -> Entry | None:
+    def _chosen(self, copies: list[tuple[Copy, FoundEntry]]) -> FoundEntry | None:
         """Return the entry that most copies have, if its inode exists and may have this name."""
         votes = Counter((entry.ino, entry.name) for _, entry in copies)
         for _, entry in sorted(copies, key=lambda copy: (-votes[copy[1].ino, copy[1].name], copy[0])):
@@ -192,7 +192,7 @@ class Entries:
             return entry
         return None
 
-    def _write(self, entry: Entry) -> None:
+    def _write(self, entry: FoundEntry) -> None:
         table = self._table
         parent, index = table.find(entry.directory), table.find(entry.ino)
         assert parent is not None
@@ -219,6 +219,6 @@ class Entries:
             self._output.item(key, value, entry.seq)
 
 
-def _unpacked(record: bytes) -> tuple[Copy, Entry]:
+def _unpacked(record: bytes) -> tuple[Copy, FoundEntry]:
     directory, pos, copy, ino, seq = _RECORD.unpack_from(record)
-    return Copy(copy), Entry(directory, _MASK - pos, ino, record[_RECORD.size :], seq)
+    return Copy(copy), FoundEntry(directory, _MASK - pos, ino, record[_RECORD.size :], seq)

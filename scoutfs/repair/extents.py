@@ -15,7 +15,7 @@ from scoutfs.format.extent import Extent, ExtentFlag, data_extent_key
 from scoutfs.host.sorter import Sorter
 from scoutfs.metadata.claims import Claim, conflicts
 from scoutfs.repair.doubts import Named, Reason
-from scoutfs.repair.output import Output
+from scoutfs.repair.output import NewItems
 
 _BLOCKS_MAX = 1 << 52
 _VALUE = struct.Struct("<QB7x")
@@ -91,7 +91,7 @@ class Extents:
     copied: number of extents that shared blocks with another one, and have their own now
     """
 
-    def __init__(self, data_total: int, output: Output, named: Named) -> None:
+    def __init__(self, data_total: int, output: NewItems, named: Named) -> None:
         self._total, self._output, self._named = data_total, output, named
         self._extents = Sorter()
         self._removed: set[Claim] = set()

@@ -11,7 +11,7 @@ from types import MappingProxyType
 from scoutfs.files.inode import SIZE_MAX, Inode, decode_inode, encode_inode
 from scoutfs.files.outdated import is_truncated
 from scoutfs.format.block import SMALL_BLOCK_SIZE, BlockError, FormatError
-from scoutfs.format.btree import Item
+from scoutfs.format.btree import BlockItem
 from scoutfs.format.dirent import DirentType, type_of_mode
 from scoutfs.format.extent import data_extent
 from scoutfs.format.inode import FIRST_READDIR_POS, InodeFlag
@@ -22,7 +22,7 @@ from scoutfs.repair.attributes import AttributeMender
 from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.entries import Copy, Entries
 from scoutfs.repair.extents import Extents, FileExtent, without_overlaps
-from scoutfs.repair.output import NEW_SEQ, Output
+from scoutfs.repair.output import NEW_SEQ, NewItems
 from scoutfs.repair.table import ROOT, InodeTable
 
 _FORMATS: Mapping[DirentType, int] = MappingProxyType(
@@ -55,7 +55,7 @@ class InodeMender:
     def __init__(
         self,
         table: InodeTable,
-        output: Output,
+        output: NewItems,
         entries: Entries,
         extents: Extents,
         doubts: Container[int],
@@ -71,16 +71,16 @@ class InodeMender:
     def _begin(self, ino: int) -> None:
         self._ino = ino
         self._inode: Inode | None = None
-        self._stored: Item | None = None
+        self._stored: BlockItem | None = None
         self._kind: DirentType | None = DirentType.DIR if ino == ROOT else None
         self._attributes = AttributeMender(ino, self._output)
-        self._target: list[Item] = []
+        self._target: list[BlockItem] = []
         self._file: list[FileExtent] = []
         self._blocks = [0, 0]
         self._last_written = -1
         self._has_invalid_extents = False
 
-    def take(self, item: Item) -> None:
+    def take(self, item: BlockItem) -> None:
         """Take the next item."""
         key = item.key
         if key.first != self._ino:
@@ -111,7 +111,7 @@ class InodeMender:
             self._kind = kind
         return self._kind is kind
 
-    def _take_inode(self, item: Item) -> None:
+    def _take_inode(self, item: BlockItem) -> None:
         try:
             self._inode = decode_inode(self._ino, item.value, self._fmt_vers)
         except BlockError:
@@ -124,7 +124,7 @@ class InodeMender:
         except FormatError:
             self._kind = None
 
-    def _take_extent(self, item: Item) -> None:
+    def _take_extent(self, item: BlockItem) -> None:
         place = data_extent(item.key)
         blkno, flags = int.from_bytes(item.value[:8], "little"), item.value[8]
         extent = self._extents.placed(FileExtent(place.start, place.length, blkno, flags, item.seq))
@@ -190,7 +190,7 @@ class InodeMender:
         inode = Inode(**(numbers | times | fields))
         return inode._replace(size=SIZE_MAX + 1) if kind is DirentType.REG else inode
 
-    def record(self, inode: Inode, stored: Item | None = None) -> None:
+    def record(self, inode: Inode, stored: BlockItem | None = None) -> None:
         """Keep an inode for `records`.
 
         stored: its item on disk, which is kept if it has the same contents

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from scoutfs.format.block import LARGE_BLOCK_SIZE, META_START_BLKNO, Ref
 from scoutfs.fsck.bitmap import Bitmap
 from scoutfs.fsck.check import Evidence
-from scoutfs.metadata.writer import NoSpace
+from scoutfs.metadata.writer import NoBlocks
 from scoutfs.repair.surviving import is_leaf
 from scoutfs.storage.device import Device
 
@@ -30,13 +30,13 @@ class NewBlocks:
         self.count = 0
 
     def exchange(self, count: int, freed: Sequence[int] = ()) -> list[int]:
-        """Return `count` free blocks; raises NoSpace.  New blocks are never freed."""
+        """Return `count` free blocks; raises NoBlocks.  New blocks are never freed."""
         blknos: list[int] = []
         while len(blknos) < count:
             blkno = next(self._candidates, None)
             if blkno is None:
                 text = f"{self.count + count} metadata blocks are needed, but only {self.count} are known to be free"
-                raise NoSpace(f"{self._device.path}: {text}: nothing was changed; enlarge the device and repair again")
+                raise NoBlocks(f"{self._device.path}: {text}: nothing was changed; enlarge the device and repair again")
             blknos.append(blkno)
             self.taken.add(blkno)
             self.count += 1

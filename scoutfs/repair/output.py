@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from scoutfs.format.keys import Key, Zone
-from scoutfs.format.srch import Entry
+from scoutfs.format.srch import SearchEntry
 from scoutfs.host.sorter import Sorter
 
 NEW_SEQ = 1
@@ -28,7 +28,7 @@ class NewItem(NamedTuple):
     value: bytes
 
 
-class Output:
+class NewItems:
     """Sorted items of the new tree.
 
     seq_max: greatest valid seq; items with a greater one get `NEW_SEQ`
@@ -55,9 +55,9 @@ class Output:
         """Add an entry of the search files."""
         self._search.add(_THREE.pack(hash, ino, id))
 
-    def search_entries(self) -> Iterator[Entry]:
+    def search_entries(self) -> Iterator[SearchEntry]:
         """Yield the entries of the search files in order."""
-        return (Entry(*_THREE.unpack(record)) for record in self._search)
+        return (SearchEntry(*_THREE.unpack(record)) for record in self._search)
 
     def items(self) -> Iterator[NewItem]:
         """Yield all items in key order; the first of several with equal keys."""

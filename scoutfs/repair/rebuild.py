@@ -17,7 +17,7 @@ from scoutfs.client.volume.search_log import SearchLog
 from scoutfs.files.inode import decode_inode
 from scoutfs.files.namespace import links
 from scoutfs.format.block import DATA_START_BLKNO, SMALL_BLOCK_SIZE
-from scoutfs.format.btree import Item
+from scoutfs.format.btree import BlockItem
 from scoutfs.format.dirent import DirentType
 from scoutfs.format.extent import Extent
 from scoutfs.format.inode import FIRST_READDIR_POS
@@ -37,7 +37,7 @@ from scoutfs.repair.extents import Extents
 from scoutfs.repair.free_space import free_metadata, free_tree
 from scoutfs.repair.inodes import InodeMender
 from scoutfs.repair.new_blocks import NewBlocks, new_seq
-from scoutfs.repair.output import NEW_SEQ, Output
+from scoutfs.repair.output import NEW_SEQ, NewItems
 from scoutfs.repair.surviving import SurvivingItems
 from scoutfs.repair.table import ROOT, InodeTable
 from scoutfs.repair.tree import TreeBuilder
@@ -78,10 +78,10 @@ def rebuild(
     now: nanoseconds since the epoch
     progress: called with the number of blocks read
 
-    Raises NoSpace or DeviceError; the volume is unchanged then, and until the result is written to the super block.
+    Raises NoBlocks or DeviceError; the volume is unchanged then, and until the result is written to the super block.
     """
     raw = super_block.raw
-    output = Output(raw.seq if raw.seq < COUNTER_MAX else COUNTER_MAX - 1)
+    output = NewItems(raw.seq if raw.seq < COUNTER_MAX else COUNTER_MAX - 1)
     table = InodeTable()
     data_total = min(super_block.total_data_blocks, data.size // SMALL_BLOCK_SIZE)
     survivors, named = SurvivingItems(meta, super_block, evidence, progress), Named()
@@ -157,7 +157,7 @@ def _copy(data: Device, old: Extent, new: int) -> None:
         data.write((new + start) * SMALL_BLOCK_SIZE, data.read((old.start + start) * SMALL_BLOCK_SIZE, length))
 
 
-def _keep_rule(item: Item, output: Output) -> None:
+def _keep_rule(item: BlockItem, output: NewItems) -> None:
     """Keep a quota rule, unless it is damaged."""
     report = Report()
     check_rule(item, report)
@@ -182,7 +182,7 @@ def _name(found: list[int], table: InodeTable, entries: Entries, inodes: InodeMe
 
 
 def _write_inodes(
-    table: InodeTable, inodes: InodeMender, output: Output, fmt_vers: int, dropped: Mapping[int, int]
+    table: InodeTable, inodes: InodeMender, output: NewItems, fmt_vers: int, dropped: Mapping[int, int]
 ) -> int:
     """Write the items of all inodes and their indexes; return the greatest seq in an inode.
 
@@ -221,7 +221,7 @@ def _next_pos(stored: int, last: int) -> int:
     return stored if least <= stored < COUNTER_MAX else least
 
 
-def _search_file(meta: Device, fsid: int, blocks: NewBlocks, output: Output) -> Root:
+def _search_file(meta: Device, fsid: int, blocks: NewBlocks, output: NewItems) -> Root:
     """Write a sorted search file with all entries, and the tree that refers to it."""
     writer = BlockWriter(BlockReader(meta, fsid), new_seq)
     log = SearchLog(writer, blocks, SrchFile.parse(bytes(SrchFile.sizeof())))

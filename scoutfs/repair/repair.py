@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import errno
+import secrets
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE
-from scoutfs.format.superblock import SuperBlock
+from scoutfs.format.superblock import GENERATION_TAG_BITS, SuperBlock
 from scoutfs.fsck import quorum
 from scoutfs.fsck.check import Outcome, Progress, check_volume
 from scoutfs.fsck.kinds import Kind
@@ -26,7 +27,7 @@ from scoutfs.repair.small_blocks import (
     possible_super_blocks,
     possible_totals,
 )
-from scoutfs.repair.transaction import Write, commit
+from scoutfs.repair.transaction import Replacement, commit, count_write, counted
 from scoutfs.storage.damaged import doubtful_blocks
 from scoutfs.storage.device import Device
 from scoutfs.storage.identity import Identity
@@ -158,8 +159,18 @@ class _Repair:
         if structural and self._automatic and not structural <= WITHOUT_USER_DATA:
             result.reason = _NEEDS_YES
         elif structural or Kind.MOUNTED_CLIENT in mounts:
+            if known.super_block is not None:
+                self._check_unused(known)
+                known = replace(known, super_block=count_write(self._meta, known.super_block))
+                super_block = counted(super_block)
             rebuilt = self._rebuild(super_block, before)
         new = new_super_block(super_block, before.report, rebuilt.fields if rebuilt else {})
+        if rebuilt is not None and rebuilt.counts["copied_extents"]:
+            # Earlier copies of either device lack these blocks.
+            new.raw.id = new.generation.next(secrets.randbits(GENERATION_TAG_BITS)).id
+        if self._undo is not None:
+            # Some commands reset the counter.  It must not reach this value again: `take_back` takes that for proof.
+            new.raw.hdr.seq = (new.raw.hdr.seq + (1 << 32 | secrets.randbits(32))) % 2**64
         writes = self._writes(super_block, new)
         after = check_volume(self._view("meta", writes), self._view("data", writes), progress=self._progress)
         left = errors_of(after.report.findings())
@@ -228,19 +239,21 @@ class _Repair:
             text = "a mount uses the volume since the check: nothing was changed"
             raise ScoutfsError(f"{self._meta.path}: {text}; unmount it and repair again", errno.EBUSY)
 
-    def _writes(self, old: SuperBlock, new: SuperBlock) -> list[Write]:
+    def _writes(self, old: SuperBlock, new: SuperBlock) -> list[Replacement]:
         """Return the writes in place in their order."""
         writes = [
-            Write("meta", offset, self._meta.read(offset, SMALL_BLOCK_SIZE), block)
+            Replacement("meta", offset, self._meta.read(offset, SMALL_BLOCK_SIZE), block)
             for offset, block in new_quorum_blocks(self._meta, old).items()
         ]
         data_super = new_data_super_block(self._meta, self._data, new)
         if data_super is not None:
-            writes.append(Write("data", SUPER_OFFSET, self._data.read(SUPER_OFFSET, SMALL_BLOCK_SIZE), data_super))
-        writes.append(Write("meta", SUPER_OFFSET, self._meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE), new.build()))
+            writes.append(
+                Replacement("data", SUPER_OFFSET, self._data.read(SUPER_OFFSET, SMALL_BLOCK_SIZE), data_super)
+            )
+        writes.append(Replacement("meta", SUPER_OFFSET, self._meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE), new.build()))
         return writes
 
-    def _view(self, role: str, writes: Sequence[Write]) -> Overlay:
+    def _view(self, role: str, writes: Sequence[Replacement]) -> Overlay:
         """Return a device with the writes performed."""
         device = self._meta if role == "meta" else self._data
         return Overlay(device, {write.offset: write.new for write in writes if write.role == role})

@@ -9,6 +9,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, QUORUM_MAX_SLOTS, SMALL_BLOCK_SIZE, SUPER_BLKNO, Magic
 from scoutfs.format.quorum import QuorumBlock
 from scoutfs.format.superblock import (
+    EXTENSION_FLAGS,
     FORMAT_VERSION_MAX,
     FORMAT_VERSION_MIN,
     SuperBlock,
@@ -19,6 +20,7 @@ from scoutfs.fsck import quorum, superblock
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
 from scoutfs.quorum.leaders import with_mounts_ended
+from scoutfs.repair.transaction import counted
 from scoutfs.storage.device import Device
 from scoutfs.storage.overlay import Overlay
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET, read_quorum_block
@@ -50,10 +52,8 @@ def new_super_block(old: SuperBlock, report: Report, fields: Mapping[str, Any]) 
     report: findings; fields of the super block that they name are corrected
     fields: other new fields
     """
-    raw = old.raw.copy()
-    raw.hdr = old.raw.hdr.copy()
-    raw.hdr.seq += 1
-    raw.flags = int(raw.flags & SuperFlag.RESERVATIONS | SuperFlag.IS_META_BDEV)
+    raw = counted(old).raw
+    raw.flags = int(raw.flags & EXTENSION_FLAGS | SuperFlag.IS_META_BDEV)
     for finding in report.findings():
         if finding.kind is Kind.INODE_COUNT:
             raw.inode_count = (raw.inode_count + finding.details["found"] - finding.details["stored"]) % 2**64

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from scoutfs.files.inode import decode_inode
 from scoutfs.format.block import LARGE_BLOCK_SIZE, META_START_BLKNO, SMALL_BLOCK_SIZE, BlockError, BlockHeader, Magic
-from scoutfs.format.btree import Item, ItemFlag, read_items
+from scoutfs.format.btree import BlockItem, ItemFlag, read_items
 from scoutfs.format.checksum import checksum
 from scoutfs.format.extent import Extent, free_extent
 from scoutfs.format.keys import FsType, InodeIndexType, Key, Zone
@@ -25,10 +25,10 @@ from scoutfs.fsck.allocators import FREE_EXTENTS
 from scoutfs.fsck.blocks import Blocks
 from scoutfs.fsck.check import Evidence
 from scoutfs.fsck.forest import problems
-from scoutfs.fsck.logs import LogTree, log_trees
+from scoutfs.fsck.logs import CheckedLogTree, log_trees
 from scoutfs.fsck.report import Report
 from scoutfs.fsck.space import MetadataSpace
-from scoutfs.fsck.tree import Tree, Walker, is_misplaced
+from scoutfs.fsck.tree import TreeRules, Walker, is_misplaced
 from scoutfs.host.sorter import Sorter
 from scoutfs.metadata.salvage import Search
 from scoutfs.repair.doubts import Doubts, Ranges
@@ -72,7 +72,7 @@ class SurvivingItems:
             self._salvage()
             self._walker, self._trees = self._begin()
 
-    def __iter__(self) -> Iterator[Item]:
+    def __iter__(self) -> Iterator[BlockItem]:
         sources = [_versions(self._items(root), order) for order, root in enumerate(self._roots())]
         sources.append(_versions(map(_unpacked, self._salvaged), len(sources)))
         logs_are_damaged = self._walker.damaged.copy()
@@ -85,7 +85,7 @@ class SurvivingItems:
         """Yield the extents that the readable records of free space of the data device have."""
         allocators = [tree.parsed[name] for tree in self._trees for name in ("data_avail", "data_freed")]
         for allocator in (self._super.raw.data_alloc, *allocators):
-            for item in self._walker.items(allocator.root, Tree("", FREE_EXTENTS)):
+            for item in self._walker.items(allocator.root, TreeRules("", FREE_EXTENTS)):
                 if item.key.zone == Zone.FREE_EXTENT_BLKNO:
                     yield free_extent(item.key)
 
@@ -93,7 +93,7 @@ class SurvivingItems:
         """Delete what was copied from unreachable leaves."""
         self._salvaged.close()
 
-    def _begin(self) -> tuple[Walker, list[LogTree]]:
+    def _begin(self) -> tuple[Walker, list[CheckedLogTree]]:
         """Begin a walk; return the log trees that are recorded."""
         report = Report()
         report.muted = True
@@ -105,8 +105,8 @@ class SurvivingItems:
     def _roots(self) -> list[Any]:
         return [self._super.raw.fs_root, *(tree.parsed.item_root for tree in self._trees)]
 
-    def _items(self, root: Any, zones: Container[int] = _KEPT) -> Iterator[Item]:
-        tree = Tree("", self._problem_of, deletions=True)
+    def _items(self, root: Any, zones: Container[int] = _KEPT) -> Iterator[BlockItem]:
+        tree = TreeRules("", self._problem_of, deletions=True)
         return (item for item in self._walker.items(root, tree) if item.key.zone in zones)
 
     def _salvage(self) -> None:
@@ -176,7 +176,7 @@ class SurvivingItems:
                 if found.get(item.key.first, (0, 0))[1] == blkno and item.key in ranges:
                     self._salvaged.add(_packed(item))
 
-    def _is_current(self, item: Item, index: Container[tuple[int, int, int]]) -> bool:
+    def _is_current(self, item: BlockItem, index: Container[tuple[int, int, int]]) -> bool:
         try:
             inode = decode_inode(item.key.first, item.value, self._super.fmt_vers)
         except BlockError:
@@ -185,13 +185,13 @@ class SurvivingItems:
             return False
         return not inode.is_regular or (InodeIndexType.DATA_SEQ, inode.data_seq, inode.ino) in index
 
-    def _current(self, *zones: Zone) -> Iterator[Item]:
+    def _current(self, *zones: Zone) -> Iterator[BlockItem]:
         """Yield the readable items of some zones from all trees, in their current version."""
         self._walker, self._trees = self._begin()
         sources = [_versions(self._items(root, zones), order) for order, root in enumerate(self._roots())]
         return _newest(sources)
 
-    def _items_of(self, blkno: int) -> list[Item]:
+    def _items_of(self, blkno: int) -> list[BlockItem]:
         """Return the valid items of files in a block, if it is a leaf of this volume; its number may be wrong."""
         if not is_leaf(self._meta, self._super.fsid, blkno, any_number=True):
             return []
@@ -218,13 +218,13 @@ class _Loss(NamedTuple):
     has_parents: True if an unreadable block is a parent
     """
 
-    tree: LogTree | None
+    tree: CheckedLogTree | None
     unreadable: Ranges
     damaged: Ranges
     has_parents: bool
 
     @classmethod
-    def taken(cls, walker: Walker, tree: LogTree | None, *, everything: bool = False) -> _Loss:
+    def taken(cls, walker: Walker, tree: CheckedLogTree | None, *, everything: bool = False) -> _Loss:
         """Take the ranges that the walk of one tree has left in `walker`."""
         unreadable, damaged = walker.lost + walker.damaged, walker.damaged
         has_parents = not set(walker.lost) <= set(damaged)
@@ -234,11 +234,11 @@ class _Loss(NamedTuple):
         return cls(tree, Ranges(unreadable), Ranges(damaged), has_parents)
 
 
-def _versions(items: Iterator[Item], order: int) -> Iterator[tuple[bytes, int, Item]]:
+def _versions(items: Iterator[BlockItem], order: int) -> Iterator[tuple[bytes, int, BlockItem]]:
     return ((item.key.sort_bytes, order, item) for item in items)
 
 
-def _newest(sources: list[Iterator[tuple[bytes, int, Item]]]) -> Iterator[Item]:
+def _newest(sources: list[Iterator[tuple[bytes, int, BlockItem]]]) -> Iterator[BlockItem]:
     """Yield the newest version of each item that is not deleted."""
     for _, group in groupby(heapq.merge(*sources, key=itemgetter(0, 1)), key=itemgetter(0)):
         item = max((version[2] for version in group), key=_seq)
@@ -257,14 +257,14 @@ def is_leaf(device: Device, fsid: int, blkno: int, *, any_number: bool = False) 
     return found == (Magic.BTREE, fsid, 0) and (any_number or header.blkno == blkno)
 
 
-def _seq(item: Item) -> int:
+def _seq(item: BlockItem) -> int:
     return item.seq
 
 
-def _packed(item: Item) -> bytes:
+def _packed(item: BlockItem) -> bytes:
     return item.key.sort_bytes + (_MASK - item.seq).to_bytes(8, "big") + bytes([item.flags]) + item.value
 
 
-def _unpacked(record: bytes) -> Item:
+def _unpacked(record: bytes) -> BlockItem:
     key, seq, flags = Key.from_sort_bytes(record[:_SORT_SIZE]), _MASK - int.from_bytes(record[27:35], "big"), record[35]
-    return Item(key, record[36:], seq, flags, 0, 0, 0, 0, 0, 0)
+    return BlockItem(key, record[36:], seq, flags, 0, 0, 0, 0, 0, 0)

@@ -19,7 +19,7 @@ class BlockSource(Protocol):
     """Allocator and writer of new blocks."""
 
     def new_ref(self) -> Ref:
-        """Return a reference to a new block; raises NoSpace."""
+        """Return a reference to a new block; raises NoBlocks."""
 
     def write(self, blkno: int, data: bytes) -> None:
         """Write a new block; raises DeviceError."""

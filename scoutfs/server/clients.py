@@ -18,11 +18,12 @@ from enum import Enum
 from typing import NamedTuple
 
 from scoutfs.format.block import FormatError
+from scoutfs.format.faults import Stall
 from scoutfs.format.net import EXTENSIONS, Greeting, GreetingFlag, Header
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.network.session import Request, ServerSession
+from scoutfs.network.session import PeerRequest, ServerSession
 from scoutfs.quorum.roster import QUIET_TIME, Roster
-from scoutfs.server.mounted_clients import RecordedMount
+from scoutfs.server.trees.mounted_clients import RecordedMount
 
 RECOVERY_TIME = 30.0
 """Seconds after its start in which a server counts missing clients of the previous server as mounted."""
@@ -53,7 +54,7 @@ class Newcomer(NamedTuple):
     is_new: bool
 
 
-class Verdict(Enum):
+class Admission(Enum):
     """Outcome of a greeting for its connection."""
 
     ACCEPT = "answered"
@@ -70,7 +71,7 @@ class Welcome:
     first_contact: True if the client is new to this server
     """
 
-    verdict: Verdict
+    verdict: Admission
     text: str = ""
     rid: int = 0
     session: ServerSession | None = None
@@ -78,7 +79,7 @@ class Welcome:
 
 
 @dataclass(slots=True)
-class Client:
+class ClientRecord:
     """Mount with the fields of its mounted-client item and its session.
 
     session: None while the mount is being fenced
@@ -94,6 +95,8 @@ class Client:
     """True if the volume records the mount; otherwise it only waits for the response to its farewell."""
     extensions: GreetingFlag = GreetingFlag.NONE
     """Extensions that the mount shares with this server."""
+    stall: Stall = field(default_factory=Stall)
+    """Report in its last renewal."""
 
 
 class Farewell(NamedTuple):
@@ -101,7 +104,7 @@ class Farewell(NamedTuple):
 
     rid: int
     session: ServerSession
-    request: Request
+    request: PeerRequest
 
 
 @dataclass
@@ -118,6 +121,7 @@ class Clients:
     took_over: True if a client has reported an earlier server
     own_rid: mount of the leader
     roster: returns the members that the quorum blocks showed last
+    has_kernel_hosts: returns `SuperBlock.has_kernel_hosts`
     """
 
     fsid: int
@@ -128,11 +132,12 @@ class Clients:
     expected: dict[int, int] = field(default_factory=dict)
     refused: set[int] = field(default_factory=set)
     recorded: dict[int, RecordedMount] = field(default_factory=dict)
-    clients: dict[int, Client] = field(default_factory=dict)
+    clients: dict[int, ClientRecord] = field(default_factory=dict)
     is_closing: bool = False
     took_over: bool = False
     own_rid: int | None = None
     roster: Callable[[], Roster] = Roster
+    has_kernel_hosts: Callable[[], bool] = bool
     _farewells: dict[int, Farewell] = field(default_factory=dict)
     _unheard: set[int] = field(default_factory=set)
     """Mounts that renew a lease, and have sent nothing since the leader has asked to leave: their host may be off."""
@@ -165,14 +170,14 @@ class Clients:
             greeting = Greeting.parse(payload)
             self._check(greeting)
         except FormatError as error:
-            return Welcome(Verdict.REFUSE, str(error))
+            return Welcome(Admission.REFUSE, str(error))
         rid, leaving = greeting.rid, bool(greeting.flags & GreetingFlag.FAREWELL)
         client = self.clients.get(rid)
         session = client.session if client is not None else None
         received = header.recv_seq if greeting.server_term == self.term else 0
         if rid in self.refused:
             if leaving:
-                return Welcome(Verdict.ACCEPT, "", rid, ServerSession(header.id, received))
+                return Welcome(Admission.ACCEPT, "", rid, ServerSession(header.id, received))
             return _drop(rid, "was fenced and must not reconnect")
         if session is not None and header.id <= session.greeting_id:
             return _drop(rid, "repeated a greeting on an older connection")
@@ -187,7 +192,7 @@ class Clients:
         session.greeting_id = header.id
         if client is not None:
             client.session, client.address, client.parked_since = session, peer, None
-        return Welcome(Verdict.ACCEPT, "", rid, session)
+        return Welcome(Admission.ACCEPT, "", rid, session)
 
     def _first_contact(self, header: Header, greeting: Greeting, peer: SlotAddress, recorded: bool) -> Welcome:
         """Start a new session: the client has none with this server, or never received a response in it."""
@@ -203,10 +208,10 @@ class Clients:
         client = self.clients.get(rid)
         if client is None:
             member = bool(greeting.flags & GreetingFlag.QUORUM)
-            self.clients[rid] = Client(rid, member, peer, session, None, recorded, greeting.flags & EXTENSIONS)
+            self.clients[rid] = ClientRecord(rid, member, peer, session, None, recorded, greeting.flags & EXTENSIONS)
         else:
             client.session, client.address, client.parked_since = session, peer, None
-        return Welcome(Verdict.ACCEPT, "", rid, session, first_contact=True)
+        return Welcome(Admission.ACCEPT, "", rid, session, first_contact=True)
 
     def _check(self, greeting: Greeting) -> None:
         if greeting.fsid != self.fsid:
@@ -239,7 +244,7 @@ class Clients:
         client.parked_since = now
         return True
 
-    def parked_ones(self) -> list[Client]:
+    def parked_ones(self) -> list[ClientRecord]:
         """Return the clients without a connection."""
         return [client for client in self.clients.values() if client.parked_since is not None]
 
@@ -261,7 +266,7 @@ class Clients:
 
     # -- leaving -------------------------------------------------------------------------------------------------
 
-    def farewell(self, rid: int, session: ServerSession, request: Request) -> None:
+    def farewell(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
         """Add a FAREWELL; `leaving` returns it when the client may leave."""
         self._farewells[rid] = Farewell(rid, session, request)
         if rid == self.own_rid:
@@ -382,7 +387,7 @@ class Clients:
         times = (self.started + SETTLING_TIME, self.started + RECOVERY_TIME)
         return next((time for time in times if time > now), None)
 
-    def _is_member(self, client: Client) -> bool:
+    def _is_member(self, client: ClientRecord) -> bool:
         """Return True for a mount with a quorum slot, unless it has outlived its member."""
         return client.member and client.rid not in self.roster().ended
 
@@ -410,9 +415,13 @@ class Clients:
         return self._has_waited(now, LAST_MEMBER_TIMEOUT + (CLOSING_TIME if may_write else 0.0))
 
     def _has_waited(self, now: float, seconds: float) -> bool:
-        """Return True if the last member has waited that long; never with mounts of the original, which need it."""
+        """Return True if the last member has waited that long.
+
+        Never beside the kernel module: its mounts need a server to leave, and its server fences those that had none.
+        """
         return (
             self._last_since is not None
+            and not self.has_kernel_hosts()
             and now >= self._last_since + seconds
             and all(GreetingFlag.HAND_OVER in client.extensions for client in self.clients.values())
             and all(mount.reports for mount in self.recorded.values())
@@ -433,7 +442,7 @@ class Clients:
 
 
 def _drop(rid: int, text: str) -> Welcome:
-    return Welcome(Verdict.DROP, f"mount {rid:016x} {text}", rid)
+    return Welcome(Admission.DROP, f"mount {rid:016x} {text}", rid)
 
 
 def _listed(rids: list[int]) -> str:

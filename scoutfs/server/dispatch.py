@@ -18,15 +18,15 @@ from scoutfs.format.superblock import VolumeOptions
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.snapshot import ROOTS_SIZE, Roots, build_roots
-from scoutfs.network.session import Request, ServerSession, SessionError
-from scoutfs.server.items import Refused
-from scoutfs.server.lock_and_omap import LockAndOmapService
+from scoutfs.network.session import PeerRequest, ServerSession, SessionError
+from scoutfs.server.locks.lock_and_omap import LockAndOmapService
 from scoutfs.server.requests import VolumeRequests
+from scoutfs.server.trees.items import Declined
 
-Handler = Callable[[int, ServerSession, Request], None]
+Handler = Callable[[int, ServerSession, PeerRequest], None]
 """Function that takes the request of a mount (its rid, its session) and responds to the session, now or later."""
 
-WrongSize = Callable[[ServerSession, Request, str], None]
+WrongSize = Callable[[ServerSession, PeerRequest, str], None]
 """Reaction to a payload of the wrong size; the text names both sizes."""
 
 Spawn = Callable[..., None]
@@ -40,15 +40,15 @@ _ANY_SIZE = object()
 _Read = TypeVar("_Read")
 
 
-def _refuse(session: ServerSession, request: Request, text: str) -> None:
+def _refuse(session: ServerSession, request: PeerRequest, text: str) -> None:
     session.respond(request, error=NetError.EINVAL)
 
 
-def _disconnect(session: ServerSession, request: Request, text: str) -> None:
+def _disconnect(session: ServerSession, request: PeerRequest, text: str) -> None:
     raise SessionError(text)
 
 
-def _send_empty_roots(session: ServerSession, request: Request, text: str) -> None:
+def _send_empty_roots(session: ServerSession, request: PeerRequest, text: str) -> None:
     session.respond(request, bytes(ROOTS_SIZE))  # no error, like the original (spec 03 §4)
 
 
@@ -68,7 +68,7 @@ class RequestDispatcher:
     statfs: counts the free space
     roots: reads the roots of the committed trees
     farewell: handler of FAREWELL
-    prove_dead, health: handlers of PROVE_DEAD and GET_HEALTH
+    prove_dead, health, faults: handlers of PROVE_DEAD, GET_HEALTH and GET_FAULTS
     renew: handler of RENEW
     members: answers MEMBERS
     spawn: starts the tasks that answer requests
@@ -84,6 +84,7 @@ class RequestDispatcher:
         farewell: Handler,
         prove_dead: Handler,
         health: Handler,
+        faults: Handler,
         renew: Handler,
         members: Callable[[int, bytes], Awaitable[bytes]],
         spawn: Spawn,
@@ -116,12 +117,14 @@ class RequestDispatcher:
             Command.FAREWELL: _Route(farewell, None, _disconnect),
             Command.PROVE_DEAD: _Route(prove_dead, NetRid),
             Command.GET_HEALTH: _Route(health),
-            Command.RENEW: _Route(renew),
+            Command.GET_FAULTS: _Route(faults),
+            Command.RENEW: _Route(renew, _ANY_SIZE),
             Command.MEMBERS: _Route(task(members), NetMembers),
             Command.FILE_LOCKS: _Route(locks.file_lock_messages, _ANY_SIZE),
+            Command.GROWTH: _Route(locks.open_ino_map, _ANY_SIZE),
         }
 
-    def dispatch(self, rid: int, session: ServerSession, request: Request) -> None:
+    def dispatch(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
         """Pass a request of the mount `rid` to its handler.
 
         Raises FormatError for a request that no correct client sends: close the connection.
@@ -148,14 +151,14 @@ class RequestDispatcher:
         return partial(self._spawn, self._answer, answer)
 
     async def _answer(
-        self, answer: Callable[[int, bytes], Awaitable[bytes]], rid: int, session: ServerSession, request: Request
+        self, answer: Callable[[int, bytes], Awaitable[bytes]], rid: int, session: ServerSession, request: PeerRequest
     ) -> None:
         """Respond to the session, whichever connection it has by then."""
         payload, error, subject = b"", NetError.NONE, (rid, request.command)
         try:
             payload = await answer(rid, request.payload)
             self._failures.clear(subject)
-        except Refused as failure:
+        except Declined as failure:
             error = NetError.from_errno(failure.errno)
         except ScoutfsError as failure:
             # mounts retry a failed request every few seconds
@@ -182,10 +185,10 @@ class _SharedRead:
     ) -> None:
         self._name, self._read = name, read
         self._spawn, self._wake, self._log = spawn, wake, log
-        self._requests: list[tuple[ServerSession, Request]] = []
+        self._requests: list[tuple[ServerSession, PeerRequest]] = []
         self._is_running = False
 
-    def request(self, rid: int, session: ServerSession, request: Request) -> None:
+    def request(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
         """Respond after the next read."""
         self._requests.append((session, request))
         if not self._is_running:

@@ -23,10 +23,11 @@ import trio
 
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.leases import Grants
 from scoutfs.fencing.requests import Answer, FenceRequests
 from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
 from scoutfs.host.threads import NoThread, start_thread
-from scoutfs.host.waiting import Offload
+from scoutfs.host.workers import offload
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.keys.ring import can_talk
 from scoutfs.log import DamageLog, Log
@@ -36,8 +37,11 @@ from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import KEEPALIVE_DEFAULT_MS, host_answers
 from scoutfs.network.listener import Listener, listen
 from scoutfs.network.socket_owners import PeerCheck
+from scoutfs.quorum.doubts import DoubtCheck, DurableDoubt, earlier_leases_end, lease_length
 from scoutfs.quorum.leader_check import LeaderCheck
 from scoutfs.quorum.leaders import (
+    KNOCK_TIMEOUT,
+    KNOCKS,
     Leader,
     fenced_rids,
     has_stepped_down,
@@ -48,17 +52,18 @@ from scoutfs.quorum.leaders import (
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import MemberWatch
 from scoutfs.quorum.status import Exchange
-from scoutfs.server.authority import Authority
-from scoutfs.server.client_recovery import Surroundings
 from scoutfs.server.clients import Clients
-from scoutfs.server.eviction import Limits
-from scoutfs.server.group_commit import GroupCommit, OpenTransactions
-from scoutfs.server.log_trees import all_log_trees
-from scoutfs.server.membership import Membership, Slots
-from scoutfs.server.mounted_clients import RecordedMount, recorded_mounts
+from scoutfs.server.fencing.authority import Authority
+from scoutfs.server.fencing.client_recovery import Surroundings
+from scoutfs.server.fencing.earlier_leaders import Blocks, LeaderIdentity, fence_previous_leaders, read_all_blocks
+from scoutfs.server.fencing.eviction import Limits
+from scoutfs.server.kernel_hosts import record_kernel_host
+from scoutfs.server.membership import MembersHandler, Slots
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS
 from scoutfs.server.service import Service
-from scoutfs.server.takeover import Blocks, Leadership, fence_previous_leaders, read_all_blocks
+from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions
+from scoutfs.server.trees.log_trees import all_log_trees
+from scoutfs.server.trees.mounted_clients import RecordedMount, recorded_mounts
 from scoutfs.storage.lease import boot_time
 from scoutfs.storage.volume import Volume
 
@@ -167,13 +172,13 @@ class ServerThread:
         """Current status of the server."""
         return self._status
 
-    def start(self, term: int, *, confirm: bool = False) -> None:
+    def start(self, term: int, *, confirm: bool = False, doubt: DurableDoubt | None = None) -> None:
         """Start the server of `term`; ignored unless it is DOWN.  With `confirm` it stays in FENCED until `go_on`."""
         with self._lock:
             if self._status is not ServerStatus.DOWN:
                 return
             self._status = ServerStatus.STARTING
-            run = self._run = ServerRun(self, Leadership(self.slot, self.rid, term), confirm=confirm)
+            run = self._run = ServerRun(self, LeaderIdentity(self.slot, self.rid, term), confirm=confirm, doubt=doubt)
         try:
             start_thread(lambda: self._run_loop(run), f"server-{term}")
         except NoThread as error:
@@ -227,14 +232,15 @@ class ServerThread:
 class ServerRun:
     """One run of a server from start to end, in its own event loop.  Other threads may read `info` and `fences`."""
 
-    def __init__(self, server: ServerThread, own: Leadership, *, confirm: bool) -> None:
+    def __init__(self, server: ServerThread, own: LeaderIdentity, *, confirm: bool, doubt: DurableDoubt | None) -> None:
         self.info = ServerInfo(ServerStatus.STARTING, own.term, str(server.config.slots[own.slot]))
         self.fences: FenceRequests | None = None
         self._server, self._own = server, own
-        self._confirm = confirm
-        self._elected = boot_time()
+        self._confirm, self._doubt = confirm, doubt
+        self._began = self._elected = boot_time()
         """A time at which the ELECT record was on the device; with `confirm` only after `_wait_confirmed`."""
-        self._offload = Offload()
+        self._lost: int | None = None
+        """Previous leader whose heartbeats have timed out, and whose host does not answer."""
         self._address = server.config.slots[own.slot]
         self._slots = Slots(server.config)
         self._service: Service | None = None
@@ -328,6 +334,7 @@ class ServerRun:
     ) -> Service:
         """Do all steps up to serving (spec 02 §7).  The volume is read only after previous leaders are fenced."""
         server, own, volume = self._server, self._own, self._server.volume
+        nursery.start_soon(self._check_predecessor, await self._step("fence previous leaders", self._read_blocks()))
         blocks = await self._step(
             "fence previous leaders",
             fence_previous_leaders(
@@ -348,20 +355,22 @@ class ServerRun:
             number = error.errno or errno.EIO
             text = f"server failed to bind to {self._address}: {os.strerror(number)}"
             raise StartError(text, number, _BIND_REMEDIES.get(number, "")) from error
-        check = LeaderCheck(volume, lambda: self._slots.watched)
-        authority = Authority(partial(Offload(), check, own.term), self._elected)
+        authority = self._authority(blocks)
         await self._step("get its lease", authority.confirm())
         nursery.start_soon(authority.run)
         leased = volume.under(authority.lease)
         transactions = await self._step(
             "read the super block",
-            self._offload(partial(OpenTransactions, leased, self._client_count, counters=server.counters)),
+            offload(partial(OpenTransactions, leased, self._client_count, counters=server.counters)),
         )
         # R1 of spec 07 §4: with other slots, there may be a leader that this one has not fenced
         self._check_version(transactions.stable.quorum_config)
         transactions.reader.report_damage = DamageLog(server.log)
-        recorded = await self._step("read what the volume records", self._offload(_read_recorded, transactions))
+        recorded = await self._step("read what the volume records", offload(_read_recorded, transactions))
         self._volume = GroupCommit(transactions)
+        of_module = [slot for slot, block in blocks.items() if block.is_of_module and slot != own.slot]
+        if of_module and not server.keys.ring.keys:  # a stray mount must not lock out the holders of the key
+            record_kernel_host(self._volume, server.config.slots[of_module[0]].address, server.log)
         refused = fenced_rids(blocks) - {own.rid}
         running = _running_members(blocks)
         clients = Clients(
@@ -375,6 +384,7 @@ class ServerRun:
             recorded={mount.rid: mount for mount in recorded},
             own_rid=own.rid,
             roster=lambda: server.members().roster,
+            has_kernel_hosts=lambda: transactions.stable.has_kernel_hosts,
         )
         peers = PeerCheck(volume.metadata_path)
         known_hosts = partial(_hosts_of, clients)
@@ -387,7 +397,7 @@ class ServerRun:
             fences,
             self._volume,
             authority,
-            Membership(
+            MembersHandler(
                 own,
                 self._slots,
                 leased,
@@ -404,11 +414,11 @@ class ServerRun:
             partial(self._roots, self._volume),
             self._running_members,
             Surroundings(
-                partial(Offload(), transactions.test_storage),
+                partial(offload, transactions.test_storage),
                 self._host_answers,
                 lambda heard: server.members().may_fence(heard, time.monotonic()),
                 lambda: server.limits,
-                silent_predecessor(blocks, own.term, server.last_received),
+                lambda: self._lost,
                 server.on_fenced,
             ),
             server.log,
@@ -418,6 +428,29 @@ class ServerRun:
             own.rid,
         )
 
+    def _authority(self, blocks: Blocks) -> Authority:
+        """Return the leases of this server, given the blocks after all fencing."""
+        own = self._own
+        leaders, doubts = LeaderCheck(self._server.volume, lambda: self._slots.watched), DoubtCheck(own.slot, own.term)
+
+        async def check_leads() -> bool:
+            return doubts.passes(await offload(leaders, own.term))
+
+        earlier_end = earlier_leases_end(blocks, own.slot, self._elected, self._doubt, self._began)
+        return Authority(check_leads, Grants(lease_length(blocks[own.slot], own.term), earlier_end))
+
+    async def _check_predecessor(self, blocks: Blocks) -> None:
+        """Find out if the host of the previous leader is lost; not after a failure of the network, which may last."""
+        server = self._server
+        leader = silent_predecessor(blocks, self._own.term, server.last_received)
+        if leader is None or time.monotonic() < server.members().wary_until:
+            return
+        for _ in range(KNOCKS):
+            with trio.move_on_after(KNOCK_TIMEOUT):
+                if await self._host_answers(server.config.slots[leader.slot].address):
+                    return
+        self._lost = leader.rid
+
     async def _step(self, name: str, step: Awaitable[_Result]) -> _Result:
         try:
             return await step
@@ -425,13 +458,13 @@ class ServerRun:
             raise StartError(f"server failed to {name}: {error}", error.errno) from error
 
     async def _read_blocks(self) -> Blocks:
-        return await self._offload(read_all_blocks, self._server.volume, tuple(self._slots.config.slots))
+        return await offload(read_all_blocks, self._server.volume, tuple(self._slots.config.slots))
 
     async def _read_blocks_as_elected(self) -> Blocks:
         """Read the blocks; a leader that has missed a change of the slots must not have any mount fenced."""
         blocks = await self._read_blocks()
         if previous_leaders(blocks, self._own.rid, self._own.term):
-            self._check_version((await self._offload(self._server.volume.read_super)).quorum_config)
+            self._check_version((await offload(self._server.volume.read_super)).quorum_config)
         return blocks
 
     def _check_version(self, found: QuorumConfig) -> None:
@@ -453,7 +486,7 @@ class ServerRun:
             return math.inf  # its silence means nothing
         if time_to_stop(blocks, leader) and has_stepped_down(leader, server.last_received):
             return server.limits.evict_timeout  # it is alive, and only its storage fails
-        return time_to_stop(blocks, leader)
+        return 0.0 if leader.rid == self._lost else time_to_stop(blocks, leader)
 
     async def _host_answers(self, address: str) -> bool:
         """Check another host at the port of its quorum slot, which a firewall has to leave open, or else at ours."""

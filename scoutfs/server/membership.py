@@ -10,17 +10,17 @@ import trio
 
 from scoutfs.format.block import QUORUM_MAX_SLOTS, FormatError
 from scoutfs.format.confirmations import spare_slot
-from scoutfs.format.members import MembersReply, MembersRequest, Outcome
+from scoutfs.format.members import MembersOutcome, MembersReply, MembersRequest
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig, QuorumConfigStruct, config_to_struct
-from scoutfs.host.waiting import run_in_thread
+from scoutfs.host.workers import run_in_thread
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.log import Log
 from scoutfs.quorum.changes import Commit, HandOver, Situation, next_step
 from scoutfs.quorum.leaders import Blocks
 from scoutfs.server.clients import Clients
-from scoutfs.server.group_commit import GroupCommit
-from scoutfs.server.takeover import Leadership
-from scoutfs.server.volume import ServerVolume
+from scoutfs.server.fencing.earlier_leaders import LeaderIdentity
+from scoutfs.server.trees.group_commit import GroupCommit
+from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.storage.confirmations import confirm, confirmed
 from scoutfs.storage.volume import Volume
 
@@ -35,7 +35,7 @@ class Slots:
         self.config, self.watched = config, frozenset(config.slots)
 
 
-class Membership:
+class MembersHandler:
     """Handler of MEMBERS.
 
     volume: the volume under the lease of the server
@@ -45,7 +45,7 @@ class Membership:
 
     def __init__(
         self,
-        own: Leadership,
+        own: LeaderIdentity,
         slots: Slots,
         volume: Volume,
         commits: GroupCommit,
@@ -69,15 +69,19 @@ class Membership:
         try:
             request = MembersRequest.parse(payload)
         except FormatError as error:
-            return MembersReply(Outcome.REFUSED, str(error)).build()
+            return MembersReply(MembersOutcome.REFUSED, str(error)).build()
         async with self._turn:
             step = self._handing_over or next_step(await self._situation(is_recovering), rid, request)
             if isinstance(step, HandOver):
                 self._on_hand_over(step.slot)
-                step = self._handing_over = MembersReply(Outcome.HANDING_OVER, f"slot {step.slot} takes the leadership")
+                step = self._handing_over = MembersReply(
+                    MembersOutcome.HANDING_OVER, f"slot {step.slot} takes the leadership"
+                )
             elif isinstance(step, Commit):
                 await self._commit(step)
-                step = MembersReply(Outcome.DONE if step.config.slots == request.config.slots else Outcome.AGAIN)
+                step = MembersReply(
+                    MembersOutcome.DONE if step.config.slots == request.config.slots else MembersOutcome.AGAIN
+                )
         return step.build()
 
     async def _situation(self, is_recovering: bool) -> Situation:

@@ -17,16 +17,16 @@ from scoutfs.format.payloads import NetCount, NetInodeAlloc, NetResizeDevices, N
 from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import VolumeOptions
 from scoutfs.metadata.stable_seq import stable_seq
-from scoutfs.network.session import Request, ServerSession
-from scoutfs.server import compaction, log_merge, merge_splicing, mounted_clients, volume_options
-from scoutfs.server.data_recall import Recalls
-from scoutfs.server.get_log_trees import Next, Opened, get_log_trees, open_ahead
-from scoutfs.server.group_commit import BlocksOfMount, GroupCommit, Pending
-from scoutfs.server.items import Refused
-from scoutfs.server.log_trees import commit_transaction, drain_freed_data, finalize, is_finalized, newest
-from scoutfs.server.merge_splicing import AGAIN, get_log_merge
-from scoutfs.server.mounted_clients import RecordedMount, is_recorded, record
-from scoutfs.server.volume import ServerVolume
+from scoutfs.network.session import PeerRequest, ServerSession
+from scoutfs.server.trees import compaction, log_merge, merge_splicing, mounted_clients, volume_options
+from scoutfs.server.trees.data_recall import Recalls
+from scoutfs.server.trees.get_log_trees import Next, Opened, get_log_trees, open_ahead
+from scoutfs.server.trees.group_commit import BlocksOfMount, GroupCommit, Pending
+from scoutfs.server.trees.items import Declined
+from scoutfs.server.trees.log_trees import commit_transaction, drain_freed_data, finalize, is_finalized, newest
+from scoutfs.server.trees.merge_splicing import AGAIN, get_log_merge
+from scoutfs.server.trees.mounted_clients import RecordedMount, is_recorded, record
+from scoutfs.server.trees.volume import ServerVolume
 
 MERGE_WAIT_DEFAULT_MS = 500
 """Milliseconds that GET_LOG_TREES waits for other mounts to commit, so that a log merge can begin."""
@@ -132,7 +132,7 @@ class VolumeRequests:
 
         def checked(volume: ServerVolume) -> _Result:
             if not is_recorded(volume, rid):
-                raise Refused(f"mount {rid:016x} is not mounted any more", errno.EIO)
+                raise Declined(f"mount {rid:016x} is not mounted any more", errno.EIO)
             return make(volume)
 
         return await self._volume.change(checked)
@@ -219,7 +219,7 @@ class VolumeRequests:
             # not earlier: the thread of the commit would have to wait for the interpreter
             announced.respond()
 
-    def announce_log_trees(self, rid: int, session: ServerSession, request: Request) -> bool:
+    def announce_log_trees(self, rid: int, session: ServerSession, request: PeerRequest) -> bool:
         """Prepare the commit of a transaction that our own mount is still writing.
 
         The request has the payload of the COMMIT_LOG_TREES that follows.  Only then the commit is completed, and both
@@ -251,7 +251,7 @@ class VolumeRequests:
 
         def commit(volume: ServerVolume) -> None:
             if volume.failed_flushes != failed_flushes:
-                raise Refused("a failed flush may have lost blocks that the mount has not flushed itself", errno.EIO)
+                raise Declined("a failed flush may have lost blocks that the mount has not flushed itself", errno.EIO)
             # The change modifies what it parses, and may run more than once.
             commit_transaction(volume, rid, LogTrees.parse(payload))
 
@@ -274,11 +274,11 @@ class VolumeRequests:
         return b""
 
     async def get_log_merge(self, rid: int, payload: bytes) -> bytes:
-        """Assign a part of a log merge.  Raises Refused (ENOENT) if there is none left."""
+        """Assign a part of a log merge.  Raises Declined (ENOENT) if there is none left."""
         while (request := await self._change(rid, partial(get_log_merge, rid=rid))) is AGAIN:
             self._has_merged_trees.set()
         if request is None:
-            raise Refused("all parts of the log merge are assigned to mounts", errno.ENOENT)
+            raise Declined("all parts of the log merge are assigned to mounts", errno.ENOENT)
         # Later changes of the same commit may have split the root that this change saw.
         answer = LogMergeRequest.parse(request)
         self._merging[rid] = answer.seq

@@ -15,6 +15,7 @@ import trio
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import FenceReason, FenceRequests, FenceView
+from scoutfs.format.faults import Stall, build_faults
 from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag, NetError
 from scoutfs.format.payloads import HEALTH_ABSENT_MAX, NetHealth, NetRid
 from scoutfs.log import Log, RepeatFilter
@@ -23,16 +24,18 @@ from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import LINGER, Connection
 from scoutfs.network.framing import Frame, greeting_response
 from scoutfs.network.listener import GREETING_TIMEOUT, Listener
-from scoutfs.network.session import Request, Response, ServerSession
-from scoutfs.server.authority import Authority
-from scoutfs.server.client_recovery import ClientRecovery, Surroundings
-from scoutfs.server.clients import Client, Clients, Farewell, Verdict, Welcome
+from scoutfs.network.session import PeerRequest, Response, ServerSession
+from scoutfs.server.clients import Admission, ClientRecord, Clients, Farewell, Welcome
 from scoutfs.server.dispatch import RequestDispatcher
-from scoutfs.server.group_commit import GroupCommit
-from scoutfs.server.lock_and_omap import LockAndOmapService
-from scoutfs.server.membership import Membership
-from scoutfs.server.mounted_clients import RecordedMount, set_member
+from scoutfs.server.fencing.authority import Authority
+from scoutfs.server.fencing.client_recovery import ClientRecovery, Surroundings
+from scoutfs.server.fencing.faults import FaultHistory
+from scoutfs.server.kernel_hosts import record_kernel_host
+from scoutfs.server.locks.lock_and_omap import LockAndOmapService
+from scoutfs.server.membership import MembersHandler
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS, VolumeRequests
+from scoutfs.server.trees.group_commit import GroupCommit
+from scoutfs.server.trees.mounted_clients import RecordedMount, forget, set_member
 
 RECLAIM_INTERVAL = 1.0
 """Seconds between two checks for mounts that are fenced."""
@@ -65,7 +68,7 @@ class Service:
         fences: FenceRequests,
         volume: GroupCommit,
         authority: Authority,
-        membership: Membership,
+        membership: MembersHandler,
         data_size: Callable[[], int],
         statfs: Callable[[], Awaitable[Statfs]],
         roots: Callable[[], Awaitable[Roots]],
@@ -92,7 +95,8 @@ class Service:
             self._farewell,
             self._prove_dead,
             self._health,
-            authority.renew,
+            self._faults,
+            self._renew,
             lambda rid, payload: membership.answer(rid, payload, is_recovering=not self._requests.recovered.is_set()),
             self._spawn,
             self._wake_all,
@@ -111,8 +115,11 @@ class Service:
             self._clients_changed,
             log,
         )
+        self._history = FaultHistory()
         self._connections: dict[int, Connection] = {}
         self._rids: dict[Connection, int] = {}
+        self._recording: list[int] = []
+        """New mounts, once for each greeting that waits for its record."""
         self._leaving: list[Farewell] = []
         self._farewells_due = trio.Event()
         self._no_farewells = trio.Event()
@@ -207,7 +214,7 @@ class Service:
         received = connection.receive(frame)
         session = connection.session
         self._recovery.heard(self._rids[connection])
-        if isinstance(received, Request) and isinstance(session, ServerSession):
+        if isinstance(received, PeerRequest) and isinstance(session, ServerSession):
             self._dispatcher.dispatch(self._rids[connection], session, received)
         elif isinstance(received, Response) and received.command is Command.PROGRESS:
             self._recovery.answered(self._rids[connection], received)
@@ -231,7 +238,7 @@ class Service:
             self._listener.greeted(connection)
             try:
                 if newcomer.is_new:
-                    await self._requests.record(newcomer.mount)
+                    await self._record(newcomer.mount, connection)
                 else:
                     with self._recovery.greeting(newcomer.mount.rid):
                         recorded = await self._requests.is_recorded(newcomer.mount.rid)
@@ -240,11 +247,11 @@ class Service:
                 connection.greet(greeting_response(frame.header, b"", NetError.from_errno(error.errno)))
                 connection.finish("the mount cannot be recorded")
                 return
-            if connection.closed and not newcomer.is_new:
+            if connection.closed:
                 return
         changes_role = self.clients.changes_role(frame.payload)
         welcome = self.clients.greet(frame.header, frame.payload, connection.peer, recorded=recorded)
-        if welcome.verdict is Verdict.REFUSE:
+        if welcome.verdict is Admission.REFUSE:
             self._repeats.once("refused", logging.WARNING, f"refused a mount at {connection.peer}: {welcome.text}")
             connection.greet(greeting_response(frame.header, b"", NetError.EINVAL))
             connection.finish(welcome.text)
@@ -260,7 +267,18 @@ class Service:
                 self._volume.begin(partial(set_member, rid=client.rid, member=client.member))
             self._accepted(connection, frame, welcome, welcome.session)
             if connection.closed:
-                self._disconnected(connection)  # closed while the mount was recorded: start its reconnect timeout
+                self._disconnected(connection)  # closed before this task began: start its reconnect timeout
+
+    async def _record(self, mount: RecordedMount, connection: Connection) -> None:
+        """Record a new mount, and undo that if no answer can reach it: it has nothing that would need a fence."""
+        rid = mount.rid
+        self._recording.append(rid)
+        try:
+            await self._requests.record(mount)
+        finally:
+            self._recording.remove(rid)
+        if connection.closed and rid not in (*self._recording, *self.clients.clients, *self.clients.recorded):
+            await self._volume.change(partial(forget, rid=rid))
 
     def _accepted(self, connection: Connection, frame: Frame, welcome: Welcome, session: ServerSession) -> None:
         rid, clients = welcome.rid, self.clients
@@ -272,10 +290,13 @@ class Service:
         self._log(logging.INFO, f"server accepted {connection}")
         self._recovery.greeted(rid)
         shared = Greeting.parse(frame.payload).flags & EXTENSIONS
+        if not shared:
+            record_kernel_host(self._volume, connection.peer.address, self._log)
         answer = Greeting(clients.fsid, clients.fmt_vers, clients.term, rid, shared)
         connection.greet(greeting_response(frame.header, answer.build()))
         if welcome.first_contact:
-            self._locks.greeted(rid, connection.peer.address if GreetingFlag.FILE_LOCKS in shared else None)
+            address = connection.peer.address if GreetingFlag.FILE_LOCKS in shared else None
+            self._locks.greeted(rid, address, offers_growth=GreetingFlag.GROWTH in shared)
             if clients.is_closing:
                 self._locks.ask_to_commit(rid)
         session.attach()
@@ -310,12 +331,12 @@ class Service:
 
     # -- leaving -----------------------------------------------------------------------------------------------------
 
-    def _farewell(self, rid: int, session: ServerSession, request: Request) -> None:
+    def _farewell(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
         """Handle FAREWELL: the response is sent when the mount may leave."""
         self.clients.farewell(rid, session, request)
         self._let_leave()
 
-    def _prove_dead(self, rid: int, session: ServerSession, request: Request) -> None:
+    def _prove_dead(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
         """Handle PROVE_DEAD: the mount is reclaimed without a fence, even if its connection has not ended yet."""
         dead = int(NetRid.parse(request.payload).rid)
         if dead in (rid, self._own_rid):
@@ -328,10 +349,10 @@ class Service:
         self._fences.mark_dead(dead, f"mount {rid:016x} of its host has proof of its death")
         session.respond(request)
 
-    def _health(self, rid: int, session: ServerSession, request: Request) -> None:
+    def _health(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
         """Handle GET_HEALTH.  Absent mounts have no connection, or do not renew their lease though they stay."""
         clients = self.clients
-        mounts: list[Client | RecordedMount] = [*clients.recorded.values(), *clients.clients.values()]
+        mounts: list[ClientRecord | RecordedMount] = [*clients.recorded.values(), *clients.clients.values()]
         leaving = clients.held_back(trio.current_time())
         absent = [
             mount.rid
@@ -341,6 +362,18 @@ class Service:
         can_fence = all(map(self._fences.can_fence, {mount.address.address for mount in mounts}))
         rids = [*absent, *[0] * HEALTH_ABSENT_MAX][:HEALTH_ABSENT_MAX]
         session.respond(request, NetHealth.build({"lacks_fencing": int(not can_fence), "absent": rids}))
+
+    def _renew(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
+        """Handle RENEW.  Raises FormatError: close the connection."""
+        if request.payload and (client := self.clients.clients.get(rid)) is not None:
+            client.stall = Stall.parse(request.payload)
+        self._authority.renew(rid, session, request)
+
+    def _faults(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
+        """Handle GET_FAULTS."""
+        clients = self.clients.clients.values()
+        present = [each for each in clients if self.connected(each.rid) and not self._authority.has_lapsed(each.rid)]
+        session.respond(request, build_faults(self._history.faults(present, trio.current_time())))
 
     def _clients_changed(self) -> None:
         """Continue everything that may have waited for a client to greet, to recover or to leave."""
@@ -429,6 +462,9 @@ class Service:
                 with trio.move_on_after(min([RECLAIM_INTERVAL, *waits.values()])):
                     await self._fences.changed()
                 continue
+            mount = self.clients.clients.get(rid) or self.clients.recorded.get(rid)
+            request = next(view for view in fenced if view.rid == rid)
+            self._history.fenced(request, trio.current_time(), is_member=mount is None or mount.member)
             if await self._reclaim(rid):
                 self._log(logging.INFO, f"successfully reclaimed resources for fenced rid {rid:016x}")
             self.clients.fenced(rid)

@@ -1,7 +1,7 @@
 """Commands that change the members of a simulated cluster, with the decisions of real servers (spec 07 §4, §5).
 
 A command is a generator that yields the time at which it goes on.  It makes the reads and writes of
-`scoutfs.mount.session.membership` and `scoutfs.server.membership` in their order, each as a step of its own.
+`scoutfs.mount.cluster.membership` and `scoutfs.server.membership` in their order, each as a step of its own.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
 
-from scoutfs.format.members import MembersReply, MembersRequest, Outcome, Wish
+from scoutfs.format.members import MembersOutcome, MembersReply, MembersRequest, Wish
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig
 from scoutfs.quorum.changes import Commit, HandOver, Situation, Slots, next_step, without_moved
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import Member
+from scoutfs.simulation.member import SimulatedMember
 from scoutfs.simulation.world import World
 
 TIMEOUT = 40.0
@@ -32,19 +32,19 @@ _LAPSE = 2.0
 Command: TypeAlias = Generator[float, None, MembersReply]
 
 
-class Changes:
+class MemberChanges:
     """Commands of one cluster; idle unless `ClusterConfig.spares` is set.
 
     running: number of commands that have not ended
     """
 
-    def __init__(self, cluster: World[Member]) -> None:
+    def __init__(self, cluster: World[SimulatedMember]) -> None:
         self._cluster = cluster
         self.running = 0
         self._interrupted_at = -math.inf
-        self._heard_at: dict[Member, float] = {}
+        self._heard_at: dict[SimulatedMember, float] = {}
         # servers, as member and term, that answer a request or hand over
-        self._busy: set[tuple[Member, int]] = set()
+        self._busy: set[tuple[SimulatedMember, int]] = set()
         if cluster.config.spares is not None:
             self._listen(None, None)
 
@@ -72,12 +72,12 @@ class Changes:
         halfway = QuorumConfig(first.version + 1, without_moved(first.slots, slots))
         for pause in self._attempts():
             reply = yield from self._ask(0, request)
-            if reply.outcome is Outcome.DONE and cluster.disk.config.slots != slots:
+            if reply.outcome is MembersOutcome.DONE and cluster.disk.config.slots != slots:
                 raise Violation("C2", cluster.now, -1, "a change is answered, but the super block has other slots")
             goes_on = request.config.version == first.version and cluster.disk.config == halfway
-            if reply.outcome is not Outcome.DONE and goes_on:
+            if reply.outcome is not MembersOutcome.DONE and goes_on:
                 request = replace(request, config=QuorumConfig(halfway.version, slots), force=True)
-            elif reply.outcome is not Outcome.AGAIN:
+            elif reply.outcome is not MembersOutcome.AGAIN:
                 break
             yield pause
         return reply
@@ -86,14 +86,14 @@ class Changes:
         """Ask for another leader."""
         return self._ask_until_answered(0, MembersRequest(Wish.LEAD, slot=slot))
 
-    def resign(self, member: Member) -> Command:
+    def resign(self, member: SimulatedMember) -> Command:
         """Let a member give up its slot when the server agrees."""
         reply = yield from self._ask_until_answered(member.rid, MembersRequest(Wish.RESIGN))
-        if reply.outcome is Outcome.DONE:
+        if reply.outcome is MembersOutcome.DONE:
             member.unmount()
         return reply
 
-    def take_over(self, member: Member) -> Command:
+    def take_over(self, member: SimulatedMember) -> Command:
         """Make a member the leader unless one lives, and remove the slots without a running member."""
         cluster, began, evidence = self._cluster, member.now, "it is this mount" * (member.role is Role.LEADER)
         if not evidence:
@@ -104,18 +104,18 @@ class Changes:
                 yield pause
             member.take_over(False)
         if evidence:
-            return MembersReply(Outcome.REFUSED, f"the leader lives: {evidence}")
+            return MembersReply(MembersOutcome.REFUSED, f"the leader lives: {evidence}")
         if member not in cluster.leaders:
-            return MembersReply(Outcome.AGAIN, "the member was not elected")
+            return MembersReply(MembersOutcome.AGAIN, "the member was not elected")
         reply = yield from self.lead(member.slot)
-        if reply.outcome is not Outcome.DONE:
+        if reply.outcome is not MembersOutcome.DONE:
             return reply
         slots = cluster.disk.config.slots
         return (yield from self.change({slot: slots[slot] for slot in slots if slot in cluster.members}))
 
     def _ask_until_answered(self, rid: int, request: MembersRequest) -> Command:
         for pause in self._attempts():
-            if (reply := (yield from self._ask(rid, request))).outcome is not Outcome.AGAIN:
+            if (reply := (yield from self._ask(rid, request))).outcome is not MembersOutcome.AGAIN:
                 break
             yield pause
         return reply
@@ -134,7 +134,9 @@ class Changes:
         except StopIteration as end:
             self.running -= 1
             outcome, text = end.value
-            result = {Outcome.DONE: "is done", Outcome.REFUSED: f"is refused: {text}"}.get(outcome, f"gives up: {text}")
+            result = {MembersOutcome.DONE: "is done", MembersOutcome.REFUSED: f"is refused: {text}"}.get(
+                outcome, f"gives up: {text}"
+            )
             cluster.tell(None, "change", f"the command {result}")
             then(end.value)
 
@@ -154,7 +156,7 @@ class Changes:
         cluster = self._cluster
         leader = next((each for each in cluster.servers if (each, each.server.term) not in self._busy), None)
         if leader is None:
-            return MembersReply(Outcome.AGAIN, "no server answers")
+            return MembersReply(MembersOutcome.AGAIN, "no server answers")
         server, term, steps = leader.server, leader.server.term, self._answer(leader, rid, request)
         self._busy.add((leader, term))
         while server.status is not ServerStatus.DOWN and server.term == term:
@@ -163,9 +165,9 @@ class Changes:
             except StopIteration as end:
                 reply: MembersReply = end.value
                 return reply
-        return MembersReply(Outcome.AGAIN, "the server has ended")
+        return MembersReply(MembersOutcome.AGAIN, "the server has ended")
 
-    def _answer(self, leader: Member, rid: int, request: MembersRequest) -> Command:
+    def _answer(self, leader: SimulatedMember, rid: int, request: MembersRequest) -> Command:
         cluster, server = self._cluster, leader.server
         early, mounted = dict(cluster.disk.blocks), self.mounted
         yield cluster.read_time(leader.slot)
@@ -175,7 +177,7 @@ class Changes:
         step = next_step(situation, rid, request)
         if isinstance(step, HandOver):
             leader.hand_over(step.slot)
-            return MembersReply(Outcome.AGAIN, f"slot {step.slot} takes the leadership")
+            return MembersReply(MembersOutcome.AGAIN, f"slot {step.slot} takes the leadership")
         if isinstance(step, Commit):
             for write in self._writes(leader, step):
                 yield cluster.update_time(leader.slot)
@@ -184,15 +186,17 @@ class Changes:
                     write()
                 if fails:
                     server.fail("cannot write")
-                    return MembersReply(Outcome.AGAIN, "the server has failed")
+                    return MembersReply(MembersOutcome.AGAIN, "the server has failed")
             yield cluster.update_time(leader.slot)
             server.config = step.config
             leader.reconfigure(step.config)
-            step = MembersReply(Outcome.DONE if step.config.slots == request.config.slots else Outcome.AGAIN)
+            step = MembersReply(
+                MembersOutcome.DONE if step.config.slots == request.config.slots else MembersOutcome.AGAIN
+            )
         self._busy.discard((leader, server.term))
         return step
 
-    def _writes(self, leader: Member, step: Commit) -> Iterator[Callable[[], None]]:
+    def _writes(self, leader: SimulatedMember, step: Commit) -> Iterator[Callable[[], None]]:
         cluster, disk = self._cluster, self._cluster.disk
 
         def empty(slot: int) -> None:
@@ -212,7 +216,7 @@ class Changes:
         yield commit
 
 
-def _leader_lives(member: Member, since: float) -> str:
+def _leader_lives(member: SimulatedMember, since: float) -> str:
     """Return the evidence that a member has of a living leader, empty if it has none."""
     assert member.election is not None
     status = member.election.status

@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from random import Random
 
-from scoutfs.format.members import MembersReply, Outcome
+from scoutfs.format.members import MembersOutcome, MembersReply
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event
 from scoutfs.quorum.actions import ORIGINAL_RULES, Rules
-from scoutfs.simulation.changes import Changes
+from scoutfs.simulation.changes import MemberChanges
 from scoutfs.simulation.config import ORIGINAL_SERVER_RULES, ClusterConfig
 from scoutfs.simulation.departures import Departures
 from scoutfs.simulation.disk import DiskPath
 from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import Member
+from scoutfs.simulation.member import SimulatedMember
+from scoutfs.simulation.rejoining import REJOIN_LIMIT, Rejoins
 from scoutfs.simulation.world import Fencing, Tell, World
 
 
-class Cluster(World[Member]):
+class SimulatedCluster(World[SimulatedMember]):
     """World with members that it starts, runs and heals, and the commands and unmounts that they get."""
 
     def __init__(self, config: ClusterConfig, seed: int, tell: Tell | None = None) -> None:
@@ -30,17 +31,20 @@ class Cluster(World[Member]):
             for slot in self.slots
         }
         self.departures = Departures(self)
-        self.changes = Changes(self)
+        self.changes = MemberChanges(self)
+        self.rejoins = Rejoins(self, self.start)
         if config.forger:
             self._forge(Random(f"forger {seed}"), None)
 
     # -- mounts ------------------------------------------------------------------------------------------------------
 
-    def start(self, slot: int, *, random: Random | None = None, rules: Rules | None = None) -> Member:
+    def start(self, slot: int, *, random: Random | None = None, rules: Rules | None = None) -> SimulatedMember:
         """Mount with `slot`; an existing mount of the slot loses its address, which violates assumption A1."""
         self._incarnations += 1
         original = slot in self.config.originals
-        member = Member(
+        if self.config.varies and not original and self.random.random() < 0.15:
+            rules = self.config.rules._replace(doubt_silent_leader=False)
+        member = SimulatedMember(
             self,
             slot,
             (slot + 0xA) << 12 | self._incarnations,
@@ -52,6 +56,8 @@ class Cluster(World[Member]):
         )
         self.add(member)
         member.boot()
+        if self.config.varies:
+            self.schedule.at(self.now + 0.1, self._vary_timeout, member)
         return member
 
     def reboot(self, slot: int) -> None:
@@ -64,8 +70,18 @@ class Cluster(World[Member]):
     def start_all(self) -> None:
         """Mount every configured slot that is not mounted."""
         for slot in self.disk.config.slots:
-            if slot not in self.members:
+            if slot not in self.members and self.rejoins.of(slot) is None:
                 self.start(slot)
+
+    def fenced(self, member: SimulatedMember) -> None:
+        """Let a fenced member rejoin, unless it is being unmounted."""
+        if self.config.rejoins and not member.leaving and member.rid not in self.departures.waiting:
+            self.rejoins.begin(member)
+
+    def _vary_timeout(self, member: SimulatedMember, _: None) -> None:
+        if member.alive:
+            member.set_heartbeat_timeout(self.random.choice((2.0, 2.0, 2.0, 3.0, self.config.heartbeat_timeout)))
+            self.schedule.at(self.now + self.random.expovariate(0.1), self._vary_timeout, member)
 
     def _forge(self, random: Random, _: None) -> None:
         """Send a message in the name of each slot that has never been mounted or was unmounted cleanly."""
@@ -113,6 +129,8 @@ class Cluster(World[Member]):
         for slot in self.slots:
             self.paths[slot] = DiskPath()
             self.fencing[slot] = Fencing.WORKS
+        for mount in self.rejoins.waiting.values():
+            mount.life.paused_until = 0.0
         for member in list(self.alive.values()):
             member.actions_to_crash = -1
             member.resume()
@@ -137,8 +155,8 @@ class Cluster(World[Member]):
             self.run(delayed_until - self.now)
             self.heal()
         # two heartbeat timeouts for dead leaders, one fence wait, and elections in between
-        begun, limit = self.now, 3 * self.config.heartbeat_timeout + 30.0
-        leader: Member | None = None
+        begun, limit = self.now, 3 * self.config.heartbeat_timeout + 30.0 + REJOIN_LIMIT * self.config.rejoins
+        leader: SimulatedMember | None = None
         since = begun
         while self.now - begun < limit + calm:
             is_idle = not self.departures.waiting and not self.changes.running
@@ -158,7 +176,12 @@ class Cluster(World[Member]):
         self.changes.start(self.changes.change({slot: address}), replies.append)
         self.run(10.0)
         left = all(member.has_left or member.slot == slot for member in members)
-        if replies != [MembersReply(Outcome.DONE)] or not left or not self.is_whole or self.serving_leader is None:
+        if (
+            replies != [MembersReply(MembersOutcome.DONE)]
+            or not left
+            or not self.is_whole
+            or self.serving_leader is None
+        ):
             raise Violation("C6", self.now, slot, f"does not serve alone; the command has ended with {replies}")
 
 

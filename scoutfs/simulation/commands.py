@@ -11,12 +11,12 @@ from scoutfs.format.message import Message, MessageType
 from scoutfs.quorum.actions import STRICT_RULES, Rules
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
-from scoutfs.simulation.cluster import Cluster, links_between
+from scoutfs.simulation.cluster import SimulatedCluster, links_between
 from scoutfs.simulation.config import STRICT_SERVER_RULES, ClusterConfig
 from scoutfs.simulation.console import CommandError, Console
 from scoutfs.simulation.disk import DiskPath, address_of
 from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import Member
+from scoutfs.simulation.member import SimulatedMember
 from scoutfs.simulation.world import Fencing
 
 _FILLERS = frozenset({"slot", "slots", "and"})
@@ -118,7 +118,7 @@ def _run(console: Console, words: list[str]) -> None:
         console.output(f"not {condition} within {limit:g} s")
 
 
-_CONDITIONS: Mapping[str, Callable[[Cluster], Callable[[], bool]]] = MappingProxyType(
+_CONDITIONS: Mapping[str, Callable[[SimulatedCluster], Callable[[], bool]]] = MappingProxyType(
     {
         "served": lambda cluster: lambda: cluster.serving_leader is not None,
         "elected": lambda cluster: lambda: bool(cluster.leaders),
@@ -350,7 +350,7 @@ def _status(console: Console, words: list[str]) -> None:
         console.output(f"slot {slot}: {_member_status(console.cluster.members.get(slot))}")
 
 
-def _member_status(member: Member | None) -> str:
+def _member_status(member: SimulatedMember | None) -> str:
     if member is None:
         return "not mounted"
     election = member.election

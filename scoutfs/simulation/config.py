@@ -40,6 +40,9 @@ class ClusterConfig:
     evicts: True if servers fence silent members, as if other mounts always waited for their locks
     writers: number of mounts without a slot, which write all the time; None if members leave without a farewell
     spares: number of further slots that may be added; None if the slots never change
+    leases: True if servers grant leases
+    rejoins: True if a fenced member rejoins by itself; it waits to be reclaimed only if `writers` is set
+    varies: True if each mount has its own heartbeat timeout, which changes, and some are of a version without doubts
     """
 
     members: int = 3
@@ -55,6 +58,9 @@ class ClusterConfig:
     evicts: bool = False
     writers: int | None = None
     spares: int | None = None
+    leases: bool = False
+    rejoins: bool = False
+    varies: bool = False
 
     @property
     def present(self) -> tuple[int, ...]:

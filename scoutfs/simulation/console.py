@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.simulation.cluster import Cluster
+from scoutfs.simulation.cluster import SimulatedCluster
 from scoutfs.simulation.config import ClusterConfig
 from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import Member
+from scoutfs.simulation.member import SimulatedMember
 
 _SENDS = re.compile(r"((?:\(mount \w+\) )?sends \w+ \d+ to )(\d+)")
 
@@ -42,7 +42,7 @@ class Console:
     """Simulated cluster with the output of its commands."""
 
     def __init__(self) -> None:
-        self._cluster: Cluster | None = None
+        self._cluster: SimulatedCluster | None = None
         self._without: tuple[str, ...] = ()
         self.ended = False
         self._heals = 0
@@ -76,7 +76,7 @@ class Console:
     # -- interface of the commands -----------------------------------------------------------------------------------
 
     @property
-    def cluster(self) -> Cluster:
+    def cluster(self) -> SimulatedCluster:
         """Simulated cluster; the command `cluster` creates it."""
         assert self._cluster is not None
         return self._cluster
@@ -86,7 +86,7 @@ class Console:
         if self._cluster is not None:
             raise CommandError("the cluster exists already")
         self._without = without
-        self._cluster = Cluster(config, seed, self._tell)
+        self._cluster = SimulatedCluster(config, seed, self._tell)
 
     def slots(self, words: Sequence[str]) -> list[int]:
         """Return the slots of numbers, `all`, `leader` or `followers`; raises ValueError if there is none."""
@@ -109,7 +109,7 @@ class Console:
                 raise CommandError(f"there is no slot {name}")
         return found
 
-    def members(self, words: Sequence[str]) -> list[Member]:
+    def members(self, words: Sequence[str]) -> list[SimulatedMember]:
         """Return the mounts of the given slots."""
         found = []
         for slot in self.slots(words):

@@ -14,10 +14,10 @@ from __future__ import annotations
 import math
 
 from scoutfs.quorum.roster import Roster
-from scoutfs.server.mounted_clients import RecordedMount
+from scoutfs.server.trees.mounted_clients import RecordedMount
 from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import Member
-from scoutfs.simulation.service import Mount, Service
+from scoutfs.simulation.member import SimulatedMember
+from scoutfs.simulation.service import SimulatedMount, SimulatedService
 from scoutfs.simulation.world import World
 
 UNMOUNT_LIMIT = 10.0
@@ -35,16 +35,16 @@ class Departures:
     writers: mounts without a slot
     """
 
-    def __init__(self, cluster: World[Member]) -> None:
+    def __init__(self, cluster: World[SimulatedMember]) -> None:
         self._cluster = cluster
-        self.writers = [Mount(rid) for rid in range(1, 1 + (cluster.config.writers or 0))]
-        self._mounts: dict[Member, Mount] = {}
+        self.writers = [SimulatedMount(rid) for rid in range(1, 1 + (cluster.config.writers or 0))]
+        self._mounts: dict[SimulatedMember, SimulatedMount] = {}
         self._recorded: dict[int, RecordedMount] = {}
-        self._service: Service | None = None
+        self._service: SimulatedService | None = None
         self._calm_from = -math.inf
-        self._checked: set[Member] = set()
+        self._checked: set[SimulatedMember] = set()
         """Members to whose unmount the invariants apply."""
-        self._deadlines: dict[Member, float] = {}
+        self._deadlines: dict[SimulatedMember, float] = {}
         self._successor_due = math.inf
         if cluster.config.writers is not None:
             self._step(None, None)
@@ -59,7 +59,7 @@ class Departures:
         """Members that the volume records as mounted."""
         return {rid for rid, mount in self._recorded.items() if mount.member}
 
-    def unmount(self, member: Member) -> None:
+    def unmount(self, member: SimulatedMember) -> None:
         """Send the farewell of a member, which leaves after the response; at once if no server has accepted it."""
         cluster, mount = self._cluster, self._mounts.get(member)
         if mount is None or mount.server_term == 0:
@@ -86,7 +86,7 @@ class Departures:
         self._mounts = {member: mount for member, mount in self._mounts.items() if member.alive}
         for member in cluster.members.values():
             if member.participates and not member.leaving and member not in self._mounts:
-                self._mounts[member] = Mount(member.rid, member)
+                self._mounts[member] = SimulatedMount(member.rid, member)
                 self._successor_due = math.inf
         # the server makes one more step before these mounts have noticed the response
         released = [member for member in self._mounts if member.rid in self.waiting - self._recorded.keys()]
@@ -107,13 +107,13 @@ class Departures:
         if leader is None or any(other is not leader and other.term == leader.term for other in cluster.leaders):
             return
         if service is None or (service.leader, service.clients.term) != (leader, leader.server.term):
-            service = self._service = Service(leader, self._recorded)
+            service = self._service = SimulatedService(leader, self._recorded)
             self._successor_due = math.inf
         path = cluster.paths[leader.slot]
         if cluster.now >= max(leader.paused_until, path.stalled_until) and not path.unwritable:
             service.step([*self._mounts.values(), *self.writers])
 
-    def _check_what_stays(self, leader: Member) -> None:
+    def _check_what_stays(self, leader: SimulatedMember) -> None:
         """Check L2 for a leader that leaves now, or start the time of L3."""
         if any(mount.server_term for mount in self._mounts.values()):
             self._successor_due = self._cluster.now + HAND_OVER_LIMIT

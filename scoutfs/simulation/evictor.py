@@ -6,9 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from scoutfs.format.quorum import Event
-from scoutfs.quorum.leaders import Blocks
-from scoutfs.server.eviction import Eviction, Limits, MountState
+from scoutfs.server.fencing.eviction import Eviction, Limits, Observation
 from scoutfs.simulation.member_view import MemberView
 from scoutfs.simulation.world import FenceResult, World
 
@@ -18,17 +16,18 @@ _STEP_INTERVAL = 0.25
 class Evictor:
     """Watch of one server over the other members.  It hears a member that is alive and whose links are not cut.
 
-    blocks: quorum blocks at the start of the server
+    lost: returns the previous leader, if its host was lost when the server started
     serves: returns False once the server has begun to stop
     """
 
-    def __init__(self, member: MemberView, cluster: World[Any], blocks: Blocks, serves: Callable[[], bool]) -> None:
+    def __init__(
+        self, member: MemberView, cluster: World[Any], lost: Callable[[], int | None], serves: Callable[[], bool]
+    ) -> None:
         self._member, self._cluster, self._serves = member, cluster, serves
         self._eviction = Eviction(member.rid, member.now)
         self._heard_at: dict[int, float] = {}
         self._requested: set[int] = set()
-        elected = (block.event(Event.ELECT) for block in blocks.values() if block and block.slot != member.slot)
-        self._predecessor = max(((record.term, record.rid) for record in elected), default=(0, 0))[1]
+        self._lost, self._answered = lost, set[int]()
 
     def step(self, _: None = None, __: None = None) -> None:
         """Decide now, and again after a quarter of a second."""
@@ -43,10 +42,9 @@ class Evictor:
         heard = {other.rid for other in cluster.members.values() if cluster.network.connects(member.slot, other.slot)}
         watched = sorted(watch.roster.rids | cluster.recorded_mounts)
         self._heard_at = {rid: now if rid in heard else self._heard_at.get(rid, now) for rid in watched}
-        if self._predecessor in heard:
-            self._predecessor = 0
+        self._answered |= heard
         mounts = {
-            rid: MountState(None, ("a lock",), heard_at, now, rid == self._predecessor)
+            rid: Observation(None, ("a lock",), heard_at, now, rid == self._lost() and rid not in self._answered)
             for rid, heard_at in self._heard_at.items()
         }
         self._eviction.test_began(now)

@@ -8,14 +8,15 @@ from enum import StrEnum
 from random import Random
 from types import MappingProxyType
 
+from scoutfs.fencing.leases import DRIFT
 from scoutfs.quorum.led_server import ServerStatus
-from scoutfs.simulation.cluster import Cluster, links_between
+from scoutfs.simulation.cluster import SimulatedCluster, links_between
 from scoutfs.simulation.disk import DiskPath, address_of
-from scoutfs.simulation.member import Member
+from scoutfs.simulation.member import SimulatedMember
 from scoutfs.simulation.world import Fencing
 
 
-class Kind(StrEnum):
+class FaultKind(StrEnum):
     """Kinds of faults, with the meaning of the fields `slot`, `peer`, `seconds` and `amount` (0 to 1) of a Fault."""
 
     CRASH = "crash"
@@ -87,7 +88,7 @@ class Fault:
     """Fault that starts at `at` seconds; `kind` determines the meaning of the other fields."""
 
     at: float
-    kind: Kind
+    kind: FaultKind
     slot: int = 0
     peer: int = 0
     seconds: float = 1.0
@@ -98,40 +99,40 @@ class Fault:
         return _TEXT[self.kind].format(**values, delay=200 * self.amount, slow=1 + 200 * self.amount)
 
 
-_TEXT: Mapping[Kind, str] = MappingProxyType(
+_TEXT: Mapping[FaultKind, str] = MappingProxyType(
     {
-        Kind.CRASH: "slot {slot} crashes, mounted again after {s:.3f} s",
-        Kind.CRASH_AFTER: "slot {slot} crashes after {n} more actions, mounted again after {s:.3f} s",
-        Kind.REBOOT: "the host of slot {slot} is rebooted, mounted again after {s:.3f} s",
-        Kind.UNMOUNT: "slot {slot} is unmounted, mounted again after {s:.3f} s",
-        Kind.FORCE_UNMOUNT: "slot {slot} is force-unmounted, mounted again after {s:.3f} s",
-        Kind.PAUSE: "slot {slot} is paused for {s:.3f} s",
-        Kind.CUT: "no datagram gets from slot {slot} to slot {peer} for {s:.3f} s",
-        Kind.ISOLATE: "slot {slot} is isolated for {s:.3f} s",
-        Kind.MUTE: "no datagram from slot {slot} arrives for {s:.3f} s",
-        Kind.SPLIT: "slots below {slot} and the others cannot reach each other for {s:.3f} s",
-        Kind.OUTAGE: "no datagram arrives for {s:.3f} s",
-        Kind.LOSS: "datagrams are lost with probability {p:.2f} for {s:.3f} s",
-        Kind.CORRUPTION: "datagrams are corrupted with probability {p:.2f} for {s:.3f} s",
-        Kind.DUPLICATION: "datagrams arrive twice with probability {p:.2f} for {s:.3f} s",
-        Kind.REORDERING: "datagrams are reordered with probability {p:.2f} for {s:.3f} s",
-        Kind.DELAY: "datagrams take up to {delay:.0f} ms for {s:.3f} s",
-        Kind.SLOW_DISK: "the disk of slot {slot} is {slow:.0f} times slower for {s:.3f} s",
-        Kind.STALLED_DISK: "the disk of slot {slot} is stalled for {s:.3f} s",
-        Kind.READ_ERROR: "slot {slot} cannot read the block of slot {peer} for {s:.3f} s",
-        Kind.FLAKY_READS: "reads of slot {slot} fail with probability {p:.2f} for {s:.3f} s",
-        Kind.WRITE_ERROR: "writes of slot {slot} fail for {s:.3f} s",
-        Kind.STORAGE_FAILS: "the storage fails for all slots for {s:.3f} s",
-        Kind.STORAGE_HANGS: "the storage hangs for all slots for {s:.3f} s",
-        Kind.SERVER_FAILURE: "the server of slot {slot} fails",
-        Kind.FENCE_ERROR: "the fence agent of slot {slot} reports errors for {s:.3f} s",
-        Kind.FENCE_ABSENT: "the fence agent of slot {slot} is not running for {s:.3f} s",
-        Kind.REPLACE: "slot {slot} is mounted elsewhere while its mount is paused for {s:.3f} s",
-        Kind.ADD: "command: give slot {slot} to its host {peer}",
-        Kind.REMOVE: "command: remove slot {slot}",
-        Kind.LEAD: "command: let slot {slot} lead",
-        Kind.RESIGN: "command: make the mount of slot {slot} a client",
-        Kind.TAKE_OVER: "command: let slot {slot} take over",
+        FaultKind.CRASH: "slot {slot} crashes, mounted again after {s:.3f} s",
+        FaultKind.CRASH_AFTER: "slot {slot} crashes after {n} more actions, mounted again after {s:.3f} s",
+        FaultKind.REBOOT: "the host of slot {slot} is rebooted, mounted again after {s:.3f} s",
+        FaultKind.UNMOUNT: "slot {slot} is unmounted, mounted again after {s:.3f} s",
+        FaultKind.FORCE_UNMOUNT: "slot {slot} is force-unmounted, mounted again after {s:.3f} s",
+        FaultKind.PAUSE: "slot {slot} is paused for {s:.3f} s",
+        FaultKind.CUT: "no datagram gets from slot {slot} to slot {peer} for {s:.3f} s",
+        FaultKind.ISOLATE: "slot {slot} is isolated for {s:.3f} s",
+        FaultKind.MUTE: "no datagram from slot {slot} arrives for {s:.3f} s",
+        FaultKind.SPLIT: "slots below {slot} and the others cannot reach each other for {s:.3f} s",
+        FaultKind.OUTAGE: "no datagram arrives for {s:.3f} s",
+        FaultKind.LOSS: "datagrams are lost with probability {p:.2f} for {s:.3f} s",
+        FaultKind.CORRUPTION: "datagrams are corrupted with probability {p:.2f} for {s:.3f} s",
+        FaultKind.DUPLICATION: "datagrams arrive twice with probability {p:.2f} for {s:.3f} s",
+        FaultKind.REORDERING: "datagrams are reordered with probability {p:.2f} for {s:.3f} s",
+        FaultKind.DELAY: "datagrams take up to {delay:.0f} ms for {s:.3f} s",
+        FaultKind.SLOW_DISK: "the disk of slot {slot} is {slow:.0f} times slower for {s:.3f} s",
+        FaultKind.STALLED_DISK: "the disk of slot {slot} is stalled for {s:.3f} s",
+        FaultKind.READ_ERROR: "slot {slot} cannot read the block of slot {peer} for {s:.3f} s",
+        FaultKind.FLAKY_READS: "reads of slot {slot} fail with probability {p:.2f} for {s:.3f} s",
+        FaultKind.WRITE_ERROR: "writes of slot {slot} fail for {s:.3f} s",
+        FaultKind.STORAGE_FAILS: "the storage fails for all slots for {s:.3f} s",
+        FaultKind.STORAGE_HANGS: "the storage hangs for all slots for {s:.3f} s",
+        FaultKind.SERVER_FAILURE: "the server of slot {slot} fails",
+        FaultKind.FENCE_ERROR: "the fence agent of slot {slot} reports errors for {s:.3f} s",
+        FaultKind.FENCE_ABSENT: "the fence agent of slot {slot} is not running for {s:.3f} s",
+        FaultKind.REPLACE: "slot {slot} is mounted elsewhere while its mount is paused for {s:.3f} s",
+        FaultKind.ADD: "command: give slot {slot} to its host {peer}",
+        FaultKind.REMOVE: "command: remove slot {slot}",
+        FaultKind.LEAD: "command: let slot {slot} lead",
+        FaultKind.RESIGN: "command: make the mount of slot {slot} a client",
+        FaultKind.TAKE_OVER: "command: let slot {slot} take over",
     }
 )
 
@@ -143,11 +144,12 @@ class Scenario:
     weights: relative frequency of each kind
     gap: mean seconds between two faults
     originals: number of members that follow the rules of the original
-    evicts, writers, spares: see `ClusterConfig`
+    evicts, writers, spares, rejoins: see `ClusterConfig`
+    leases: sets `leases` and `varies` there
     """
 
     text: str
-    weights: Mapping[Kind, float]
+    weights: Mapping[FaultKind, float]
     gap: float = 4.0
     originals: int = 0
     heartbeat_timeouts: tuple[float, ...] = (2.0, 10.0)
@@ -155,37 +157,45 @@ class Scenario:
     evicts: bool = False
     writers: int | None = None
     spares: int | None = None
+    leases: bool = False
+    rejoins: bool = False
 
 
 _NETWORK = {
-    Kind.CUT: 3.0,
-    Kind.ISOLATE: 3.0,
-    Kind.MUTE: 2.0,
-    Kind.SPLIT: 2.0,
-    Kind.LOSS: 3.0,
-    Kind.CORRUPTION: 1.0,
-    Kind.DUPLICATION: 1.0,
-    Kind.REORDERING: 1.0,
-    Kind.DELAY: 1.0,
+    FaultKind.CUT: 3.0,
+    FaultKind.ISOLATE: 3.0,
+    FaultKind.MUTE: 2.0,
+    FaultKind.SPLIT: 2.0,
+    FaultKind.LOSS: 3.0,
+    FaultKind.CORRUPTION: 1.0,
+    FaultKind.DUPLICATION: 1.0,
+    FaultKind.REORDERING: 1.0,
+    FaultKind.DELAY: 1.0,
 }
 _MOUNTS = {
-    Kind.CRASH: 3.0,
-    Kind.CRASH_AFTER: 3.0,
-    Kind.UNMOUNT: 2.0,
-    Kind.FORCE_UNMOUNT: 1.0,
-    Kind.PAUSE: 3.0,
-    Kind.SERVER_FAILURE: 2.0,
+    FaultKind.CRASH: 3.0,
+    FaultKind.CRASH_AFTER: 3.0,
+    FaultKind.UNMOUNT: 2.0,
+    FaultKind.FORCE_UNMOUNT: 1.0,
+    FaultKind.PAUSE: 3.0,
+    FaultKind.SERVER_FAILURE: 2.0,
 }
 _DISKS = {
-    Kind.SLOW_DISK: 2.0,
-    Kind.STALLED_DISK: 2.0,
-    Kind.READ_ERROR: 1.0,
-    Kind.FLAKY_READS: 1.0,
-    Kind.WRITE_ERROR: 1.0,
+    FaultKind.SLOW_DISK: 2.0,
+    FaultKind.STALLED_DISK: 2.0,
+    FaultKind.READ_ERROR: 1.0,
+    FaultKind.FLAKY_READS: 1.0,
+    FaultKind.WRITE_ERROR: 1.0,
 }
-_FENCING = {Kind.FENCE_ERROR: 1.0, Kind.FENCE_ABSENT: 0.5}
+_FENCING = {FaultKind.FENCE_ERROR: 1.0, FaultKind.FENCE_ABSENT: 0.5}
 _ALL = {**_NETWORK, **_MOUNTS, **_DISKS, **_FENCING}
-CHANGES = {Kind.ADD: 16.0, Kind.REMOVE: 8.0, Kind.LEAD: 4.0, Kind.RESIGN: 3.0, Kind.TAKE_OVER: 4.0}
+CHANGES = {
+    FaultKind.ADD: 16.0,
+    FaultKind.REMOVE: 8.0,
+    FaultKind.LEAD: 4.0,
+    FaultKind.RESIGN: 3.0,
+    FaultKind.TAKE_OVER: 4.0,
+}
 """Commands among the kinds, with their weights; they need a cluster with `spares`."""
 
 SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
@@ -195,38 +205,77 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
         "calm": Scenario("no faults", {}),
         "network": Scenario("cut links; lost, late and duplicate datagrams", _NETWORK, gap=2.0),
         "mounts": Scenario("mounts start, leave, pause and crash", _MOUNTS, gap=2.0),
-        "disks": Scenario("disks stall and fail, mounts crash", {**_DISKS, **_FENCING, Kind.CRASH: 4.0}, gap=2.0),
+        "disks": Scenario("disks stall and fail, mounts crash", {**_DISKS, **_FENCING, FaultKind.CRASH: 4.0}, gap=2.0),
         "restarts": Scenario(
             "members crash and restart immediately, datagrams are late",
-            {Kind.CRASH: 2.0, Kind.CRASH_AFTER: 4.0, Kind.DELAY: 1.0, Kind.LOSS: 1.0, Kind.CUT: 1.0},
+            {
+                FaultKind.CRASH: 2.0,
+                FaultKind.CRASH_AFTER: 4.0,
+                FaultKind.DELAY: 1.0,
+                FaultKind.LOSS: 1.0,
+                FaultKind.CUT: 1.0,
+            },
             gap=0.5,
             heartbeat_timeouts=(2.0,),
         ),
         "replaced": Scenario(
-            "slots are mounted elsewhere while their mounts are alive", {**_ALL, Kind.REPLACE: 8.0}, gap=3.0
+            "slots are mounted elsewhere while their mounts are alive", {**_ALL, FaultKind.REPLACE: 8.0}, gap=3.0
         ),
         "reboots": Scenario(
             "hosts reboot and prove that their mounts are dead",
-            {**_ALL, Kind.REBOOT: 20.0, Kind.REPLACE: 2.0},
+            {**_ALL, FaultKind.REBOOT: 20.0, FaultKind.REPLACE: 2.0},
             gap=1.5,
         ),
         "outages": Scenario(
             "the network or the storage fails for all hosts, and servers fence silent members",
-            {**_ALL, Kind.OUTAGE: 8.0, Kind.STORAGE_FAILS: 8.0, Kind.STORAGE_HANGS: 4.0, Kind.UNMOUNT: 8.0},
+            {
+                **_ALL,
+                FaultKind.OUTAGE: 8.0,
+                FaultKind.STORAGE_FAILS: 8.0,
+                FaultKind.STORAGE_HANGS: 4.0,
+                FaultKind.UNMOUNT: 8.0,
+            },
             evicts=True,
         ),
         "leaving": Scenario(
             "members ask their server before they leave, hosts reboot, and the storage fails",
-            {Kind.UNMOUNT: 16.0, Kind.REBOOT: 3.0, Kind.CRASH: 1.0, Kind.STORAGE_FAILS: 1.0, Kind.STORAGE_HANGS: 1.0},
+            {
+                FaultKind.UNMOUNT: 16.0,
+                FaultKind.REBOOT: 3.0,
+                FaultKind.CRASH: 1.0,
+                FaultKind.STORAGE_FAILS: 1.0,
+                FaultKind.STORAGE_HANGS: 1.0,
+            },
             evicts=True,
             writers=2,
         ),
         "changes": Scenario(
             "slots are added, moved and removed, leaders hand over and members take over, among faults of every kind",
-            {**_ALL, **CHANGES, Kind.REBOOT: 2.0},
+            {**_ALL, **CHANGES, FaultKind.REBOOT: 2.0},
             gap=1.2,
             evicts=True,
             spares=2,
+        ),
+        "leases": Scenario(
+            "servers grant leases; clocks, heartbeat timeouts and versions differ, among faults and changes",
+            {**_ALL, **CHANGES, FaultKind.CRASH: 12.0, FaultKind.PAUSE: 12.0, FaultKind.OUTAGE: 4.0},
+            gap=1.5,
+            heartbeat_timeouts=(10.0,),
+            clock_drift=DRIFT / (2 + DRIFT),
+            evicts=True,
+            spares=2,
+            leases=True,
+        ),
+        "rejoins": Scenario(
+            "members are fenced and rejoin by themselves, among faults and changes",
+            {**_ALL, FaultKind.ISOLATE: 16.0, FaultKind.PAUSE: 16.0, FaultKind.REBOOT: 2.0}
+            | {kind: weight / 8 for kind, weight in CHANGES.items()},
+            gap=3.0,
+            heartbeat_timeouts=(2.0, 2.0, 10.0),
+            evicts=True,
+            writers=0,
+            spares=1,
+            rejoins=True,
         ),
         "mixed": Scenario("one member follows the rules of the original", _ALL, originals=1),
         "original": Scenario("all members follow the rules of the original", _ALL, originals=15),
@@ -257,17 +306,17 @@ def random_faults(random: Random, scenario: Scenario, slots: Sequence[int], seco
     return faults
 
 
-def inject(cluster: Cluster, faults: Sequence[Fault]) -> None:
+def inject(cluster: SimulatedCluster, faults: Sequence[Fault]) -> None:
     """Schedule the faults; their times count from now."""
     for fault in faults:
         if fault.slot in cluster.slots and fault.peer in cluster.slots:
             cluster.schedule.at(cluster.now + fault.at, _apply, cluster, fault)
 
 
-def _apply(cluster: Cluster, fault: Fault) -> None:
+def _apply(cluster: SimulatedCluster, fault: Fault) -> None:
     cluster.tell(None, "fault", str(fault))
-    if fault.kind is not Kind.UNMOUNT:
-        cluster.departures.disturb(0.0 if fault.kind in (Kind.CRASH, Kind.REBOOT) else fault.seconds)
+    if fault.kind is not FaultKind.UNMOUNT:
+        cluster.departures.disturb(0.0 if fault.kind in (FaultKind.CRASH, FaultKind.REBOOT) else fault.seconds)
     if fault.kind in _MOUNT_FAULTS:
         _mount_fault(cluster, fault)
     elif fault.kind in CHANGES:
@@ -279,108 +328,122 @@ def _apply(cluster: Cluster, fault: Fault) -> None:
     elif fault.kind in _PROBABILITIES:
         cluster.network.set_faults(**{_PROBABILITIES[fault.kind]: fault.amount})
         _later(cluster, fault, cluster.network.set_faults)
-    elif fault.kind is Kind.DELAY:
+    elif fault.kind is FaultKind.DELAY:
         cluster.network.set_delay((0.0, 0.2 * fault.amount))
         _later(cluster, fault, lambda: cluster.network.set_delay(cluster.config.network_delay))
-    elif fault.kind in (Kind.FENCE_ERROR, Kind.FENCE_ABSENT):
-        cluster.fencing[fault.slot] = Fencing.FAILS if fault.kind is Kind.FENCE_ERROR else Fencing.ABSENT
+    elif fault.kind in (FaultKind.FENCE_ERROR, FaultKind.FENCE_ABSENT):
+        cluster.fencing[fault.slot] = Fencing.FAILS if fault.kind is FaultKind.FENCE_ERROR else Fencing.ABSENT
         _later(cluster, fault, lambda: cluster.fencing.update({fault.slot: Fencing.WORKS}))
-    elif fault.kind in (Kind.STORAGE_FAILS, Kind.STORAGE_HANGS):
+    elif fault.kind in (FaultKind.STORAGE_FAILS, FaultKind.STORAGE_HANGS):
         for slot in cluster.slots:
             _disk_fault(cluster, replace(fault, slot=slot))
     else:
         _disk_fault(cluster, fault)
 
 
-_MOUNT_FAULTS = frozenset(_MOUNTS) | {Kind.REPLACE, Kind.REBOOT}
+_MOUNT_FAULTS = frozenset(_MOUNTS) | {FaultKind.REPLACE, FaultKind.REBOOT}
 _PROBABILITIES = {
-    Kind.LOSS: "loss",
-    Kind.CORRUPTION: "corruption",
-    Kind.DUPLICATION: "duplication",
-    Kind.REORDERING: "reordering",
+    FaultKind.LOSS: "loss",
+    FaultKind.CORRUPTION: "corruption",
+    FaultKind.DUPLICATION: "duplication",
+    FaultKind.REORDERING: "reordering",
 }
-_LINKS: dict[Kind, Callable[[Cluster, Fault], list[tuple[int, int]]]] = {
-    Kind.CUT: lambda cluster, fault: [(fault.slot, fault.peer)],
-    Kind.MUTE: lambda cluster, fault: [(fault.slot, peer) for peer in cluster.slots],
-    Kind.ISOLATE: lambda cluster, fault: links_between((fault.slot,), cluster.slots),
-    Kind.OUTAGE: lambda cluster, fault: links_between(cluster.slots, cluster.slots),
-    Kind.SPLIT: lambda cluster, fault: links_between(
+_LINKS: dict[FaultKind, Callable[[SimulatedCluster, Fault], list[tuple[int, int]]]] = {
+    FaultKind.CUT: lambda cluster, fault: [(fault.slot, fault.peer)],
+    FaultKind.MUTE: lambda cluster, fault: [(fault.slot, peer) for peer in cluster.slots],
+    FaultKind.ISOLATE: lambda cluster, fault: links_between((fault.slot,), cluster.slots),
+    FaultKind.OUTAGE: lambda cluster, fault: links_between(cluster.slots, cluster.slots),
+    FaultKind.SPLIT: lambda cluster, fault: links_between(
         [slot for slot in cluster.slots if slot < fault.slot], [slot for slot in cluster.slots if slot >= fault.slot]
     ),
 }
 
 
-def _mount_fault(cluster: Cluster, fault: Fault) -> None:
+def _mount_fault(cluster: SimulatedCluster, fault: Fault) -> None:
     member = cluster.members.get(fault.slot)
     if member is None:
+        _fault_between_lives(cluster, fault)
         return
     match fault.kind:
-        case Kind.CRASH:
+        case FaultKind.CRASH:
             member.crash()
-        case Kind.REBOOT:
+        case FaultKind.REBOOT:
             cluster.reboot(fault.slot)
-        case Kind.CRASH_AFTER:
+        case FaultKind.CRASH_AFTER:
             member.actions_to_crash = int(12 * fault.amount)
             cluster.schedule.at(cluster.now + 5.0, _crash_now, member)
             cluster.schedule.at(cluster.now + 5.0 + fault.seconds, _mount_again, cluster, fault)
-        case Kind.UNMOUNT:
+        case FaultKind.UNMOUNT:
             cluster.departures.unmount(member)
-        case Kind.FORCE_UNMOUNT:
+        case FaultKind.FORCE_UNMOUNT:
             member.force_unmount()
-        case Kind.PAUSE:
+        case FaultKind.PAUSE:
             member.pause(fault.seconds)
-        case Kind.SERVER_FAILURE:
+        case FaultKind.SERVER_FAILURE:
             member.server.fail()
-        case Kind.REPLACE:
+        case FaultKind.REPLACE:
             member.pause(fault.seconds)
             if fault.slot in cluster.disk.config.slots:
                 cluster.start(fault.slot)
     _later(cluster, fault, lambda: _mount_again(cluster, fault))
 
 
-def _change(cluster: Cluster, fault: Fault) -> None:
+def _fault_between_lives(cluster: SimulatedCluster, fault: Fault) -> None:
+    if (mount := cluster.rejoins.of(fault.slot)) is None or fault.kind is FaultKind.SERVER_FAILURE:
+        return
+    life = mount.life
+    if fault.kind is FaultKind.PAUSE:
+        life.paused_until = max(life.paused_until, cluster.now + fault.seconds)
+        return
+    del cluster.rejoins.waiting[life.address]
+    if fault.kind is FaultKind.REBOOT:
+        cluster.proofs[life.slot].add(life.rid)
+    _later(cluster, fault, lambda: _mount_again(cluster, fault))
+
+
+def _change(cluster: SimulatedCluster, fault: Fault) -> None:
     changes, slots, member = cluster.changes, cluster.disk.config.slots, cluster.members.get(fault.slot)
     force = fault.amount > 0.5
-    if fault.kind is Kind.ADD:
+    if fault.kind is FaultKind.ADD:
         command = changes.change({**slots, fault.slot: address_of(fault.slot, fault.peer)}, force=force)
-    elif fault.kind is Kind.REMOVE:
+    elif fault.kind is FaultKind.REMOVE:
         removed = {fault.slot, fault.peer if fault.amount < 0.25 else fault.slot}
         command = changes.change({slot: slots[slot] for slot in slots if slot not in removed}, force=force)
-    elif fault.kind is Kind.LEAD:
+    elif fault.kind is FaultKind.LEAD:
         command = changes.lead(fault.slot)
     elif member is not None and member.participates:
-        command = changes.resign(member) if fault.kind is Kind.RESIGN else changes.take_over(member)
+        command = changes.resign(member) if fault.kind is FaultKind.RESIGN else changes.take_over(member)
     else:
         return
     changes.start(command, lambda reply: _later(cluster, fault, lambda: _mount_again(cluster, fault)))
 
 
-def _disk_fault(cluster: Cluster, fault: Fault) -> None:
+def _disk_fault(cluster: SimulatedCluster, fault: Fault) -> None:
     path = cluster.paths[fault.slot]
     match fault.kind:
-        case Kind.SLOW_DISK:
+        case FaultKind.SLOW_DISK:
             path.slowness = 1.0 + 200.0 * fault.amount
-        case Kind.STALLED_DISK | Kind.STORAGE_HANGS:
+        case FaultKind.STALLED_DISK | FaultKind.STORAGE_HANGS:
             path.stalled_until = cluster.now + fault.seconds
-        case Kind.READ_ERROR:
+        case FaultKind.READ_ERROR:
             path.unreadable |= {fault.peer}
-        case Kind.FLAKY_READS:
+        case FaultKind.FLAKY_READS:
             path.flakiness = fault.amount
-        case Kind.WRITE_ERROR:
+        case FaultKind.WRITE_ERROR:
             path.unwritable = True
-        case Kind.STORAGE_FAILS:
+        case FaultKind.STORAGE_FAILS:
             path.unwritable, path.flakiness = True, float(fault.amount > 0.25)
             if fault.slot in cluster.members:
                 cluster.members[fault.slot].server.fail()
     _later(cluster, fault, lambda: _mend_disk(cluster, fault))
 
 
-def _mend_disk(cluster: Cluster, fault: Fault) -> None:
+def _mend_disk(cluster: SimulatedCluster, fault: Fault) -> None:
     cluster.paths[fault.slot] = DiskPath()
     _mount_again(cluster, fault)
 
 
-def _mount_again(cluster: Cluster, fault: Fault, _: object = None) -> None:
+def _mount_again(cluster: SimulatedCluster, fault: Fault, _: object = None) -> None:
     """Mount a configured slot if its mount is gone, has failed or has its old address; wait for one that leaves."""
     member, address = cluster.members.get(fault.slot), cluster.disk.config.slots.get(fault.slot)
     if member is not None and (member.leaving or member.rid in cluster.departures.waiting):
@@ -390,16 +453,16 @@ def _mount_again(cluster: Cluster, fault: Fault, _: object = None) -> None:
     if member is not None and gave_up and member.server.status is ServerStatus.DOWN:
         member.crash("is unmounted because its agent has failed")
         member = None
-    if address is not None and (member is None or member.address != address):
+    if address is not None and (member is None or member.address != address) and not cluster.rejoins.of(fault.slot):
         cluster.start(fault.slot)
 
 
-def _crash_now(member: Member, _: object) -> None:
+def _crash_now(member: SimulatedMember, _: object) -> None:
     if member.actions_to_crash >= 0:
         member.crash()
 
 
-def _later(cluster: Cluster, fault: Fault, undo: Callable[[], None]) -> None:
+def _later(cluster: SimulatedCluster, fault: Fault, undo: Callable[[], None]) -> None:
     cluster.schedule.at(cluster.now + fault.seconds, _undo, undo)
 
 

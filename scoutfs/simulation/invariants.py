@@ -4,7 +4,8 @@ The rules of this project change some of them:
 
 * I9: the votes of a majority of the members that have neither left nor been fenced are enough, too.
 * I10 does not apply to such an election: as with two slots, only fencing separates two leaders of one term.
-* I14: a candidate may use a term above all terms that it knows or finds on the disk.
+* I14: a candidate may use a term above all terms that it knows or finds on the disk.  It needs no expired
+  timeout to challenge a leader of the original.
 * I15: stale heartbeats of a leader extend the timeout of a follower that defers to it.
 * I11: a leader with a valid lease may decline a REQUEST_VOTE of a greater term; every agent refuses an absurd term and
   a message that names its own slot.
@@ -20,6 +21,8 @@ If the slots change, I9 and I10 apply within one configuration, and not to a mem
 * C5: a server whose configuration was replaced before its start has no leader fenced.
 * C6: a change is possible after all faults have ended; `Cluster.shrink` asserts it.
 * C7: a block is not emptied while the mount that has recorded BEGIN in it may still write it.
+
+`scoutfs.simulation.leases` explains L1, and `scoutfs.simulation.rejoining` J1 and J2.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from collections.abc import Mapping
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock, QuorumConfig, SlotAddress
-from scoutfs.quorum.actions import Action, Count, Publish, Report, StartServer, WriteEvent
+from scoutfs.quorum.actions import Action, Count, LogLine, Publish, StartServer, WriteEvent
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from scoutfs.quorum.voter import ABSURD_TERM_STEP
@@ -36,7 +39,7 @@ from scoutfs.simulation.disk import Disk
 from scoutfs.simulation.member_view import MemberView
 from scoutfs.simulation.schedule import Schedule
 
-_HARMLESS = (Count, Publish, Report)
+_HARMLESS = (Count, Publish, LogLine)
 
 
 class Violation(AssertionError):
@@ -81,6 +84,9 @@ class Invariants:
         self._last_blocks: dict[int, QuorumBlock] = {}  # by rid: the block before it was emptied
         self._outdated: set[tuple[int, int]] = set()  # servers of C5, as rid and term
         self._greatest_term = self._greatest_fence = 0
+        self.lease_ends: dict[int, float] = {}
+        """By term: the end of the last lease that its server has granted."""
+        self._lease_limits: dict[int, float] = {}  # by term: the time by which those of smaller terms had to end
 
     # -- the agent ---------------------------------------------------------------------------------------------------
 
@@ -335,6 +341,20 @@ class Invariants:
     def is_fenced(self, rid: int) -> bool:
         """Return True if a fence agent has reported a mount as fenced."""
         return rid in self._fenced
+
+    def leased(self, member: MemberView, term: int, end: float) -> None:
+        """Check a lease that the server of `term` grants: L1."""
+        self.lease_ends[term] = max(end, self.lease_ends.get(term, end))
+        for later, limit in self._lease_limits.items():
+            if later > term and end > limit:
+                self._fail("L1", member, f"grants a lease in term {term} after a reclaim in term {later}")
+
+    def reclaiming(self, member: MemberView, term: int, grace: float) -> None:
+        """Check a server that may now reclaim mounts whose leases have to be over for `grace` seconds: L1."""
+        limit = self._lease_limits[term] = self._schedule.now - grace
+        for earlier, end in self.lease_ends.items():
+            if earlier < term and end > limit:
+                self._fail("L1", member, f"may reclaim a mount {end - limit:.3f} s too early for term {earlier}")
 
     def server_ended(self, member: MemberView) -> None:
         """Note a server that is down, or whose process is gone."""

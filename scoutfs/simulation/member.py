@@ -14,8 +14,8 @@ from scoutfs.quorum.actions import (
     Action,
     ContinueServer,
     Left,
+    LogLine,
     ReadBlocks,
-    Report,
     Rules,
     Send,
     StartServer,
@@ -31,7 +31,7 @@ from scoutfs.quorum.status import Role
 from scoutfs.simulation.config import ServerRules
 from scoutfs.simulation.disk import SUPER
 from scoutfs.simulation.network import Datagram
-from scoutfs.simulation.server import Server
+from scoutfs.simulation.server import SimulatedServer
 from scoutfs.simulation.world import World
 
 SOCKET_QUEUE = 256
@@ -44,7 +44,7 @@ _NEVER = float("inf")
 _STRANGER = "two mounts with one slot"
 
 
-class Member:
+class SimulatedMember:
     """One mount, from its start to its unmount or crash.
 
     clock: (rate, offset) of the host's monotonic clock, which shows `rate * time + offset`
@@ -63,7 +63,6 @@ class Member:
         "_parameters",
         "_pending",
         "_postponed",
-        "_rate",
         "_senders",
         "_timer_at",
         "abandoned",
@@ -80,6 +79,7 @@ class Member:
         "leaving",
         "original",
         "paused_until",
+        "rate",
         "rid",
         "role",
         "rules",
@@ -93,7 +93,7 @@ class Member:
 
     def __init__(
         self,
-        cluster: World[Member],
+        cluster: World[SimulatedMember],
         slot: int,
         rid: int,
         *,
@@ -113,7 +113,7 @@ class Member:
         self.original = not any(rules)
         self.label = f"slot {slot}"
         self.election: Election | None = None
-        self.server = Server(self, cluster, server_rules)
+        self.server = SimulatedServer(self, cluster, server_rules)
         self.alive = True
         self.leaving = self.has_left = False
         self.abandoned = False
@@ -126,7 +126,7 @@ class Member:
         self.durable_term = -1
         self.heard_term = 0
         self.timer_credit = self.takes_over = False
-        self._rate, self._offset = clock
+        self.rate, self._offset = clock
         self._parameters = (heartbeat_timeout, random)
         self._inbox: list[Message | None] = []
         self._completions: list[tuple[Any, Any]] = []
@@ -193,7 +193,7 @@ class Member:
     @property
     def now(self) -> float:
         """Current time of this host's clock."""
-        return self.cluster.schedule.now * self._rate + self._offset
+        return self.cluster.schedule.now * self.rate + self._offset
 
     @property
     def participates(self) -> bool:
@@ -232,7 +232,7 @@ class Member:
         schedule = self.cluster.schedule
         term = election.term
         if message.term == term:
-            actions = election.received(message, schedule.now * self._rate + self._offset)
+            actions = election.received(message, schedule.now * self.rate + self._offset)
         else:
             if message.term > self.heard_term:
                 self.heard_term = message.term
@@ -331,7 +331,7 @@ class Member:
             senders.begin_read(self.now)
             self._read(self._senders_read)
         else:
-            schedule.at((senders.deadline - self._offset) / self._rate + 0.000001, self._senders_due, None)
+            schedule.at((senders.deadline - self._offset) / self.rate + 0.000001, self._senders_due, None)
 
     def _senders_due(self, _: None, __: None) -> None:
         if self.alive:
@@ -340,7 +340,12 @@ class Member:
     def _senders_read(self, blocks: Blocks) -> None:
         assert self._senders is not None
         assert self.election is not None
-        for message in self._senders.end_read(blocks, self.now).admitted:
+        admitted = self._senders.end_read(blocks, self.now).admitted
+        if actions := self.election.senders_read(blocks, self.now):
+            self.timer_credit = True
+            self.cluster.invariants.reading(self)
+            self._perform(actions)
+        for message in admitted:
             if self.alive:
                 self._receive(message, self.election)
         self._senders.timer_waited(self.election.deadline, self.now)
@@ -380,7 +385,7 @@ class Member:
             return
         election = self.election
         assert election is not None
-        now = schedule.now * self._rate + self._offset
+        now = schedule.now * self.rate + self._offset
         if now > self._deadline(election):
             self.timer_credit = True
             self._perform(election.timer(now))
@@ -403,7 +408,7 @@ class Member:
         if deadline == _NEVER:
             return
         schedule = self.cluster.schedule
-        time = (deadline - self._offset) / self._rate
+        time = (deadline - self._offset) / self.rate
         if time < schedule.now:
             time = schedule.now
         if time < self._timer_at:
@@ -436,7 +441,7 @@ class Member:
                 self.server.go_on()
             elif kind is StopServer:
                 self.server.stop()
-            elif kind is Report:
+            elif kind is LogLine:
                 cluster.tell(self, "log", action.text)  # type: ignore[union-attr]
             elif kind is Left:
                 self._left(action)  # type: ignore[arg-type]

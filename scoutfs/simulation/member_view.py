@@ -14,7 +14,7 @@ from scoutfs.simulation.config import ServerRules
 
 
 class ServerState(Protocol):
-    """State of a `scoutfs.simulation.server.Server`."""
+    """State of a `scoutfs.simulation.server.SimulatedServer`."""
 
     rules: ServerRules
     status: ServerStatus
@@ -24,7 +24,7 @@ class ServerState(Protocol):
 
 
 class MemberView(Protocol):
-    """State and inputs of a `scoutfs.simulation.member.Member`, which describes them."""
+    """State and inputs of a `scoutfs.simulation.member.SimulatedMember`, which describes them."""
 
     slot: int
     rid: int
@@ -36,6 +36,7 @@ class MemberView(Protocol):
     alive: bool
     abandoned: bool
     paused_until: float
+    rate: float
     # kept by the invariants
     role: Role
     term: int

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from random import Random
 
 from scoutfs.quorum.actions import STRICT_RULES, Rules
-from scoutfs.simulation.cluster import Cluster
+from scoutfs.simulation.cluster import SimulatedCluster
 from scoutfs.simulation.config import ClusterConfig
 from scoutfs.simulation.faults import SCENARIOS, Fault, Scenario, inject, random_faults
 from scoutfs.simulation.invariants import Violation
@@ -20,7 +20,7 @@ CONTEXT_LINES = 60
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class RunResult:
     """Result of a run.
 
     seconds: virtual seconds with faults, of `total_seconds`
@@ -64,6 +64,9 @@ def configure(
         evicts=scenario.evicts,
         writers=scenario.writers,
         spares=scenario.spares,
+        leases=scenario.leases,
+        rejoins=scenario.rejoins,
+        varies=scenario.leases,
         rules=rules,
         originals=frozenset(random.sample(range(members), min(scenario.originals, members))),
     )
@@ -77,7 +80,7 @@ def run_seed(
     seconds: float = 300.0,
     rules: Rules = STRICT_RULES,
     tell: Tell | None = None,
-) -> Run:
+) -> RunResult:
     """Run one seed of a scenario of `SCENARIOS`; raises SimulationFailure with the end of the timeline.
 
     tell: receives the whole timeline; the run then raises the plain Violation
@@ -97,7 +100,7 @@ def run_faults(
     seconds: float = 60.0,
     origin: str = "a script of faults",
     tell: Tell | None = None,
-) -> Run:
+) -> RunResult:
     """Run a cluster with the given faults, then let it settle; raises SimulationFailure."""
     if tell is not None:
         return _run(config, faults, seed, seconds, tell)
@@ -118,12 +121,12 @@ def run_faults(
         raise SimulationFailure(violation, origin, lines) from None
 
 
-def _run(config: ClusterConfig, faults: Sequence[Fault], seed: int, seconds: float, tell: Tell | None) -> Run:
-    cluster = Cluster(config, seed, tell)
+def _run(config: ClusterConfig, faults: Sequence[Fault], seed: int, seconds: float, tell: Tell | None) -> RunResult:
+    cluster = SimulatedCluster(config, seed, tell)
     cluster.start_all()
     inject(cluster, faults)
     cluster.run(seconds)
     settled = cluster.settle()
     if config.spares is not None:
         cluster.shrink()
-    return Run(seed, seconds, cluster.now, cluster.elections, cluster.schedule.events, settled)
+    return RunResult(seed, seconds, cluster.now, cluster.elections, cluster.schedule.events, settled)

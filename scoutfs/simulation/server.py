@@ -7,11 +7,23 @@ from functools import partial
 from typing import Any
 
 from scoutfs.quorum.actions import StartServer
-from scoutfs.quorum.leaders import Blocks, Leader, later_leader, previous_leaders, rival, time_to_stop
+from scoutfs.quorum.doubts import DurableDoubt, earlier_leases_end
+from scoutfs.quorum.leaders import (
+    KNOCK_TIMEOUT,
+    KNOCKS,
+    Blocks,
+    Leader,
+    later_leader,
+    previous_leaders,
+    rival,
+    silent_predecessor,
+    time_to_stop,
+)
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.simulation.config import ServerRules
 from scoutfs.simulation.disk import SUPER
 from scoutfs.simulation.evictor import Evictor
+from scoutfs.simulation.leases import SimulatedAuthority
 from scoutfs.simulation.member_view import MemberView
 from scoutfs.simulation.world import FenceResult, World
 
@@ -30,12 +42,17 @@ REPORT_DELAY = 0.0002
 """Seconds until the agent receives a new status."""
 
 
-class Server:
+class SimulatedServer:
     """Server in the process of a member; it reports to its agent through `member.server_is`."""
 
     __slots__ = (
+        "_authority",
+        "_began",
         "_cluster",
         "_confirm",
+        "_doubt",
+        "_elected",
+        "_lost",
         "_member",
         "_requests",
         "_run",
@@ -64,6 +81,10 @@ class Server:
         self._requests: dict[int, FenceResult] = {}
         self._confirm = False
         self._seen: Blocks = {}
+        self._began = self._elected = 0.0  # by the clock of the host
+        self._doubt: DurableDoubt | None = None
+        self._lost: int | None = None
+        self._authority: SimulatedAuthority | None = None
 
     def start(self, action: StartServer) -> None:
         """Start without blocking."""
@@ -74,13 +95,16 @@ class Server:
         self._stopping = False
         self._requests = {}
         self._started = self._cluster.now
-        self._confirm = action.confirm
+        self._confirm, self._doubt, self._lost = action.confirm, action.doubt, None
+        self._began = self._elected = self._member.now
+        self._check_predecessor()
         self._become(ServerStatus.STARTING)
         self._read()
 
     def go_on(self) -> None:
         """Continue a start in the status FENCED: the own block names our mount, so check all blocks again."""
         if self.status is ServerStatus.FENCED:
+            self._elected = self._member.now
             self._read()
 
     def stop(self) -> None:
@@ -98,11 +122,31 @@ class Server:
 
     def die(self) -> None:
         """End with the process."""
-        self._run += 1
+        self._end_run()
         self.status = ServerStatus.DOWN
         self._cluster.invariants.server_ended(self._member)
 
     # -- the start -------------------------------------------------------------------------------------------------
+
+    def _check_predecessor(self) -> None:
+        """Take the host of a silent predecessor for lost if it has no mount, or is cut off, now and later."""
+        member, cluster = self._member, self._cluster
+        assert member.election is not None
+        blocks = {nr: cluster.disk.blocks[nr] for nr in self.config.slots}
+        leader = silent_predecessor(blocks, self.term, member.election.status.last_recv)
+        if leader is not None and member.now >= member.election.watch.wary_until and not self._reaches(leader):
+            cluster.schedule.at(cluster.now + KNOCKS * KNOCK_TIMEOUT, self._knocked, self._run, leader)
+
+    def _knocked(self, run: int, leader: Leader) -> None:
+        if run == self._run and not self._reaches(leader):
+            self._lost = leader.rid
+
+    def _reaches(self, leader: Leader) -> bool:
+        """Return True if the host of a leader answers.  Without evictions and leases, a cut stops only datagrams."""
+        cluster = self._cluster
+        cuts_connections = cluster.config.evicts or cluster.config.leases
+        is_cut = cuts_connections and not cluster.network.connects(self._member.slot, leader.slot)
+        return leader.slot in cluster.members and not is_cut
 
     def _read(self) -> None:
         cluster = self._cluster
@@ -170,7 +214,8 @@ class Server:
     def _gives_time_to_stop(self, leaders: list[Leader], blocks: Blocks) -> bool:
         """Return True if one of the leaders may still record STOP."""
         waited = self._cluster.now - self._started
-        return self.rules.await_stop and any(waited < time_to_stop(blocks, leader) for leader in leaders)
+        reachable = (leader for leader in leaders if leader.rid != self._lost)
+        return self.rules.await_stop and any(waited < time_to_stop(blocks, leader) for leader in reachable)
 
     def _look_again(self, run: int, _: None) -> None:
         if not self._is_over(run, self._look_again, None):
@@ -242,7 +287,10 @@ class Server:
         for rid in sorted(self.fenced):
             self._member.has_fenced(rid)
         if self._cluster.config.evicts and not self._member.original:
-            Evictor(self._member, self._cluster, self._seen, lambda: run == self._run).step()
+            Evictor(self._member, self._cluster, lambda: self._lost, lambda: run == self._run).step()
+        if self._cluster.config.leases:
+            end = earlier_leases_end(self._seen, self._member.slot, self._elected, self._doubt, self._began)
+            self._authority = SimulatedAuthority(self._member, self._cluster, self._seen, end)
 
     # -- the end ---------------------------------------------------------------------------------------------------
 
@@ -262,11 +310,16 @@ class Server:
     def _shut_down(self, reason: str) -> None:
         cluster = self._cluster
         cluster.tell(self._member, "server", f"server of term {self.term} {reason}")
-        self._run += 1
+        self._end_run()
         self._stopping = False
         if self.status is not ServerStatus.STOPPING:
             self._become(ServerStatus.STOPPING)
         cluster.schedule.at(cluster.now + cluster.random.uniform(*STOP_TIME), self._down, self._run)
+
+    def _end_run(self) -> None:
+        self._run += 1
+        if self._authority is not None:
+            self._authority.end()
 
     def _down(self, run: int, _: None) -> None:
         if self._is_over(run, self._down, None):

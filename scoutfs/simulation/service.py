@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag, Header
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.network.session import Request, ServerSession
+from scoutfs.network.session import PeerRequest, ServerSession
 from scoutfs.server.clients import Clients
-from scoutfs.server.mounted_clients import RecordedMount
-from scoutfs.simulation.member import Member
+from scoutfs.server.trees.mounted_clients import RecordedMount
+from scoutfs.simulation.member import SimulatedMember
 
 RENEWAL_INTERVAL = 1.0
 """Seconds between two messages of a mount that only renews its lease."""
@@ -23,7 +23,7 @@ _FORMAT_VERSION = 2
 
 
 @dataclass(slots=True, eq=False)
-class Mount:
+class SimulatedMount:
     """Mount as a client.  Times are virtual seconds.
 
     member: None for a writer, which has no slot, is always reachable, and has changes while it has a transaction
@@ -33,7 +33,7 @@ class Mount:
     """
 
     rid: int
-    member: Member | None = None
+    member: SimulatedMember | None = None
     server_term: int = 0
     leaves_since: float | None = None
     has_transaction: bool = False
@@ -42,13 +42,13 @@ class Mount:
     is_stuck: bool = False
 
 
-class Service:
+class SimulatedService:
     """Clients of the server of `leader`.  A connection outlasts the host of its mount, as after a power failure.
 
     recorded: mounts that the volume records, by rid; the service changes them
     """
 
-    def __init__(self, leader: Member, recorded: dict[int, RecordedMount]) -> None:
+    def __init__(self, leader: SimulatedMember, recorded: dict[int, RecordedMount]) -> None:
         election, cluster = leader.election, leader.cluster
         assert election is not None
         self.leader, self._recorded = leader, recorded
@@ -66,7 +66,7 @@ class Service:
         self._sessions: dict[int, ServerSession | None] = {}
         self._farewells: set[int] = set()
 
-    def step(self, mounts: list[Mount]) -> None:
+    def step(self, mounts: list[SimulatedMount]) -> None:
         """Receive the messages of `mounts`, and remove the records of those that may leave or are fenced."""
         leader, clients, cluster = self.leader, self.clients, self.leader.cluster
         proved = {rid for slot in cluster.members for rid in cluster.proofs[slot]}
@@ -85,13 +85,13 @@ class Service:
         if clients.must_step_down(leader.now, self._may_fence):
             leader.server.fail("steps down to leave as a follower")
 
-    def _reaches(self, mount: Mount) -> bool:
+    def _reaches(self, mount: SimulatedMount) -> bool:
         member, cluster = mount.member, self.leader.cluster
         if member is None:
             return True
         return cluster.now >= member.paused_until and cluster.network.connects(member.slot, self.leader.slot)
 
-    def _receive(self, mount: Mount) -> None:
+    def _receive(self, mount: SimulatedMount) -> None:
         rid, now = mount.rid, self.leader.cluster.now
         if rid not in self._sessions:
             self._sessions[rid] = self._greet(mount)
@@ -100,12 +100,12 @@ class Service:
             return
         if mount.leaves_since is not None and rid not in self._farewells:
             self._farewells.add(rid)
-            self.clients.farewell(rid, session, Request(Command.FAREWELL, 2, b""))
+            self.clients.farewell(rid, session, PeerRequest(Command.FAREWELL, 2, b""))
         elif now >= mount.next_renewal:
             mount.next_renewal = now + RENEWAL_INTERVAL
             self.clients.heard(rid)
 
-    def _greet(self, mount: Mount) -> ServerSession | None:
+    def _greet(self, mount: SimulatedMount) -> ServerSession | None:
         clients, is_member = self.clients, mount.member is not None
         flags = EXTENSIONS | (GreetingFlag.QUORUM if is_member else GreetingFlag.NONE)
         if mount.leaves_since is not None:
@@ -117,7 +117,7 @@ class Service:
         mount.server_term = clients.term
         return clients.greet(header, payload, _ADDRESS, recorded=mount.rid in self._recorded).session
 
-    def _transact(self, writer: Mount) -> None:
+    def _transact(self, writer: SimulatedMount) -> None:
         """Commit if the server closes; begin a transaction unless it closes or recovers locks."""
         cluster, is_closing = self.leader.cluster, self.clients.is_closing
         if not writer.has_transaction:

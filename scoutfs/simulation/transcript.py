@@ -25,7 +25,7 @@ class TranscriptError(ScoutfsError):
         super().__init__(f"{name}:{line}: {text}")
 
 
-class Command(NamedTuple):
+class TranscriptCommand(NamedTuple):
     """Command with its line number, from 1."""
 
     line: int
@@ -40,7 +40,7 @@ class Step(NamedTuple):
     """
 
     source: tuple[str, ...]
-    commands: tuple[Command, ...]
+    commands: tuple[TranscriptCommand, ...]
     expected: tuple[str, ...]
 
 
@@ -48,7 +48,7 @@ def parse(text: str, name: str) -> list[Step]:
     """Return the steps of a transcript; raises TranscriptError."""
     steps: list[Step] = []
     source: list[str] = []
-    commands: list[Command] = []
+    commands: list[TranscriptCommand] = []
     lines = text.splitlines()
     position = 0
     while position < len(lines):
@@ -57,7 +57,7 @@ def parse(text: str, name: str) -> list[Step]:
         source.append(line)
         if line != SEPARATOR:
             if line and not line.startswith("#"):
-                commands.append(Command(position, line))
+                commands.append(TranscriptCommand(position, line))
             continue
         if not commands:
             raise TranscriptError(name, position, f"'{SEPARATOR}' without a command before it")

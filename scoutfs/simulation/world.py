@@ -82,6 +82,9 @@ class World(Generic[_Member]):
             del self.members[member.slot]
             self.role_changed(member)
 
+    def fenced(self, member: _Member) -> None:
+        """Handle a member that a fence has ended; it stays down unless a subclass lets it rejoin."""
+
     def read_time(self, slot: int) -> float:
         """Return the time at which a read of all blocks by the host of `slot` is complete, if it starts now."""
         return self._busy_until(self.paths[slot].read_time(self.now, self.random))
@@ -153,7 +156,7 @@ class World(Generic[_Member]):
         return set()
 
     def tell(self, member: MemberView | None, kind: str, text: str) -> None:
-        """Add an event to the timeline; a mount whose slot was taken over is named by its rid."""
+        """Add an event to the timeline; a mount whose slot was reused is named by its rid."""
         if self._tell is None:
             return
         if member is not None and self.members.get(member.slot) is not member:
@@ -182,6 +185,7 @@ class World(Generic[_Member]):
         victim = self.alive.get(rid)
         if victim is not None and requester.alive:
             victim.crash(f"is fenced by slot {requester.slot}")
+            self.fenced(victim)
 
     def _fence_reply(self, request: tuple[MemberView, Callable[[FenceResult], None]], result: FenceResult) -> None:
         requester, reply = request

@@ -24,6 +24,9 @@ _RETRIES = 10
 _RETRY_DELAY = 0.03
 """Seconds between two retries."""
 
+_PROBE_TIMEOUT = 10.0
+"""Seconds for udev to probe a device, which it does after each tool that has written to it."""
+
 _HOLDER_MARK = 1 << 62
 """Offset of a byte beyond any device.  A lock on it marks the exclusive open of our mounts."""
 
@@ -60,6 +63,8 @@ def claim(
     user = "a live mount or another tool" if exclusive else "mkfs.scoutfs or another tool that changes it"
     by_another = f"is in use by {user} on this host"
     try:
+        if exclusive and is_block_device:
+            _wait_for_udev(io, path, fd)
         _retry(lambda: io.lock(fd, exclusive=exclusive))
         if is_block_device:
             return _claim_block_device(io, path, fd, exclusive, keep)
@@ -103,6 +108,21 @@ def hold(io: SystemIO, path: str, fd: int, keep: Callable[[int], None]) -> bool:
                     return True
                 io.close(copy)
     return False
+
+
+def _wait_for_udev(io: SystemIO, path: str, fd: int) -> None:
+    """Wait while a block device is locked without an exclusive open, which our mounts and tools would have."""
+    deadline = time.monotonic() + _PROBE_TIMEOUT
+    while time.monotonic() < deadline:
+        try:
+            return io.lock(fd, exclusive=True)
+        except BlockingIOError:
+            time.sleep(_RETRY_DELAY)
+        try:
+            io.close(io.open(path, os.O_RDONLY | os.O_EXCL))
+        except OSError:
+            break
+    return None
 
 
 def _claim_block_device(io: SystemIO, path: str, fd: int, exclusive: bool, keep: Callable[[int], None]) -> bool:

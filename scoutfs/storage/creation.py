@@ -77,7 +77,7 @@ class NewVolume:
     slots: addresses of the quorum slots
     zone_blocks: option data_alloc_zone_blocks, or 0
     root_owner: user and group ID of the root directory
-    uses_reservations: see `SuperBlock.uses_reservations`
+    uses_reservations, has_kernel_hosts: see `SuperBlock`
     """
 
     fsid: int
@@ -90,6 +90,7 @@ class NewVolume:
     zone_blocks: int = 0
     root_owner: tuple[int, int] = (0, 0)
     uses_reservations: bool = False
+    has_kernel_hosts: bool = False
 
     @property
     def quorum_config(self) -> QuorumConfig:
@@ -97,7 +98,7 @@ class NewVolume:
         return QuorumConfig(1, self.slots)
 
     def super_block(self, *, is_meta: bool) -> bytes:
-        """Return the super block of the metadata or the data device, 4096 bytes; they differ only in a flag."""
+        """Return the super block of the metadata or the data device, 4096 bytes; they differ only in flags."""
         first, second = self._free_meta()
         header = {"crc": 0, "magic": Magic.SUPER, "fsid": self.fsid, "seq": _SEQ, "blkno": SUPER_BLKNO}
         no_list = {"ref": NO_REF._asdict(), "total_nr": 0, "first_nr": 0, "flags": 0}
@@ -107,12 +108,14 @@ class NewVolume:
             "first_nr": _LIST_LENGTH,
             "flags": 0,
         }
-        flags = SuperFlag.RESERVATIONS if self.uses_reservations else 0
+        flags = SuperFlag.RESERVATIONS * self.uses_reservations
+        if is_meta:
+            flags |= SuperFlag.IS_META_BDEV | SuperFlag.KERNEL_HOSTS * self.has_kernel_hosts
         fields = {
             "hdr": header,
             "id": 0,
             "fmt_vers": self.fmt_vers,
-            "flags": flags | SuperFlag.IS_META_BDEV if is_meta else flags,
+            "flags": flags,
             "uuid": self.uuid,
             "seq": 1,
             "next_ino": FIRST_FREE_INO,

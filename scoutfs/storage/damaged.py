@@ -14,7 +14,7 @@ from construct import Container
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, Magic
-from scoutfs.format.superblock import FORMAT_VERSION_MAX, SuperBlock, SuperBlockStruct, SuperFlag
+from scoutfs.format.superblock import EXTENSION_FLAGS, FORMAT_VERSION_MAX, SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import RESCAN, Device, DeviceError
 from scoutfs.storage.identity import Identity, Proof, identify, intact_super_block
@@ -92,7 +92,7 @@ def rootless_super_block(found: Identity) -> SuperBlock:
         raw = SuperBlockStruct.parse(bytes(SMALL_BLOCK_SIZE))
         raw.hdr.update({"magic": int(Magic.SUPER), "fsid": found.fsid, "blkno": SUPER_BLKNO})
         raw.fmt_vers = FORMAT_VERSION_MAX
-    raw.flags = int(raw.flags & SuperFlag.RESERVATIONS | SuperFlag.IS_META_BDEV)
+    raw.flags = int(raw.flags & EXTENSION_FLAGS | SuperFlag.IS_META_BDEV)
     end = raw.total_meta_blocks * LARGE_BLOCK_SIZE
     # The device may be the whole of a single device, whose data part is given through a mapping.
     if found.meta.reaches(end) and _readable(found.meta.part(end)) is None:

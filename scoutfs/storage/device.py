@@ -450,6 +450,9 @@ class _OpenFile:
         pending, thread = self.health.pending, get_ident()
         pending[thread] = time.monotonic()
         try:
+            # again: once the lease has ended, `pending` shows every call that may still reach the device
+            if lease is not None and lease.ended:
+                raise DeviceError(self.path, lease.ended, errno.EIO)
             return system_call()
         except OSError as error:
             if error.errno == errno.EBADE and lease is not None:
@@ -504,6 +507,7 @@ class _OpenFile:
     def close(self) -> None:
         if self.visitor is not None:
             self.visitor.leave()
+        self._fd = -1  # a thread that was left behind must not use the next file with this number
         while self.descriptors:
             try:
                 self._io.close(self.descriptors.pop())

@@ -25,7 +25,14 @@ from scoutfs.format.block import (
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct
 from scoutfs.storage.creation import WRITTEN_BLOCKS, single_device_split
 from scoutfs.storage.device import Device, DeviceError
-from scoutfs.storage.volume import SUPER_OFFSET, VolumeError, check_same_volume, outdated_text, read_super_block
+from scoutfs.storage.volume import (
+    SUPER_OFFSET,
+    VolumeError,
+    check_same_volume,
+    outdated_text,
+    read_super_block,
+    unproven_text,
+)
 
 _SEARCHED_BLOCKS = 1 << 14
 """Number of 64 KiB blocks that are searched for metadata before a device counts as something else."""
@@ -78,6 +85,13 @@ class Identity:
         if self.meta_super is None or self.data is None or self.data_super is None:
             return ""
         return outdated_text(self.meta, self.meta_super, self.data, self.data_super)
+
+    def check_generations(self) -> None:
+        """Raise VolumeError if one of the devices may be an earlier copy."""
+        if self.meta_super is None or self.data is None or self.data_super is None:
+            return
+        if text := unproven_text(self.meta, self.meta_super, self.data, self.data_super):
+            raise VolumeError(text)
 
 
 def intact_super_block(device: Device) -> SuperBlock | None:

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from scoutfs.host.waiting import is_cancelled
+from scoutfs.host.workers import is_cancelled
 
 Clock = Callable[[], float]
 

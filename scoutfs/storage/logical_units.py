@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import errno
 import fcntl
+import mmap
 import os
 import stat
 import struct
@@ -19,6 +20,7 @@ from typing import TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.reservation_rules import ReservationError, Reserved, UnitState
+from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO
 
 _IOC_PR_REGISTER = 0x401870C8
 _IOC_PR_RESERVE = 0x401070C9
@@ -30,7 +32,7 @@ _ALL_REGISTRANTS = 5
 _SG_IO = 0x2285
 _SG_HEADER = struct.Struct("@iiBBHIPPPIIiPBBBBHHiII0P")
 _SG_FROM_DEVICE = -3
-_PERSISTENT_RESERVE_IN, _READ_KEYS, _READ_RESERVATION = 0x5E, 0, 1
+_PERSISTENT_RESERVE_IN, _READ_KEYS, _READ_RESERVATION, _REPORT_CAPABILITIES = 0x5E, 0, 1, 2
 _SCSI_ALL_REGISTRANTS = 7
 
 _NVME_IOCTL_ID = 0x4E40
@@ -38,6 +40,7 @@ _NVME_IOCTL_IO_CMD = 0xC0484E43
 _NVME_COMMAND = struct.Struct("=BBH3I2Q10I")
 _NVME_REGISTER, _NVME_REPORT, _NVME_UNREGISTER = 0x0D, 0x0E, 1
 
+_UNUSED_OFFSET = (SUPER_BLKNO - 1) * SMALL_BLOCK_SIZE
 _ANSWER_SIZE = 8192
 _TIMEOUT_MS = 10_000
 
@@ -94,6 +97,16 @@ class LogicalUnit:
                     found.add(path.name)
         return frozenset(found)
 
+    def initiators(self) -> frozenset[str]:
+        """Return the iSCSI initiator names of all paths, even of those that are down."""
+        found = set()
+        for disk in (self._directory / "slaves").glob("*") if self._is_multipath else [self._directory]:
+            # the directory of a disk is below its logical unit, target and session
+            for name in disk.resolve().glob("../../../../iscsi_session/*/initiatorname"):
+                with contextlib.suppress(OSError):
+                    found.add(name.read_text(errors="replace").strip())
+        return frozenset(found - {"", "(null)"})
+
     def read(self) -> UnitState:
         """Return the present state."""
         return self._on_any_path("reading its reservation", lambda port: port.read())
@@ -120,6 +133,28 @@ class LogicalUnit:
         """Remove `victim` from all paths of all hosts, and abort their commands."""
         argument = struct.pack("=QQII", key, victim, _ALL_REGISTRANTS, 0)
         self._on_any_path("preempting a key", lambda port: port.control(_IOC_PR_PREEMPT_ABORT, argument))
+
+    def takes_write(self, path: str) -> bool:
+        """Write an unused block with its own contents through a path; return False for a reservation conflict."""
+        try:
+            fd = os.open(f"/dev/{path}", os.O_RDWR | os.O_DIRECT | os.O_CLOEXEC)
+            try:
+                with mmap.mmap(-1, SMALL_BLOCK_SIZE) as block:
+                    os.preadv(fd, [block], _UNUSED_OFFSET)
+                    os.pwrite(fd, block, _UNUSED_OFFSET)
+            finally:
+                os.close(fd)
+        except OSError as error:
+            if error.errno != errno.EBADE:
+                raise ReservationError(f"{self.name}: writing through {path}: {error.strerror}") from error
+            return False
+        return True
+
+    def promises_to_keep_keys(self) -> bool:
+        """Return True if the device says that its present keys survive a loss of power."""
+        with contextlib.suppress(ReservationError):
+            return self._on_any_path("reading its capabilities", lambda port: port.is_persistent())
+        return False
 
     def _on_any_path(self, doing: str, command: Callable[[_Port], _Result]) -> _Result:
         failure = ReservationError(f"{self.name}: {doing}: no path works")
@@ -203,6 +238,10 @@ class _Port:
             if keys[:4] == reservation[:4]:
                 return parse_scsi_state(keys, reservation)
 
+    def is_persistent(self) -> bool:
+        """Return the bit PTPL_A (SPC-4 §6.15.4)."""
+        return bool(self._reserve_in(_REPORT_CAPABILITIES)[3] & 1)
+
     def _reserve_in(self, action: int) -> bytes:
         command = ctypes.create_string_buffer(struct.pack(">BB5xHx", _PERSISTENT_RESERVE_IN, action, _ANSWER_SIZE))
         data, sense = ctypes.create_string_buffer(_ANSWER_SIZE), ctypes.create_string_buffer(32)
@@ -230,11 +269,19 @@ class _NvmePort(_Port):
         self._command(_NVME_REGISTER, struct.pack("<QQ", key, 0), _NVME_UNREGISTER, 0)
 
     def read(self) -> UnitState:
+        report, is_extended = self._report()
+        return parse_nvme_state(report, is_extended=is_extended)
+
+    def is_persistent(self) -> bool:
+        """Return the field PTPLS (NVMe 2.0 §7.5)."""
+        return self._report()[0][9] == 1
+
+    def _report(self) -> tuple[bytes, bool]:
         dwords = _ANSWER_SIZE // 4 - 1
         # the size of the host identifier decides which form the controller accepts
         with contextlib.suppress(OSError):
-            return parse_nvme_state(self._command(_NVME_REPORT, bytes(_ANSWER_SIZE), dwords, 1), is_extended=True)
-        return parse_nvme_state(self._command(_NVME_REPORT, bytes(_ANSWER_SIZE), dwords, 0), is_extended=False)
+            return self._command(_NVME_REPORT, bytes(_ANSWER_SIZE), dwords, 1), True
+        return self._command(_NVME_REPORT, bytes(_ANSWER_SIZE), dwords, 0), False
 
     def _command(self, opcode: int, data: bytes, dword10: int, dword11: int) -> bytes:
         buffer = ctypes.create_string_buffer(data, len(data))

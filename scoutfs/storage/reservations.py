@@ -18,6 +18,7 @@ from scoutfs.fencing.reservation_rules import KeyRemoved, Recorded, Registrant, 
 from scoutfs.format.block import SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError
 from scoutfs.format.fence_records import DEAD_INDEX, EPOCH_INDEX, RECORDS_BLKNO, TOOLS_INDEX, RecordBlock
 from scoutfs.format.superblock import SuperBlock
+from scoutfs.format.twins import InitiatorUse, build_initiators, initiator_id, initiator_offset, parse_initiators
 from scoutfs.host import linux
 from scoutfs.storage.device import Device
 from scoutfs.storage.logical_units import NoReservations
@@ -82,11 +83,14 @@ class FenceRecords:
         fenced = frozenset(key for ring in rings for key in ring.keys if key)
         return Recorded(fenced, epoch.count, frozenset(dead.keys))
 
+    def fenced_by_tools(self) -> frozenset[int]:
+        """Return the keys that `exclude_mounts` has removed."""
+        return frozenset(self._read(TOOLS_INDEX).keys) - {0}
+
     def add(self, index: int, key: int) -> None:
         """Record `key` durably in the block of a quorum slot, or in that with another index."""
         with self._adding:
-            old = self._data.read((RECORDS_BLKNO + index) * SMALL_BLOCK_SIZE, SMALL_BLOCK_SIZE)
-            self._write(index, RecordBlock.parse(old, self._fsid).with_key(key))
+            self._write(index, self._read(index).with_key(key))
 
     def add_dead(self, key: int) -> None:
         """Record that the mount of a key is dead."""
@@ -95,6 +99,25 @@ class FenceRecords:
     def begin_epoch(self, epoch: int | None = None) -> None:
         """Write this epoch durably, or a new one."""
         self._write(EPOCH_INDEX, RecordBlock(self._fsid, int.from_bytes(os.urandom(8)) if epoch is None else epoch))
+
+    def initiator_use(self, name: str) -> InitiatorUse | None:
+        """Return the last mount that has registered with an initiator name."""
+        return self._uses_beside(initiator_id(name)).get(initiator_id(name))
+
+    def set_initiator_use(self, name: str, use: InitiatorUse) -> None:
+        """Record that durably.  Another host that does so at the same time may undo it."""
+        initiator = initiator_id(name)
+        uses = self._uses_beside(initiator)
+        uses.pop(initiator, None)
+        block = build_initiators(uses | {initiator: use}, self._fsid)
+        self._data.write(initiator_offset(initiator), block, durable=True)
+
+    def _uses_beside(self, initiator: int) -> dict[int, InitiatorUse]:
+        return parse_initiators(self._data.read(initiator_offset(initiator), SMALL_BLOCK_SIZE), self._fsid)
+
+    def _read(self, index: int) -> RecordBlock:
+        raw = self._data.read((RECORDS_BLKNO + index) * SMALL_BLOCK_SIZE, SMALL_BLOCK_SIZE)
+        return RecordBlock.parse(raw, self._fsid)
 
     def _write(self, index: int, block: RecordBlock) -> None:
         self._data.write((RECORDS_BLKNO + index) * SMALL_BLOCK_SIZE, block.build(), durable=True)
@@ -106,10 +129,14 @@ class MountKey:
     The methods block, and raise ScoutfsError: KeyRemoved if the mount was fenced.
 
     units: those of the devices, see `require_reservations`
+    address: IP address of the host, which is recorded with its initiator names
     """
 
-    def __init__(self, meta: Device, data: Device, units: Sequence[Unit], *, fsid: int, rid: int) -> None:
-        self._devices, self._rid = distinct(meta, data), rid
+    def __init__(
+        self, meta: Device, data: Device, units: Sequence[Unit], *, fsid: int, rid: int, address: str = ""
+    ) -> None:
+        self._devices, self._rid, self._address = distinct(meta, data), rid, address
+        self._initiators = sorted({name for unit in units for name in unit.initiators()})
         # not the open file of the mount, whose writes wait for a mended key and for a lease
         self._own_data = Device.open(data.path, writable=True, start=data.start, io=data.io)
         self._records = FenceRecords(self._own_data, fsid)
@@ -138,10 +165,25 @@ class MountKey:
         """Open file descriptors, which a forked child has to keep when it closes all others."""
         return (*self._own_data.descriptors, self._writes.fd)
 
-    def join(self, dead: frozenset[int]) -> None:
-        """Register after `claim_host`, see `Registrant.join`.  From now on, refused writes mend the registration."""
+    def initiator_uses(self) -> dict[str, InitiatorUse]:
+        """Return for the initiator names of this host the last mount that has registered with each."""
+        return {name: use for name in self._initiators if (use := self._records.initiator_use(name))}
+
+    def may_have_writes(self, rid: int) -> bool:
+        """Return True if another mount has a key or was fenced, and its host has not proved it dead."""
+        recorded = self._records.read()
+        keys = {key for device in self._devices for key in device.logical_unit().read().keys}
+        return rid in (keys | recorded.fenced) - recorded.dead
+
+    def join(self, dead: frozenset[int], check: Callable[[set[int]], None] = lambda keys: None) -> None:
+        """Register after `claim_host`, see `Registrant.join`.  From now on, refused writes mend the registration.
+
+        check: gets the keys that the paths of this host have, before any is replaced.  It may write, and raise.
+        """
         try:
+            check(self._registrant.take_free_paths())
             self._registrant.join(dead)
+            self._record_initiators()
         except ScoutfsError:
             self._registrant.leave()
             raise
@@ -151,6 +193,7 @@ class MountKey:
     def keep(self) -> bool:
         """Check the key and the reservation; return True if they had to be mended."""
         if self._registrant.is_in_order():
+            self._record_initiators()
             return False
         self._mend(from_scratch=False)
         return True
@@ -176,6 +219,11 @@ class MountKey:
         """Close the descriptors; the key stays."""
         self._own_data.close()
         self._writes.close()
+
+    def _record_initiators(self) -> None:
+        for name in self._initiators:
+            if (use := self._records.initiator_use(name)) is None or use.rid != self._rid:
+                self._write(partial(self._records.set_initiator_use, name, InitiatorUse(self._rid, self._address)))
 
     def _mend(self, *, from_scratch: bool) -> None:
         with self._writes.held(fcntl.LOCK_EX):

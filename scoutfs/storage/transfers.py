@@ -17,7 +17,7 @@ import trio
 from trio.lowlevel import Abort
 
 from scoutfs.format.checksum import Buffer
-from scoutfs.host.waiting import start_in_thread
+from scoutfs.host.workers import start_in_thread
 from scoutfs.storage.aio import Context
 from scoutfs.storage.device import SCATTERED_MAX, AlignedBuffers, Device, DeviceError, is_aligned
 

@@ -11,7 +11,7 @@ from typing import Self
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, QUORUM_BLKNO, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, Magic
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig
-from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, SuperBlock
+from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, Generation, SuperBlock
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import RESCAN, Device, DeviceError, DeviceTooSmall, VolumeSizes
 from scoutfs.storage.lease import Lease
@@ -209,17 +209,17 @@ class Volume(VolumeSizes):
         for device in (self.meta, self.data):
             probe_writes(device)
 
-    def raise_generation(self, generation: int) -> bool:
+    def raise_generation(self, generation: Generation) -> bool:
         """Write `SuperBlock.generation` to the data device durably; return False if that is not possible.
 
         Only the first sector of the block changes, so a power failure cannot tear it.
         """
         try:
             found = read_super_block(self.data)
-            if found.is_meta or found.fsid != self.fsid or generation >> 64:
+            if found.is_meta or found.fsid != self.fsid or found.generation.lead(generation) > 0:
                 return False
-            if found.generation < generation:
-                found.raw.id = generation
+            if found.generation != generation:
+                found.raw.id = generation.id
                 self.data.write(SUPER_OFFSET, found.build(), durable=True)
         except (VolumeError, DeviceError):
             return False
@@ -308,25 +308,43 @@ def check_same_volume(meta: Device, meta_super: SuperBlock, data: Device, data_s
 
 
 def is_earlier_metadata(meta: Device, meta_super: SuperBlock, data_super: SuperBlock) -> bool:
-    """Return True if `meta` is an earlier copy of the metadata device; raises VolumeError or DeviceError.
+    """Return True if `meta` is a copy that lacks steps of the data device; raises VolumeError or DeviceError.
 
-    A crash between the two writes of a generation leaves the data device one ahead.  Mounts may have joined or left
-    since `meta_super` was read, so a larger difference counts only if a second read confirms it.
+    A crash between the two writes of a generation leaves the data device one step ahead.  Mounts may have joined or
+    left since `meta_super` was read, so any other difference counts only if a second read confirms it.
     """
-    lowest = data_super.generation - 1
-    return meta_super.generation < lowest and read_super_block(meta).generation < lowest
+    ours, theirs = meta_super.generation, data_super.generation
+    if theirs == ours or theirs.follows(ours) or theirs.lead(ours) < 0:
+        return False
+    return read_super_block(meta).generation == ours
 
 
 def outdated_text(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> str:
     """Return the message for devices of which one is an earlier copy, otherwise an empty string."""
     advice = "give the present one; if that is lost, 'fsck.scoutfs -y --accept-data-device' takes this one"
-    if data_super.generation < meta_super.generation:
+    if data_super.generation.lead(meta_super.generation) < 0:
         text = f"this is an earlier copy of the data device of {meta.path}, such as a snapshot"
         return f"{data.path}: {text}, so files that were written since have wrong contents: {advice}"
     if is_earlier_metadata(meta, meta_super, data_super):
+        if data_super.generation.lead(meta_super.generation) < 2:
+            text = f"this device and {data.path} are of two copies of the volume that were mounted separately"
+            advice = "give two that belong together; if one is lost, 'fsck.scoutfs -y --accept-data-device' takes these"
+            return f"{meta.path}: {text}, so files may have wrong contents, and a write destroys files: {advice}"
         text = f"this is an earlier copy of the metadata device of {data.path}, such as a snapshot"
         return f"{meta.path}: {text}, so its files may have wrong contents, and a write destroys newer files: {advice}"
     return ""
+
+
+def unproven_text(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> str:
+    """Return the message for devices with different generations, otherwise an empty string.
+
+    A mount accepts a difference of one step, which a crash may leave.  For a command that writes, that is no proof.
+    """
+    if not data_super.generation.follows(meta_super.generation):
+        return outdated_text(meta, meta_super, data, data_super)
+    text = f"this may be an earlier copy of the metadata device of {data.path}, which lacks newer files"
+    advice = "give the present one; if this is it, there was a crash: mount and unmount the volume once"
+    return f"{meta.path}: {text}: {advice}; if it is damaged, 'fsck.scoutfs -y --accept-data-device' takes it"
 
 
 def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> None:

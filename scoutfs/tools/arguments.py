@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NoReturn
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import ScoutfsError, UsageError
 
 EXIT_USAGE = 64
 
@@ -36,10 +36,6 @@ class CommandParser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         """Print the message and a hint at --help, and exit."""
         self.exit(EXIT_USAGE, f"{self.prog}: {message}\nTry `{self.prog} --help' for more information.\n")
-
-
-class UsageError(Exception):
-    """Wrong command line: exit status 64 and a hint at --help."""
 
 
 class BadValue(UsageError):

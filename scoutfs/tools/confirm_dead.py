@@ -47,6 +47,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     if not paths:
         raise ScoutfsError("no volume is mounted on this host: name its metadata device with -m", errno.ENOENT)
     found = [(volume, _in_removed_slots(volume, args.mounts) | _mounts(volume)) for volume in map(read_volume, paths)]
+    if args.force:
+        given = dict.fromkeys((name for name in args.mounts if isinstance(name, int)), "an unknown address")
+        found = [(volume, given | mounts) for volume, mounts in found]
     alive = {record.rid for record in here}
     slots = [slot.address for volume, _ in found for slot in volume.quorum.config.slots.values()]
     try:
@@ -111,6 +114,9 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("-m", "--meta", metavar="DEV", help="metadata device of the volume, or its only device")
+    parser.add_argument(
+        "-f", "--force", action="store_true", help="accept a rid that is not listed, such as a fenced one"
+    )
     parser.add_argument("--json", action="store_true", help="print one JSON object for each mount")
     parser.add_argument("mounts", metavar="MOUNT", nargs="*", type=_mount, help="rid of a mount, or a host")
     return parser

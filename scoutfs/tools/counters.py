@@ -16,8 +16,7 @@ Print the statistics counters of a mount, one a line, sorted by name.  They coun
 names are those of the original.
 """
 _WHERE = """\
-DIRECTORY is any directory on a mount of mount.scoutfs.  For a mount of the kernel module it is the directory of the
-mount in /sys/fs/scoutfs.
+DIRECTORY is any directory on a mount of mount.scoutfs or of the kernel module.
 """
 _EXAMPLES = """\
   scoutfs counters /mnt/scoutfs

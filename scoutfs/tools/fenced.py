@@ -93,7 +93,7 @@ class Config:
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class PendingFence:
     """Pending fence request; `server` is the name of the mount that made the request."""
 
     directory: Path
@@ -184,7 +184,7 @@ class Daemon:
                     fenced = self.service(request) and fenced
         return fenced
 
-    def service(self, request: Request) -> bool:
+    def service(self, request: PendingFence) -> bool:
         """Run the command for a request and write the result; return True if the mount is fenced."""
         _log(f"server {request.server} fencing rid {request.rid} at IP {request.address} for {request.reason}")
         started = time.monotonic()
@@ -232,7 +232,7 @@ class Daemon:
         return results[0] if results else None
 
 
-def read_request(directory: Path, server: str) -> Request | None:
+def read_request(directory: Path, server: str) -> PendingFence | None:
     """Return the request in `directory`, None if it is gone, already handled, or invalid."""
     try:
         with walked_once(directory) as opened:
@@ -242,7 +242,7 @@ def read_request(directory: Path, server: str) -> Request | None:
         return None
     if texts["fenced"] != "0" or texts["error"] != "0":
         return None
-    request = Request(directory, server, texts["rid"], address, texts["reason"])
+    request = PendingFence(directory, server, texts["rid"], address, texts["reason"])
     return request if _is_valid(request) else None
 
 
@@ -362,7 +362,7 @@ def _confirm(request: Path) -> None:
         _log_error(f"cannot report the fence of rid {request.name} to a read-only mount: {error}")
 
 
-def _is_valid(request: Request) -> bool:
+def _is_valid(request: PendingFence) -> bool:
     with contextlib.suppress(ValueError):
         ipaddress.ip_address(request.address)
         # the scope of an IPv6 address can be any text

@@ -19,7 +19,7 @@ List the locks of flock(2) and fcntl(2) that programs hold or wait for on all mo
 Only root and the owner of the mount may do that.  `scoutfs ino-path` prints the paths of an inode.
 """
 _WHERE = """\
-DIRECTORY is any directory on a mount of mount.scoutfs.
+DIRECTORY is any directory on a mount of mount.scoutfs.  The kernel module keeps file locks on its own host.
 """
 _EXAMPLES = """\
   scoutfs locks /mnt/scoutfs

@@ -20,7 +20,7 @@ from scoutfs.tools.quorum.control import NAME
 from scoutfs.tools.quorum_slots import parse_address
 from scoutfs.tools.status.gather import read_reports
 from scoutfs.tools.status.mounts import MountState
-from scoutfs.tools.status.report import Report, Thresholds
+from scoutfs.tools.status.report import StatusReport, Thresholds
 
 _READ_TIMEOUT = 20.0
 
@@ -86,7 +86,7 @@ def change_slots(target: str, slots: Mapping[int, SlotAddress], *, force: bool) 
     _print(_report_after_change(target), None, as_json=False)
 
 
-def _wanted(report: Report, args: argparse.Namespace) -> tuple[dict[int, SlotAddress], int | None]:
+def _wanted(report: StatusReport, args: argparse.Namespace) -> tuple[dict[int, SlotAddress], int | None]:
     """Return the slots after an action, and the one that gets an address."""
     quorum = _quorum(report)
     slots = dict(quorum.config.slots)
@@ -110,7 +110,7 @@ def _wanted(report: Report, args: argparse.Namespace) -> tuple[dict[int, SlotAdd
     return slots | {slot: address}, slot
 
 
-def _change(report: Report, slots: Mapping[int, SlotAddress], *, force: bool, timeout: float) -> None:
+def _change(report: StatusReport, slots: Mapping[int, SlotAddress], *, force: bool, timeout: float) -> None:
     check_slots(slots)
     config = QuorumConfig(_quorum(report).config.version, slots)
     mount = _mount(report)
@@ -123,7 +123,7 @@ def _change(report: Report, slots: Mapping[int, SlotAddress], *, force: bool, ti
             raise ScoutfsError(f"the slots are changed, but {text}, and may use the old ones: unmount it", errno.EBUSY)
 
 
-def _take_over(report: Report, args: argparse.Namespace) -> None:
+def _take_over(report: StatusReport, args: argparse.Namespace) -> None:
     mount = _mount(report)
     _send(mount, Order(Verb.TAKE_OVER, timeout=args.timeout))
     if not args.keep_slots:
@@ -133,10 +133,13 @@ def _take_over(report: Report, args: argparse.Namespace) -> None:
 
 
 def _send(mount: MountState, order: Order) -> None:
-    send_order(Path(mount.directory, NAME), order, lambda text: print(f"scoutfs member: {text}", file=sys.stderr))
+    if not (control := Path(mount.directory, NAME)).is_dir():
+        text = "this is a mount of the kernel module: run the command on a host with a mount of mount.scoutfs"
+        raise ScoutfsError(f"{mount.directory}: {text}", errno.EOPNOTSUPP)
+    send_order(control, order, lambda text: print(f"scoutfs member: {text}", file=sys.stderr))
 
 
-def _report(target: str | None) -> Report:
+def _report(target: str | None) -> StatusReport:
     reports = read_reports(target, Thresholds(), _READ_TIMEOUT)
     if len(reports) > 1:
         raise ScoutfsError("several volumes are mounted on this host: name a mount point", errno.EINVAL)
@@ -144,21 +147,21 @@ def _report(target: str | None) -> Report:
     return reports[0]
 
 
-def _report_after_change(target: str | None) -> Report:
+def _report_after_change(target: str | None) -> StatusReport:
     try:
         return _report(target)
     except ScoutfsError as error:
         raise ScoutfsError(f"the change is done, but {error}", error.errno) from error
 
 
-def _quorum(report: Report) -> Overview:
+def _quorum(report: StatusReport) -> Overview:
     if report.volume is None:
         reasons = [problem.text for problem in report.problems] or ["run the command as root"]
         raise ScoutfsError(f"the slots cannot be read: {reasons[-1]}", errno.EIO)
     return report.volume.quorum
 
 
-def _mount(report: Report) -> MountState:
+def _mount(report: StatusReport) -> MountState:
     """Return the mount of this host that gets the order: a member that has a server, if there is one."""
     mounts = [mount for mount in report.mounts if mount.view and not mount.is_offline]
     if not mounts:
@@ -167,7 +170,7 @@ def _mount(report: Report) -> MountState:
     return max(mounts, key=lambda mount: (mount.is_served, bool(mount.view and mount.view.status)))
 
 
-def _used_slot(report: Report, word: str) -> int:
+def _used_slot(report: StatusReport, word: str) -> int:
     config, slot = _quorum(report).config, _slot_number(word)
     if slot not in config.slots:
         raise ScoutfsError(f"the volume has no slot {slot}, only {usable_slots(config)}", errno.ENOENT)
@@ -180,7 +183,7 @@ def _slot_number(word: str) -> int:
     return int(word)
 
 
-def _print(report: Report, added: int | None, *, as_json: bool) -> None:
+def _print(report: StatusReport, added: int | None, *, as_json: bool) -> None:
     quorum, leader = _quorum(report), report.leader and report.leader.slot
     roles = {slot.slot: "" if slot.missing else "leader" if slot.slot == leader else "member" for slot in report.slots}
     if as_json:

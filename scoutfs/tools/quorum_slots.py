@@ -6,11 +6,12 @@ import re
 import socket
 from collections.abc import Mapping
 
+from scoutfs.errors import UsageError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.addresses import family_of
 from scoutfs.quorum.slots import PORT_MAX, InvalidSlots, address_fault, check_slots
-from scoutfs.tools.arguments import BadValue, UsageError
+from scoutfs.tools.arguments import BadValue
 from scoutfs.tools.host_names import addresses_of, choose, is_name, literal_address, resolve, split_port
 
 _PORT_LIMIT = 65535

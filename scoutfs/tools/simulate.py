@@ -12,7 +12,7 @@ from typing import Any
 from scoutfs.errors import ScoutfsError
 from scoutfs.simulation.faults import SCENARIOS
 from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.runs import Run, SimulationFailure, run_seed
+from scoutfs.simulation.runs import RunResult, SimulationFailure, run_seed
 from scoutfs.simulation.timeline import Line, format_line
 from scoutfs.simulation.transcript import difference, replay
 
@@ -124,7 +124,7 @@ def _run_one(args: argparse.Namespace) -> int:
 
 def _run_many(args: argparse.Namespace) -> int:
     begun = time.process_time()
-    runs: list[Run] = []
+    runs: list[RunResult] = []
     failures: list[SimulationFailure] = []
     for seed in range(args.seed, args.seed + args.seeds):
         try:

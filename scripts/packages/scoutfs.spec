@@ -52,6 +52,8 @@ PYTHON=%{python} PREFIX=%{_prefix} DESTDIR=%{buildroot} scripts/install
 %{_prefix}/sbin/*scoutfs*
 %{_prefix}/lib/scoutfs
 %{_unitdir}/scoutfs-*.service
+%{_prefix}/lib/systemd/system-generators/scoutfs-generator
+%{_prefix}/lib/udev/rules.d/61-scoutfs.rules
 %{_mandir}/man*/*scoutfs*
 %{_datadir}/doc/scoutfs
 %{_datadir}/bash-completion/completions/*

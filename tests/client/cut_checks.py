@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.fsck.check import check_volume
 from scoutfs.fsck.kinds import Severity
-from scoutfs.server.mounted_clients import recorded_mounts
+from scoutfs.server.trees.mounted_clients import recorded_mounts
 from scoutfs.storage import Device
 from scoutfs.storage.volume import SUPER_OFFSET
 from tests.client.file_trees import ABSENT, Found, State, found_tree

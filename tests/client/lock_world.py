@@ -11,8 +11,8 @@ from scoutfs.files.store import ORPHAN_LOCK, QUOTA_LOCK, RENAME_LOCK, LockReques
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import LockMessage, may_read, may_write
-from scoutfs.network.session import Request
-from scoutfs.server.lock_server import Grant, Invalidate, LockServer, Recover
+from scoutfs.network.session import PeerRequest
+from scoutfs.server.locks.lock_server import Grant, Invalidate, LockServer, Recover
 
 NAMES = [inode_request(1), inode_request(2), inode_request(3), ORPHAN_LOCK, QUOTA_LOCK, RENAME_LOCK]
 MODES = (LockMode.READ, LockMode.WRITE, LockMode.WRITE_ONLY)
@@ -144,7 +144,7 @@ class World:
             del mount.sent[what.id]
             self.act(mount, mount.locks.granted(what.lock))
         elif kind == "invalidate":
-            request = Request(Command.LOCK, self.random.randrange(1 << 30), b"", mount.epoch)
+            request = PeerRequest(Command.LOCK, self.random.randrange(1 << 30), b"", mount.epoch)
             self.act(mount, mount.locks.invalidate(request, what))
         else:
             mount.up.append(("recovered", mount.locks.held_from(what)))

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
 import trio
 
 from scoutfs.client.background.worker import Background
 from scoutfs.client.connection.client import Client
+from scoutfs.client.connection.proofs import Proofs
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.counters import Counters
 from scoutfs.format.quorum import Event, SlotAddress
@@ -19,6 +21,7 @@ from scoutfs.metadata.free_space import Statfs, count_free
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.network.connection import Connected
 from scoutfs.storage import Device
+from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.creation import NewVolume, write_volume
 from scoutfs.storage.volume import Volume
 from tests.memory import Image, MemoryIO
@@ -46,6 +49,8 @@ class MemoryServer(World):
     def __init__(self, volume: Volume, term: int) -> None:
         run_in_thread = trio.to_thread.run_sync  # a commit may wait for what its mount writes
         super().__init__(1, {}, volume.fsid, term, volume, own_rid=LEADER, run_in_thread=run_in_thread)
+        self.clients.fmt_vers = self.volume.stable.fmt_vers
+        self.is_confirmed = partial(is_confirmed, volume.meta, volume.fsid, volume.quorum_config)
 
     async def statfs(self) -> Statfs:
         return await self.volume.change(lambda current: count_free(self.volume.reader, current.stable))
@@ -58,11 +63,26 @@ class MemoryServer(World):
 class MemoryMount:
     """Client of the volume; `works` is False for one without background work."""
 
-    def __init__(self, cluster: MemoryCluster, rid: int, *, works: bool = True, io: MemoryIO | None = None) -> None:
+    def __init__(
+        self,
+        cluster: MemoryCluster,
+        rid: int,
+        *,
+        works: bool = True,
+        io: MemoryIO | None = None,
+        proofs: Proofs | None = None,
+    ) -> None:
         self.rid, self.log = rid, RecordedLog()
         self.volume = Volume.open("data", "meta", io=io or cluster.io)
         self.client = Client(
-            self.volume, rid, member=False, keepalive_ms=24000, log=self.log, counters=Counters(), dial=cluster.dial
+            self.volume,
+            rid,
+            member=False,
+            keepalive_ms=24000,
+            log=self.log,
+            counters=Counters(),
+            dial=cluster.dial,
+            proofs=proofs,
         )
         self.files = VolumeClient(self.volume, self.client, self.log)
         self.background = Background(self.files, self.log)

@@ -9,7 +9,7 @@ from scoutfs.client.volume import transactions, volume_client
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import NetResizeDevices
 from scoutfs.fsck.check import check_volume
-from scoutfs.server.group_commit import OpenTransactions
+from scoutfs.server.trees.group_commit import OpenTransactions
 from scoutfs.storage.device import DeviceTooSmall
 from scoutfs.storage.volume import Volume
 from tests.client.host_storage import HostIO, contents_of, make, until

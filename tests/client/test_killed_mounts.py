@@ -8,7 +8,8 @@ import pytest
 import trio
 
 from scoutfs.client.background import worker
-from scoutfs.server import client_recovery, get_log_trees
+from scoutfs.server.fencing import client_recovery
+from scoutfs.server.trees import get_log_trees
 from scoutfs.storage.device import DeviceError
 from tests.budget import budget, soak
 from tests.client.cut_checks import History, damage, nearest

@@ -25,8 +25,8 @@ from scoutfs.files.namespace.create import create
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import NetResizeDevices
 from scoutfs.format.superblock import VolumeOptions
-from scoutfs.server import get_log_trees
-from scoutfs.server.volume_options import ZONE_BLOCKS_MIN
+from scoutfs.server.trees import get_log_trees
+from scoutfs.server.trees.volume_options import ZONE_BLOCKS_MIN
 from tests.budget import SEED, budget, soak
 from tests.client.archive_trees import ArchiveTree
 from tests.client.cut_checks import SUPER_PAGE, Checker, History, Opened, damage

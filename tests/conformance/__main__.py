@@ -24,6 +24,7 @@ from tests.conformance import given
 from tests.conformance.excluded import exclusions
 from tests.conformance.running import Outcome, Place, Unavailable
 from tests.conformance.suites import SUITES
+from tests.conformance.xfstests import xfstests
 from tests.mounted.cluster import Cluster, cluster_in
 
 EXAMPLES = """\
@@ -31,11 +32,12 @@ examples:
   scripts/conformance                                everything that needs no sources: some hours
   scripts/conformance fsx git                        these two suites
   scripts/conformance --pjdfstest ~/pjdfstest        a suite that was built there, and no other
-  scripts/conformance --fsx ~/xfstests --fsstress ~/xfstests --xfstests ~/xfstests
+  scripts/conformance --fsx ~/xfstests --fsstress ~/xfstests
+  scripts/conformance --xfstests ~/xfstests          the group generic/quick
+  scripts/conformance --xfstests ~/xfstests --tests generic/001 generic/mmap
 """
 MEMBER = ("quorum_heartbeat_timeout_ms=5000", "wait=60")
 REFERENCE = 64 << 30
-GIVEN = {"pjdfstest": "DIR", "fsx": "FILE|DIR", "fsstress": "FILE|DIR", "xfstests": "DIR"}
 
 
 @contextmanager
@@ -82,6 +84,8 @@ def report(name: str, outcome: Outcome, seconds: float) -> bool:
         print(f"FAILED {name}, {test}: {text}")
     for test, text in outcome.not_run.items():
         print(f"not run: {name}, {test}: {text}")
+    for test, took in sorted(outcome.seconds.items(), key=lambda item: item[1]):
+        print(f"duration: {name}, {test}: {took:.0f} s")
     counts = f"{len(failed)} failed, {known} excluded, {len(outcome.not_run)} not run"
     print(f"{name:12} {outcome.ran:6} tests, {counts}, {seconds:.0f} s", flush=True)
     return not failed
@@ -89,6 +93,7 @@ def report(name: str, outcome: Outcome, seconds: float) -> bool:
 
 def further_volume(cluster: Cluster, slot: int) -> Path:
     """Make a volume with one member, with the address of another slot."""
+    (cluster.directory / f"further{slot}.img").unlink(missing_ok=True)
     image = cluster.image(f"further{slot}.img", 160 << 30)
     cluster.run("mkfs.scoutfs", "-Q", f"0,{cluster.slot_addresses(slot + 1)[slot]}", str(image))
     return image
@@ -101,7 +106,7 @@ def chosen(args: argparse.Namespace, cluster: Cluster) -> dict[str, Callable[[Pl
         if getattr(args, name) is not None:
             found[f"given {name}"] = getattr(given, name)(getattr(args, name))
     if args.xfstests is not None:
-        found["xfstests"] = given.xfstests(args.xfstests, partial(further_volume, cluster))
+        found["xfstests"] = xfstests(args.xfstests, args.tests, args.limit, partial(further_volume, cluster))
     return found or SUITES
 
 
@@ -114,6 +119,8 @@ def main() -> int:
     parser.add_argument("--fsx", type=Path, metavar="FILE|DIR", help="the original fsx, or where it was built")
     parser.add_argument("--fsstress", type=Path, metavar="FILE|DIR", help="fsstress, or where it was built")
     parser.add_argument("--xfstests", type=Path, metavar="DIR", help="where xfstests was built: its generic tests")
+    parser.add_argument("--tests", nargs="+", default=["generic/quick"], help="groups and tests of xfstests")
+    parser.add_argument("--limit", type=float, default=900, metavar="SECONDS", help="for each test of xfstests")
     parser.add_argument("--logs", type=Path, help="a directory for what the suites print (default: a new one)")
     args = parser.parse_args()
     if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):

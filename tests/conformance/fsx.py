@@ -13,6 +13,7 @@ import mmap
 import os
 import random
 import sys
+import time
 from collections import deque
 from pathlib import Path
 
@@ -40,7 +41,11 @@ class Difference(Exception):
 class Exerciser:
     """Random operations on a new file.
 
-    `paths` name the same file in one or several mounts; each operation uses one of them.  `mapped`: use mappings too.
+    `paths` name the same file in one or several mounts; each operation uses one of them.
+
+    mapped: use mappings too
+    switch_every: mean number of operations between two switches to another path
+    fstat: call fstat(2) after each switch, which makes the kernel request the size
     """
 
     def __init__(
@@ -51,9 +56,11 @@ class Exerciser:
         mapped: bool = True,
         ways: dict[str, int] = ALL_WAYS,
         largest: int = LARGEST,
+        switch_every: int = 2,
+        fstat: bool = False,
     ) -> None:
         self._paths, self._ways, self._largest = paths, ways, largest
-        self._path = paths[0]
+        self._path, self._switch_every, self._fstat = paths[0], switch_every, fstat
         self._random = random.Random(seed)
         self._contents = bytearray()
         self._log: deque[str] = deque(maxlen=SHOWN)
@@ -81,17 +88,25 @@ class Exerciser:
                 self._random.choices([*self._operations], [*self._operations.values()], k=count)
             ):
                 self._log.append(f"{number}:")
-                self._path = self._random.choice(self._paths)
+                if len(self._paths) > 1 and not self._random.randrange(self._switch_every):
+                    self._switch()
                 operation()
             self._log.append("at the end:")
-            self._check_size()
             for path in self._paths:
+                self._path = path
+                self._check_size()
                 self._compare(f"{path}, opened anew", 0, path.read_bytes())
         finally:
             self._close()
             self._aligned.close()
 
     # -- operations ----------------------------------------------------------------------------------------------------
+
+    def _switch(self) -> None:
+        self._path = self._random.choice([path for path in self._paths if path != self._path])
+        if self._fstat:
+            self._note("fstat", "rw", 0, 0)
+            self._compare_size(self._open("rw"))
 
     def _read(self) -> None:
         way, fd = self._descriptor(os.O_RDONLY)
@@ -182,14 +197,14 @@ class Exerciser:
 
     def _reopen(self) -> None:
         self._note("close", "all", 0, 0)
-        self._close()
+        for place in [place for place in self._fds if place[0] == self._path]:
+            os.close(self._fds.pop(place))
 
     def _check_size(self) -> None:
+        # not through the other mounts: that would move the lock, and refresh their sizes
         self._note("stat", "all", 0, 0)
-        for place in (*self._fds.values(), *self._paths):
-            size = os.stat(place).st_size
-            if size != len(self._contents):
-                raise self._failed(f"the size is {size} instead of {len(self._contents)}, says {place}")
+        for place in (*(fd for (path, _), fd in self._fds.items() if path == self._path), self._path):
+            self._compare_size(place)
 
     # -- helpers -------------------------------------------------------------------------------------------------------
 
@@ -227,6 +242,10 @@ class Exerciser:
         self._contents.extend(bytes(max(0, start - len(self._contents))))
         self._contents[start : start + len(data)] = data
 
+    def _compare_size(self, place: Path | int) -> None:
+        if (size := os.stat(place).st_size) != len(self._contents):
+            raise self._failed(f"the size is {size} instead of {len(self._contents)}, says {place}")
+
     def _compare(self, what: str, start: int, found: bytes) -> None:
         expected = self._contents[start : start + len(found)]
         if found != expected:
@@ -257,14 +276,23 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="repeat the run with this seed")
     parser.add_argument("--no-mmap", action="store_true", help="leave mappings out")
     parser.add_argument("--one", action="store_true", help="open the file in one way only, as fsx does")
+    parser.add_argument(
+        "--switch-every", metavar="N", type=int, default=2, help="mean operations in one mount (default: 2)"
+    )
+    parser.add_argument("--fstat", action="store_true", help="call fstat after each switch to another mount")
     args = parser.parse_args()
+    if args.switch_every < 1:
+        parser.error("--switch-every is at least 1")
+    start = time.monotonic()
     ways = ONE_WAY if args.one else ALL_WAYS
     try:
-        Exerciser(args.file, args.seed, mapped=not args.no_mmap, ways=ways).run(args.count)
+        Exerciser(
+            args.file, args.seed, mapped=not args.no_mmap, ways=ways, switch_every=args.switch_every, fstat=args.fstat
+        ).run(args.count)
     except Difference as difference:
         print(f"{difference}\nfsx: {args.file[0]} differs; seed {args.seed}", file=sys.stderr)
         return 1
-    print(f"{args.count} operations, seed {args.seed}: nothing differs")
+    print(f"{args.count} operations in {time.monotonic() - start:.1f} s, seed {args.seed}: nothing differs")
     return 0
 
 

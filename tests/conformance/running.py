@@ -23,11 +23,13 @@ class Outcome:
     ran: number of tests that ran to their end
     failed: reason for each failure, by test
     not_run: reason for each test that did not run: such a test has not passed
+    seconds: duration of each test, if the suite measures it
     """
 
     ran: int = 0
     failed: dict[str, str] = field(default_factory=dict)
     not_run: dict[str, str] = field(default_factory=dict)
+    seconds: dict[str, float] = field(default_factory=dict)
 
     def note(self, test: str, failure: str | None) -> None:
         """Count a test."""

@@ -37,10 +37,11 @@ def test_a_filesystem_of_the_host_passes(tmp_path: Path, arguments: str):
     [
         ("real = os.readv; os.readv = lambda *given: real(*given) + 1", "readv", "the number of bytes is"),
         ("os.ftruncate = lambda fd, size: None", "stat", "the size is"),
+        ("os.chmod = lambda path, mode: None", "directory-stat", "st_mode is"),
         ("ctypes.string_at = lambda *given: signal.raise_signal(signal.SIGBUS)", "shared-mapping", "ended with SIGBUS"),
         ("os.sendfile = lambda *given: signal.pause()", "sendfile", "no result within 3 s"),
     ],
-    ids=["length", "size", "signal", "hang"],
+    ids=["length", "size", "mode", "signal", "hang"],
 )
 def test_a_fault_is_reported_with_seed_and_step(tmp_path: Path, fault: str, way: str, message: str):
     done = run(tmp_path, "--mode", "sequential", "--rounds", "30", "--timeout", "3", "--only", way, fault=fault)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.conformance import excluded, given
+from tests.conformance import excluded, given, xfstests
 from tests.conformance.excluded import Exclusion
 from tests.conformance.running import Place, Unavailable
 from tests.conformance.suites import SUITES
@@ -24,7 +24,7 @@ def place(tmp_path: Path) -> Place:
 
 def script(path: Path, text: str) -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.write_text(f"#!/bin/bash\n{text}\n")
     path.chmod(0o755)
     return path
 
@@ -85,40 +85,55 @@ def test_given_programs_get_their_options(place: Place, tmp_path: Path):
 
 
 def test_a_given_xfstests(place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    top = tmp_path / "xfstests"
-    monkeypatch.setattr(given, "XFSTESTS_USERS", ("root",))
-    monkeypatch.setattr(given, "XFSTEST_SECONDS", 1)
+    top, made = tmp_path / "xfstests", []
+    monkeypatch.setattr(xfstests, "USERS", ("root",))
+    monkeypatch.setattr(xfstests, "BIN", script(tmp_path / "bin/fsck.scoutfs", "[ ${1##*/} != v3.img ]").parent)
     script(
         top / "check",
-        """. "$HOST_OPTIONS"; echo "$FSTYP$FUSE_SUBTYP $TEST_DEV $1" >>said
-case $1 in
-    */001) echo "$1 3s"; echo "Ran: $1"; echo Passed all 1 tests;;
-    */002) echo "$1 [not run] needs reflink"; echo "Ran: $1"; echo "Not run: $1"; echo Passed all 1 tests;;
-    */004) echo "Failures: $1"; exit 1;;
-    */005) sleep 1000;;
-esac""",
+        """. "$HOST_OPTIONS"; echo "$FSTYP$FUSE_SUBTYP ${TEST_DEV##*/} $*" >>said
+for test; do
+    printf "%s   " $test
+    case $test in
+        */001) echo " 3s";;
+        */002) echo "[not run] needs reflink";;
+        */004) echo "- output mismatch"; echo "    generic/004 differs";;
+        */005) sleep 1000;;
+        */006) echo " 2s ...  3s";;
+    esac
+done
+echo "Ran: $*"; exit 1""",
     )
+
+    def volume(number: int) -> Path:
+        made.append(number)
+        return tmp_path / f"v{len(made)}.img"
+
+    suite = xfstests.xfstests(top, ["generic/quick", "generic/006"], 3, volume)
     with pytest.raises(Unavailable, match="build xfstests first"):
-        given.xfstests(top, lambda number: tmp_path)(place)
-    groups = "001 auto quick\n002 auto\n003 auto\n004 rw auto\n005 auto # slow\n006 auto\n007 quick\n"
+        suite(place)
     listing = top / "tests/generic/group.list"
     listing.parent.mkdir(parents=True)
-    listing.write_text(f"# comment\n{groups}")
-    outcome = given.xfstests(top, lambda number: tmp_path / f"v{number}.img")(place)
-    assert outcome.ran == 3
-    assert "Failures" in outcome.failed.pop("generic/004")
-    assert "did not end within 1 s" in outcome.failed.pop("generic/005")
-    assert outcome.failed == {}
-    assert outcome.not_run == {"generic/002": "needs reflink", "generic/006": "check did not run it"}
-    assert (top / "said").read_text().splitlines()[0] == f"fuse.scoutfs {tmp_path}/v1.img generic/001"
-    assert "generic/003" not in (top / "said").read_text(), "it is excluded"
+    listing.write_text(
+        "# comment\n001 auto quick\n002 quick\n003 quick\n004 rw quick\n005 quick\n006 rw\n007 # quick\n"
+    )
+    outcome = suite(place)
+    assert outcome.failed.pop("generic/004").startswith("output mismatch")
+    assert "did not end within 3 s" in outcome.failed.pop("generic/005")
+    assert list(outcome.failed) == ["fsck of test after generic/006"]
+    assert (outcome.ran, outcome.not_run) == (5, {"generic/002": "needs reflink"})
+    assert outcome.seconds["generic/005"] >= 3
+    assert (top / "said").read_text().splitlines() == [
+        "fuse.scoutfs v1.img generic/001 generic/002 generic/004 generic/005 generic/006",  # 003 is excluded
+        "fuse.scoutfs v3.img generic/006",
+    ]
 
 
-def test_xfstests_names_missing_users(place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_xfstests_names_what_is_missing(place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     script(tmp_path / "check", "")
     listing = tmp_path / "tests/generic/group.list"
     listing.parent.mkdir(parents=True)
     listing.write_text("001 auto\n")
-    monkeypatch.setattr(given, "XFSTESTS_USERS", ("root", "no-such-user"))
-    with pytest.raises(Unavailable, match="useradd -m no-such-user"):
-        given.xfstests(tmp_path, lambda number: tmp_path)(place)
+    monkeypatch.setattr(xfstests, "USERS", ("root", "no-such-user"))
+    for name, text in (("generic/auto", "useradd -m no-such-user"), ("generic/002", "no test or group generic/002")):
+        with pytest.raises(Unavailable, match=text):
+            xfstests.xfstests(tmp_path, [name], 1, lambda number: tmp_path)(place)

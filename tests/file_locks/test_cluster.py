@@ -11,7 +11,7 @@ from trio.testing import wait_all_tasks_blocked
 from scoutfs.client.connection.file_locks import FileLocks
 from scoutfs.fencing.requests import FenceReason
 from scoutfs.file_locks.stream import WINDOW
-from scoutfs.format.file_locks import EXCLUSIVE, UNLOCKED, Lock, Op, Owner
+from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, Lock, Op, Owner
 from scoutfs.format.net import EXTENSIONS, GreetingFlag
 from scoutfs.server import service
 from tests.client.memory_cluster import MemoryCluster, MemoryMount, cluster_on, new_images
@@ -122,6 +122,41 @@ async def test_a_call_that_is_interrupted_while_its_grant_is_on_the_way_succeeds
                     cluster.server.service._locks.leave(1)
                 scope.cancel()
             assert (results.pop(), bool(two.state.table.held)) == (0 if is_released else errno.EINTR, is_released)
+
+
+@pytest.mark.parametrize("op", [Op.TRY, Op.WAIT])
+@pytest.mark.parametrize("mode", [SHARED, EXCLUSIVE])
+@pytest.mark.parametrize("has_server", [False, True])
+async def test_a_killed_call_leaves_the_locks_as_they_were(op: Op, mode: int, has_server: bool):
+    async with cluster_on(MemoryIO(new_images())) as cluster:
+        (_, one), (_, two) = await mounted(cluster, 1), await mounted(cluster, 2)
+        assert [await result(one, 7, SHARED, at=1), await result(one, 7, at=3), await result(two, 7, at=9)] == [0] * 3
+        before = one.state.table.of_file(7)
+        if not has_server:
+            await cluster.kill_server()
+        with trio.move_on_after(0) as killed:
+            await one.request(op, Lock(7, Owner(one.rid), mode, 0, 5))
+        assert killed.cancelled_caught
+        if not has_server:
+            await cluster.serve()
+        assert await result(one, 7, op=Op.TEST) == 0
+        assert one.state.table.of_file(7) == before
+        assert [at for at in range(6) if await result(two, 7, SHARED, at=at)] == [3]
+
+
+async def test_a_call_that_is_killed_between_its_grant_and_the_lease_takes_nothing():
+    async with cluster_on(MemoryIO(new_images())) as cluster:
+        mount, locks = await mounted(cluster, 1)
+        await locks.request(Op.TRY, Lock(7, holder := Owner(locks.rid, 1), EXCLUSIVE))
+        await cluster.kill_server()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(result, locks, 7, EXCLUSIVE, Op.WAIT)
+            await wait_all_tasks_blocked()
+            mount.client.lease.until = 0.0
+            locks.release(7, holder)
+            await wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
+        assert not locks.state.uses(7)
 
 
 async def test_unlocks_do_not_pile_up_for_a_silent_server():

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import random
 from collections import Counter, deque
+from functools import partial
 
 import pytest
 
 from scoutfs.file_locks import mount_side, server_side
 from scoutfs.file_locks.mount_side import MountLocks
 from scoutfs.file_locks.server_side import ServerLocks
-from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, Lock, Message, Op, Owner, Result
+from scoutfs.format.file_locks import EXCLUSIVE, SHARED, UNLOCKED, FileLockMessage, Lock, Op, Owner, Result
 from tests.budget import SEED, budget, soak
 
 BYTES = 4
@@ -24,7 +25,7 @@ class World:
 
     def __init__(self) -> None:
         self.mounts = {rid: MountLocks(rid) for rid in (1, 2, 3)}
-        self.calls: dict[Owner, Message] = {}
+        self.calls: dict[Owner, FileLockMessage] = {}
         self.believed: dict[tuple[int, Owner], dict[int, int]] = {}
         self.results: list[Result] = []
         self.sent = Counter[Op]()
@@ -32,8 +33,8 @@ class World:
 
     def fail_over(self) -> None:
         self.server = ServerLocks(self.mounts)
-        self.up: dict[int, deque[Message]] = {}
-        self.down: dict[int, deque[Message]] = {}
+        self.up: dict[int, deque[FileLockMessage]] = {}
+        self.down: dict[int, deque[FileLockMessage]] = {}
 
     def fence(self, rid: int) -> None:
         """Replace a mount by a new one."""
@@ -51,6 +52,16 @@ class World:
         if lock.owner.is_flock and lock.mode == EXCLUSIVE and SHARED in modes.values():
             modes.clear()  # a conversion is not atomic
         self.calls[lock.owner] = self.mounts[lock.owner.rid].request(op, lock)
+        self.collect()
+
+    def kill(self, owner: Owner) -> None:
+        """End a call without its answer.  A downgrade may stay."""
+        call = self.calls.pop(owner)
+        modes = self.believed.setdefault((call.lock.ino, owner), {})
+        for at in range(call.lock.start, min(call.lock.end + 1, BYTES)):
+            if call.op is not Op.TEST and call.lock.mode == SHARED and modes.get(at) == EXCLUSIVE:
+                modes[at] = SHARED
+        self.mounts[owner.rid].end(call, None)
         self.collect()
 
     def step(self, rid: int, *, is_up: bool) -> None:
@@ -82,17 +93,18 @@ class World:
             self.down[rid].append(message)
         self.server.outgoing.clear()
         for rid, mount in self.mounts.items():
-            self.up.get(rid, deque()).extend(mount.outgoing)
             for answer in mount.answers:
                 call = self.calls.get(answer.lock.owner)
                 if call is not None and call.id == answer.id:
                     self._answered(self.calls.pop(answer.lock.owner), answer.result)
+            self.up.get(rid, deque()).extend(mount.outgoing)
             mount.outgoing.clear()
             mount.answers.clear()
 
-    def _answered(self, call: Message, result: Result) -> None:
+    def _answered(self, call: FileLockMessage, result: Result) -> None:
         self.results.append(result)
         lock = call.lock
+        self.mounts[lock.owner.rid].end(call, result)
         if result is Result.OK and call.op is not Op.TEST:
             modes = dict.fromkeys(range(lock.start, min(lock.end + 1, BYTES)), lock.mode)
             self.believed.setdefault((lock.ino, lock.owner), {}).update(modes)
@@ -126,6 +138,10 @@ def test_locks_exclude_each_other_and_none_is_left(seed: int, monkeypatch: pytes
             world.fence(rid)
         elif number > 0.3:
             world.step(rid, is_up=chance.random() < 0.5)
+        elif owner in world.calls and number < 0.05:
+            world.kill(owner)
+            if number < 0.02:
+                world.settle()  # or the queues grow so long that no delegation lasts until its recall
         elif owner in world.calls:
             world.mounts[rid].cancel(world.calls[owner])
             world.collect()
@@ -148,6 +164,26 @@ def test_locks_exclude_each_other_and_none_is_left(seed: int, monkeypatch: pytes
     for table in (world.server.table, *(mount.table for mount in world.mounts.values())):
         assert (table.held, table.waiting, table.usage) == ({}, {}, {})
     assert not world.server.waits()
+
+
+@pytest.mark.parametrize("is_killed_first", [False, True])
+@pytest.mark.parametrize(("end", "left"), [(5, [(SHARED, 3, 5)]), (9, [])], ids=["granted", "refused"])
+def test_the_undo_of_a_killed_call_spares_another_call_of_its_owner(is_killed_first: bool, end: int, left: list):
+    world = World()
+    world.settle()
+    world.call(Op.TRY, Lock(7, Owner(2), EXCLUSIVE, 9, 9))
+    world.settle()
+    mount, other = world.mounts[1], partial(world.call, Op.TRY, Lock(7, Owner(1), SHARED, 3, end))
+    if not is_killed_first:
+        other()
+    killed = mount.request(Op.TRY, Lock(7, Owner(1), EXCLUSIVE, 0, 4))
+    if is_killed_first:
+        other()
+    mount.end(killed, None)
+    world.collect()
+    world.settle()
+    for table in (mount.table, world.server.table):
+        assert [(it.mode, it.start, it.end) for it in table.of_owner(killed.lock)] == left
 
 
 def test_a_file_returns_to_its_only_user():

@@ -20,8 +20,8 @@ from scoutfs.format.file_locks import (
     OFFSET_MAX,
     SHARED,
     UNLOCKED,
+    FileLockMessage,
     Lock,
-    Message,
     Op,
     Owner,
     Result,
@@ -38,11 +38,11 @@ def delegate(*inos: int) -> MountLocks:
     mount = MountLocks(1)
     mount.server_changed(is_served=True)
     for ino in inos:
-        mount.received(Message(Op.DELEGATE, Lock(ino, Owner(1))))
+        mount.received(FileLockMessage(Op.DELEGATE, Lock(ino, Owner(1))))
     return mount
 
 
-def ask(mount: MountLocks, op: Op, lock: Lock) -> Message:
+def ask(mount: MountLocks, op: Op, lock: Lock) -> FileLockMessage:
     mount.request(op, lock)
     return mount.answers[-1]
 
@@ -90,7 +90,7 @@ def test_random_calls_have_the_results_of_the_kernel_on_tmpfs(seed: int):
 
 
 def run(table: LockTable, op: Op, id: int, owner: int, mode: int, start=0, end=9, ino=7) -> dict[int, Result]:
-    answers = table.execute(Message(op, Lock(ino, Owner(1, owner), mode, start, end), id))
+    answers = table.execute(FileLockMessage(op, Lock(ino, Owner(1, owner), mode, start, end), id))
     return {each.id: each.result for each in answers}
 
 
@@ -130,7 +130,7 @@ def test_the_search_for_a_deadlock_is_bounded(monkeypatch: pytest.MonkeyPatch):
     table, searches = LockTable(), list[Lock]()
     for owner in range(400):
         table.put(Lock(7, Owner(1, owner), EXCLUSIVE, owner, owner))
-    ring = [Message(Op.WAIT, Lock(7, Owner(1, it), EXCLUSIVE, it + 1, it + 1), it) for it in range(399)]
+    ring = [FileLockMessage(Op.WAIT, Lock(7, Owner(1, it), EXCLUSIVE, it + 1, it + 1), it) for it in range(399)]
     assert table.deadlocks(Lock(7, Owner(1, 399), EXCLUSIVE, 380, 380), ring)
     first_within = tables._first_within
     monkeypatch.setattr(tables, "_first_within", lambda locks, lock: searches.append(lock) or first_within(locks, lock))
@@ -182,7 +182,7 @@ def test_a_user_at_the_limit_can_only_release(monkeypatch: pytest.MonkeyPatch):
 
 
 def test_the_bytes_of_a_message_are_those_of_the_specification():
-    message = Message(Op.ANSWER, Lock(2, Owner(3, 4, True), EXCLUSIVE, 5, 6, 7, 8), 1, Result.EDEADLK)
+    message = FileLockMessage(Op.ANSWER, Lock(2, Owner(3, 4, True), EXCLUSIVE, 5, 6, 7, 8), 1, Result.EDEADLK)
     payload = struct.pack("<4B4x6Q2I", 4, 3, 1, 1, *range(1, 9))
     assert (build_messages([message]), parse_messages(payload * 2)) == (payload, [message] * 2)
     for wrong in (payload[1:], b"\x63" + payload[1:], payload[:40] + b"\x07" + payload[41:]):

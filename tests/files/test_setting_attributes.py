@@ -28,7 +28,7 @@ from scoutfs.format.hashes import hash64
 from scoutfs.format.inode import InodeFlag
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
-from scoutfs.format.srch import Entry
+from scoutfs.format.srch import SearchEntry
 from tests.files.world import ROOT_INO, World
 
 CALLER = Caller(5, 6, frozenset({6, 7}), Capability(0))
@@ -83,7 +83,7 @@ def test_tags() -> None:
     world.run(set_attribute, ino, name, b"0x10", ROOT)
     world.check()
     assert totals(world) == {(1, 2, 3): (16, 1)}
-    assert world.search_entries == [Entry(hash64(name), ino, 0)]
+    assert world.search_entries == [SearchEntry(hash64(name), ino, 0)]
     world.run(set_attribute, ino, name, b"7", ROOT)
     assert totals(world) == {(1, 2, 3): (7, 1)}
     assert len(world.search_entries) == 1

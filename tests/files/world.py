@@ -27,13 +27,13 @@ from scoutfs.files.xattr.tags import parse_tags
 from scoutfs.format.hashes import hash64
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.format.payloads import LockMode
-from scoutfs.format.srch import Entry
-from scoutfs.fsck.forest import Total as TreeTotal
+from scoutfs.format.srch import SearchEntry
+from scoutfs.fsck.forest import StoredTotal
 from scoutfs.fsck.inodes import InodeItems
 from scoutfs.fsck.kinds import Severity
 from scoutfs.fsck.links import Links
 from scoutfs.fsck.report import Report
-from scoutfs.fsck.space import DataSpace as ClaimedSpace
+from scoutfs.fsck.space import DataOwners
 from scoutfs.locks.ranges import inode_lock, lock_of
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY
 from scoutfs.metadata.snapshot import Batch
@@ -231,7 +231,7 @@ class World:
         self.space = Space()
         self.seq, self.low, self.now = seq, False, 10**18
         self.inode_count = 1
-        self.search_entries: list[Entry] = []
+        self.search_entries: list[SearchEntry] = []
         self.rule_list: Sequence[Rule] | None = ()
         self.next_ino = 1024
         self.runs = 0
@@ -257,7 +257,7 @@ class World:
         for key in inos:
             for xattr in list_xattrs(self.reader(), key.first):
                 if parse_tags(xattr.name).srch:
-                    self.search_entries.append(Entry(hash64(xattr.name), key.first, xattr.id))
+                    self.search_entries.append(SearchEntry(hash64(xattr.name), key.first, xattr.id))
         self.next_ino = max(key.first for key in inos) + 1
 
     # `Transaction` and `Quotas`
@@ -271,7 +271,7 @@ class World:
     def inodes(self, count: int) -> None:
         self.inode_count = count
 
-    def add_search_entry(self, entry: Entry) -> None:
+    def add_search_entry(self, entry: SearchEntry) -> None:
         """Log an entry."""
         self.search_entries.append(entry)
 
@@ -448,14 +448,14 @@ def check_items(world: World) -> Report:
 
 
 def _walk(world: World, report: Report, links: Links) -> None:
-    space = ClaimedSpace(FIRST_BLKNO, world.space.total_blocks)
+    space = DataOwners(FIRST_BLKNO, world.space.total_blocks)
     inode: InodeItems | None = None
     for entry in world.search_entries:
         links.search_entry(entry)
     for sort_bytes, value in world.store.unlocked():
         key = Key.from_sort_bytes(sort_bytes)
         if key.zone == Zone.XATTR_TOTL:
-            links.total(key, TreeTotal(*_TOTL.unpack(value)))
+            links.total(key, StoredTotal(*_TOTL.unpack(value)))
             continue
         item: Any = SimpleNamespace(key=key, value=value, seq=1, flags=0)
         if key.zone != Zone.FS:

@@ -9,10 +9,10 @@ from typing import Any
 
 from scoutfs.format.alloc import ListBlock, read_list_block
 from scoutfs.format.block import Magic, Ref, verify_block
-from scoutfs.format.btree import Item, ItemBlock
+from scoutfs.format.btree import BlockItem, ItemBlock
 from scoutfs.format.btree_check import check_items
 from scoutfs.format.keys import Key
-from scoutfs.format.srch import Entry, read_entries, read_parent
+from scoutfs.format.srch import SearchEntry, read_entries, read_parent
 from scoutfs.format.superblock import SuperBlock
 
 DATA = Path(__file__).parent.parent / "data" / "kernel" / "img"
@@ -42,7 +42,7 @@ class KernelVolume:
         verify_block(what, data, LARGE, magic, fsid=self.super.fsid, blkno=ref.blkno, seq=ref.seq)
         return data
 
-    def tree(self, root: Any, what: str) -> list[Item]:
+    def tree(self, root: Any, what: str) -> list[BlockItem]:
         """Return the items of a tree in order, after checking each of its blocks."""
         if not root.height:
             assert Ref(root.ref.blkno, root.ref.seq) == Ref()
@@ -79,16 +79,16 @@ class KernelVolume:
         assert len(found) == head.total_nr
         return found
 
-    def srch(self, file: Any, what: str) -> list[Entry]:
+    def srch(self, file: Any, what: str) -> list[SearchEntry]:
         """Return the entries of a search file, after checking its counts and ends."""
         if not file.ref.blkno:
             return []
         found = list(self._srch(Ref(file.ref.blkno, file.ref.seq), file.height - 1, what))
         assert len(found) == file.entries
-        assert (min(found), max(found)) == (Entry(**_plain(file.first)), Entry(**_plain(file.last)))
+        assert (min(found), max(found)) == (SearchEntry(**_plain(file.first)), SearchEntry(**_plain(file.last)))
         return found
 
-    def _srch(self, ref: Ref, level: int, what: str) -> Iterator[Entry]:
+    def _srch(self, ref: Ref, level: int, what: str) -> Iterator[SearchEntry]:
         if level:
             for child in read_parent(self.block(ref, Magic.SRCH_PARENT, what), what).values():
                 yield from self._srch(child, level - 1, what)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from scoutfs.format.block import Magic, Ref
-from scoutfs.format.btree import Item
+from scoutfs.format.btree import BlockItem
 from scoutfs.format.dirent import DirEntry, DirentType
 from scoutfs.format.extent import (
     DataExtent,
@@ -51,16 +51,16 @@ class Contents:
     volume: KernelVolume
     free_meta: list[int] = field(default_factory=list)
     data_extents: list[Extent] = field(default_factory=list)
-    fs_items: list[Item] = field(default_factory=list)
-    log_items: list[list[Item]] = field(default_factory=list)
+    fs_items: list[BlockItem] = field(default_factory=list)
+    log_items: list[list[BlockItem]] = field(default_factory=list)
     log_trees: list[Any] = field(default_factory=list)
-    clients: list[Item] = field(default_factory=list)
+    clients: list[BlockItem] = field(default_factory=list)
     quorum: list[QuorumBlock] = field(default_factory=list)
     entries: set[tuple[int, int, int]] = field(default_factory=set)
 
-    def newest(self) -> dict[Key, Item]:
+    def newest(self) -> dict[Key, BlockItem]:
         """The items of the filesystem: of each key the one with the greatest seq, without deletions and deltas."""
-        found: dict[Key, Item] = {}
+        found: dict[Key, BlockItem] = {}
         for item in [*self.fs_items, *(item for items in self.log_items for item in items)]:
             if item.key not in found or item.seq >= found[item.key].seq:
                 found[item.key] = item
@@ -81,7 +81,7 @@ def free_extents(volume: KernelVolume, root: Any, what: str) -> list[Extent]:
     return extents
 
 
-def read_log_trees(contents: Contents, item: Item) -> None:
+def read_log_trees(contents: Contents, item: BlockItem) -> None:
     """Follow everything that a log_trees item refers to."""
     volume = contents.volume
     log = LogTrees.parse(item.value)
@@ -175,7 +175,7 @@ def test_every_block_has_one_owner(contents_of: Callable[[str], Contents], name:
     assert position == contents.volume.super.total_data_blocks
 
 
-def stored_extents(items: dict[Key, Item]) -> Iterator[Extent]:
+def stored_extents(items: dict[Key, BlockItem]) -> Iterator[Extent]:
     """Yield the blocks of the data device that files have."""
     for key, item in items.items():
         if key.zone == Zone.FS and key.type == FsType.DATA_EXTENT:
@@ -207,7 +207,7 @@ def is_common(key: Key) -> bool:
     return key.zone == Zone.INODE_INDEX or (key.zone == Zone.FS and key.type in common)
 
 
-def check_item(item: Item, fmt_vers: int) -> None:
+def check_item(item: BlockItem, fmt_vers: int) -> None:
     """Decode a value, hold it against its key, and build it again."""
     key, value, what = item.key, item.value, f"item {item.key}"
     if key.zone in (Zone.INODE_INDEX, Zone.ORPHAN):
@@ -247,7 +247,7 @@ def check_fs_item(key: Key, value: bytes, what: str, fmt_vers: int) -> None:
         assert key.type in (FsType.XATTR, FsType.SYMLINK)
 
 
-def xattrs_of(items: dict[Key, Item]) -> dict[int, dict[bytes, bytes]]:
+def xattrs_of(items: dict[Key, BlockItem]) -> dict[int, dict[bytes, bytes]]:
     """Return the attributes of each inode."""
     parts: dict[tuple[int, int, int], list[bytes]] = defaultdict(list)
     for key, item in items.items():
@@ -263,7 +263,7 @@ def xattrs_of(items: dict[Key, Item]) -> dict[int, dict[bytes, bytes]]:
     return found
 
 
-def paths_of(items: dict[Key, Item]) -> dict[bytes, int]:
+def paths_of(items: dict[Key, BlockItem]) -> dict[bytes, int]:
     """Return the inode of each path, by walking down from the root."""
     entries: dict[int, list[DirEntry]] = defaultdict(list)
     for key, item in items.items():
@@ -285,7 +285,7 @@ def nanoseconds(timespec: Any) -> int:
     return seconds_from_disk(timespec.sec) * 1_000_000_000 + timespec.nsec
 
 
-def check_attributes(path: dict[str, Any], inode: Any, items: dict[Key, Item]) -> None:
+def check_attributes(path: dict[str, Any], inode: Any, items: dict[Key, BlockItem]) -> None:
     """Hold an inode against what the kernel said of one of its paths."""
     assert (path["nlink"], path["uid"], path["gid"]) == (inode.nlink, inode.uid, inode.gid)
     assert (path["size"], int(path["mode"], 8)) == (inode.size, inode.mode)
@@ -316,7 +316,7 @@ FIEMAP_LAST, FIEMAP_OFFLINE, FIEMAP_UNWRITTEN = 0x1, 0x6, 0x800
 """Flags of extents as reported by the kernel; spec 06 §5.9."""
 
 
-def mapped(key: Key, item: Item) -> list[int]:
+def mapped(key: Key, item: BlockItem) -> list[int]:
     """Return logical and physical offset, length and flags of an extent, as fiemap gives them."""
     extent, value = data_extent(key), DataExtent.parse(item.value)
     flags = FIEMAP_UNWRITTEN if value.flags & ExtentFlag.UNWRITTEN else 0
@@ -330,7 +330,7 @@ def mapped(key: Key, item: Item) -> list[int]:
 def test_inodes_match_the_output_of_the_kernel(contents_of: Callable[[str], Contents], name: str) -> None:
     contents = contents_of(name)
     items = contents.newest()
-    by_inode: dict[int, dict[Key, Item]] = defaultdict(dict)
+    by_inode: dict[int, dict[Key, BlockItem]] = defaultdict(dict)
     for key, item in items.items():
         if key.zone == Zone.FS:
             by_inode[key.first][key] = item

@@ -291,6 +291,8 @@ def test_constants_have_the_values_of_the_specification() -> None:
         "PROGRESS": 136,
         "MEMBERS": 137,
         "FILE_LOCKS": 140,
+        "GROWTH": 144,
+        "GET_FAULTS": 152,
     }
     assert [int(command) for command in net.Command if command < 128] == list(range(20))
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from scoutfs.format.block import FormatError
-from scoutfs.format.members import MembersReply, MembersRequest, Outcome, Wish
+from scoutfs.format.members import MembersOutcome, MembersReply, MembersRequest, Wish
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.net import MAX_DATA_LEN
 from scoutfs.format.quorum import Event, Mark, MarkStruct, MemberFeature, QuorumBlock, QuorumConfig, SlotAddress
@@ -33,9 +33,9 @@ def test_a_slot_out_of_range_is_not_encoded() -> None:
 
 
 def test_a_reply_is_its_outcome_and_printable_text() -> None:
-    assert [MembersReply(outcome, "a").build() for outcome in Outcome] == [b"\0a", b"\1a", b"\2a", b"\3a"]
-    assert MembersReply(Outcome.AGAIN, "é" * 2000).build() == b"\1" + b"?" * (MAX_DATA_LEN - 1)
-    assert MembersReply.parse(b"\2no\x1b\n\xff") == MembersReply(Outcome.REFUSED, "no???")
+    assert [MembersReply(outcome, "a").build() for outcome in MembersOutcome] == [b"\0a", b"\1a", b"\2a", b"\3a"]
+    assert MembersReply(MembersOutcome.AGAIN, "é" * 2000).build() == b"\1" + b"?" * (MAX_DATA_LEN - 1)
+    assert MembersReply.parse(b"\2no\x1b\n\xff") == MembersReply(MembersOutcome.REFUSED, "no???")
 
 
 @pytest.mark.parametrize("data", [b"", b"\4text"])

@@ -15,7 +15,7 @@ from scoutfs.format.srch import (
     ENTRIES_OFFSET,
     ENTRY_MAX_SIZE,
     FIRST_BASE,
-    Entry,
+    SearchEntry,
     SrchBlock,
     decode_entry,
     encode_entry,
@@ -25,11 +25,11 @@ from scoutfs.format.srch import (
 from tests.images import DIRECTORY
 
 RECORDED = json.loads((DIRECTORY / "hashes.json").read_text())["srch_entries"]
-ENTRIES = [Entry(int(vector["hash"], 16), vector["ino"], vector["id"]) for vector in RECORDED]
+ENTRIES = [SearchEntry(int(vector["hash"], 16), vector["ino"], vector["id"]) for vector in RECORDED]
 CODES = [bytes.fromhex(vector["bytes"]) for vector in RECORDED]
 
 u64 = st.one_of(st.integers(0, 2**64 - 1), st.sampled_from([0, 1, 127, 128, 2**63 - 1, 2**63, 2**64 - 1]))
-entries = st.builds(Entry, u64, u64, u64)
+entries = st.builds(SearchEntry, u64, u64, u64)
 
 
 def block_of(entry_nr: int, coded: bytes, entry_bytes: int | None = None) -> bytes:
@@ -55,7 +55,7 @@ def test_a_block_of_recorded_entries_is_read() -> None:
 
 
 @given(entries, entries)
-def test_encoded_values_can_be_decoded(entry: Entry, base: Entry) -> None:
+def test_encoded_values_can_be_decoded(entry: SearchEntry, base: SearchEntry) -> None:
     code = encode_entry(entry, base)
     assert 2 <= len(code) <= ENTRY_MAX_SIZE
     assert decode_entry(b"xx" + code, 2, base) == (entry, len(code))
@@ -66,13 +66,13 @@ def test_encoded_values_can_be_decoded(entry: Entry, base: Entry) -> None:
 
 def test_a_length_above_eight_reads_as_eight() -> None:
     code = bytes.fromhex("0f00") + (2).to_bytes(8, "little")
-    assert decode_entry(code, 0, FIRST_BASE) == (Entry(1, 0, 0), 10)
+    assert decode_entry(code, 0, FIRST_BASE) == (SearchEntry(1, 0, 0), 10)
 
 
 def test_entries_out_of_range_are_refused() -> None:
-    entry, _ = decode_entry(encode_entry(Entry(2**64 - 1, 2**64 - 1, 2**64 - 1)), 0, FIRST_BASE)
-    assert entry == Entry(2**64 - 1, 2**64 - 1, 2**64 - 1)
-    for wrong in (Entry(2**64, 0, 0), Entry(0, -1, 0)):
+    entry, _ = decode_entry(encode_entry(SearchEntry(2**64 - 1, 2**64 - 1, 2**64 - 1)), 0, FIRST_BASE)
+    assert entry == SearchEntry(2**64 - 1, 2**64 - 1, 2**64 - 1)
+    for wrong in (SearchEntry(2**64, 0, 0), SearchEntry(0, -1, 0)):
         with pytest.raises(FormatError):
             encode_entry(wrong)
 
@@ -90,7 +90,7 @@ def test_counts_that_do_not_fit_are_errors_behind_the_entries_that_do() -> None:
 
 
 def test_no_entry_starts_behind_the_safe_size() -> None:
-    same = Entry(1, 1, 0)
+    same = SearchEntry(1, 1, 0)
     coded = b"".join([encode_entry(same), *[encode_entry(same, same)] * 32697])
     assert len(coded) == BLOCK_SAFE_SIZE
     full = coded.ljust(65424, b"\0")

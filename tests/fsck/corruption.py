@@ -67,6 +67,12 @@ class Corruption:
         change(parsed)
         image.write(SUPER, SuperBlock(parsed).build())
 
+    def with_next_write_counter(self) -> bytes:
+        """Return the super block of the metadata device as a repair writes it before anything else."""
+        parsed = SuperBlockStruct.parse(self.meta.read(SUPER, 4096))
+        parsed.hdr.seq += 1
+        return SuperBlock(parsed).build()
+
     def change_small(self, offset: int, change: Change, *, device: str = "meta") -> None:
         """Change the bytes of a small block, and update its checksum."""
         image = getattr(self, device)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from scoutfs.format.extent import Extent
 from scoutfs.fsck.bitmap import Bitmap
 from scoutfs.fsck.reconcile import Reconciliation
-from scoutfs.fsck.space import DataSpace, MetadataSpace
+from scoutfs.fsck.space import DataOwners, MetadataSpace
 from tests.budget import examples
 
 MEMBERS = st.lists(st.tuples(st.integers(0, 5), st.binary(max_size=1)), max_size=20)
@@ -118,7 +118,7 @@ def test_a_second_walk_finds_owners_of_shared_metadata():
 @given(st.lists(st.tuples(st.integers(64, 130), st.integers(1, 40)), max_size=8))
 def test_ranges_with_no_owner_or_several_owners_are_found(extents):
     extents = [Extent(start, min(length, 140 - start)) for start, length in extents]
-    space = DataSpace(64, 140)
+    space = DataOwners(64, 140)
     for extent in extents:
         space.claim(extent, "")
     owners = Counter(block for extent in extents for block in range(extent.start, extent.last + 1))

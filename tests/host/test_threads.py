@@ -5,15 +5,15 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 import trio
 import trio.testing
-from trio._core import _thread_cache
 
 from scoutfs.host import workers
 from scoutfs.host.threads import NoThread, for_each
-from scoutfs.host.workers import WorkerPool
+from scoutfs.host.workers import THREADS_MAX, WorkerPool, is_cancelled, offload, run_in_thread, start_job
 
 DEADLINE = 30.0
 
@@ -45,17 +45,18 @@ def limit(monkeypatch: pytest.MonkeyPatch) -> Limit:
 def logged(limit: Limit, monkeypatch: pytest.MonkeyPatch) -> queue.SimpleQueue[str]:
     """Install a pool with a reserve of two for this test; return its log."""
     lines: queue.SimpleQueue[str] = queue.SimpleQueue()
-    monkeypatch.setattr(_thread_cache, "THREAD_CACHE", _thread_cache.THREAD_CACHE)
+    monkeypatch.setattr(WorkerPool, "installed", None)
     WorkerPool(2, lambda level, text: lines.put(text)).install()
     return lines
 
 
-async def test_the_reserve_does_all_jobs_of_trio(limit: Limit, logged: queue.SimpleQueue[str]) -> None:
+@pytest.mark.parametrize("run", [run_in_thread, offload])
+async def test_the_reserve_does_all_jobs(limit: Limit, logged: queue.SimpleQueue[str], run) -> None:
     limit.left = 0
     results, go = [], threading.Event()
 
     async def job(number: int) -> None:
-        results.append(await trio.to_thread.run_sync(lambda: go.wait(DEADLINE) and number))
+        results.append(await run(lambda: go.wait(DEADLINE) and number))
 
     async with trio.open_nursery() as nursery:
         for number in range(30):
@@ -64,7 +65,7 @@ async def test_the_reserve_does_all_jobs_of_trio(limit: Limit, logged: queue.Sim
         go.set()
     assert sorted(results) == list(range(30))
     with pytest.raises(ZeroDivisionError):
-        await trio.to_thread.run_sync(lambda: 1 // 0)
+        await run(lambda: 1 // 0)
     assert "cannot start a thread" in logged.get_nowait()
     assert logged.empty()
 
@@ -76,7 +77,7 @@ def test_jobs_that_depend_on_queued_ones_end_after_the_shortage(
     limit.left, limit.started = 0, []
     together = threading.Barrier(6, timeout=DEADLINE)
     for _ in range(5):
-        trio.lowlevel.start_thread_soon(together.wait, lambda outcome: None)
+        start_job(together.wait, lambda outcome: None)
     logged.get(timeout=DEADLINE)
     limit.left = 1000
     together.wait()
@@ -87,8 +88,28 @@ def test_jobs_that_depend_on_queued_ones_end_after_the_shortage(
     limit.left = 0
     pair = threading.Barrier(3, timeout=DEADLINE)
     for _ in range(2):
-        trio.lowlevel.start_thread_soon(pair.wait, lambda outcome: None)
+        start_job(pair.wait, lambda outcome: None)
     pair.wait()
+
+
+async def test_calls_that_were_left_behind_hold_up_only_those_of_their_function() -> None:
+    go, seen = threading.Event(), queue.SimpleQueue[bool]()
+
+    def hang() -> None:
+        go.wait(DEADLINE)
+        seen.put(is_cancelled())
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(THREADS_MAX + 5):
+            nursery.start_soon(offload, partial(hang))
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert await offload(sum, [1, 2]) == 3
+    assert seen.empty()
+    go.set()
+    await offload(hang)
+    assert sorted(seen.get(timeout=DEADLINE) for _ in range(THREADS_MAX + 1)) == [False] + [True] * THREADS_MAX
+    assert seen.empty()
 
 
 def test_a_pool_without_its_reserve_is_an_error(limit: Limit) -> None:

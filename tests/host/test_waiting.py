@@ -11,7 +11,8 @@ import time
 import pytest
 import trio
 
-from scoutfs.host.waiting import await_readable, run_in_thread
+from scoutfs.host.waiting import await_readable
+from scoutfs.host.workers import run_in_thread
 
 # interrupt_main reports a signal without interrupting a system call, like a signal right before the call.
 INTERRUPTED = """

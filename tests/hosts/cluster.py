@@ -7,6 +7,7 @@ import itertools
 import re
 import shutil
 import socket
+import subprocess
 import textwrap
 import threading
 import time
@@ -106,6 +107,7 @@ class Cluster:
             )
             for n in (1, 2, 3)
         ]
+        self._clone = Guest("clone", 4, image, directory, ["mem=1G", "systemd.setenv=NUMBER=4"])
         self.meta = self.data = self.spare = ""
         self.is_multipath: bool | None = None
         self._synced: list[str] = []
@@ -126,7 +128,7 @@ class Cluster:
             guest.power_on()
         prefix = "dm-uuid-mpath-3" if multipath else "wwn-0x"
         self.meta, self.data, self.spare = (f"/dev/disk/by-id/{prefix}{wwn}" for wwn in _WWNS)
-        login, package, mkfs, fstab, mount, multipath_conf = (
+        login, package, check, mkfs, fstab, mount, multipath_conf = (
             block.replace("/dev/disk/by-id/META", self.meta).replace("/dev/disk/by-id/DATA", self.data)
             for block in guide_blocks()
         )
@@ -137,6 +139,8 @@ class Cluster:
             login += "\n" + login.replace("10.1.0.8", "10.2.0.8").partition("\n")[2]
         self.run_on_all(f"{login}\nudevadm wait {self.meta} {self.data}")
         self.run_on_all(f"cd /packages; {package}")
+        for output in on_all(self.hosts[:2], lambda host: host.run(check)):
+            assert output.splitlines()[-1].startswith("Fencing by reservations works")
         assert self.hosts[0].run(mkfs).splitlines()[-1].startswith("Fencing is built in")
         self.run_on_all(f"echo '{fstab}' >>/etc/fstab; sync; {mount}")
         self.hosts[0].run("mkdir /mnt/shared; scoutfs sync /mnt")
@@ -144,7 +148,7 @@ class Cluster:
 
     def power_off(self) -> None:
         """End all guests."""
-        for guest in (*self.hosts, self.target):
+        for guest in (*self.hosts, self._clone, self.target):
             guest.power_off()
 
     def run_on_all(self, script: str) -> list[str]:
@@ -156,6 +160,24 @@ class Cluster:
         for host in hosts:
             host.power_on()
         on_all(hosts, lambda host: host.run("until [ -e /mnt/.scoutfs/rid ]; do sleep 1; done"))
+
+    def copy_disk(self, host: Guest) -> None:
+        """Copy the system disk of a running host, for `clone`."""
+        host.run("sync -f /")
+        host.freeze()
+        disks = [self._directory / f"{guest}.cow" for guest in (host, self._clone)]
+        subprocess.run(["cp", "--sparse=always", *disks], check=True)
+        host.thaw()
+
+    @contextlib.contextmanager
+    def clone(self, *, identity: int, address: int) -> Iterator[Guest]:
+        """Boot the copied disk with the initiator name and machine ID of a host number, and the address of another."""
+        names = f"systemd.hostname=host{identity}", f"systemd.machine_id={identity:032}"
+        self._clone.power_on(*names, f"systemd.setenv=CLUSTER_NUMBER={address}")
+        try:
+            yield self._clone
+        finally:
+            self._clone.power_off()
 
     def shut_down(self, host: Guest) -> float:
         """Shut a host down; return the seconds that this took."""

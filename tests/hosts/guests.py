@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import signal
 import socket
@@ -109,6 +110,16 @@ class Guest:
     def connect(self, *networks: str) -> None:
         """Undo `cut`."""
         _ip(*(f"link set {network}-{self.number} master {network}" for network in networks))
+
+    def wait_for_network(self) -> None:
+        """Wait until the guest has its addresses, which is early in its boot."""
+
+        def answers() -> bool:
+            with socket.socket() as probe:
+                probe.settimeout(5)
+                return probe.connect_ex((f"10.9.0.{self.number}", _SHELL_PORT)) in (0, errno.ECONNREFUSED)
+
+        eventually(f"{self} has a network", answers)
 
     def start(self, script: str) -> socket.socket:
         """Start a shell script as root, once the guest has booted; return the connection with its output."""

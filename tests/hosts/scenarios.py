@@ -75,14 +75,17 @@ def has_no_keys(cluster: Cluster) -> None:
     assert keys.count("None") == 2, keys
 
 
-def ends_and_mounts_again(cluster: Cluster, writer: Writer) -> None:
-    """Check that a fenced mount has ended without a key, and do what the guide says."""
-    host = writer.host
+def rejoins(cluster: Cluster, writer: Writer, fenced_rid: int) -> None:
+    """Check that the writer of a fenced mount gets EIO, and continues when that has rejoined with a new key."""
     writer.fails()
-    cluster.has_keys_of([other for other in cluster.hosts if other is not host])
-    assert not can_write(cluster, host)
-    writer.stop()
-    host.run("umount /mnt; mount /mnt")
+    writer.goes_on()
+    assert cluster.rid(writer.host) != fenced_rid
+    cluster.has_keys_of(cluster.hosts)
+
+
+def mount_without_rejoining(host: Guest) -> None:
+    """Replace the mount of a host by one that stays dead after a fence."""
+    host.run("umount /mnt; mount -o on_fence=stay /mnt; touch /mnt/shared")
 
 
 def test_set_up_needs_nothing_else(cluster: Cluster) -> None:
@@ -113,30 +116,31 @@ def test_tools_take_part(cluster: Cluster) -> None:
     assert "NO registered" in first.run(f"sg_persist -nk {spare}")
 
     # a repair and mkfs fence a mount that still runs
-    for tool, left in (
+    for tool, refusal, left in (
         (
             f"fsck.scoutfs -y --offline {spare} || [ $? = 1 ]",
+            "a tool such as fsck.scoutfs has fenced this mount",
             f"1 registered reservation key follows:\n    {PLACEHOLDER}",
         ),
-        (f"mkfs.scoutfs -fA {slot} {spare}", "NO registered"),
+        (f"mkfs.scoutfs -ffA {slot} {spare}", "has another volume now", "NO registered"),
     ):
         second.run(f"{mount}; echo text >/srv/file; scoutfs sync /srv")
         second.freeze()
         first.run(tool)
         second.thaw()
         eventually("the mount ends", lambda: "Input/output error" in second.attempt("touch /srv/other")[1])
-        second.run("umount /srv")
+        second.run(f"until grep -qs '{refusal}' /srv/.scoutfs/waiting; do sleep 1; done; umount /srv")
         assert left in first.run(f"sg_persist -nk {spare}; fsck.scoutfs -n {spare}")
-        mend_fenced_mounts(cluster)
+        wait_for_fenced_mounts(cluster)
 
     first.run(f"wipefs -a {spare}; echo , | sfdisk -q {spare}; udevadm wait {spare}-part1")
     assert "is a partition" in first.run(f"mkfs.scoutfs -fA {slot} {spare}-part1")
     assert "is a partition" in first.attempt(f"scoutfs change-fencing reservations {spare}-part1")[1]
 
 
-def mend_fenced_mounts(cluster: Cluster) -> None:
-    """Mount again on the hosts that were fenced."""
-    cluster.run_on_all("touch /mnt/shared || { umount /mnt; mount /mnt; }")
+def wait_for_fenced_mounts(cluster: Cluster) -> None:
+    """Wait until the hosts that were fenced have rejoined."""
+    cluster.run_on_all("until touch /mnt/shared 2>/dev/null; do sleep 1; done")
 
 
 @ROLES
@@ -155,15 +159,114 @@ def test_power_failure_of_all_hosts(cluster: Cluster) -> None:
     cluster.boot(*cluster.hosts)
 
 
+def log_in_again_and_lose_power(cluster: Cluster, logins: str) -> None:
+    """Let the keys of a crash belong to other sessions than those after the boot."""
+    cluster.run_on_all("umount /mnt")
+    cluster.run_on_all(f"{logins}; udevadm settle; udevadm wait {cluster.meta} {cluster.data}; systemctl start /mnt")
+    cluster.has_keys_of(cluster.hosts)
+    with cluster.writing():
+        on_all(cluster.hosts, Guest.power_off)
+    cluster.boot(*cluster.hosts)
+
+
+def test_power_failure_after_a_second_login(cluster: Cluster) -> None:
+    log_in_again_and_lose_power(cluster, "systemctl restart open-iscsi")
+
+
+def test_array_starts_late(cluster: Cluster) -> None:
+    """It takes longer than the default timeouts of systemd for a device, 90 s, and of open-iscsi for a login, 120 s."""
+    with cluster.writing():
+        cluster.power_off()
+    for host in cluster.hosts:
+        host.power_on()
+    on_all(cluster.hosts, Guest.wait_for_network)
+    cluster.restart_target(keep_keys=True, outage=180.0)
+    assert cluster.run_on_all("systemctl is-active /mnt") == ["active"] * 3
+
+
+def refusal_at_boot(clone: Guest) -> str:
+    """Return the log of the mount that fstab has started, and that must have failed."""
+    assert clone.attempt("systemctl is-active /mnt")[1] == "failed"
+    return clone.run("journalctl -q -b -u mnt.mount -o cat")
+
+
+@pytest.mark.parametrize("is_fenced", [False, True], ids=["mounted", "fenced"])
+def test_clone_with_the_initiator_name(cluster: Cluster, is_fenced: bool) -> None:
+    leader, other, original = cluster.leader_first()
+    if is_fenced:
+        mount_without_rejoining(original)
+    rid, overwrite = cluster.rid(original), "dd of=/mnt/block bs=4K count=1 conv=sync,notrunc,fsync status=none"
+    original.run(f"echo old | {overwrite}")
+    cluster.copy_disk(original)
+    if is_fenced:
+        writer = original.start(f"while echo stale | {overwrite} oflag=direct; do :; done")
+        original.run("until grep -qa stale /mnt/block; do sleep 0.1; done")
+        original.cut("cluster", "path1")
+        raw = original.start(f"dd if=/dev/zero of={cluster.data} bs=4K seek=63 count=1 oflag=direct")
+        leader.run(f"echo new | {overwrite}")
+    with cluster.clone(identity=original.number, address=4) as clone:
+        assert f"test:{original} of mount {rid:016x} at 10.0.0.{original.number}" in refusal_at_boot(clone)
+    if is_fenced:
+        original.connect("cluster", "path1")
+        with writer, raw:
+            for connection in (writer, raw):
+                connection.settimeout(STEP_TIMEOUT)
+            assert "Invalid exchange" in raw.makefile().read()
+            writer.makefile().read()
+        assert other.run("head -c 3 /mnt/block") == "new"
+        original.run("umount /mnt; systemctl start /mnt")
+    else:
+        assert cluster.rid(original) == rid
+
+
+@pytest.mark.parametrize("is_copy", [False, True], ids=["newcomer", "clone"])
+def test_host_with_the_address_of_the_leader(cluster: Cluster, is_copy: bool) -> None:
+    """The clone has the machine ID and the initiator name too."""
+    leader = cluster.leader_first()[0]
+    rids = on_all(cluster.hosts, cluster.rid)
+    cluster.copy_disk(leader)
+    with cluster.clone(identity=leader.number if is_copy else 4, address=leader.number) as clone:
+        assert f"mount {cluster.rid(leader):016x} is alive on another host" in refusal_at_boot(clone)
+    assert on_all(cluster.hosts, cluster.rid) == rids
+
+
+def test_tools_refuse_a_mounted_volume(cluster: Cluster) -> None:
+    *others, idle = cluster.hosts
+    devices = f"{cluster.meta} {cluster.data}"
+    idle.run("umount /mnt")
+    for command in (f"mkfs.scoutfs -f -Q 0,10.0.0.3,23450 {devices}", f"scoutfs check-fencing {devices}"):
+        status, output = idle.attempt(command)
+        assert status == 1
+        assert all(f"{cluster.rid(host):016x} at 10.0.0.{host.number}" in output for host in others)
+    types = idle.run(f"udevadm trigger --settle {devices}; for device in {devices}; do lsblk -no FSTYPE $device; done")
+    assert types.split() == ["scoutfs_meta", "scoutfs_data"]
+    idle.run("systemctl start /mnt")
+
+
+@pytest.mark.parametrize(("keep_keys", "status"), [(True, 0), (False, 3)], ids=["keys_kept", "keys_lost"])
+def test_check_fencing_with_a_restart(cluster: Cluster, keep_keys: bool, status: int) -> None:
+    first, second, _ = cluster.hosts
+    first.run(f"wipefs -aq {cluster.spare}; rm -f /run/enter; mkfifo /run/enter")
+    with first.start(f"scoutfs check-fencing --restart {cluster.spare} <>/run/enter") as check:
+        second.run(f"scoutfs check-fencing {cluster.spare}")
+        cluster.restart_target(keep_keys=keep_keys)
+        first.run("echo >/run/enter")
+        check.settimeout(STEP_TIMEOUT)
+        output = check.makefile().read()
+    assert output.strip().endswith(f"exit status {status}"), output
+    assert "NO registered" in first.run(f"sg_turs -n 3 {cluster.spare} || true; sg_persist -nk {cluster.spare}")
+
+
 @ROLES
 def test_freeze(cluster: Cluster, role: int) -> None:
     frozen = cluster.leader_first()[role]
+    rid = cluster.rid(frozen)
     with cluster.writing() as writers:
         frozen.freeze()
         go_on(writers, without=frozen)
         cluster.has_keys_of([host for host in cluster.hosts if host is not frozen])
         frozen.thaw()
-        ends_and_mounts_again(cluster, writers[frozen])
+        rejoins(cluster, writers[frozen], rid)
 
 
 @ROLES
@@ -178,10 +281,11 @@ def test_cut(cluster: Cluster, network: str, role: int) -> None:
         # a host that loses its storage at a moment when it holds no lock need not be fenced
         is_fenced = network == "cluster" or rid not in eventually("the keys", lambda: cluster.keys(others[0]))
         if is_fenced:
-            cluster.has_keys_of(others)
+            # a host that still reaches the devices may have its next key already
+            eventually("the key is removed", lambda: rid not in (cluster.keys(others[0]) or [rid]))
         lost.connect(network)
         if is_fenced:
-            ends_and_mounts_again(cluster, writers[lost])
+            rejoins(cluster, writers[lost], rid)
         else:
             writers[lost].goes_on()
 
@@ -205,6 +309,7 @@ def test_target_restarts(cluster: Cluster, keep_keys: int) -> None:
 
 def test_fence_survives_the_loss_of_all_keys(cluster: Cluster) -> None:
     *others, frozen = cluster.leader_first()
+    rid = cluster.rid(frozen)
     with cluster.writing() as writers:
         frozen.freeze()
         cluster.has_keys_of(others)
@@ -212,11 +317,12 @@ def test_fence_survives_the_loss_of_all_keys(cluster: Cluster) -> None:
         go_on(writers, without=frozen)
         cluster.has_keys_of(others)
         frozen.thaw()
-        ends_and_mounts_again(cluster, writers[frozen])
+        rejoins(cluster, writers[frozen], rid)
 
 
 def test_fence_outlasts_the_last_mount(cluster: Cluster) -> None:
     *others, lost = cluster.leader_first()
+    mount_without_rejoining(lost)
     lost.cut("cluster", "path1")
     with lost.start(f"dd if=/dev/zero of={cluster.data} bs=4K seek=63 count=1 oflag=direct") as waiting_write:
         cluster.has_keys_of(others)
@@ -231,8 +337,10 @@ def test_fence_outlasts_the_last_mount(cluster: Cluster) -> None:
 
 def test_a_host_without_a_key_confirms_a_death(cluster: Cluster) -> None:
     leader, admin, victim = cluster.leader_first()
+    mount_without_rejoining(victim)
     admin.run(f"umount /mnt; scoutfs confirm-dead -m {cluster.meta} {cluster.rid(victim):016x}")
     cluster.has_keys_of([leader])
+    assert not can_write(cluster, victim)
     victim.run("umount /mnt")
     cluster.run_on_all("systemctl start /mnt")
 
@@ -245,8 +353,9 @@ def test_keys_are_cleared_or_removed_by_hand(cluster: Cluster) -> None:
         cluster.has_keys_of(cluster.hosts)
         go_on(writers)
 
-        leader.run(f"{own} --preempt-abort -T 7 -S {cluster.rid(victim):x}")
-        ends_and_mounts_again(cluster, writers[victim])
+        rid = cluster.rid(victim)
+        leader.run(f"{own} --preempt-abort -T 7 -S {rid:x}")
+        rejoins(cluster, writers[victim], rid)
         go_on(writers, without=victim)
 
 
@@ -310,6 +419,7 @@ def test_multipath_gets_a_new_path(cluster: Cluster) -> None:
 
 def test_multipath_fences_with_a_path_down(cluster: Cluster) -> None:
     frozen, *others = cluster.leader_first()
+    rid = cluster.rid(frozen)
     with cluster.writing() as writers:
         cluster.target.cut("path1")
         go_on(writers)
@@ -318,7 +428,7 @@ def test_multipath_fences_with_a_path_down(cluster: Cluster) -> None:
         cluster.target.connect("path1")
         cluster.has_keys_of(others)
         frozen.thaw()
-        ends_and_mounts_again(cluster, writers[frozen])
+        rejoins(cluster, writers[frozen], rid)
 
 
 def test_multipath_fences_a_path_with_another_key(cluster: Cluster) -> None:
@@ -329,7 +439,8 @@ def test_multipath_fences_a_path_with_another_key(cluster: Cluster) -> None:
         " sg_turs -n 3 $path || true; sg_persist -no --register-ignore -S 0xa2 $path; done"
     )
     lost.cut("path2")
-    lost.run("until [ $(multipath -ll | grep -c failed) = 3 ]; do sleep 1; done; mount /mnt; touch /mnt/shared")
+    lost.run("until [ $(multipath -ll | grep -c failed) = 3 ]; do sleep 1; done")
+    lost.run("mount -o on_fence=stay /mnt; touch /mnt/shared")
     rid = cluster.rid(lost)
     eventually("the other key is still there", lambda: 0xA2 in cluster.keys(leader))
 
@@ -351,3 +462,10 @@ def test_multipath_reboot(cluster: Cluster) -> None:
     cluster.shut_down(host)
     cluster.has_keys_of([other for other in cluster.hosts if other is not host])
     cluster.boot(host)
+
+
+def test_multipath_power_failure_after_logins_in_another_order(cluster: Cluster) -> None:
+    logins = "iscsiadm -m node --logout; iscsiadm -m node -p 10.2.0.8 --login; iscsiadm -m node -p 10.1.0.8 --login"
+    log_in_again_and_lose_power(
+        cluster, f"multipath -F; {logins}; until [ $(multipath -ll | grep -c 'active ready') = 6 ]; do sleep 1; done"
+    )

@@ -1,35 +1,31 @@
-"""Report of the reason for a delayed response."""
+"""Report of the reason for a delayed request."""
 
 from __future__ import annotations
 
+import errno
 import queue
-import socket
-import threading
 from pathlib import Path
 
 import pytest
 
+from scoutfs.errors import ScoutfsError
+from scoutfs.format import ioctl as abi
+from scoutfs.host.mount_table import MountEntry
 from scoutfs.ioctl import client
-from scoutfs.ioctl.client import MountedVolume
-from scoutfs.ioctl.framing import build
 
 
-def test_the_reason_for_a_delay_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_reason_for_a_delay_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    reason, said = "waiting for a server for 3.0 s: no quorum slot has a leader", queue.Queue[str]()
+    (tmp_path / ".scoutfs").mkdir()
+    (tmp_path / ".scoutfs/waiting").write_text(reason + "\n")
+
+    def blocks(*arguments: int) -> int:
+        assert said.get(timeout=60) == f"scoutfs: {reason}"
+        raise OSError(errno.ENOTCONN, "the mount has ended")
+
     monkeypatch.setattr(client, "REPORT_TIMEOUT", 0.001)
-    reason = "waiting for a server for 3.0 s: no quorum slot has a leader"
-    (tmp_path / "waiting").write_text(reason + "\n")
-    said: queue.Queue[str] = queue.Queue()
-    ours, theirs = socket.socketpair()
-    heard = []
-
-    def answer() -> None:
-        heard.append(said.get(timeout=60))
-        theirs.sendall(build({"id": 1, "errno": 0}, b""))
-
-    mount = threading.Thread(target=answer)
-    mount.start()
-    with theirs, MountedVolume(ours, tmp_path, said.put) as volume:
-        volume.ask("statfs")
-        mount.join()
-    assert heard == [f"scoutfs: {reason}"]
-    assert said.empty()
+    monkeypatch.setattr(client, "mount_table", lambda: [MountEntry(1, "", "/", str(tmp_path), "fuse.scoutfs", "")])
+    monkeypatch.setattr(client, "print", lambda text, file: said.put(text), raising=False)
+    monkeypatch.setattr(client.linux, "ioctl", blocks)
+    with client.MountedPath(tmp_path) as path, pytest.raises(ScoutfsError, match="the mount has ended"):
+        path.call(abi.STATFS_MORE)

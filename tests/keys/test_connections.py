@@ -171,7 +171,7 @@ async def test_a_key_is_removed_only_if_each_client_has_another_and_ends_its_con
         assert f"the mount at {KNOWN} has only key {OLD.id:016x}" in server.keys.take(NEW.text)
         assert server.keys.ring == KeyRing((NEW, OLD))
         await behind.aclose()
-        await until(lambda: len(server.keys.clients) == 1, 20)
+        assert await server.refusal() == "closed by the peer"
         assert server.keys.take(NEW.text) == ""
         server.ended.clear()
         await ahead.send_all(GREETING)

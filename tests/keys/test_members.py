@@ -21,11 +21,13 @@ from hypothesis import strategies as st
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, Mark, QuorumBlock
-from scoutfs.keys.datagrams import Run, Sealer, Verdict
+from scoutfs.format.superblock import SuperFlag
+from scoutfs.keys.datagrams import DatagramVerdict, MemberRun, Sealer
 from scoutfs.keys.ring import KeyRing, SharedKey
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.key_rules import refusal
 from scoutfs.storage.confirmations import confirm
+from scoutfs.storage.volume import SUPER_OFFSET
 from tests.keys.rings import NEW, OLD, OTHER, holding
 from tests.quorum.members import Disk, Member, datagram, free_config, inline, peer, running, until
 
@@ -115,7 +117,10 @@ async def test_a_stranger_cannot_depose(cluster: Cluster, keys: Keys, autojump_c
         leader, _ = await elected(members)
         forged = datagram(cluster.disk, MessageType.VOTE, leader.status.term + 1, 2)
         sealer = Sealer()
-        sealer.own, sealer.runs = Run.of(cluster.disk.block(2)), {leader.slot: Run.of(cluster.disk.block(leader.slot))}
+        sealer.own, sealer.runs = (
+            MemberRun.of(cluster.disk.block(2)),
+            {leader.slot: MemberRun.of(cluster.disk.block(leader.slot))},
+        )
         for data in (forged, sealer.seal(KeyRing((OTHER,)), leader.slot, forged)):
             cluster.inject(data, 2, leader.slot)
         await trio.sleep(TIMEOUT)
@@ -223,6 +228,33 @@ def test_a_mount_needs_a_key_of_each_member_of_the_cluster(cluster: Cluster):
         assert "slot 2 has no key" in refusal(volume, blocks, [NEW.id])
 
 
+def test_only_a_kernel_module_that_leads_or_belongs_refuses_a_key(cluster: Cluster):
+    def text(*keys: SharedKey) -> str:
+        return refusal(volume, {slot: cluster.disk.block(slot) for slot in range(3)}, KeyRing(keys).ids)
+
+    with contextlib.closing(cluster.disk.open()) as volume:
+        cluster.disk.change(1, (Event.BEGIN, 0xB, 0), (Event.TERM, 0xB, 7))
+        assert text(OLD) == "", "its mount was aborted, or waits in vain"
+        cluster.disk.change(1, (Event.ELECT, 0xB, 7))
+        assert "the leader in slot 1 is a mount of the kernel module" in text(OLD)
+        assert "without key_file" not in text(OLD)
+        cluster.disk.change(1, (Event.STOP, 0xB, 7), (Event.END, 0xB, 7))
+        assert text(OLD) == ""
+        volume.super.raw.flags |= SuperFlag.KERNEL_HOSTS.value
+        volume.meta.write(SUPER_OFFSET, volume.super.build())
+        assert ("change-kernel-hosts no" in text(OLD), text()) == (True, "")
+
+
+@EITHER
+async def test_a_member_with_a_key_warns_of_the_kernel_module(cluster: Cluster, keys: Keys, autojump_clock):
+    members = [cluster.member(slot, keys) for slot in (0, 1)]
+    async with running(*members):
+        leader, _ = await elected(members)
+        cluster.disk.change(2, (Event.BEGIN, 0xB, 0))
+        await trio.sleep(5)
+        assert sum("slot 2 has a mount of the kernel module" in text for _, text in leader.lines) == len(keys)
+
+
 @EITHER
 async def test_datagrams_and_blocks_are_those_of_the_specification(cluster: Cluster, keys: Keys, autojump_clock):
     member = cluster.member(0, keys)
@@ -245,13 +277,13 @@ async def test_datagrams_and_blocks_are_those_of_the_specification(cluster: Clus
 
 def _pair() -> tuple[Sealer, Sealer]:
     sender, receiver = Sealer(), Sealer()
-    sender.own, receiver.own = Run(1, 10), Run(2, 20)
+    sender.own, receiver.own = MemberRun(1, 10), MemberRun(2, 20)
     sender.runs[1] = receiver.own
     return sender, receiver
 
 
 def test_a_mount_that_begins_again_in_an_emptied_block_has_another_run():
-    first, second = (Run.of(QuorumBlock(1, 0).updated(Event.BEGIN, 0xB, 0, ts)) for ts in (5, 6))
+    first, second = (MemberRun.of(QuorumBlock(1, 0).updated(Event.BEGIN, 0xB, 0, ts)) for ts in (5, 6))
     assert first != second
 
 
@@ -259,17 +291,19 @@ def test_no_changed_or_shortened_datagram_counts():
     (sender, receiver), ring = _pair(), KeyRing((OLD,))
     sealed = sender.seal(ring, 1, bytes(32))
     for at in range(len(sealed)):
-        assert receiver.check(ring, 0, sealed[:at]) is Verdict.FORGED
-        assert receiver.check(ring, 0, sealed[:at] + bytes([sealed[at] ^ 1]) + sealed[at + 1 :]) is Verdict.FORGED
-    receiver.runs[0] = Run(3, 11)
-    assert receiver.check(ring, 0, sealed) is Verdict.STALE
-    receiver.runs[0] = Run(3, 9)
-    assert receiver.check(ring, 0, sealed) is Verdict.FRESH
+        assert receiver.check(ring, 0, sealed[:at]) is DatagramVerdict.FORGED
+        assert (
+            receiver.check(ring, 0, sealed[:at] + bytes([sealed[at] ^ 1]) + sealed[at + 1 :]) is DatagramVerdict.FORGED
+        )
+    receiver.runs[0] = MemberRun(3, 11)
+    assert receiver.check(ring, 0, sealed) is DatagramVerdict.STALE
+    receiver.runs[0] = MemberRun(3, 9)
+    assert receiver.check(ring, 0, sealed) is DatagramVerdict.FRESH
 
 
 @given(st.lists(st.integers(0, 5)))
 def test_each_datagram_counts_once_at_most(order: list[int]):
     (sender, receiver), ring = _pair(), KeyRing((NEW, OLD))
     sealed = [sender.seal(ring, 1, bytes(32)) for _ in range(6)]
-    fresh = [nr for nr in order if receiver.check(KeyRing((OLD,)), 0, sealed[nr]) is Verdict.FRESH]
+    fresh = [nr for nr in order if receiver.check(KeyRing((OLD,)), 0, sealed[nr]) is DatagramVerdict.FRESH]
     assert fresh == [nr for at, nr in enumerate(order) if nr > max(order[:at], default=-1)]

@@ -40,7 +40,7 @@ class InstantServer:
         self.status = ServerStatus.DOWN
         self.term = 0
 
-    def start(self, term: int, *, confirm: bool = False) -> None:
+    def start(self, term: int, *, confirm: bool = False, doubt: object = None) -> None:
         self.term = term
         self._become(ServerStatus.STARTING)
         self._become(ServerStatus.FENCED if confirm else ServerStatus.UP)
@@ -63,7 +63,7 @@ class InstantServer:
 class BrokenServer(InstantServer):
     """Server with a defect."""
 
-    def start(self, term: int, *, confirm: bool = False) -> None:
+    def start(self, term: int, *, confirm: bool = False, doubt: object = None) -> None:
         raise ZeroDivisionError("a defect")
 
 

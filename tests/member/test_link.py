@@ -16,21 +16,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scoutfs.fencing.requests import FenceView
-from scoutfs.member.link import (
-    LINE_MAX,
-    QUEUE_MAX,
-    Decoder,
-    Entry,
-    LinkError,
-    Outbox,
-    decode_counters,
-    decode_fences,
-    decode_pair,
-    decode_status,
-    encode,
-    encode_fences,
-    receive,
-)
+from scoutfs.host.lines import LINE_MAX, LinkDecoder, LinkError, LinkMessage, decode_pair, encode, receive
+from scoutfs.member.link import QUEUE_MAX, LinkOutbox, decode_counters, decode_fences, decode_status, encode_fences
 from scoutfs.quorum.status import Delay, Exchange, QuorumStatus, Role
 
 values = st.recursive(
@@ -66,10 +53,10 @@ def pieces(data: bytes, sizes: list[int]) -> Iterator[bytes]:
 
 @given(st.lists(st.tuples(st.text(max_size=10), values), max_size=5), st.lists(st.integers(0, 40), max_size=8))
 def test_entries_arrive_however_the_bytes_are_cut(entries: list[tuple[str, Any]], sizes: list[int]) -> None:
-    decoder = Decoder()
+    decoder = LinkDecoder()
     data = b"".join(encode(kind, payload) for kind, payload in entries)
     arrived = [entry for piece in pieces(data, sizes) for entry in decoder.feed(piece)]
-    assert arrived == [Entry(kind, payload) for kind, payload in entries]
+    assert arrived == [LinkMessage(kind, payload) for kind, payload in entries]
 
 
 @given(st.binary(max_size=100) | values.map(json.dumps).map(str.encode))
@@ -81,7 +68,7 @@ def test_any_other_line_is_refused(line: bytes) -> None:
     meant = isinstance(said, list) and len(said) == 2 and isinstance(said[0], str) and b"\n" not in line
     if not meant and b"\n" not in line:
         with pytest.raises(LinkError):
-            Decoder().feed(line + b"\n")
+            LinkDecoder().feed(line + b"\n")
 
 
 @pytest.mark.parametrize(
@@ -89,11 +76,11 @@ def test_any_other_line_is_refused(line: bytes) -> None:
 )
 def test_bad_lines_are_one_error(line: bytes) -> None:
     with pytest.raises(LinkError):
-        Decoder().feed(line + b"\n")
+        LinkDecoder().feed(line + b"\n")
 
 
 def test_a_line_without_end_is_refused() -> None:
-    decoder = Decoder()
+    decoder = LinkDecoder()
     for _ in range(LINE_MAX // 65536 - 1):
         assert decoder.feed(b"x" * 65536) == []
     with pytest.raises(LinkError, match="longer"):
@@ -102,7 +89,7 @@ def test_a_line_without_end_is_refused() -> None:
 
 @given(statuses)
 def test_statuses_arrive_as_they_were(status: QuorumStatus) -> None:
-    (entry,) = Decoder().feed(encode("status", status.to_dict()))
+    (entry,) = LinkDecoder().feed(encode("status", status.to_dict()))
     assert decode_status(entry.payload) == status
 
 
@@ -110,7 +97,7 @@ def test_statuses_arrive_as_they_were(status: QuorumStatus) -> None:
     st.lists(st.builds(FenceView, U64, st.text(max_size=15), st.text(max_size=20), times, st.booleans()), max_size=3)
 )
 def test_fence_requests_arrive_as_they_were(views: list[FenceView]) -> None:
-    (entry,) = Decoder().feed(encode("fences", encode_fences(tuple(views))))
+    (entry,) = LinkDecoder().feed(encode("fences", encode_fences(tuple(views))))
     assert decode_fences(entry.payload) == tuple(views)
 
 
@@ -144,37 +131,37 @@ def test_refused_pairs(payload: Any) -> None:
 # the outbox
 
 
-def taken(outbox: Outbox) -> list[Entry]:
-    return Decoder().feed(outbox.take())
+def taken(outbox: LinkOutbox) -> list[LinkMessage]:
+    return LinkDecoder().feed(outbox.take())
 
 
 def test_only_the_latest_put_and_all_appended_messages_are_sent() -> None:
-    outbox = Outbox()
+    outbox = LinkOutbox()
     outbox.put("status", lambda: pytest.fail("was replaced"))
     outbox.append("log", [20, "a"])
     outbox.put("fences", list)
     outbox.put("status", lambda: 2)
     outbox.append("log", [20, "b"])
     assert taken(outbox) == [
-        Entry("log", [20, "a"]),
-        Entry("log", [20, "b"]),
-        Entry("status", 2),
-        Entry("fences", []),
+        LinkMessage("log", [20, "a"]),
+        LinkMessage("log", [20, "b"]),
+        LinkMessage("status", 2),
+        LinkMessage("fences", []),
     ]
     assert outbox.take() == b""
 
 
 def test_too_many_log_lines_are_counted_and_other_entries_are_not_lost() -> None:
-    outbox = Outbox()
+    outbox = LinkOutbox()
     for number in range(QUEUE_MAX + 7):
         outbox.append("log", [20, str(number)])
     outbox.append("left", None)
     entries = taken(outbox)
     assert len(entries) == QUEUE_MAX + 2
-    assert entries[-2] == Entry("left", None)
-    assert entries[-1] == Entry("log", [30, "7 log lines of the member were dropped"])
+    assert entries[-2] == LinkMessage("left", None)
+    assert entries[-1] == LinkMessage("log", [30, "7 log lines of the member were dropped"])
     outbox.append("log", [20, "again"])
-    assert taken(outbox) == [Entry("log", [20, "again"])]
+    assert taken(outbox) == [LinkMessage("log", [20, "again"])]
 
 
 @asynccontextmanager
@@ -187,13 +174,13 @@ async def pair() -> AsyncIterator[tuple[trio.SocketStream, trio.SocketStream]]:
 
 async def test_entries_of_all_threads_arrive() -> None:
     async with pair() as (one, two), trio.open_nursery() as nursery:
-        outbox = Outbox()
+        outbox = LinkOutbox()
         nursery.start_soon(outbox.send_all, one)
         await trio.testing.wait_all_tasks_blocked()
         threads = [threading.Thread(target=outbox.append, args=("log", [20, str(n)])) for n in range(20)]
         for thread in threads:
             thread.start()
-        decoder, texts = Decoder(), []
+        decoder, texts = LinkDecoder(), []
         while len(texts) < 20:
             texts += [entry.payload[1] for entry in await receive(two, decoder)]
         assert sorted(texts, key=int) == [str(n) for n in range(20)]
@@ -204,13 +191,13 @@ async def test_entries_of_all_threads_arrive() -> None:
 
 async def test_a_reader_that_sleeps_costs_nothing_but_the_states_in_between() -> None:
     async with pair() as (one, two), trio.open_nursery() as nursery:
-        outbox = Outbox()
+        outbox = LinkOutbox()
         nursery.start_soon(outbox.send_all, one)
         big = "x" * 100_000
         for number in range(200):
             outbox.put("status", lambda number=number: [number, big])
             await trio.testing.wait_all_tasks_blocked()
-        decoder, seen = Decoder(), []
+        decoder, seen = LinkDecoder(), []
         while not seen or seen[-1] != 199:
             seen += [entry.payload[0] for entry in await receive(two, decoder)]
         assert seen == sorted(seen)
@@ -220,21 +207,21 @@ async def test_a_reader_that_sleeps_costs_nothing_but_the_states_in_between() ->
 
 async def test_a_closed_outbox_sends_all_and_ends() -> None:
     async with pair() as (one, two):
-        outbox = Outbox()
+        outbox = LinkOutbox()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(outbox.send_all, one)
             await trio.testing.wait_all_tasks_blocked()
             outbox.append("left", None)
             outbox.close()
-        assert await receive(two, Decoder()) == [Entry("left", None)]
+        assert await receive(two, LinkDecoder()) == [LinkMessage("left", None)]
 
 
 async def test_the_end_of_the_other_side_is_an_error_for_both() -> None:
     async with pair() as (one, two):
         await one.aclose()
         with pytest.raises(LinkError, match="ended"):
-            await receive(two, Decoder())
-        outbox = Outbox()
+            await receive(two, LinkDecoder())
+        outbox = LinkOutbox()
         outbox.append("log", [20, "x"])
         with pytest.raises(LinkError, match="broken"):
             await outbox.send_all(two)

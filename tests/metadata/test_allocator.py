@@ -23,7 +23,7 @@ from scoutfs.metadata.allocator import (
 )
 from scoutfs.metadata.block_lists import NO_LIST, BlockList, ListHead, read_node
 from scoutfs.metadata.free_extents import FreeExtents
-from scoutfs.metadata.writer import BlockWriter, NoSpace, RawBlock
+from scoutfs.metadata.writer import BlockWriter, NoBlocks, RawBlock
 from scoutfs.storage.device import DeviceError
 from tests.budget import examples
 from tests.metadata.building import FSID
@@ -90,7 +90,7 @@ def test_opening_of_the_worked_example() -> None:
     data = contents_of(device, writer)[50]
     assert read_list_block(data, "list").start == 3
     assert allocator.exchange(1) == [60]
-    with pytest.raises(NoSpace) as full:
+    with pytest.raises(NoBlocks) as full:
         allocator.exchange(1)
     assert full.value.errno == errno.ENOSPC
 
@@ -134,7 +134,7 @@ def test_opening_needs_two_blocks() -> None:
     device = Device(TOTAL * LARGE_BLOCK_SIZE)
     writer = device.writer()
     for head in (NO_LIST, put_list(device, 9000, [50])):
-        with pytest.raises(NoSpace):
+        with pytest.raises(NoBlocks):
             ListAllocator(writer, head, NO_LIST, TOTAL).exchange(1)
     assert writer.dirty_bytes == 0
 
@@ -149,7 +149,7 @@ def test_lists_without_freed_blocks() -> None:
 
 def test_an_exchange_is_atomic() -> None:
     device, writer, allocator = opening(2046)
-    with pytest.raises(NoSpace):
+    with pytest.raises(NoBlocks):
         allocator.exchange(3, [70])
     assert (allocator.avail.first_nr, allocator.freed.first_nr) == (2, 6141)
     with pytest.raises(ScoutfsError) as error:
@@ -198,7 +198,7 @@ def test_impossible_entries_and_counts_are_reported_and_left_out(entries: list[i
     assert allocator.exchange(1) == [60]
     assert "list of blocks 9000" in reports[0]
     assert stored(device, allocator.avail, writer) == [[]]
-    with pytest.raises(NoSpace):
+    with pytest.raises(NoBlocks):
         allocator.exchange(1)
 
 
@@ -249,7 +249,7 @@ def test_filling_and_emptying() -> None:
     before = s.lists[0].head
     fill_list(s.pool, s.lists[0], s.extents, 8185, 8185)
     assert s.lists[0].head == before
-    with pytest.raises(NoSpace):
+    with pytest.raises(NoBlocks):
         fill_list(s.pool, s.lists[1], s.extents, 1000, 1000)
     assert s.entries(1) == [[*range(8385, 9200), *range(100, 110)]]
     assert len(s.free()) == 9010
@@ -331,7 +331,7 @@ def test_every_block_is_free_or_used_exactly_once(extents, operations) -> None:
                 empty_list(s.pool, s.lists[index], s.extents)
             else:
                 splice_list(s.pool, s.lists[index], s.lists[1 - index])
-        except (NoSpace, DeviceError):
+        except (NoBlocks, DeviceError):
             pass
         s.pool.fails_at = 0
         s.device.before_read = unreadable(0)  # type: ignore[method-assign]

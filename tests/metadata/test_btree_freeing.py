@@ -8,7 +8,7 @@ from scoutfs.format.keys import Key
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, Root
 from scoutfs.metadata.btree_freeing import free_blocks
 from scoutfs.metadata.btree_writer import BtreeWriter
-from scoutfs.metadata.writer import NoSpace
+from scoutfs.metadata.writer import NoBlocks
 from tests.metadata.building import Blocks
 from tests.metadata.test_btree_writer import Tree, key, small_blocks
 from tests.metadata.writing import check_tree, columns
@@ -59,7 +59,7 @@ def test_a_failed_step_frees_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     t = Tree()
     t.tree.insert_list(columns((key(number), 0, 0, b"") for number in range(300)))
     t.pool.fails_at = 1
-    with pytest.raises(NoSpace):
+    with pytest.raises(NoBlocks):
         free_blocks(t.writer, t.pool, t.tree.root, FIRST_KEY, 20)
     assert check_tree(t.device, t.tree.root, t.writer).blknos == t.pool.used
 

@@ -19,7 +19,7 @@ from scoutfs.format.keys import Key
 from scoutfs.metadata.btree import FIRST_KEY, LAST_KEY, NO_ROOT, Root, TreeItem
 from scoutfs.metadata.btree_writer import BtreeWriter, ItemExists, NoItem
 from scoutfs.metadata.nodes import LeafNode, Node, ParentNode
-from scoutfs.metadata.writer import NoSpace
+from scoutfs.metadata.writer import NoBlocks
 from tests.budget import examples
 from tests.metadata.writing import Checked, Device, Pool, check_tree, columns
 
@@ -353,7 +353,7 @@ class Model(RuleBasedStateMachine):
             else:
                 self.t.tree.merge_list(columns(rows))
                 done = len(rows)
-        except NoSpace:
+        except NoBlocks:
             found = {item.key: item[1:] for item in check_tree(self.t.device, self.t.tree.root, self.t.writer).items}
             if choice != 3:
                 while done < len(rows) and found.get(rows[done][0]) == (None if choice == 2 else (4, 0, b"new")):
@@ -393,7 +393,7 @@ def test_a_tree_is_empty_after_a_repeated_deletion(count: int) -> None:
         t.tree.insert_list(columns((key(number), 1, 0, b"") for number in range(count)))
         for fails_at in (first, second):
             t.pool.fails_at = fails_at
-            with contextlib.suppress(NoSpace):
+            with contextlib.suppress(NoBlocks):
                 t.tree.merge_list(columns(deletions))
             t.check()
         t.pool.fails_at = 0

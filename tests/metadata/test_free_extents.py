@@ -14,7 +14,7 @@ from scoutfs.format.keys import Key, Zone
 from scoutfs.metadata.btree import NO_ROOT
 from scoutfs.metadata.extents import InvalidExtent, NoExtent
 from scoutfs.metadata.free_extents import FreeExtents, Moved, Stop, Zones, blocks_of_change, move_extents
-from scoutfs.metadata.writer import NoSpace
+from scoutfs.metadata.writer import NoBlocks
 from tests.budget import examples
 from tests.metadata.test_btree_writer import small_blocks
 from tests.metadata.writing import Device, Pool, check_tree, unreadable
@@ -109,7 +109,7 @@ def test_reasons_for_the_end_of_a_move() -> None:
     assert blocks_of_change(1) == 30
     # A move of one extent needs at most `blocks_of_change` of both trees, whose heights are 1 and 0 at first.
     t.pool.remaining_avail = 50 + 45 - 1
-    with pytest.raises(NoSpace):
+    with pytest.raises(NoBlocks):
         move_extents(t.other, t.one, 40, t.pool)
     t.pool.remaining_avail = 8185
     assert move_extents(t.other, t.one, 40, t.pool, budget=44) == Moved(0, Stop.BUDGET)

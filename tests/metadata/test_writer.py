@@ -10,7 +10,7 @@ from scoutfs.format.keys import Key
 from scoutfs.metadata.blocks import DamagedBlock, StaleBlockError
 from scoutfs.metadata.btree import LAST_KEY
 from scoutfs.metadata.nodes import LeafNode, ParentNode
-from scoutfs.metadata.writer import RUN_BLOCKS, NoSpace, RawBlock
+from scoutfs.metadata.writer import RUN_BLOCKS, NoBlocks, RawBlock
 from scoutfs.storage.device import DeviceError
 from tests.format.blocks import Given
 from tests.metadata.building import FSID
@@ -137,7 +137,7 @@ def test_nothing_changes_without_a_block() -> None:
     device, pool = Device(), Pool(fails_at=1)
     old = device.add_btree(0, [Given(Key(16, 1, 4))])
     writer = device.writer()
-    with pytest.raises(NoSpace):
+    with pytest.raises(NoBlocks):
         writer.replace(old, writer.leaf(old), pool)
     assert writer.dirty_bytes == 0
     assert pool.freed == set()

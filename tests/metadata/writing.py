@@ -12,7 +12,7 @@ from scoutfs.format.btree_check import check_items
 from scoutfs.format.btree_columns import Leaf
 from scoutfs.format.keys import Key
 from scoutfs.metadata.btree import Root, TreeItem
-from scoutfs.metadata.writer import BlockWriter, NoSpace
+from scoutfs.metadata.writer import BlockWriter, NoBlocks
 from scoutfs.storage.device import DeviceError
 from tests.metadata.building import FSID, Blocks
 
@@ -83,7 +83,7 @@ class Pool:
         if self.fails_at:
             self.fails_at -= 1
             if not self.fails_at:
-                raise NoSpace("none left")
+                raise NoBlocks("none left")
         assert len(set(freed)) == len(freed)
         assert self.freed.isdisjoint(freed), "freed twice"
         self.used -= set(freed)

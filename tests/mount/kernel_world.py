@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 import trio
 import trio.testing
 
 from scoutfs.format.payloads import LockMode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
+from tests import from_thread
 from tests.mount.memory_client import MemoryClient
 
 INO = 1030
@@ -29,6 +30,7 @@ class Kernel:
         self.locked_from = 0
         self.waits = trio.Event()
         self.supports_epochs = self.supports_prune = self.maps_direct_io = True
+        self.has_kernel = False
 
     def forget_names(self) -> None:
         self.told.append(("all names",))
@@ -36,7 +38,7 @@ class Kernel:
     def expire_dentries(self, names: Iterable[tuple[int, bytes]]) -> None:
         for dir_ino, name in sorted(names):
             if dir_ino in self.locked:
-                trio.from_thread.run(self.until_unlocked, dir_ino)
+                from_thread.run(self.until_unlocked, dir_ino)
             self.told.append(("name", dir_ino, name))
 
     def invalidate_attributes(self, ino: int) -> bool:
@@ -45,14 +47,11 @@ class Kernel:
 
     def invalidate_pages(self, ino: int, start: int, length: int) -> None:
         if ino in self.locked and start + length > self.locked_from:
-            trio.from_thread.run(self.until_unlocked, ino)
+            from_thread.run(self.until_unlocked, ino)
         self.told.append(("pages", ino, start, length))
 
     async def read_queue(self, ino: int) -> None:
         await trio.lowlevel.checkpoint()
-
-    def probe_size(self, name: bytes, locks_inode: bool, end: Callable[[], None]) -> None:
-        """Return None, as if the mount point were gone."""
 
     def prune_inodes(self, inos: list[int]) -> None:
         self.told.append(("unused", *inos))
@@ -60,7 +59,7 @@ class Kernel:
     def drop_directories(self, inos: Iterable[int]) -> None:
         self.told += [("directory", ino) for ino in inos]
 
-    def evict_unused_inodes(self) -> None:
+    def prune_all(self) -> None:
         self.told.append(("all unused",))
 
     async def until_unlocked(self, ino: int) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
@@ -29,6 +29,7 @@ class MemoryClient:
 
     `commits` counts syncs, `questions` counts queries under locks.
     `wanted` has the names of locks that tasks wait for.
+    `announced` has the sizes of each call of `announce_growth`.
     `report_delay` blocks all lock requests until it is unset.
     """
 
@@ -52,6 +53,7 @@ class MemoryClient:
         self.held_back = False
         self.wanted: set[bytes] = set()
         self.questions = 0
+        self.announced: list[dict[int, int]] = []
         self._last_generation = 0
 
     # -- locks: granted immediately unless the test has revoked them -------------------------------------------------
@@ -199,10 +201,15 @@ class MemoryClient:
     async def wait_for_room(self) -> None:
         """Return immediately: there is always room."""
 
+    async def announce_growth(self, sizes: Mapping[int, int]) -> set[int]:
+        """Record the call; no other mount has a file open."""
+        self.announced.append(dict(sizes))
+        return set()
+
     async def finish_deletions(self) -> None:
         """Delete the inodes that the kernel does not use."""
         if self.kernel is not None:
-            await self.kernel.evict_unlinked()
+            await self.kernel.prune_unlinked()
 
     async def commit(self) -> None:
         """Commit; no other mounts depend on the open transaction."""

@@ -33,8 +33,8 @@ from scoutfs.mount.host import syscalls
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.readwrite.files import ReadWriteFiles
+from scoutfs.mount.session.attached import Attached
 from scoutfs.mount.session.dispatch import Operations, RequestErrors
-from scoutfs.mount.session.main_loop import Attached
 from tests.files.world import Space, World
 from tests.mount.fakes import FakeMount
 from tests.mount.memory_client import MemoryClient

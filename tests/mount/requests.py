@@ -156,8 +156,15 @@ class Requests(Connection):
         return self._opened(reply[128:], entry.st_ino, flags, who), entry
 
     async def open(self, ino, flags, who):
-        body = struct.pack("=II", flags, bool(who.uid and flags & os.O_TRUNC))
-        return self._opened(await self.send(OPEN, ino, body, who), ino, flags, who)
+        """Open a file; O_TRUNC is a request of its own."""
+        info = self._opened(await self.send(OPEN, ino, struct.pack("=I4x", flags & ~os.O_TRUNC), who), ino, flags, who)
+        if flags & os.O_TRUNC:
+            try:
+                await self.setattr(ino, who, size=0)
+            except Failed:
+                await self.release(info.fh)
+                raise
+        return info
 
     async def read(self, fh, offset, size):
         """Read whole blocks for the page cache, others past it."""

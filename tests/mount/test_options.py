@@ -141,6 +141,20 @@ def test_fence():
     assert "local or agent" in refusal("fence")
 
 
+def test_on_fence():
+    assert parse_options("").rejoins
+    assert not parse_options("on_fence=stay").rejoins
+    assert refusal("on_fence=panic") == 'invalid on_fence value "panic": allowed is rejoin or stay'
+
+
+def test_lost_lock_signal():
+    assert parse_options("").lost_lock_signal is None
+    assert {parse_options(f"lost_lock_signal={name}").lost_lock_signal for name in ("TERM", "sigterm", "15")} == {15}
+    assert refusal("lost_lock_signal=0").startswith('invalid lost_lock_signal value "0"')
+    with pytest.raises(OptionError, match="lost_lock_signal with local_lock"):
+        check_combination(parse_options("local_lock,lost_lock_signal=TERM"))
+
+
 def test_foreground_and_allow_other():
     assert parse_options("foreground").foreground
     assert parse_options("").allow_other is None
@@ -319,3 +333,13 @@ def test_options_that_require_each_other(options):
     parsed = parse_options(options)
     check_combination(parsed)
     assert parse_options(option_string(parsed)).norecovery == ("norecovery" in options)
+
+
+def test_the_options_for_archivers():
+    options = parse_options("archive_group=root,user_archive")
+    assert (options.archive_group, options.user_archive) == (0, True)
+    assert parse_options(option_string(options)) == options
+    assert (parse_options("").archive_group, parse_options("archive_group=77").archive_group) == (None, 77)
+    for wrong in ("archive_group", "archive_group=", "archive_group=no such group", "archive_group=4294967295"):
+        with pytest.raises(OptionError, match="archive_group"):
+            parse_options(wrong)

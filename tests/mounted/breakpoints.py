@@ -1,4 +1,4 @@
-"""`mount.scoutfs` whose member process waits at a step of a change of the members, so that a test can kill there.
+"""`mount.scoutfs` that waits at a step of joining, rejoining, leaving or changing the members.
 
 A test creates the file `STEP` in the directory of the variable `BREAKPOINTS`.  The first process that reaches the step
 renames it to `reached`, and waits until that file is removed.
@@ -15,8 +15,9 @@ from typing import Any
 
 from scoutfs.format.quorum import Event
 from scoutfs.mount.commands import mount
+from scoutfs.mount.session import life, rejoining
 from scoutfs.quorum import agent
-from scoutfs.server import lifecycle, membership
+from scoutfs.server import lifecycle, membership, requests
 
 VARIABLE, REACHED = "BREAKPOINTS", "reached"
 
@@ -30,12 +31,20 @@ def main() -> int:
     def event(_volume: object, _slot: int, written: Event, *_: object) -> str:
         return written.name
 
+    def awaited(_: object, text: str) -> str:
+        words = {"its I/O": "end of IO", "caches": "invalidation", "reclaim": "wait for reclaim", "again": "pause"}
+        return next((step for word, step in words.items() if word in text), "wait for devices")
+
     # an addition writes its empty block in `_prepare`
-    _surround(membership.Membership, "_prepare", lambda _, step: f"preparation of {kind(step)}")
+    _surround(membership.MembersHandler, "_prepare", lambda _, step: f"preparation of {kind(step)}")
     _surround(agent.Agent, "reconfigure", lambda _, config: f"answer with {len(config.slots)} slots")
     _surround(agent.Agent, "hand_over", lambda *_: "hand-over")
     _surround(lifecycle.ServerThread, "start", lambda *_: "start of server")
     _surround(agent, "update_block", event)
+    _surround(requests, "record", lambda *_: "record")
+    _surround(requests, "reclaim", lambda *_: "reclaim")
+    _surround(rejoining.Rejoining, "_waits", awaited)
+    _surround(life.Life, "successor", lambda *_: "registration")
     return mount.main()
 
 

@@ -21,10 +21,11 @@ from functools import partial
 from pathlib import Path
 
 from scoutfs.fencing.registration import MountRecord, Process
+from scoutfs.format.ioctl import GET_SPACE
 from scoutfs.format.quorum import QuorumBlock
 from scoutfs.host.mount_table import MountEntry, mount_table
 from scoutfs.host.waiting import within
-from scoutfs.ioctl.client import MountedVolume
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.mount.host import utab
 from scoutfs.storage.volume import Volume as StoredVolume
 from tests.mounted.warm import MODULES, Forked, warm_server
@@ -55,8 +56,8 @@ def answers(mount: Mount, timeout: float = 30.0) -> bool:
     """Ask the server of a mount how much is free; return True if it answers.  df(1) does not need the server."""
 
     def ask() -> str:
-        with MountedVolume.at(mount.directory) as volume:
-            return str(volume.ask("statfs")["free_meta_blocks"])
+        with MountedPath(mount.directory) as volume:
+            return str(volume.call(GET_SPACE).fields["free_meta_blocks"])
 
     return int(within(timeout, ask)) > 0
 

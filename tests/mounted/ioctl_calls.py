@@ -1,4 +1,4 @@
-"""Calls of ioctl(2) as programs make them.  Numbers and offsets are copied from spec 06 §6, not from the product."""
+"""Calls of ioctl(2) as programs make them.  Numbers and offsets are copied from spec 06, not from the product."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ DAC_READ_SEARCH, SYS_ADMIN = 1 << 2, 1 << 21
 WALK, INO_PATH, RELEASE, STAGE, STAT_MORE = 0x4048E801, 0x4028E802, 0x4018E803, 0x4020E804, 0x8038E805
 HIDDEN, SEARCH, STATFS_MORE, ALLOC_DETAIL, MOVE = 0xC018E808, 0x4038E809, 0x8030E80A, 0x4010E80C, 0x4030E80D
 ENTRIES, GET_ATTR_X, SET_ATTR_X, ADD_RULE = 0x4028E811, 0x4068E812, 0x4068E813, 0x4030E815
-PUNCH, INJECT = 0x4020E818, 0x4028E819
+PUNCH, INJECT, WAITING = 0x4020E818, 0x4028E819, 0x4028E806
+ENVELOPE, GET_INODE = 0xFFF8E880, 0x4010E881
 
 OUTPUT_AT = {1: 48, 2: 24, 6: 24, 8: 8, 9: 24, 12: 0, 15: 24, 16: 8, 17: 24, 20: 16, 23: 56}
 INPUT_AT = {4: 8, 9: 16}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import mmap
+import os
 import re
 import sys
 from functools import partial
@@ -74,3 +75,30 @@ def test_a_writer_that_never_pauses_does_not_keep_the_lock(cluster: Cluster):
         writer.kill()
         writer.wait(30)
         here.write_bytes(b"")
+
+
+BESIDE_A_WRITER = """
+import mmap, os, random, sys, time
+maps, size = sys.argv[2] == "map", int(sys.argv[3])
+fd = os.open(sys.argv[1], os.O_RDWR | os.O_APPEND if maps else os.O_RDONLY)
+print(flush=True)
+while True:
+    mmap.mmap(fd, size, prot=mmap.PROT_READ).close() if maps else os.pread(fd, 512, random.randrange(size))
+    time.sleep(random.random() / 2000)
+"""
+
+
+@soak
+def test_mapping_a_log_loses_no_concurrent_write(cluster: Cluster):
+    """mmap(2) of a descriptor with direct I/O drops all pages, even those whose new bytes no WRITE has carried yet."""
+    path, size = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30").directory / "log", 1 << 16
+    with path.open("w+b", buffering=0) as file:
+        file.write(bytes(size))
+        for role in ("map", "read", "read"):
+            process = cluster.start(sys.executable, "-ISc", BESIDE_A_WRITER, str(path), role, str(size))
+            assert process.stdout
+            assert process.stdout.readline()
+        for number in range(budget(1500, 100_000)):
+            os.pwrite(file.fileno(), data := b"%08d" % number * (size // 8), 0)
+            is_current = os.pread(file.fileno(), size, 0) == data
+            assert is_current, f"write {number}"

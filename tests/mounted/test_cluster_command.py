@@ -66,7 +66,8 @@ def test_clusters_for_developers(cluster: Cluster, target: Callable[[str], Path]
 
 
 def its_leader_is_cut_off(cluster: Cluster, directory: Path) -> None:
-    made = json.loads(command(cluster, "up", "--isolated", "--json", "-o", FAST, "3", directory))
+    # a host that rejoins would take its slot back before it is replaced
+    made = json.loads(command(cluster, "up", "--isolated", "--json", "-o", f"{FAST},on_fence=stay", "3", directory))
     assert [member["directory"] for member in made["members"]] == [str(directory / str(nr)) for nr in range(3)]
     assert sorted(member["role"] for member in made["members"]) == ["follower", "follower", "leader"]
     leader = next(member["slot"] for member in made["members"] if member["role"] == "leader")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import signal
 import subprocess
 import sys
 import threading
@@ -12,9 +13,10 @@ from contextlib import ExitStack
 
 import pytest
 
+from scoutfs.host.waiting import within
 from tests.budget import SEED, budget, soak
 from tests.conformance.posix import PROJECT
-from tests.mounted.cluster import Cluster
+from tests.mounted.cluster import DEADLINE, Cluster
 
 BUDGET = budget(["--rounds", "15", "--longest-pause", "0.1"], ["--seconds", "900", "--longest-pause", "12"])
 TIMEOUT = budget(280, 2400)
@@ -31,11 +33,35 @@ def test_all_ways_to_read_agree_with_the_model(cluster: Cluster, each_type: None
     directories = [str(mount.directory) for mount in mounts]
 
     seed = 100 * SEED + 10 * count + len(cluster.mount_type.partition(".")[0])
-    command = [sys.executable, "-m", "tests.conformance.coherence", "--seed", str(seed), *BUDGET, *directories]
+    command = [sys.executable, "-m", "tests.conformance.coherence", "--seed", str(seed), *BUDGET]
+    command += ["--root", *directories]
     done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, timeout=TIMEOUT)
     if done.returncode:
         pytest.fail(done.stdout + done.stderr, pytrace=False)
     assert [mount.read("errors") for mount in mounts] == [""] * count
+
+
+@pytest.mark.parametrize("change", ["touch", "mkdir"])
+def test_the_root_keeps_the_changes_of_this_mount_while_its_lock_is_late(cluster: Cluster, change: str):
+    volume = cluster.volume(1, loop=False)
+    here, there = (cluster.mount(volume, slot, "wait=30") for slot in (0, None))
+    os.utime(there.directory, (1, 1))
+    assert here.directory.stat().st_mtime == 1
+    busy = os.open(here.directory, os.O_RDONLY)
+    try:
+        assert "is in use" in here.umount(check=False).stderr
+    finally:
+        os.close(busy)
+    os.utime(here.directory) if change == "touch" else (here.directory / "new").mkdir()
+    # takes the lock, and leaves the mtime alone
+    there.directory.chmod(0o755)
+    expected = there.directory.stat()
+    there.kill(signal.SIGSTOP)
+    try:
+        found = within(DEADLINE, here.directory.stat)
+    finally:
+        there.kill(signal.SIGCONT)
+    assert (found.st_mtime_ns, found.st_nlink) == (expected.st_mtime_ns, expected.st_nlink)
 
 
 @soak

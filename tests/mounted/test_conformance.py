@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.budget import budget, soak
+from tests.budget import SEED, budget, soak
 from tests.conformance import posix
 from tests.conformance.excluded import exclusions
 from tests.conformance.fsstress import stress
@@ -18,6 +18,7 @@ from tests.mounted.cluster import Cluster
 from tests.mounted.memory import memory_mount
 
 OPERATIONS = budget(600, 1500)
+FSX_TIMEOUT = budget(200, 14_400)
 STEP = 53
 """One in this many calls runs; a prime number, so that all calls, paths and callers are covered over time."""
 
@@ -32,14 +33,18 @@ def test_a_file_returns_the_written_data(cluster: Cluster):
 
 
 @soak
-def test_two_mounts_return_the_same_file_contents(cluster: Cluster):
+@pytest.mark.timeout(FSX_TIMEOUT + 120)
+@pytest.mark.parametrize("fstat", [[], ["--fstat"]], ids=["without fstat", "with fstat"])
+@pytest.mark.parametrize(("count", "switch_every"), budget([(300, 5)], [(20_000, 2), (1_000_000, 50)]))
+def test_two_mounts_return_the_same_file_contents(cluster: Cluster, count: int, switch_every: int, fstat: list[str]):
     volume = cluster.volume(1, loop=False)
     first = cluster.mount(volume, 0, "quorum_heartbeat_timeout_ms=2000", "wait=30")
     second = cluster.mount(volume, None, "wait=30")
     # a mapping with a wrong end would kill this process
-    command = [sys.executable, "-m", "tests.conformance.fsx", "-N", budget("120", "250"), "--seed", "5"]
+    command = [sys.executable, "-m", "tests.conformance.fsx", "-N", str(count), "--seed", str(SEED), *fstat]
+    command += ["--switch-every", str(switch_every)]
     files = [str(mount.directory / "file") for mount in (first, second)]
-    done = subprocess.run([*command, *files], cwd=posix.PROJECT, capture_output=True, text=True, timeout=200)
+    done = subprocess.run([*command, *files], cwd=posix.PROJECT, capture_output=True, text=True, timeout=FSX_TIMEOUT)
     assert done.returncode == 0, done.stderr
     second.umount()
     first.umount()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,7 +14,8 @@ import pytest
 from scoutfs.host.mount_table import mounted_at
 from scoutfs.mount.host import syscalls
 from scoutfs.mount.options import MountOptions
-from scoutfs.mount.session.guardian import Guardian, open_abort
+from scoutfs.mount.session.guardian import _POLL_INTERVAL, Guardian, open_abort
+from tests.mounted.cluster import is_running, wait_until
 
 
 @pytest.fixture
@@ -58,11 +61,35 @@ def test_the_next_mount_with_the_same_number_is_not_aborted(directory: str):
     os.close(fuse)
 
 
+def test_a_pause_aborts_nothing(directory: str):
+    """As in a paused container: the guardian is stopped for longer than it waits at a time."""
+    guardian = Guardian()
+    fuse, device = attached(directory)
+    guardian.guard(device, fuse)
+    pid = guardian._pid
+
+    def is_waiting() -> bool:
+        return "sigtimedwait" in Path(f"/proc/{pid}/stack").read_text()
+
+    try:
+        wait_until(is_waiting, "the wait of the guardian")
+        os.kill(pid, signal.SIGSTOP)
+        os.waitpid(pid, os.WUNTRACED)
+        end = time.monotonic() + _POLL_INTERVAL
+        wait_until(lambda: time.monotonic() > end, "the timeout of that wait")
+        os.kill(pid, signal.SIGCONT)
+        wait_until(lambda: is_waiting() or not is_running(pid), "the next step of the guardian")
+        assert os.read(fuse, 1 << 17)
+    finally:
+        guardian.dismiss()
+        os.close(fuse)
+
+
 def test_a_connection_kept_by_an_open_file_ends_with_the_mount(directory: str):
     """A process has a file open and the directory is detached: without an abort not even SIGKILL would end its call."""
     guardian = Guardian()
     fuse, device = attached(directory)
-    guardian.guard(device)
+    guardian.guard(device, fuse)
     kept = os.open(directory, os.O_PATH)
     syscalls.detach(directory, lazy=True)
     assert os.read(fuse, 1 << 17)

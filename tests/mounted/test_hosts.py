@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from functools import partial
 
@@ -69,18 +70,21 @@ def a_leader_steps_down(hosts: Hosts) -> None:
     hosts[slot].cut()
     others = [mount for mount in members if mount is not leader]
     successor = hosts.clusters[0].await_leader(others)
-    wait_until(lambda: successor.fences == [rid], "the fence request")
-    # a false confirmation of the fence
-    (successor.control("fence") / rid / "fenced").write_text("1\n")
+
+    def is_reclaimed() -> bool:
+        # A false confirmation of the fence.  The first request is withdrawn if the old leader stops in time.
+        with contextlib.suppress(OSError):
+            (successor.control("fence") / rid / "fenced").write_text("1\n")
+        return f"reclaimed resources for fenced rid {rid}" in successor.log()
+
+    wait_until(is_reclaimed, "the fence", 60)
     for mount in others:
         assert answers(mount)
     # the old leader sees on the disk that it was replaced, and records the end of its server
     wait_until(lambda: not leader.is_leader, "the end of the old leadership")
     wait_until(lambda: hosts.volume.quorum_blocks()[slot].event(Event.STOP).term == term, "the record of that")
     hosts[slot].heal()
-    wait_until(lambda: "this mount was fenced: all requests fail" in leader.read("waiting"), "the end of the mount")
-    leader.umount()
-    members[slot] = hosts.mount(slot, "wait=20")
+    wait_until(lambda: leader.rid != rid and "member" in leader.read("pids"), "its next life", 60)
     await_followers(successor, members)
     assert all(answers(mount) for mount in members)
 

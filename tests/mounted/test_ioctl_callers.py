@@ -20,7 +20,9 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.mount.ioctl.limits import USER_REQUESTS_MAX
+from scoutfs import cli
+from scoutfs.format import ioctl as abi
+from scoutfs.mount.ioctl.caller import USER_REQUESTS_MAX
 from tests.budget import SEED, budget, only_soak, soak
 from tests.mounted import ioctl_calls as calls
 from tests.mounted.cluster import BIN, Cluster, Mount, cluster_in, wait_until
@@ -53,10 +55,10 @@ MIB = 1 << 20
 
 @pytest.fixture(scope="module")
 def mounts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Mount]]:
-    """A writable and a read-only mount of one volume, which is checked for damage at the end."""
+    """A writable mount with the original's rules and a read-only one; the volume is checked for damage at the end."""
     with contextlib.contextmanager(cluster_in)(tmp_path_factory.mktemp("callers")) as cluster:
         made = cluster.volume(1, loop=False)
-        both = [cluster.mount(made, 0, *FAST), cluster.mount(made, None, "wait=30", "ro")]
+        both = [cluster.mount(made, 0, *FAST, "user_archive"), cluster.mount(made, None, "wait=30", "ro")]
         yield both
         assert [mount.read("errors") for mount in both] == ["", ""]
         cluster.umount_all(both)
@@ -284,6 +286,75 @@ def test_capabilities_count_for_every_user_and_nothing_else_does(top: Path):
         assert as_user(1234, call, fd, STAGE, version, address(bytearray(4096)), 0, 4096) == -EPERM
 
 
+def test_only_administrators_and_the_archive_group_archive_files(cluster: Cluster):
+    mount = cluster.mount(cluster.volume(1, loop=False), 0, *FAST, "archive_group=1234")
+    buffer, top = bytearray(4096), mount.directory
+    (top / "source").write_bytes(buffer)
+    with released(top / "file", bytes(8192)) as (fd, version), opened(top / "source") as source:
+        for each in (fd, source):
+            os.fchmod(each, 0o666)
+        requests = (
+            (STAGE, version, address(buffer), 0, 4096),
+            (RELEASE, 0, 8192, version),
+            (calls.PUNCH, 0, 8192, version),
+            (MOVE, source, 8192, 4096, 0),
+            (WALK, 0, 0, 0, ONES, ONES, 0, address(buffer), 1),
+            (calls.WAITING, 0, 0, 0, address(buffer), 1),
+        )
+        for number, *values in requests:
+            for uid in (0, NOBODY):
+                assert as_user(uid, call, fd, number, *values) == -EPERM
+                envelope = calls.words(calls.ENVELOPE, number, *values)
+                assert as_user(uid, ioctl, fd, calls.ENVELOPE, envelope) == 0
+                assert struct.unpack_from("<i", envelope, 4) == (-EPERM,)
+                assert b"archive_group" in envelope[112:]
+            assert as_user(1234, call, fd, number, *values) >= 0
+            assert as_user(NOBODY, call, fd, number, *values, caps=calls.SYS_ADMIN) >= 0
+        # the group gets no more than every user has with the original
+        assert as_user(1234, call, fd, INO_PATH, 1, 0, 0, address(buffer), 999) == -EPERM
+    walks = "fd, buffer = os.open(sys.argv[1], 0), bytearray(99)\nos.setgroups([1234]); os.setgid(7); os.setuid(7)\n"
+    walks += "print(call(fd, WALK, 0, 0, 0, ONES, ONES, 0, address(buffer), 1))"
+    assert int(cluster.run(*python(walks, top)).stdout) >= 0
+
+
+def test_write_permission_does_not_let_a_user_read(top: Path):
+    for name, mode, data in (("box", 0o622, b"secret! " * 512), ("own", 0o666, b"")):
+        (top / name).write_bytes(data)
+        (top / name).chmod(mode)
+    with opened(top / "box", os.O_WRONLY) as box, opened(top / "own", os.O_RDWR) as own:
+        assert as_user(NOBODY, call, own, MOVE, box, 0, 4096, 0) == -EACCES
+        assert as_user(NOBODY, call, box, calls.HIDDEN, 0, address(bytearray(99)), 99) == -EACCES
+        assert os.pread(own, 16, 0) == b""
+        os.fchmod(box, 0o666)
+        assert as_user(NOBODY, call, own, MOVE, box, 0, 4096, 0) == 0
+
+
+def test_a_user_without_a_path_to_the_mount_has_no_way_in(mounts: list[Mount], top: Path):
+    """No socket admits users, and no request that they may make takes an inode number."""
+    run = Path(mounts[0].read("control").strip()).parent
+    assert {path.lstat().st_mode & 0o777 for path in run.iterdir() if path.is_socket()} == {0o600}
+    (top / "file").touch()
+    with opened(top) as fd:
+        for ino, result in (((top / "file").stat().st_ino, -EPERM), (top.stat().st_ino, 168)):
+            assert as_user(NOBODY, call, fd, calls.GET_INODE, ino, address(buffer := bytearray(999))) == result
+        assert any(buffer)
+
+
+def test_a_running_program_can_be_staged_with_write_permission(mounts: list[Mount], top: Path):
+    """Linux does not open it for writing."""
+    with released(top / "program", data := Path("/bin/dash").read_bytes()) as (fd, version):
+        os.fchmod(fd, 0o755)
+    process = mounts[0].cluster.start("sh", "-c", f"exec {top}/program -c :")
+    wait_until(lambda: " read(" in mounts[0].read("requests"), "the program to wait")
+    with opened(top / "program") as fd:
+        envelope = calls.words(calls.ENVELOPE, STAGE, version, 112, 0, 4096)
+        assert as_user(NOBODY, ioctl, fd, calls.ENVELOPE, envelope) == 0
+        assert struct.unpack_from("<i", envelope, 4) == (-EACCES,)
+    (top / "copy").write_bytes(data)
+    scoutfs("stage", "-V", version, top / "copy", top / "program")
+    assert process.wait(30) == 0
+
+
 TRIES = """fd, buffer = os.open(sys.argv[1], 0), bytearray(99)
 print(call(fd, STAT_MORE), call(fd, ALLOC_DETAIL, address(buffer), 2), call(fd, SET_ATTR_X, 512))"""
 
@@ -297,36 +368,41 @@ def test_callers_in_other_namespaces(mounts: list[Mount], top: Path, unshare: li
     assert mounts[0].cluster.run("unshare", *unshare, *python(TRIES, top)).stdout.split() == list(map(str, results))
 
 
-def test_callers_that_are_out_of_reach_use_the_socket(cluster: Cluster):
+def test_callers_that_are_out_of_reach(cluster: Cluster):
     cluster.prefix = ["setpriv", "--bounding-set=-sys_ptrace"]
-    mount = cluster.mount(cluster.volume(1, loop=False), 0, *FAST)
+    mount = cluster.mount(cluster.volume(1, loop=False), 0, *FAST, "archive_group=0")
     cluster.prefix = []
-    _check_out_of_reach(mount.directory)
+    _check_out_of_reach(mount.directory, cluster.directory / "copy")
     assert mount.log().count("the mount needs CAP_SYS_PTRACE") == 1
-    scoutfs("set-attr-x", "-p", "7", mount.directory)
-    assert scoutfs("get-attr-x", "-p", mount.directory) == "7\n"
 
 
 @only_soak
 def test_callers_outside_of_the_pid_namespace_of_the_mount(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     (directory := cluster.directory / "m").mkdir()
-    words = ["mount.scoutfs", "-o", volume.options(0, "foreground", *FAST), volume.device, str(directory)]
+    words = ["mount.scoutfs", "-o", volume.options(0, "foreground", *FAST, "archive_group=0")]
+    words += [volume.device, str(directory)]
     # the cluster would take the numbers in the records of this mount for processes of its own namespace
     elsewhere = f"SCOUTFS_STATE_DIR={cluster.directory / 'elsewhere'}"
     cluster.start("env", elsewhere, "unshare", "--pid", "--kill-child", *words)
     wait_until((directory / ".scoutfs").exists, "the mount", 60)
     assert cluster.records() == []
-    _check_out_of_reach(directory)
+    _check_out_of_reach(directory, cluster.directory / "copy")
 
 
-def _check_out_of_reach(directory: Path) -> None:
-    buffer = bytearray(99)
-    with released(directory / "file") as (fd, version):
+def _check_out_of_reach(directory: Path, copy: Path) -> None:
+    """Commands need no access to their memory.  The group of the caller counts, but uid 0 is no capability."""
+    buffer, data = bytearray(99), random.Random(1).randbytes(100_000)
+    with released(directory / "file", data) as (fd, version):
         assert call(fd, STAGE, version, address(bytearray(4096)), 0, 4096) == -EPERM
     with opened(directory) as fd:
         assert (stat_more(fd), call(fd, calls.STATFS_MORE)) == ((0, 0, 0), 0)
         assert free_blocks(fd, address(buffer)) == call(fd, calls.ADD_RULE) == call(fd, SET_ATTR_X, 512) == -EPERM
+    copy.write_bytes(data)
+    scoutfs("stage", "-V", version, copy, directory / "file")
+    assert scoutfs("get-attr-x", "-f", directory / "file") == "0\n"
+    assert (directory / "file").read_bytes() == data
+    assert "out of reach" in scoutfs("set-attr-x", "-p", "7", directory, status=1)
 
 
 def test_a_read_only_mount_answers_queries(mounts: list[Mount], top: Path):
@@ -348,49 +424,55 @@ def test_a_read_only_mount_answers_queries(mounts: list[Mount], top: Path):
     assert "mounted read-only" in scoutfs("release", "-V", "1", path, status=1)
 
 
-def test_commands_need_no_socket(mounts: list[Mount], top: Path, tmp_path: Path):
-    """So it is on mounts of the kernel module."""
-    socket = Path(os.fsdecode(os.getxattr(top, "scoutfs.ctl.socket")))
+def test_commands_need_only_the_ioctls_of_the_kernel_module(
+    mounts: list[Mount], top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+):
+    def scoutfs(*words: object, status: int = 0) -> str:
+        assert cli.main(list(map(str, words))) == status
+        return capfd.readouterr()[status]
+
+    monkeypatch.setattr(abi, "ENVELOPE", abi.ENVELOPE + 100)
+    for name in ("SYNC", "GROW"):
+        monkeypatch.setattr(abi, name, abi.SYNC._replace(number=abi.SYNC.number + 100))
     file, rule = top / "file", "  7 13,L,- 15,U,S 17,P,- I 33 C\n"
     for path in (file, tmp_path / "copy"):
         write_pages(path, b"a" * 8192)
     os.setxattr(file, "scoutfs.hide.one", b"")
     (top / "new").touch()
     ino = file.stat().st_ino
-    socket.rename(hidden := socket.with_suffix(".hidden"))
-    try:
-        assert "another data version" in scoutfs("release", "-V", "9", file, status=1)
-        scoutfs("release", "-V", "2", file)
-        reader = started(file.read_bytes)
-        wait_until(lambda: "read(" in mounts[0].read("requests"), "a blocked read")
-        assert scoutfs("data-waiting", "-p", top, "-I", "0", "-B", "0") == f"ino {ino} iblock 0 ops read\n"
-        failing = "-I", ino, "-V", "2", "-F", "0", "-C", "1M", "-O", "read", "-E", -EIO
-        assert "found 1 waiters" in scoutfs("data-wait-err", "-p", top, *failing)
-        assert reader.exception(30).errno == EIO
-        scoutfs("stage", "-V", "2", tmp_path / "copy", file)
-        scoutfs("setattr", "-V", "7", "-s", "8K", "-o", "-t", "1000.5", top / "new")
-        scoutfs("punch-offline", "-V", "7", "-o", "0", "-l", "8K", top / "new")
-        found = json.loads(scoutfs("get-attr-x", "--json", top / "new"))
-        assert (found["size"], found["offline_blocks"], found["retention"]) == (8192, 0, False)
-        assert (top / "new").stat().st_ctime_ns == 1000 * 10**9 + 5
-        scoutfs("move-blocks", file, "-f", "0", "-l", "4K", top / "new", "-t", "4K")
-        assert (top / "new").read_bytes() == bytes(4096) + b"a" * 4096
-        assert scoutfs("list-hidden-xattrs", file) == "scoutfs.hide.one\n"
-        assert scoutfs("get-referring-entries", "-p", top, ino) == f"dir {top.stat().st_ino} pos 2 type 8 name file\n"
-        assert scoutfs("get-allocated-inos", "-p", top, "-s", "-i", ino) == f"{ino}\n"
-        assert scoutfs("statfs", "-s", "rid", top) == f"{mounts[0].rid}\n"
-        scoutfs("quota-add", "-p", top, "-r", rule)
-        assert (scoutfs("quota-wipe", "-p", top), scoutfs("quota-list", "-p", top)) == (rule, "")
-        scoutfs("resize-devices", "-p", top, "-d", "0")
-    finally:
-        hidden.rename(socket)
+    assert "another data version" in scoutfs("release", "-V", "9", file, status=1)
+    scoutfs("release", "-V", "2", file)
+    reader = started(file.read_bytes)
+    wait_until(lambda: "read(" in mounts[0].read("requests"), "a blocked read")
+    assert scoutfs("data-waiting", "-p", top, "-I", "0", "-B", "0") == f"ino {ino} iblock 0 ops read\n"
+    failing = "-I", ino, "-V", "2", "-F", "0", "-C", "1M", "-O", "read", "-E", -EIO
+    assert "found 1 waiters" in scoutfs("data-wait-err", "-p", top, *failing)
+    assert reader.exception(30).errno == EIO
+    scoutfs("stage", "-V", "2", tmp_path / "copy", file)
+    scoutfs("setattr", "-V", "7", "-s", "8K", "-o", "-t", "1000.5", top / "new")
+    scoutfs("punch-offline", "-V", "7", "-o", "0", "-l", "8K", top / "new")
+    found = json.loads(scoutfs("get-attr-x", "--json", top / "new"))
+    assert (found["size"], found["offline_blocks"], found["retention"]) == (8192, 0, False)
+    assert (top / "new").stat().st_ctime_ns == 1000 * 10**9 + 5
+    scoutfs("move-blocks", file, "-f", "0", "-l", "4K", top / "new", "-t", "4K")
+    assert (top / "new").read_bytes() == bytes(4096) + b"a" * 4096
+    assert scoutfs("list-hidden-xattrs", file) == "scoutfs.hide.one\n"
+    assert scoutfs("get-referring-entries", "-p", top, ino) == f"dir {top.stat().st_ino} pos 2 type 8 name file\n"
+    assert scoutfs("get-allocated-inos", "-p", top, "-s", "-i", ino) == f"{ino}\n"
+    assert scoutfs("statfs", "-s", "rid", top) == f"{mounts[0].rid}\n"
+    scoutfs("quota-add", "-p", top, "-r", rule)
+    assert (scoutfs("quota-wipe", "-p", top), scoutfs("quota-list", "-p", top)) == (rule, "")
+    scoutfs("resize-devices", "-p", top, "-d", "0")
+    assert "give the new sizes" in scoutfs("resize-devices", "-p", top, status=1)
+    scoutfs("sync", top)
 
 
 def test_ctrl_c_ends_a_command_that_waits_in_an_ioctl(mounts: list[Mount], top: Path):
-    code = "from scoutfs import cli\nfrom scoutfs.ioctl.mounts import Mount, abi\nwith stalling_page() as page:\n"
-    code += " cli.load = lambda _: lambda _: Mount(sys.argv[1]).call(abi.ALLOC_DETAIL, {'rows': page})\n"
+    code = "from scoutfs import cli\nfrom scoutfs.ioctl.client import MountedPath, abi\nwith stalling_page() as page:\n"
+    code += " cli.load = lambda _: lambda _: MountedPath(sys.argv[1]).call(abi.STAGE, 1, data=page, length=1)\n"
     code += " cli.main(['df'])"
-    process = mounts[0].cluster.start("env", "--default-signal=INT", *python(code, top))
+    (top / "file").touch()
+    process = mounts[0].cluster.start("env", "--default-signal=INT", *python(code, top / "file"))
     wait_until(lambda: blocked_for(mounts[0]), "the stalled call")
     process.send_signal(signal.SIGINT)
     assert process.wait(30) == -signal.SIGINT

@@ -104,7 +104,7 @@ class Replay:
 @pytest.mark.usefixtures("each_type")
 def test_recorded_calls(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
-    mount = cluster.mount(volume, 0, "quorum_heartbeat_timeout_ms=2000", "wait=30")
+    mount = cluster.mount(volume, 0, "quorum_heartbeat_timeout_ms=2000", "wait=30", "user_archive")
     replay = Replay(top := mount.directory / "vec")
     replay.make({".": None, "d": None, "d/file": DIGITS, "copy": DIGITS})
     os.link(file := top / "d/file", top / "link")

@@ -10,14 +10,12 @@ import mmap
 import os
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from scoutfs.errors import ScoutfsError
-from scoutfs.ioctl.client import MountedVolume
+from scoutfs.ioctl.client import MountedPath
 from tests.mounted.cluster import BIN, Cluster, Mount, Volume, cluster_in, wait_until
 from tests.mounted.test_writing import PROJECT, assert_undamaged, run
 from tests.mounted.warm import warm_server
@@ -128,17 +126,16 @@ def test_earlier_stores_through_a_mapping_are_retained(mounts: list[Mount]):
     first, second = mounts
     path = first.directory / "mapped"
     path.write_bytes(b"nothing")
-    ino = path.stat().st_ino
-    with MountedVolume.at(path) as asked, open(path, "r+b") as file, mmap.mmap(file.fileno(), 7) as mapped:
+    with MountedPath(path) as asked, open(path, "r+b") as file, mmap.mmap(file.fileno(), 7) as mapped:
         mapped[:] = b"earlier"
         # a command would inherit the descriptor and close it, which makes the kernel write back everything
-        asked.ask("set_attr_x", ino=ino, retention=True)
+        asked.set_attributes(retention=True)
         mapped.flush()
         assert (second.directory / "mapped").read_bytes() == b"earlier"
         mapped[:] = b"behind."
         assert refusal(mapped.flush) == errno.EPERM
         wait_until(lambda: path.read_bytes() == mapped[:] == b"earlier", "the end of what was refused")
-        asked.ask("set_attr_x", ino=ino, retention=False)
+        asked.set_attributes(retention=False)
 
 
 def test_new_files_get_the_project_of_their_directory(mounts: list[Mount]):
@@ -167,21 +164,16 @@ def test_changed_attributes_are_visible_immediately_on_all_mounts(mounts: list[M
         assert json.loads(scoutfs("get-attr-x", "--json", "-r", path)) == {"crtime": "1.000000025"}
 
 
-def test_requests_that_users_may_send(cluster: Cluster, volume: Volume, tmp_path: Path):
-    with tempfile.TemporaryDirectory() as run_directory:
-        # the run directory of a host is accessible to all users, that of a test is not
-        os.chmod(run_directory, 0o755)
-        cluster.environment["SCOUTFS_RUN_DIR"] = run_directory
-        mount = cluster.mount(volume, 0, *FAST)
-        (mount.directory / "secret").mkdir(mode=0o700)
-        for name in ("secret/file", "file"):
-            (mount.directory / name).touch()
-        assert as_user(mount, "get_attr_x", "-s", "file") == (0, "0\n")
-        assert as_user(mount, "get_attr_x", "secret/file")[0] == 1
-        assert as_user(mount, "set_attr_x", "-p", "7", "file")[0] == 1
-        assert as_user(mount, "quota_list")[0] == 1
-        assert scoutfs("get-attr-x", "-p", mount.directory / "file") == "0\n"
-        mount.umount()
+def test_requests_that_users_may_send(mounts: list[Mount]):
+    mount = mounts[0]
+    (mount.directory / "secret").mkdir(mode=0o700)
+    for name in ("secret/file", "public"):
+        (mount.directory / name).touch()
+    assert as_user(mount, "get_attr_x", "-s", "public") == (0, "0\n")
+    assert as_user(mount, "get_attr_x", "secret/file")[0] == 1
+    assert as_user(mount, "set_attr_x", "-p", "7", "public")[0] == 1
+    assert as_user(mount, "quota_list")[0] == 1
+    assert scoutfs("get-attr-x", "-p", mount.directory / "public") == "0\n"
 
 
 AS_USER = """
@@ -215,14 +207,10 @@ def test_requests_without_a_mount_that_serves_them(cluster: Cluster, volume: Vol
     assert "no ScoutFS volume is mounted here" in scoutfs("quota-list", "-p", tmp_path, status=1)
     assert "No such file" in scoutfs("get-attr-x", tmp_path / "absent", status=1)
     mount = cluster.mount(volume, 0, *FAST)
-    assert [name for name in cluster.links() if name.endswith(".ioctl")]
-    with MountedVolume.at(mount.directory) as connected:
-        assert connected.ask("quota_get")["rules"] == []
-        # an open connection does not block the unmount
-        mount.umount()
-        with pytest.raises(ScoutfsError) as caught:
-            connected.ask("quota_get")
-        assert caught.value.errno in (errno.ENOTCONN, errno.EPIPE, errno.ECONNRESET)
+    os.mkfifo(mount.directory / "fifo")
+    assert "not a regular file or directory" in scoutfs("get-attr-x", mount.directory / "fifo", status=1)
+    assert scoutfs("stat", "-s", "type", mount.directory / "fifo") == "fifo\n"
+    mount.umount()
     assert cluster.links() == []
     mount = cluster.mount(volume, 0, *FAST, "ro")
     assert "the volume is mounted read-only" in scoutfs("sync", "-p", mount.directory, status=1)

@@ -16,7 +16,9 @@ from tests.mounted.hosts import Hosts
 @pytest.mark.slow
 def test_a_failover_with_fences(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("h", 3, 1, ipv6=True)
-    hosts.set_constants({"scoutfs.server.client_recovery.RECOVERY_TIME": 8, "scoutfs.server.clients.RECOVERY_TIME": 8})
+    hosts.set_constants(
+        {"scoutfs.server.fencing.client_recovery.RECOVERY_TIME": 8, "scoutfs.server.clients.RECOVERY_TIME": 8}
+    )
     leader, follower, _, client = hosts.start()
     meta = str(hosts.images[0])
     (hosts.mounts[client].directory / "file").write_text("hello")

@@ -16,8 +16,9 @@ from tests.mounted.hosts import Hosts
 
 PAUSED = "the lease has run out"
 FENCED = "error: this mount was fenced: all requests fail"
+STAY = "on_fence=stay"
 SIZE = 1 << 20
-PATIENT = {"scoutfs.server.client_recovery.RECONNECT_TIMEOUT": 600}
+PATIENT = {"scoutfs.server.fencing.client_recovery.RECONNECT_TIMEOUT": 600}
 
 _PROGRAM = """
 import errno, mmap, os, sys
@@ -152,9 +153,11 @@ def a_pause_loses_nothing(hosts: Hosts) -> None:
 
 
 def a_fenced_mount_ends(hosts: Hosts, *options: str) -> None:
-    hosts.set_constants({"scoutfs.server.client_recovery.RECONNECT_TIMEOUT": 1})
+    hosts.set_constants({"scoutfs.server.fencing.client_recovery.RECONNECT_TIMEOUT": 1})
     last = len(hosts.clusters) - 1
-    at_once(*(lambda nr=nr: hosts.mount(nr, "wait=60", *(options if nr == last else ())) for nr in range(last + 1)))
+    at_once(
+        *(lambda nr=nr: hosts.mount(nr, "wait=60", STAY, *(options if nr == last else ())) for nr in range(last + 1))
+    )
     leader = hosts.await_leader(*hosts.volume.slots)
     nr = last if leader != last else 0
     mount, other = hosts.mounts[nr], hosts.mounts[leader]

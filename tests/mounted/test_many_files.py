@@ -15,7 +15,7 @@ import pytest
 
 from scoutfs import cli
 from scoutfs.errors import ScoutfsError
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.ioctl.client import MountedPath
 from tests.mounted.cluster import BIN, cluster_in, wait_until
 from tests.mounted.ioctl_calls import opened, stat_more, write_pages
 from tests.mounted.test_ioctls import FAST, scoutfs
@@ -148,9 +148,9 @@ def test_a_name_cannot_add_an_entry_to_a_list(top: Path):
 
 def test_requests_stay_with_a_file_whose_name_another_one_takes(top: Path):
     make(file=1, new=1)
-    with Mount("file") as mount, contextlib.suppress(ScoutfsError):
+    with MountedPath("file") as mount, contextlib.suppress(ScoutfsError):
         os.rename("new", "file")
-        mount.ask("release", offset=0, length=4096, data_version=1)
+        mount.release(0, 4096, 1)
     assert offline("file") == [0]
 
 

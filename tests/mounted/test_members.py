@@ -69,7 +69,7 @@ def test_clients_become_members_and_members_clients(make_hosts: Callable[..., Ho
 @soak
 def test_a_lost_host_is_replaced_and_a_lost_majority_taken_over(make_hosts: Callable[..., Hosts]):
     hosts = make_hosts("hosts", 3, 1)
-    hosts.set_constants({"scoutfs.server.client_recovery.RECONNECT_TIMEOUT": 4.0})
+    hosts.set_constants({"scoutfs.server.fencing.client_recovery.RECONNECT_TIMEOUT": 4.0})
     leader, lost, follower, spare = hosts.start()
     with writing(hosts, leader, spare):
         hosts[lost].power_off()

@@ -349,7 +349,7 @@ def test_a_dead_mount_is_replaced(cluster: Cluster):
     mount = cluster.mount(volume, 0, "wait=20")
     assert "whose mount process is dead" in mount.started.stderr
     assert mount.usable
-    assert [name for name in cluster.links() if not name.endswith((".socket", ".ioctl", ".orders"))] == [
+    assert [name for name in cluster.links() if not name.endswith(".socket")] == [
         f"f.{mount.read('fsid')[:6]}.r.{mount.read('rid')[:6]}"
     ]
     mount.umount()

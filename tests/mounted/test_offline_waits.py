@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.ioctl.client import MountedVolume
-from scoutfs.mount.host.threads import blocked_threads, page_waiters
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import MountedPath
+from scoutfs.mount.host.threads import sleeps
 from tests.budget import SEED, budget, soak
 from tests.mounted.cluster import Cluster, wait_until
 
@@ -66,9 +67,9 @@ class Archive:
         os.link(here / "f", here / "kept")
         with open(here / "f", "rb") as before:
             self.ino = os.fstat(before.fileno()).st_ino
-            with MountedVolume.at(here) as mount:
-                self.version = mount.ask("get_attr_x", ino=self.ino)["data_version"]
-                mount.ask("release", ino=self.ino, offset=0, length=1 << 30, data_version=self.version)
+            with MountedPath(here / "f") as file:
+                self.version = file.attributes()["data_version"]
+                file.release(0, 1 << 30, self.version)
             process = self.run(WAITERS[waiter], 0, stdin=before)
         wait_until(self.is_awaited, f"{waiter} to wait")
         return process
@@ -82,12 +83,12 @@ class Archive:
         return self.started[-1]
 
     def is_awaited(self) -> bool:
-        with MountedVolume.at(self.mounts[0]) as mount:
-            return any(row["ino"] == self.ino for row in mount.ask("data_waiting", ino=0, block=0)["waiting"])
+        with MountedPath(self.mounts[0]) as mount:
+            return any(row.ino == self.ino for row in mount.call(abi.DATA_WAITING, room=99).entries(abi.WaitingEntry))
 
     def stage(self, mount: int) -> None:
-        with MountedVolume.at(self.mounts[mount]) as socket:
-            socket.ask("stage", payload=DATA, ino=self.ino, offset=0, data_version=self.version)
+        with MountedPath(self.directory(mount) / "kept") as file:
+            file.stage(0, DATA, self.version)
 
 
 @pytest.fixture
@@ -169,16 +170,16 @@ def test_a_program_with_a_timer_gets_its_data(archive: Archive, access: str):
 def test_one_error_of_the_archive_ends_all_programs_that_wait_for_a_page(archive: Archive):
     processes = [archive.start("private"), *(archive.run(WAITERS[kind], 0) for kind in ("read", "read", "shared"))]
     pids = {process.pid for process in processes[1:]}
-    wait_until(lambda: pids <= {thread.tid for thread in page_waiters()}, "all to wait")
-    with MountedVolume.at(archive.mounts[0]) as mount:
-        mount.ask("data_wait_err", ino=archive.ino, offset=0, count=1 << 30, ops=1, err=-errno.EIO)
+    wait_until(lambda: pids <= {sleep.tid for sleep in sleeps() if sleep.waits_for_page}, "all to wait")
+    with MountedPath(archive.mounts[0]) as mount:
+        mount.call(abi.DATA_WAIT_ERR, ino=archive.ino, offset=0, count=1 << 30, ops=1, err=-errno.EIO)
     assert [process.wait(TIMEOUT) for process in processes] == [-signal.SIGBUS, 2, 2, -signal.SIGBUS]
 
 
 def test_many_waiting_writers_give_way_together(archive: Archive):
     writers = [archive.start("overwrite"), *(archive.run(WAITERS["overwrite"], 0) for _ in range(40))]
     pids = {writer.pid for writer in writers}
-    wait_until(lambda: len(pids & {thread.tid for thread in blocked_threads()}) >= 39, "the others to block")
+    wait_until(lambda: len(pids & {sleep.tid for sleep in sleeps()}) >= 39, "the others to block")
     assert archive.run("rm f", 0).wait(TIMEOUT) == 0
     archive.stage(1)
     assert {writer.wait(TIMEOUT) for writer in writers} == {0}

@@ -30,7 +30,7 @@ def storage_fails(hosts: Hosts) -> None:
 
 def switch_reboots(hosts: Hosts) -> None:
     # far shorter than the outage
-    hosts.set_constants({"scoutfs.server.client_recovery.RECONNECT_TIMEOUT": 8})
+    hosts.set_constants({"scoutfs.server.fencing.client_recovery.RECONNECT_TIMEOUT": 8})
     leader, follower, _ = numbers = hosts.start()
     for nr in numbers:
         hosts[nr].cut()

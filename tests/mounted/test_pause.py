@@ -62,7 +62,7 @@ def a_leader_is_ended_by_its_host(cluster: Cluster) -> None:
 
 
 def a_fenced_leader_ends_when_it_goes_on(cluster: Cluster) -> None:
-    volume, members, leader = started(cluster, "fence=agent")
+    volume, members, leader = started(cluster, "fence=agent", "on_fence=stay")
     wait_until(lambda: leader.status["server_event"] == "3", "the record that leaders before are fenced")
     slot, rid = members.index(leader), leader.rid
     leader.kill(signal.SIGSTOP)
@@ -106,8 +106,13 @@ def a_fenced_leader_ends_when_it_goes_on(cluster: Cluster) -> None:
 
 def a_follower_changes_nothing(cluster: Cluster) -> None:
     volume, members, leader = started(cluster)
-    term = leader.term
     follower = next(mount for mount in members if mount is not leader)
+    for mount in members:
+        if mount is not follower:
+            # a stall of a busy machine must not give them a reason of their own for an election
+            mount.control("mount_options/quorum_heartbeat_timeout_ms").write_text("60000")
+    await_heartbeats(follower, "recv", 3)
+    term = leader.term
     follower.kill(signal.SIGSTOP)
     # longer than its heartbeat timeout
     await_heartbeats(leader, "send", 60)

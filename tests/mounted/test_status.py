@@ -7,12 +7,15 @@ import signal
 import socket
 import urllib.request
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from scoutfs import cli
+from scoutfs.tools.cluster.storage import StorageFault, can_hang
+from tests.budget import only_soak
 from tests.mounted.cluster import Cluster, Mount, Volume, wait_until
 from tests.mounted.hosts import Hosts
 
@@ -108,7 +111,7 @@ def test_the_state_of_a_cluster(
     follower.kill(signal.SIGSTOP, "mount")
     try:
         status, view = look(cluster, follower.directory, "-t", "3")
-        assert status == 1
+        assert status == 3
         assert errors(view)[str(follower.directory)].startswith(f"{follower.directory}: no response for ")
     finally:
         follower.kill(signal.SIGCONT, "mount")
@@ -170,3 +173,29 @@ def test_the_state_of_separate_hosts(make_hosts: Callable[..., Hosts]) -> None:
     hosts[follower].resume()
     hosts[leader].freeze()
     wait_until(lambda: seen_by(other)[:2] == ("down", [leader]), "the frozen leader", 60)
+
+
+@only_soak
+@pytest.mark.skipif(not can_hang(), reason="needs a cgroup that can hold back I/O")
+def test_hanging_storage_and_the_last_fences(make_hosts: Callable[..., Hosts]) -> None:
+    hosts = make_hosts("h", 3, 1)
+    leader, follower, other, client = hosts.start()
+
+    def shows(nr: int, *parts: str) -> bool:
+        shown = hosts.scoutfs(nr, "status", *PATIENT).stdout
+        return all(part in shown for part in parts)
+
+    nodes = {nr: f"mount {mount.rid} at {hosts[nr].address}" for nr, mount in hosts.mounts.items()}
+    hosts[client].storage.set_fault(StorageFault.HANGS)
+    wait_until(lambda: shows(other, ": degraded", f"{nodes[client]}: an I/O has not returned"), "the stall", 60)
+    assert f'scoutfs_node_stall_seconds{{address="{hosts[client].address}"' in hosts.scoutfs(other, "metrics").stdout
+    hosts[client].storage.set_fault(None)
+    wait_until(lambda: shows(other, ": fine"), "the end of the stall")
+    assert hosts.fenced() == []
+
+    for nr, problem in ((client, "has not joined again"), (follower, "has no member: its mount was fenced")):
+        (hosts.mounts[nr].directory / f"held by {nr}").mkdir()
+        hosts[nr].freeze()
+        hosts.clusters[leader].run("ls", str(hosts.mounts[leader].directory), timeout=120)
+        wait_until(partial(shows, leader, ": degraded", f"Fenced     {nodes[nr]}", problem), "the fence")
+    assert shows(other, nodes[client], nodes[follower])

@@ -34,6 +34,7 @@ MODULES = {
     "host_view": "tests.mounted.host_view",
     "detached_fenced": "tests.mounted.detached_fenced",
     "faulty_mount": "tests.mounted.faulty_mount",
+    "module_mount": "tests.mounted.module_mount",
     "memory_mount": "tests.mount.memory_mount",
     "mount_process": "tests.member.mount_process",
     "breakpoints": "tests.mounted.breakpoints",

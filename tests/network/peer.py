@@ -5,8 +5,8 @@ from __future__ import annotations
 import trio
 
 from scoutfs.format.net import Command, Greeting, GreetingFlag, NetError
-from scoutfs.network.framing import Decoder, Frame, Side
-from scoutfs.network.session import ClientSession, Request, Response
+from scoutfs.network.framing import Frame, FrameDecoder, Side
+from scoutfs.network.session import ClientSession, PeerRequest, Response
 
 
 class Peer:
@@ -27,8 +27,8 @@ class Peer:
         self.session.detach()
         self.flags = flags
         self._fsid, self._fmt_vers = fsid, fmt_vers
-        self._decoder = Decoder(Side.CLIENT)
-        self.requests: list[Request] = []
+        self._decoder = FrameDecoder(Side.CLIENT)
+        self.requests: list[PeerRequest] = []
 
     async def send_greeting(self, flags: GreetingFlag = GreetingFlag.NONE) -> Greeting:
         """Send a greeting without waiting for the response."""
@@ -73,7 +73,7 @@ class Peer:
             received = self.session.receive(frame)
             if isinstance(received, Response):
                 return received
-            if isinstance(received, Request):
+            if isinstance(received, PeerRequest):
                 self.requests.append(received)
         return None
 

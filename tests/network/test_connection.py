@@ -19,7 +19,7 @@ from scoutfs.format.quorum import SlotAddress
 from scoutfs.network.connection import Connection, configure, connect, endpoints
 from scoutfs.network.framing import Frame, Side, greeting_response
 from scoutfs.network.listener import GREETING_TIMEOUT, UNGREETED_MAX, Listener, listen
-from scoutfs.network.session import UNACKNOWLEDGED_MAX, Request, ServerSession
+from scoutfs.network.session import UNACKNOWLEDGED_MAX, PeerRequest, ServerSession
 from scoutfs.network.socket_owners import PeerCheck
 from tests.network import vectors
 from tests.server.fakes import RecordedLog, free_port
@@ -54,7 +54,7 @@ class Server:
                 self.listener.greeted(connection)
                 return
             received = connection.receive(frame)
-            if isinstance(received, Request) and connection.session is not None:
+            if isinstance(received, PeerRequest) and connection.session is not None:
                 self.received += 1
                 connection.session.respond(received, received.payload)
                 connection.wake()

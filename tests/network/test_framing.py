@@ -9,14 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scoutfs.format.net import HEADER_SIZE, MAX_DATA_LEN, Command, Header, NetError, NetHeader, NetHeaderError
-from scoutfs.network.framing import Decoder, Frame, Side, greeting_response
+from scoutfs.network.framing import Frame, FrameDecoder, Side, greeting_response
 from tests.network import vectors
 from tests.network.capture import messages, tcp_streams
 
 CAPTURES = ("cluster3/lo", "three-guests/br0")
 
 
-def decode(decoder: Decoder, data: bytes) -> list[Frame]:
+def decode(decoder: FrameDecoder, data: bytes) -> list[Frame]:
     decoder.feed(data)
     frames = []
     while (frame := decoder.next_frame()) is not None:
@@ -24,14 +24,14 @@ def decode(decoder: Decoder, data: bytes) -> list[Frame]:
     return frames
 
 
-def greeted(side: Side) -> Decoder:
-    decoder = Decoder(side)
+def greeted(side: Side) -> FrameDecoder:
+    decoder = FrameDecoder(side)
     decode(decoder, vectors.GREETING if side is Side.SERVER else vectors.GREETING_RESPONSE)
     return decoder
 
 
 def test_the_greeting_of_the_original_and_our_answer() -> None:
-    (frame,) = decode(Decoder(Side.SERVER), vectors.GREETING)
+    (frame,) = decode(FrameDecoder(Side.SERVER), vectors.GREETING)
     assert frame.header == Header(2, 0, 2, 40, Command.GREETING)
     assert frame.build() == vectors.GREETING
     answer = bytes(vectors.GREETING_RESPONSE[HEADER_SIZE:])
@@ -56,7 +56,7 @@ def test_the_fast_reading_of_a_header_is_that_of_its_declaration(data: bytes) ->
 
 @pytest.mark.parametrize(("side", "wire"), [(Side.SERVER, vectors.FROM_CLIENT), (Side.CLIENT, vectors.FROM_SERVER)])
 def test_the_vectors_come_out_as_they_went_in(side: Side, wire: tuple[bytes, ...]) -> None:
-    frames = decode(Decoder(side), b"".join(wire))
+    frames = decode(FrameDecoder(side), b"".join(wire))
     assert [frame.build() for frame in frames] == list(wire)
 
 
@@ -117,13 +117,13 @@ def test_padding_is_ignored(pad: int) -> None:
 )
 def test_every_socket_starts_with_one_greeting_of_the_right_direction(side: Side, wire: bytes, why: str) -> None:
     with pytest.raises(NetHeaderError, match=why):
-        decode(Decoder(side), wire)
+        decode(FrameDecoder(side), wire)
 
 
 @pytest.mark.parametrize("capture", CAPTURES)
 def test_recorded_connections_decode_to_the_same_numbers(capture: str) -> None:
     for stream in tcp_streams(capture):
-        decoder = Decoder(Side.CLIENT if stream.source[1] in (19700, 19701, 19702) else Side.SERVER)
+        decoder = FrameDecoder(Side.CLIENT if stream.source[1] in (19700, 19701, 19702) else Side.SERVER)
         frames = [frame for _, piece in stream.pieces for frame in decode(decoder, piece)]
         expected = messages(stream.data)
         assert [
@@ -154,7 +154,7 @@ def test_the_captures_hold_all_messages_that_the_specification_was_checked_with(
 @given(st.lists(st.integers(1, 200), min_size=1, max_size=30))
 def test_pieces_of_any_size_give_the_same_messages(sizes: list[int]) -> None:
     wire = b"".join(vectors.FROM_SERVER)
-    decoder, found, position = Decoder(Side.CLIENT), [], 0
+    decoder, found, position = FrameDecoder(Side.CLIENT), [], 0
     for size in sizes:
         found += decode(decoder, wire[position : position + size])
         position += size
@@ -185,7 +185,7 @@ def test_ten_thousand_damaged_streams_end_in_messages_or_in_a_typed_error() -> N
                         del data[at : at + source.randrange(1, 40)]
                     case 2:
                         data[at:at] = source.randbytes(source.randrange(1, 40))
-        decoder = Decoder(side)
+        decoder = FrameDecoder(side)
         position = 0
         try:
             while position < len(data):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from scoutfs.format.net import Command, Greeting, NetError
-from scoutfs.network.framing import Decoder, Frame, Side
-from scoutfs.network.session import ClientSession, Request, Response, ServerSession, Session
+from scoutfs.network.framing import Frame, FrameDecoder, Side
+from scoutfs.network.session import ClientSession, PeerRequest, Response, ServerSession, Session
 from tests.network.capture import Message, messages, tcp_streams
 
 
@@ -20,8 +20,8 @@ class Replay:
     def __init__(self, client: ClientSession, up: list[Frame], down: list[Frame]) -> None:
         self.client, self.server = client, ServerSession(up[0].header.id)
         self.up, self.down = up, down
-        self.asked_by_server: dict[int, Request] = {}
-        self.asked_by_client: dict[int, Request] = {}
+        self.asked_by_server: dict[int, PeerRequest] = {}
+        self.asked_by_client: dict[int, PeerRequest] = {}
 
     def greet(self) -> None:
         hello, answer = self.up.pop(0), self.down.pop(0)
@@ -52,7 +52,7 @@ class Replay:
             self.client.request(frame.header.command, frame.payload)
         assert numbers(said(self.client)) == numbers(frame)
         got = self.server.receive(frame)
-        if isinstance(got, Request):
+        if isinstance(got, PeerRequest):
             self.asked_by_client[got.id] = got
         else:
             assert isinstance(got, Response)
@@ -65,14 +65,14 @@ class Replay:
         assert numbers(said(self.server)) == numbers(frame)
         assert frame.header.recv_seq <= self.server.recv_seq
         got = self.client.receive(frame)
-        if isinstance(got, Request):
+        if isinstance(got, PeerRequest):
             self.asked_by_server[got.id] = got
         else:
             assert isinstance(got, Response)
 
 
 def read(side: Side, data: bytes) -> list[Frame]:
-    decoder = Decoder(side)
+    decoder = FrameDecoder(side)
     decoder.feed(data)
     frames = []
     while (frame := decoder.next_frame()) is not None:

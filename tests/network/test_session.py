@@ -12,7 +12,7 @@ from scoutfs.network.session import (
     UNANSWERED_LOCKS_MAX,
     UNANSWERED_MAX,
     ClientSession,
-    Request,
+    PeerRequest,
     Response,
     ServerSession,
     Session,
@@ -56,9 +56,9 @@ def greet(client: ClientSession, term: int) -> Frame:
     return frame
 
 
-def received(session: Session, frame: Frame) -> Request:
+def received(session: Session, frame: Frame) -> PeerRequest:
     request = session.receive(frame)
-    assert isinstance(request, Request)
+    assert isinstance(request, PeerRequest)
     return request
 
 

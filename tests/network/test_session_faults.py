@@ -8,8 +8,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from scoutfs.format.net import Command, Greeting
-from scoutfs.network.framing import Decoder, Frame, Side, greeting_response
-from scoutfs.network.session import ClientSession, Request, Response, ServerSession
+from scoutfs.network.framing import Frame, FrameDecoder, Side, greeting_response
+from scoutfs.network.session import ClientSession, PeerRequest, Response, ServerSession
 from tests.budget import examples
 
 FSID, RID = 1, 2
@@ -23,8 +23,8 @@ class Socket:
     server: Server
     up: bytearray = field(default_factory=bytearray)
     down: bytearray = field(default_factory=bytearray)
-    at_server: Decoder = field(default_factory=lambda: Decoder(Side.SERVER))
-    at_client: Decoder = field(default_factory=lambda: Decoder(Side.CLIENT))
+    at_server: FrameDecoder = field(default_factory=lambda: FrameDecoder(Side.SERVER))
+    at_client: FrameDecoder = field(default_factory=lambda: FrameDecoder(Side.CLIENT))
     session: ServerSession | None = None
 
 
@@ -32,7 +32,7 @@ class Socket:
 class Server:
     term: int
     session: ServerSession | None = None
-    pending: list[Request] = field(default_factory=list)
+    pending: list[PeerRequest] = field(default_factory=list)
     executed: list[int] = field(default_factory=list)
     asked: dict[int, bytes] = field(default_factory=dict)
     answered: dict[int, bytes] = field(default_factory=dict)
@@ -52,7 +52,7 @@ class World:
         self.wish = Greeting(FSID, 2, 0, RID)
         self.asked: list[int] = []
         self.answers: dict[int, bytes] = {}
-        self.pending: list[Request] = []
+        self.pending: list[PeerRequest] = []
         self.executed: list[tuple[int, int]] = []
 
     # -- what a schedule does ------------------------------------------------------------------------------------
@@ -130,7 +130,7 @@ class World:
         assert socket.session is server.session
         assert server.session is not None
         got = server.session.receive(frame)
-        if isinstance(got, Request):
+        if isinstance(got, PeerRequest):
             assert got.id not in server.executed, "executed twice by one server"
             assert server.executed == [] or got.id > server.executed[-1], "out of order"
             server.executed.append(got.id)
@@ -149,7 +149,7 @@ class World:
             assert got.id not in self.answers, "answered twice"
             assert got.payload == b"answer to question %d" % self.asked.index(got.id)
             self.answers[got.id] = got.payload
-        elif isinstance(got, Request):
+        elif isinstance(got, PeerRequest):
             assert (self.client.server_term, got.id) not in self.executed, "executed twice by the client"
             self.executed.append((self.client.server_term, got.id))
             self.pending.append(got)

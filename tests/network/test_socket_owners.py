@@ -16,7 +16,7 @@ import pytest
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.addresses import family_of
 from scoutfs.network import socket_owners
-from scoutfs.network.socket_owners import Owner, PeerCheck, owner_of
+from scoutfs.network.socket_owners import PeerCheck, SocketOwner, owner_of
 
 NO_PEER = SlotAddress("0.0.0.0", 0)
 
@@ -37,9 +37,9 @@ def test_the_owner_of_each_end(connected):
     server, client = connected
     own, peer = address_of(client.getsockname()), address_of(client.getpeername())
     inode = os.fstat(client.fileno()).st_ino
-    assert owner_of(own, peer) == Owner(os.getuid(), inode) == socket_owners._owner_in_table("self", own, peer)
+    assert owner_of(own, peer) == SocketOwner(os.getuid(), inode) == socket_owners._owner_in_table("self", own, peer)
     assert owner_of(peer, own).inode == 0
-    assert owner_of(peer, NO_PEER) == Owner(os.getuid(), os.fstat(server.fileno()).st_ino)
+    assert owner_of(peer, NO_PEER) == SocketOwner(os.getuid(), os.fstat(server.fileno()).st_ino)
     # a listening socket at the same port is not the socket of a peer on another host
     remote = "2001:db8::1" if client.family == socket.AF_INET6 else "192.0.2.1"
     assert owner_of(SlotAddress(remote, peer.port), own) is None
@@ -56,13 +56,13 @@ async def test_only_users_who_can_write_the_device_may_connect(
     peers = PeerCheck(str(device))
     assert await peers.refusal_of_client(own, peer) == ""
     assert peers.refusal_of_server(peer, own) == ""
-    monkeypatch.setattr(socket_owners, "owner_of", lambda address, peer: Owner(54321, 1))
+    monkeypatch.setattr(socket_owners, "owner_of", lambda address, peer: SocketOwner(54321, 1))
     assert "user 54321" in await peers.refusal_of_client(own, peer)
     assert "user 54321" in peers.refusal_of_server(peer, own)
     device.chmod(0o602)
     assert await peers.refusal_of_client(own, peer) == ""
     # the kernel reports user 0 for a socket that no process has
-    monkeypatch.setattr(socket_owners, "owner_of", lambda address, peer: Owner(0, 0))
+    monkeypatch.setattr(socket_owners, "owner_of", lambda address, peer: SocketOwner(0, 0))
     assert "closed" in await peers.refusal_of_client(own, peer)
 
 

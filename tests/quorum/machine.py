@@ -13,8 +13,8 @@ from scoutfs.quorum.actions import (
     ContinueServer,
     Count,
     Left,
+    LogLine,
     ReadBlocks,
-    Report,
     Rules,
     Send,
     StartServer,
@@ -97,7 +97,7 @@ class Machine:
                     self.log.append("continue server")
                 case StopServer():
                     self.log.append("stop server")
-                case Report(_, text):
+                case LogLine(_, text):
                     self.reports.append(text)
                 case Count(counter, number):
                     self.counters[counter] = self.counters.get(counter, 0) + number

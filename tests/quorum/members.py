@@ -86,7 +86,7 @@ class FakeServer:
         self.status = ServerStatus.DOWN
         self.agent: Agent
 
-    def start(self, term: int, *, confirm: bool = False) -> None:
+    def start(self, term: int, *, confirm: bool = False, doubt: object = None) -> None:
         assert self.status is ServerStatus.DOWN
         assert self.disk.block(self.slot).event(Event.ELECT).term == term
         self.log.append(f"start {term}")

@@ -20,6 +20,7 @@ from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
 from scoutfs.quorum.actions import ORIGINAL_RULES, STRICT_RULES
 from scoutfs.quorum.agent import bind_socket
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.preference import HEAD_START
 from scoutfs.quorum.status import Role
 from tests.budget import budget, soak
 from tests.faults import BadSectors
@@ -223,13 +224,14 @@ async def test_a_new_heartbeat_timeout_is_used_the_next_time(
         async with running(member):
             send(sock, config, datagram(disk, MessageType.HEARTBEAT, 5, 1))
             await until(lambda: member.published and member.status.term == 5, 1)
-            assert 9.8 < member.status.timeout - trio.current_time() < 10.2
+            # the peer writes no mark, so it counts as a member of the kernel module
+            assert 9.8 < member.status.timeout + HEAD_START - trio.current_time() < 10.2
             member.agent.set_heartbeat_timeout(30)
             await trio.sleep(0.3)
             assert member.status.timeout - trio.current_time() < 10.2
             send(sock, config, datagram(disk, MessageType.HEARTBEAT, 5, 1))
             await trio.sleep(0.3)
-            assert 29.5 < member.status.timeout - trio.current_time() < 30.2
+            assert 29.5 < member.status.timeout + HEAD_START - trio.current_time() < 30.2
 
 
 # receiving
@@ -585,10 +587,10 @@ async def test_both_sets_of_rules_work_on_a_real_volume(
 
 
 async def test_with_real_threads_and_real_time_an_agent_leads_and_leaves(disk: Disk) -> None:
-    from scoutfs.quorum.agent import in_thread
+    from scoutfs.host.workers import offload
 
     alone = free_config([0])
-    member = Member(disk, alone, 0, run_sync=in_thread)
+    member = Member(disk, alone, 0, run_sync=offload)
     async with running(member, deadline=30):
         await until(lambda: member.published and member.status.server_event == 3, 20)
         member.agent.leave()

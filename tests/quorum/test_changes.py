@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from scoutfs.format.members import MembersReply, MembersRequest, Outcome, Wish
+from scoutfs.format.members import MembersOutcome, MembersReply, MembersRequest, Wish
 from scoutfs.format.quorum import Event, Mark, MemberFeature, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.quorum.changes import Commit, HandOver, Situation, Step, change_in_progress, next_step
 from tests.quorum.machine import FSID, block_with
@@ -15,7 +15,7 @@ from tests.quorum.machine import FSID, block_with
 BEGIN, TERM, ELECT, FENCE, STOP, END = Event
 A, B, C, D = 0xA, 0xB, 0xC, 0xD
 VERSION, OUR_TERM = 4, 7
-DONE = MembersReply(Outcome.DONE)
+DONE = MembersReply(MembersOutcome.DONE)
 NEW = SlotAddress("10.0.1.1", 5000)
 
 
@@ -64,7 +64,7 @@ def commit(wanted: dict[int, SlotAddress], added: tuple[int, ...] = (), dead: tu
     return Commit(QuorumConfig(VERSION + 1, wanted), added, dead)
 
 
-def says(step: Step, outcome: Outcome, text: str) -> bool:
+def says(step: Step, outcome: MembersOutcome, text: str) -> bool:
     return isinstance(step, MembersReply) and step.outcome is outcome and text in step.text
 
 
@@ -96,7 +96,7 @@ def test_a_leader_hands_over_before_its_slot_is_removed_or_moved(wanted: dict[in
 )
 def test_a_leader_that_is_not_ready_lets_every_request_wait(given: Situation, text: str) -> None:
     for step in (change(given, slots(0, 1)), lead(given, 1), resign(given, B)):
-        assert says(step, Outcome.AGAIN, text)
+        assert says(step, MembersOutcome.AGAIN, text)
 
 
 @pytest.mark.parametrize(
@@ -116,11 +116,13 @@ def test_a_leader_that_is_not_ready_lets_every_request_wait(given: Situation, te
     ],
 )
 def test_force_does_not_override_a_refusal(given: Situation, wanted: dict[int, SlotAddress], text: str) -> None:
-    assert says(change(given, wanted, force=True), Outcome.REFUSED, text)
+    assert says(change(given, wanted, force=True), MembersOutcome.REFUSED, text)
 
 
 def test_a_request_for_another_version_is_refused() -> None:
-    assert says(change(situation(), slots(0, 1), version=VERSION - 1), Outcome.REFUSED, "meanwhile, to version 4")
+    assert says(
+        change(situation(), slots(0, 1), version=VERSION - 1), MembersOutcome.REFUSED, "meanwhile, to version 4"
+    )
 
 
 @pytest.mark.parametrize(
@@ -135,7 +137,7 @@ def test_a_request_for_another_version_is_refused() -> None:
     ],
 )
 def test_too_few_running_members_need_force(connected: set[int], wanted: dict[int, SlotAddress], text: str) -> None:
-    assert says(change(situation(connected=connected), wanted), Outcome.REFUSED, text)
+    assert says(change(situation(connected=connected), wanted), MembersOutcome.REFUSED, text)
     assert isinstance(change(situation(connected=connected), wanted, force=True), Commit)
 
 
@@ -145,7 +147,9 @@ def test_a_change_that_lacks_no_more_members_than_before_needs_no_force() -> Non
 
 def test_a_slot_is_used_again_only_when_its_mount_has_ended_or_is_dead() -> None:
     wanted = slots(0, 1, 2, 3)
-    assert says(change(situation({3: member(3)}, mounted={D}), wanted), Outcome.AGAIN, "neither given up its slot")
+    assert says(
+        change(situation({3: member(3)}, mounted={D}), wanted), MembersOutcome.AGAIN, "neither given up its slot"
+    )
     for given in (
         situation({3: member(3, (END, 1))}),
         situation({3: member(3)}, dead={D}),
@@ -165,34 +169,40 @@ def test_a_leader_whose_elect_came_after_our_fence_is_not_taken_for_dead() -> No
 
 def test_a_slot_with_an_unreadable_block_can_be_removed_but_does_not_stay() -> None:
     assert change(situation({2: None}), slots(0, 1)) == commit(slots(0, 1))
-    assert says(change(situation({2: None}), slots(0, 2)), Outcome.AGAIN, "slot 2 at 10.0.0.3:5000 cannot be read")
+    assert says(
+        change(situation({2: None}), slots(0, 2)), MembersOutcome.AGAIN, "slot 2 at 10.0.0.3:5000 cannot be read"
+    )
 
 
 def test_a_slot_with_an_unreadable_block_is_not_used_again() -> None:
-    assert says(change(situation({3: None}), slots(0, 1, 2, 3)), Outcome.AGAIN, "block of slot 3 cannot be read")
-    assert says(change(situation({2: None}), slots(0, 1) | {2: NEW}), Outcome.AGAIN, "block of slot 2 cannot be read")
+    assert says(change(situation({3: None}), slots(0, 1, 2, 3)), MembersOutcome.AGAIN, "block of slot 3 cannot be read")
+    assert says(
+        change(situation({2: None}), slots(0, 1) | {2: NEW}), MembersOutcome.AGAIN, "block of slot 2 cannot be read"
+    )
 
 
 def test_the_leadership_goes_only_to_a_running_member() -> None:
     assert lead(situation(), 0) == DONE
     assert lead(situation(), 2) == HandOver(2)
-    assert says(lead(situation(), 3), Outcome.REFUSED, "no slot 3, only 0,1,2")
-    assert says(lead(situation(connected={A, B}), 2), Outcome.REFUSED, "no member runs in slot 2")
-    assert says(lead(situation({1: replace(member(1), mark=None)}), 2), Outcome.REFUSED, "kernel module")
+    assert says(lead(situation(), 3), MembersOutcome.REFUSED, "no slot 3, only 0,1,2")
+    assert says(lead(situation(connected={A, B}), 2), MembersOutcome.REFUSED, "no member runs in slot 2")
+    beside_module = situation({1: replace(member(1), mark=None)})
+    assert lead(beside_module, 2) == HandOver(2)
+    assert says(lead(beside_module, 1), MembersOutcome.REFUSED, "kernel module")
 
 
 def test_no_leader_hands_over_unless_the_running_members_can_elect() -> None:
     config = QuorumConfig(VERSION, slots(0, 1, 2, 3, 4))
     given = situation({3: member(3), 4: member(4)}, config=config, connected={A, B})
-    assert says(lead(given, 1), Outcome.AGAIN, "cannot elect a leader")
+    assert says(lead(given, 1), MembersOutcome.AGAIN, "cannot elect a leader")
 
 
 def test_a_member_resigns_if_the_others_can_elect() -> None:
     assert resign(situation(), B) == DONE
     assert resign(situation(), A) == HandOver(1)
-    assert says(resign(situation(connected={A, B}), B), Outcome.AGAIN, "cannot elect a leader")
-    assert says(resign(situation(connected={A}), A), Outcome.REFUSED, "the last running member")
-    assert says(resign(situation({2: replace(member(2), mark=None)}), B), Outcome.REFUSED, "kernel module")
+    assert says(resign(situation(connected={A, B}), B), MembersOutcome.AGAIN, "cannot elect a leader")
+    assert says(resign(situation(connected={A}), A), MembersOutcome.REFUSED, "the last running member")
+    assert says(resign(situation({2: replace(member(2), mark=None)}), B), MembersOutcome.REFUSED, "kernel module")
 
 
 def test_the_blocks_show_a_change_in_progress() -> None:
@@ -205,11 +215,11 @@ def test_the_blocks_show_a_change_in_progress() -> None:
 
 def test_a_loopback_address_is_refused_beside_those_of_other_hosts() -> None:
     wanted = slots(0, 1, 2) | {3: SlotAddress("127.0.0.1", 5000)}
-    assert says(change(situation(), wanted), Outcome.REFUSED, "other hosts cannot reach slot 3")
+    assert says(change(situation(), wanted), MembersOutcome.REFUSED, "other hosts cannot reach slot 3")
 
 
 def test_the_successor_has_a_key_of_every_connected_mount() -> None:
     blocks = {0: leader(key_ids=(2, 1)), 1: member(1, key_ids=(2,)), 2: member(2, key_ids=(2, 1))}
     given = situation(blocks, client_keys=[("10.0.0.9", (1,))])
-    assert says(lead(given, 1), Outcome.REFUSED, "the mount at 10.0.0.9 has no key in common with slot 1")
+    assert says(lead(given, 1), MembersOutcome.REFUSED, "the mount at 10.0.0.9 has no key in common with slot 1")
     assert resign(given, A) == HandOver(2)

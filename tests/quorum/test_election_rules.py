@@ -206,13 +206,16 @@ def test_a_leader_that_cannot_read_the_blocks_declines_no_longer_and_then_stops(
     assert leader.election.term == 9
     leader = led(Machine(heartbeat_timeout=2.0))
     leader.slow_reads = True
-    leader.advance(3.2)
+    leader.advance(STOP_TIMEOUT)
+    assert "stop server" not in leader.taken()  # a short heartbeat timeout leaves time for a path failover
+    leader.advance(1.2)
     assert "stop server" in leader.taken()
 
 
 def test_a_leader_whose_server_does_not_stop_lets_others_lead() -> None:
     """The server waits for a device that hangs; heartbeats would keep the other members from campaigning."""
     leader = led(without("show_life_without_leader", heartbeat_timeout=2.0))
+    leader.advance(7.0)  # until it has recorded the end of earlier leases
     leader.slow_disk = True
     leader.server(ServerStatus.STOPPING)
     leader.advance(STOP_TIMEOUT - 0.2)
@@ -432,7 +435,7 @@ def test_the_overwritten_leader_of_our_slot_is_remembered_until_it_is_fenced() -
         assert own.leader is not None
         return own.leader.rid, own.leader.term
 
-    assert member.started[-1] == (6, True)
+    assert member.started[-1] == (6, True, None)
     assert named() == (OTHER, 6)
     member.taken()
     member.server(ServerStatus.DOWN)
@@ -440,7 +443,7 @@ def test_the_overwritten_leader_of_our_slot_is_remembered_until_it_is_fenced() -
     assert "not fenced" in member.reports[-1]
     assert named() == (OTHER, 6)
     member.advance(0.9)
-    assert member.started[-1] == (7, True)
+    assert member.started[-1] == (7, True, None)
     assert named() == (OTHER, 7)
     member.taken()
     # the earlier leader is fenced, so the block may name our mount
@@ -452,7 +455,7 @@ def test_the_overwritten_leader_of_our_slot_is_remembered_until_it_is_fenced() -
     assert member.taken()[:3] == ["FENCE 7", "STOP 7"]
     member = without("remember_overwritten_leader", present=(0,), blocks=died)
     member.advance(0.31)
-    assert member.started[-1] == (6, False)
+    assert member.started[-1] == (6, False, None)
 
 
 def test_a_member_does_not_wait_for_the_previous_mount_of_its_own_slot() -> None:

@@ -110,4 +110,4 @@ def test_only_a_predecessor_whose_heartbeats_have_timed_out_is_silent(last, is_s
     terms = {0: 2, 1: 3, 2: 4}
     elected = {slot: QuorumBlock(1, slot).updated(Event.ELECT, 100 + slot, term, 0) for slot, term in terms.items()}
     received = {} if last is None else {1: Exchange(*last, 0.0)}
-    assert silent_predecessor(elected, 4, received) == (101 if is_silent else None)
+    assert silent_predecessor(elected, 4, received) == ((1, 3, 101) if is_silent else None)

@@ -12,6 +12,7 @@ import pytest
 from scoutfs import cli
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.walk import walk
+from scoutfs.format.superblock import Generation
 from scoutfs.storage import Volume
 from tests import kernel_images
 from tests.budget import budget, only_soak, soak
@@ -154,7 +155,7 @@ def test_a_signature_behind_the_zeros(original, layout, offset, capsys):
 
 def test_earlier_metadata_needs_a_confirmation(original, capsys):
     with Volume.open("d", "m") as volume:
-        assert volume.raise_generation(2)
+        assert volume.raise_generation(Generation(2))
     _rescued(["m", "d"])
     assert _listed("overwritten") == _with_data(original)
     capsys.readouterr()
@@ -168,11 +169,11 @@ def test_earlier_metadata_needs_a_confirmation(original, capsys):
 
 def test_a_new_super_block_has_the_generation_of_the_data(capsys):
     with Volume.open("d", "m") as volume:
-        assert volume.raise_generation(7)
+        assert volume.raise_generation(Generation(7))
     _erase("m", SUPER, 4096)
     _repaired(capsys, "m", "d")
     with Volume.open("d", "m") as volume:
-        assert volume.super.generation == 7
+        assert volume.super.generation == Generation(7)
 
 
 @only_soak

@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from scoutfs.format.extent import Extent
 from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.extents import Extents, FileExtent, without_overlaps
-from scoutfs.repair.output import Output
+from scoutfs.repair.output import NewItems
 
 
 def _extents(*extents: tuple[int, FileExtent], named: Named | None = None) -> Extents:
-    made = Extents(200, Output(100), named or Named())
+    made = Extents(200, NewItems(100), named or Named())
     for ino, extent in extents:
         made.add(ino, extent)
     return made

@@ -51,6 +51,7 @@ def _damaged(*names: str) -> Corruption:
 def test_new_blocks_overwrite_nothing(name):
     """After a power cut at any write before the last ones, a check and all readers find what they found before."""
     c = _damaged(name)
+    counted_super = c.with_next_write_counter()
     checked = _Journal({"meta": c.meta, "data": c.data})
     with Device.open("meta", io=checked) as meta, Device.open("data", io=checked) as data:
         check_volume(meta, data)
@@ -60,7 +61,8 @@ def test_new_blocks_overwrite_nothing(name):
         Device.open("data", writable=True, io=io) as data,
     ):
         assert repair_volume(meta, data, check_volume(meta, data), now=0).changed
-    *before, (path, offset, _) = io.writes
+    first, *before, (path, offset, _) = io.writes
+    assert first == ("meta", SUPER, counted_super)
     assert (path, offset) == ("meta", SUPER)
     # The last writes also record in the quorum blocks that crashed mounts have ended.
     while before[-1][0] == "meta" and SUPER < before[-1][1] < SMALL_BLOCKS_END:
@@ -84,18 +86,19 @@ def test_a_power_cut_between_the_last_writes():
         if path == "data" or offset < SMALL_BLOCKS_END:
             c.meta, c.data = meta, data
             errors.append(c.check().report.errors)
-    assert errors == [3, 2, 1, 0]
+    assert errors == [3, 3, 2, 1, 0]
 
 
 def test_too_few_free_blocks(monkeypatch):
     c = _damaged("file_nlink")
-    before, found = c.meta.read(0, SMALL_BLOCKS_END), files(c.meta, c.data)
+    before, found = c.meta.copy(), files(c.meta, c.data)
+    before.write(SUPER, c.with_next_write_counter())
     free_blocks = NewBlocks._free_blocks
     monkeypatch.setattr(NewBlocks, "_free_blocks", lambda blocks: itertools.islice(free_blocks(blocks), 3))
     with pytest.raises(ScoutfsError, match="nothing was changed; enlarge the device") as caught:
         repair(c)
     assert caught.value.errno == errno.ENOSPC
-    assert c.meta.read(0, SMALL_BLOCKS_END) == before
+    assert c.meta.read(0, SMALL_BLOCKS_END) == before.read(0, SMALL_BLOCKS_END)
     assert files(c.meta, c.data) == found
 
 

@@ -24,7 +24,7 @@ from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import NetInodeAlloc
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.format.srch import Entry, SrchCompact, SrchFile
+from scoutfs.format.srch import SearchEntry, SrchCompact, SrchFile
 from scoutfs.locks.ranges import index_lock
 from scoutfs.metadata.allocator import ListAllocator
 from scoutfs.metadata.block_lists import ListHead
@@ -34,10 +34,10 @@ from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.metadata.writer import BlockWriter, RawBlock
-from scoutfs.server.group_commit import GroupCommit, OpenTransactions
-from scoutfs.server.items import KEY_MAX, srch_key
-from scoutfs.server.mounted_clients import RecordedMount
 from scoutfs.server.requests import VolumeRequests
+from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions
+from scoutfs.server.trees.items import KEY_MAX, srch_key
+from scoutfs.server.trees.mounted_clients import RecordedMount
 from scoutfs.storage import Device
 from scoutfs.storage.creation import NewVolume, write_volume
 from scoutfs.storage.volume import Volume
@@ -111,12 +111,12 @@ class Server:
         reader = BlockReader(self.device_volume.meta, self.device_volume.fsid)
         return [key for key, _ in Snapshot(reader, roots).items(FIRST, LAST)]
 
-    def search_files(self, type: SrchType) -> list[list[Entry]]:
+    def search_files(self, type: SrchType) -> list[list[SearchEntry]]:
         """Return the entries of all committed search files of a type."""
         reader = BlockReader(self.device_volume.meta, self.device_volume.fsid)
         tree = Btree(reader, Root.of(self.volume.stable.raw.srch_root))
         files = [SearchFile(reader, item.value) for item in tree.items(srch_key(type, 0), srch_key(type, KEY_MAX))]
-        everything = Entry(), Entry(KEY_MAX, KEY_MAX, KEY_MAX)
+        everything = SearchEntry(), SearchEntry(KEY_MAX, KEY_MAX, KEY_MAX)
         return [list(file.entries(*everything, False)) for file in files]
 
     def damage(self) -> list[str]:
@@ -140,7 +140,7 @@ class Mount:
         assert self.trees.get_trans_seq > self.trees.commit_trans_seq
 
     async def transaction(
-        self, *majors: int, data_blocks: int = 0, entries: Sequence[Entry] = (), value: bytes = b""
+        self, *majors: int, data_blocks: int = 0, entries: Sequence[SearchEntry] = (), value: bytes = b""
     ) -> None:
         """Write index items, commit them, and begin the next transaction."""
         self.write(majors, data_blocks, entries, value)
@@ -152,7 +152,7 @@ class Mount:
         await self.ask(Command.COMMIT_LOG_TREES, LogTrees.build(self.trees))
 
     def write(
-        self, majors: tuple[int, ...], data_blocks: int = 0, entries: Sequence[Entry] = (), value: bytes = b""
+        self, majors: tuple[int, ...], data_blocks: int = 0, entries: Sequence[SearchEntry] = (), value: bytes = b""
     ) -> None:
         """Write index items to the device, allocate and free data, and log search entries (spec 04 §9.3)."""
         trees = self.trees

@@ -9,16 +9,16 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.leases import LENGTH
 from scoutfs.fencing.requests import FenceReason
 from scoutfs.format.block import BlockError
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import NetLease
 from scoutfs.format.quorum import Event
-from scoutfs.locks.leases import LENGTH
 from scoutfs.quorum.leader_check import LeaderCheck
 from tests.network.peer import Peer
 from tests.server.fakes import FakeVolume, quorum_config
-from tests.server.world import serving
+from tests.server.world import World, serving
 
 
 async def granted(peer: Peer) -> float:
@@ -76,6 +76,31 @@ async def test_a_server_outlasts_a_short_failure_of_its_check(autojump_clock: Mo
         world.deposed = None
         await trio.sleep(LENGTH)
         assert await granted(peer) > LENGTH - 1
+
+
+async def test_a_doubt_pauses_the_leases_and_ends_no_server(autojump_clock: MockClock) -> None:
+    async with serving() as world:
+        peer = await world.mounted(1)
+        world.is_doubted = True
+        await trio.sleep(3 * LENGTH)
+        assert await granted(peer) == 0
+        world.is_doubted = False
+        await trio.sleep(1)
+        assert await granted(peer) > LENGTH - 1
+
+
+async def test_a_short_lease_does_not_shorten_the_time_for_faults_of_the_storage(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(World, "lease_length", 2.0)
+    async with serving() as world:
+        peer = await world.mounted(1)
+        world.deposed = ScoutfsError("error reading quorum block of slot 1", errno.EIO)
+        await trio.sleep(LENGTH - 0.5)
+        assert await granted(peer) == 0
+        world.deposed = None
+        await trio.sleep(1)
+        assert 1.7 < await granted(peer) <= 2
 
 
 def test_the_check_for_a_later_leader() -> None:

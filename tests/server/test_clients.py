@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from scoutfs.format.net import Command, Greeting, GreetingFlag, Header
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.network.session import Request, ServerSession
+from scoutfs.network.session import PeerRequest, ServerSession
 from scoutfs.quorum.roster import QUIET_TIME, Roster
 from scoutfs.server.clients import (
     CLIENTS_MAX,
@@ -17,8 +17,8 @@ from scoutfs.server.clients import (
     RECOVERY_TIME,
     RID_MAX,
     SETTLING_TIME,
+    Admission,
     Clients,
-    Verdict,
     Welcome,
 )
 
@@ -39,7 +39,7 @@ def greet(
 
 
 def session_of(welcome: Welcome) -> ServerSession:
-    assert welcome.verdict is Verdict.ACCEPT
+    assert welcome.verdict is Admission.ACCEPT
     assert welcome.session is not None
     return welcome.session
 
@@ -55,7 +55,7 @@ def leave(clients: Clients, *rids: int, now: float = 1000.0) -> list[int]:
     for rid in rids:
         client = clients.clients.get(rid)
         session = client.session if client and client.session else ServerSession(1)
-        clients.farewell(rid, session, Request(Command.FAREWELL, 9, b""))
+        clients.farewell(rid, session, PeerRequest(Command.FAREWELL, 9, b""))
         left += [farewell.rid for farewell in clients.leaving(now)]
     return left
 
@@ -75,13 +75,13 @@ def leave(clients: Clients, *rids: int, now: float = 1000.0) -> list[int]:
 def test_an_invalid_greeting_is_refused(wrong: dict[str, int], why: str) -> None:
     clients = server()
     welcome = greet(clients, **{"rid": 1, **wrong})
-    assert welcome.verdict is Verdict.REFUSE
+    assert welcome.verdict is Admission.REFUSE
     assert why in welcome.text
     assert not clients.clients
 
 
 def test_a_greeting_of_another_length_is_refused() -> None:
-    assert server().greet(Header(1, 0, 1, 39, Command.GREETING), bytes(39), PEER).verdict is Verdict.REFUSE
+    assert server().greet(Header(1, 0, 1, 39, Command.GREETING), bytes(39), PEER).verdict is Admission.REFUSE
 
 
 def test_row_1_term_0_starts_a_new_session() -> None:
@@ -109,11 +109,11 @@ def test_row_2_this_term_with_a_session_continues_it() -> None:
 
 def test_row_3_this_term_without_a_session_is_always_dropped() -> None:
     clients = server()
-    assert greet(clients, 1, term=TERM).verdict is Verdict.DROP
+    assert greet(clients, 1, term=TERM).verdict is Admission.DROP
     mounted(clients, 2)
     clients.give_up(2)
-    assert greet(clients, 2, term=TERM, id=8).verdict is Verdict.DROP
-    assert greet(clients, 2, term=TERM, id=9).verdict is Verdict.DROP
+    assert greet(clients, 2, term=TERM, id=8).verdict is Admission.DROP
+    assert greet(clients, 2, term=TERM, id=9).verdict is Admission.DROP
 
 
 def test_row_4_this_term_without_a_session_may_still_leave() -> None:
@@ -122,7 +122,7 @@ def test_row_4_this_term_without_a_session_may_still_leave() -> None:
     assert leave(clients, 1) == [1]
     welcome = greet(clients, 1, term=TERM, id=9, flags=QUORUM | FAREWELL)
     assert not welcome.first_contact
-    clients.farewell(1, session_of(welcome), Request(Command.FAREWELL, 4, b""))
+    clients.farewell(1, session_of(welcome), PeerRequest(Command.FAREWELL, 4, b""))
     assert [farewell.session for farewell in clients.leaving(1000.0)] == [welcome.session]
     assert set(clients.clients) == {2, 3}
 
@@ -171,7 +171,7 @@ def test_a_second_first_greeting_supersedes_the_first() -> None:
 def test_a_late_greeting_on_an_older_connection_does_not_take_the_session(term: int) -> None:
     clients = server()
     newer = session_of(greet(clients, 1, id=9))
-    assert greet(clients, 1, term=term, id=7).verdict is Verdict.DROP
+    assert greet(clients, 1, term=term, id=7).verdict is Admission.DROP
     assert clients.clients[1].session is newer
 
 
@@ -181,18 +181,18 @@ def test_greetings_of_a_fenced_mount_are_dropped_for_any_term() -> None:
     clients.fenced(1)
     assert 1 not in clients.clients
     for id, term in enumerate((0, TERM - 1, TERM), start=5):
-        assert greet(clients, 1, term=term, id=id).verdict is Verdict.DROP
+        assert greet(clients, 1, term=term, id=id).verdict is Admission.DROP
     session = session_of(greet(clients, 1, term=TERM - 1, id=9, flags=QUORUM | FAREWELL))
     assert 1 not in clients.clients
-    clients.farewell(1, session, Request(Command.FAREWELL, 4, b""))
+    clients.farewell(1, session, PeerRequest(Command.FAREWELL, 4, b""))
     assert [farewell.rid for farewell in clients.leaving(1000.0)] == [1]
 
 
 def test_the_number_of_clients_is_limited() -> None:
     clients = server()
     mounted(clients, *range(1, CLIENTS_MAX + 1))
-    assert greet(clients, CLIENTS_MAX + 1).verdict is Verdict.DROP
-    assert greet(clients, 1, id=2).verdict is Verdict.ACCEPT
+    assert greet(clients, CLIENTS_MAX + 1).verdict is Admission.DROP
+    assert greet(clients, 1, id=2).verdict is Admission.ACCEPT
 
 
 # -- farewells: spec 02 §8.3 -------------------------------------------------------------------------------------------
@@ -257,7 +257,7 @@ def test_simultaneous_farewells_are_handled_in_order() -> None:
     clients = server(votes_needed=2)
     mounted(clients, 1, 2, 3, 4)
     for rid in (3, 1):
-        clients.farewell(rid, ServerSession(1), Request(Command.FAREWELL, 9, b""))
+        clients.farewell(rid, ServerSession(1), PeerRequest(Command.FAREWELL, 9, b""))
     assert [farewell.rid for farewell in clients.leaving(1000.0)] == [3, 1]
 
 

@@ -13,13 +13,13 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.xattr.search import SearchFile
 from scoutfs.format.keys import SrchType
 from scoutfs.format.net import Command
-from scoutfs.format.srch import Entry, SrchCompact, SrchCompactFlag, SrchFile
+from scoutfs.format.srch import SearchEntry, SrchCompact, SrchCompactFlag, SrchFile
 from scoutfs.metadata.allocator import ListAllocator
 from scoutfs.metadata.block_lists import ListHead
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.free_space import count_free
 from scoutfs.metadata.writer import BlockWriter
-from scoutfs.server import log_trees
+from scoutfs.server.trees import log_trees
 from tests.memory import Image
 from tests.server.mounts import GIB, Mount, Server, copied, new_images
 
@@ -39,12 +39,12 @@ def eager(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_trees, "LOG_BLOCK_LIMIT", 1)
 
 
-def entries(seed: int, count: int = 300) -> list[Entry]:
+def entries(seed: int, count: int = 300) -> list[SearchEntry]:
     source = random.Random(seed)
-    return [Entry(source.getrandbits(64), source.randrange(1 << 20), source.randrange(100)) for _ in range(count)]
+    return [SearchEntry(source.getrandbits(64), source.randrange(1 << 20), source.randrange(100)) for _ in range(count)]
 
 
-async def logs(mount: Mount, *batches: list[Entry]) -> None:
+async def logs(mount: Mount, *batches: list[SearchEntry]) -> None:
     for batch in batches:
         await mount.transaction(1, entries=batch)
 

@@ -10,8 +10,8 @@ import trio
 from trio.testing import MockClock
 
 from scoutfs.format.logs import LogTrees
-from scoutfs.server import get_log_trees
-from scoutfs.server.log_trees import newest
+from scoutfs.server.trees import get_log_trees
+from scoutfs.server.trees.log_trees import newest
 from tests.memory import Image
 from tests.server.mounts import Mount, Server, copied, new_images
 from tests.server.servers import crashes, index_key

@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from scoutfs.metadata.allocator import DATA_COMMIT_LOW
-from scoutfs.server.data_recall import RECALL_TIMEOUT
+from scoutfs.server.trees.data_recall import RECALL_TIMEOUT
 from tests.server.mounts import GIB, Mount, Server, new_images
 
 

@@ -11,7 +11,7 @@ from scoutfs.fsck.kinds import Severity
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.snapshot import Snapshot, parse_roots
 from scoutfs.network.connection import connect
-from scoutfs.network.session import Request
+from scoutfs.network.session import PeerRequest
 from tests.network.peer import Peer
 from tests.server.mounts import FIRST, LAST, Mount
 from tests.server.servers import index_key
@@ -44,7 +44,7 @@ class NetworkMount:
             frame = await self.peer.frame()
             assert frame is not None, "closed without an answer"
             received = self.peer.session.receive(frame)
-            if isinstance(received, Request):
+            if isinstance(received, PeerRequest):
                 answer = bytes(8) if received.command is Command.LOCK_RECOVER else b""
                 self.peer.session.respond(received, answer)
                 await self.peer.flush()

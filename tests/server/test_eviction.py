@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from scoutfs.server.eviction import Absence, Eviction, Limits, MountState, Rule
+from scoutfs.server.fencing.eviction import Absence, Eviction, EvictionRule, Limits, Observation
 from tests.budget import SEED, budget, soak
 
 STEP = 0.25
@@ -40,7 +40,7 @@ class Simulation:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.limits = Limits(self.random.choice((15.0, 30.0, 90.0)), self.random.choice((2.0, 10.0)))
-        self.silence = max(self.limits.heartbeat_timeout + 1, 6)
+        self.silence = self.limits.heartbeat_timeout + 1
         self.eviction = Eviction(OWN, 0.0)
         self.hosts = {rid: Host() for rid in range(1, 5)}
         self.common, self.common_seen = "", -math.inf
@@ -95,7 +95,7 @@ class Simulation:
 
     def decide(self, now: float) -> None:
         states = {
-            rid: MountState(
+            rid: Observation(
                 None if host.parked_since is None else Absence(host.parked_since, 20.0),
                 () if host.awaited_since is None else (host.awaited_since,),
                 host.heard,
@@ -105,7 +105,7 @@ class Simulation:
             for rid, host in self.hosts.items()
         }
         # two mounts without faults or locks, so that the leader can always tell its own path from that of another host
-        states |= dict.fromkeys((8, 9), MountState(is_blocked=self.common == "leader drops packets"))
+        states |= dict.fromkeys((8, 9), Observation(is_blocked=self.common == "leader drops packets"))
         decision = self.eviction.step(now, states, self.limits, may_fence=self.common != "leader is cut off")
         if decision.tests_storage and self.test_began is None and now >= self.tested + 1:
             self.test_began = now
@@ -125,12 +125,12 @@ class Simulation:
         """Return True for a host with a fault, or one that has ended too recently for the server to know."""
         return bool(host.fault) or (host.fault_since > 0 and now <= host.fault_since + 5)
 
-    def check_safety(self, now: float, rid: int, rule: Rule) -> None:
+    def check_safety(self, now: float, rid: int, rule: EvictionRule) -> None:
         host = self.hosts[rid]
         assert rid != OWN
         assert self.has_had_fault(host, now), f"a healthy mount is fenced at {now}"
-        assert rule is Rule.ABSENT or host.awaited_since is not None, "no mount waits"
-        if rule is Rule.STALLED:
+        assert rule is EvictionRule.ABSENT or host.awaited_since is not None, "no mount waits"
+        if rule is EvictionRule.STALLED:
             assert host.awaited_since is not None
             assert now >= host.awaited_since + self.limits.evict_timeout
         else:
@@ -158,7 +158,7 @@ def test_only_sick_mounts_are_fenced_and_all_of_them_in_time() -> None:
     assert set(outcomes) == {"absent", "silent", "stalled", "step down"}
 
 
-def first_outcome(mount: MountState, *, rid: int = 2, fails_until: float = 0.0) -> tuple[float, str]:
+def first_outcome(mount: Observation, *, rid: int = 2, fails_until: float = 0.0) -> tuple[float, str]:
     """Return time and kind of the first action for a mount whose state stays the same, with the default limits."""
     eviction = Eviction(OWN, 0.0)
     for number in range(1000):
@@ -175,16 +175,16 @@ def first_outcome(mount: MountState, *, rid: int = 2, fails_until: float = 0.0) 
 @pytest.mark.parametrize(
     ("mount", "keywords", "outcome"),
     [
-        (MountState(heard=0.0), {}, (math.inf, "")),
-        (MountState(waits=["lock"]), {}, (30.0, "stalled")),
-        (MountState(waits=["lock"], progress=100.0), {}, (130.0, "stalled")),
-        (MountState(waits=["lock"], heard=0.0), {}, (11.0, "silent")),
-        (MountState(waits=["recovery"], heard=0.0, is_predecessor=True), {}, (1.5, "silent")),
-        (MountState(Absence(0.0, 20.0)), {}, (20.0, "absent")),
-        (MountState(waits=["lock"]), {"fails_until": 8.0}, (38.0, "stalled")),
-        (MountState(waits=["lock"]), {"fails_until": 100.0}, (11.5, "step down")),
-        (MountState(waits=["lock"]), {"rid": OWN}, (10.0, "step down")),
+        (Observation(heard=0.0), {}, (math.inf, "")),
+        (Observation(waits=["lock"]), {}, (30.0, "stalled")),
+        (Observation(waits=["lock"], progress=100.0), {}, (130.0, "stalled")),
+        (Observation(waits=["lock"], heard=0.0), {}, (11.0, "silent")),
+        (Observation(waits=["recovery"], heard=0.0, is_predecessor=True), {}, (0.5, "silent")),
+        (Observation(Absence(0.0, 20.0)), {}, (20.0, "absent")),
+        (Observation(waits=["lock"]), {"fails_until": 8.0}, (38.0, "stalled")),
+        (Observation(waits=["lock"]), {"fails_until": 100.0}, (11.5, "step down")),
+        (Observation(waits=["lock"]), {"rid": OWN}, (10.0, "step down")),
     ],
 )
-def test_default_times(mount: MountState, keywords: dict, outcome: tuple[float, str]) -> None:
+def test_default_times(mount: Observation, keywords: dict, outcome: tuple[float, str]) -> None:
     assert first_outcome(mount, **keywords) == outcome

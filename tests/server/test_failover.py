@@ -5,18 +5,18 @@ from __future__ import annotations
 import trio
 from trio.testing import MockClock
 
+from scoutfs.fencing.leases import LENGTH
 from scoutfs.fencing.requests import FenceReason
 from scoutfs.format.keys import Key
 from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command, NetError
 from scoutfs.format.payloads import LockMode, NetInodeAlloc, OpenInoMap, OpenInoMapArgs
-from scoutfs.locks.leases import LENGTH
 from scoutfs.locks.messages import LockMessage, build_recovered
 from scoutfs.network.listener import GREETING_TIMEOUT
 from scoutfs.network.session import UNACKNOWLEDGED_MAX
-from scoutfs.server.client_recovery import RECONNECT_TIMEOUT
 from scoutfs.server.clients import RECOVERY_TIME
-from scoutfs.server.mounted_clients import recorded_mounts
+from scoutfs.server.fencing.client_recovery import RECONNECT_TIMEOUT
+from scoutfs.server.trees.mounted_clients import recorded_mounts
 from tests.network.peer import Peer
 from tests.server.fakes import memory_volume, record_mount
 from tests.server.world import FAREWELL, MEMBER, OTHER, TERM, World, serving

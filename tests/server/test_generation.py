@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from trio.testing import MockClock
 
-from scoutfs.format.superblock import SuperBlock
+from scoutfs.format.superblock import Generation, SuperBlock
 from scoutfs.storage import Volume, VolumeError
 from scoutfs.storage.damaged import open_readable
 from scoutfs.storage.volume import is_earlier_metadata
@@ -64,6 +64,18 @@ async def test_metadata_that_is_two_generations_behind_is_refused(autojump_clock
     assert mixed == unchanged
     assert fsck.main(["-y", "--offline", "--accept-data-device", "meta", "data"], io=MemoryIO(mixed)) & 1
     _open(mixed["meta"], mixed["data"])
+
+
+@pytest.mark.parametrize("id", [0, 5, 2**24 - 1, 2**64 - 1])
+def test_steps_from_any_id(id: int) -> None:
+    start = Generation(id)
+    ours, theirs = start.next(1), start.next(2)
+    assert ours.id < 2**64
+    assert ours != theirs
+    assert (ours.lead(start), start.lead(ours), ours.lead(theirs)) == (1, -1, 0)
+    assert ours.follows(start)
+    assert not ours.next(3).follows(theirs)
+    assert not ours.next(1).follows(start)
 
 
 async def test_a_data_device_that_cannot_be_written_stays_valid(autojump_clock: MockClock, monkeypatch) -> None:

@@ -12,12 +12,12 @@ import pytest
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.metadata.blocks import StaleBlockError
-from scoutfs.server.group_commit import BlocksOfMount, NotWritten, OpenTransactions, QueuedChange, VolumeLost
-from scoutfs.server.items import Refused
-from scoutfs.server.log_trees import next_trees, open_transaction
-from scoutfs.server.mounted_clients import RecordedMount, record, recorded_mounts
 from scoutfs.server.requests import allocate_inodes
-from scoutfs.server.volume import ServerVolume
+from scoutfs.server.trees.group_commit import BlocksOfMount, NotWritten, OpenTransactions, QueuedChange, VolumeLost
+from scoutfs.server.trees.items import Declined
+from scoutfs.server.trees.log_trees import next_trees, open_transaction
+from scoutfs.server.trees.mounted_clients import RecordedMount, record, recorded_mounts
+from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.storage.volume import SUPER_OFFSET, Volume
 from tests.memory import Image
 from tests.server.mounts import copied, new_images
@@ -66,7 +66,7 @@ def broken(volume: ServerVolume) -> None:
 
 
 def refused(volume: ServerVolume) -> None:
-    raise Refused("no", errno.ENOENT)
+    raise Declined("no", errno.ENOENT)
 
 
 def test_changes_share_a_commit() -> None:

@@ -14,10 +14,10 @@ from scoutfs.fsck.kinds import Severity
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.snapshot import Roots, Snapshot
-from scoutfs.server import get_log_trees
-from scoutfs.server.log_trees import all_log_trees
-from scoutfs.server.merge_splicing import free_merged
-from scoutfs.server.mounted_clients import recorded_mounts
+from scoutfs.server.trees import get_log_trees
+from scoutfs.server.trees.log_trees import all_log_trees
+from scoutfs.server.trees.merge_splicing import free_merged
+from scoutfs.server.trees.mounted_clients import recorded_mounts
 from scoutfs.storage import Device
 from tests import kernel_images
 from tests.memory import Image, MemoryIO
@@ -48,7 +48,7 @@ def items(server: Server) -> list[tuple[bytes, bytes]]:
 
 
 @pytest.mark.parametrize("name", NAMES)
-async def test_a_takeover_completes_open_work(
+async def test_a_new_server_completes_open_work(
     name: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(get_log_trees, "LEVELS_OF_LARGE_TREE", 0)

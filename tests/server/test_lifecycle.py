@@ -21,12 +21,13 @@ from scoutfs.fencing.requests import FenceRequests
 from scoutfs.format.message import MessageType
 from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.format.quorum import Event, Mark
+from scoutfs.keys.ring import SharedKey
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.network.connection import connect
 from scoutfs.quorum import leaders
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Exchange
-from scoutfs.server.eviction import Limits
+from scoutfs.server.fencing.eviction import Limits
 from scoutfs.server.lifecycle import ServerThread
 from tests.keys.rings import OLD, holding
 from tests.network.peer import Peer
@@ -124,6 +125,25 @@ def test_repeated_starts_and_stops(member: Member) -> None:
         ]
         * 3
     )
+
+
+@pytest.mark.parametrize(
+    ("mark", "keys", "is_recorded"), [(None, (), True), (Mark(THEM), (), False), (None, (OLD,), False)]
+)
+def test_a_former_member_of_the_kernel_module_is_recorded(
+    member: Member, mark: Mark | None, keys: tuple[SharedKey, ...], is_recorded: bool
+) -> None:
+    member.server.keys = holding(*keys)
+    for event in (Event.BEGIN, Event.END):
+        member.volume.record(1, event, THEM, 0)
+    member.volume.blocks[1] = replace(member.volume.blocks[1], mark=mark)
+    member.start(1)
+    member.reaches(STARTING, UP)
+    assert member.log.has("the host at 127.0.1.2 has mounted the volume with the kernel module") == is_recorded
+    deadline = time.monotonic() + DEADLINE
+    while member.volume.read_super().has_kernel_hosts != is_recorded:
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
 
 
 def test_a_start_while_it_runs_is_ignored(member: Member) -> None:

@@ -7,9 +7,9 @@ from scoutfs.format.net import Command, Header, NetError
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import LockMessage
 from scoutfs.network.framing import Frame
-from scoutfs.network.session import Request, Response, ServerSession
-from scoutfs.server.lock_and_omap import LockAndOmapService
-from scoutfs.server.volume import SequenceNumbers
+from scoutfs.network.session import PeerRequest, Response, ServerSession
+from scoutfs.server.locks.lock_and_omap import LockAndOmapService
+from scoutfs.server.trees.volume import SequenceNumbers
 from tests.network.capture import Message, messages
 
 NULL, READ, WRITE, _ = LockMode
@@ -33,7 +33,7 @@ class World:
 
     def asks(self, rid: int, id: int, key: bytes, mode: LockMode) -> None:
         received = self._comes(rid, id, LockMessage(key, NULL, mode), response=False)
-        assert isinstance(received, Request)
+        assert isinstance(received, PeerRequest)
         self.service.lock(rid, self.sessions[rid], received)
 
     def answers(self, rid: int, id: int, key: bytes, old: LockMode, new: LockMode) -> None:
@@ -41,7 +41,7 @@ class World:
         assert isinstance(received, Response)
         self.service.answered(rid, received)
 
-    def _comes(self, rid: int, id: int, lock: LockMessage, *, response: bool) -> Request | Response | None:
+    def _comes(self, rid: int, id: int, lock: LockMessage, *, response: bool) -> PeerRequest | Response | None:
         self.seqs[rid] += 1
         return self.sessions[rid].receive(
             Frame(Header(self.seqs[rid], 0, id, 48, Command.LOCK, response), lock.build())
@@ -71,7 +71,7 @@ def test_a_mount_that_has_left_is_granted_no_locks() -> None:
     world = World()
     session = world.sessions.pop(A)
     world.service.leave(A)
-    request = Request(Command.LOCK, 10, LockMessage(ONE, NULL, READ).build())
+    request = PeerRequest(Command.LOCK, 10, LockMessage(ONE, NULL, READ).build())
     world.service.lock(A, session, request)
     world.asks(B, 10, ONE, WRITE)
     (granted,) = world.told(B)

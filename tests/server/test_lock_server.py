@@ -14,7 +14,7 @@ from scoutfs.format.net import Command, Greeting
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import LockMessage, parse_recovered
 from scoutfs.network.session import SessionError
-from scoutfs.server.lock_server import Grant, Invalidate, LockServer, Recover, Send
+from scoutfs.server.locks.lock_server import Grant, Invalidate, LockServer, Recover, Send
 from tests.network.capture import Message, Stream, messages, tcp_streams
 
 NULL, READ, WRITE, WRITE_ONLY = LockMode

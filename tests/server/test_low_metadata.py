@@ -9,9 +9,9 @@ import pytest
 from scoutfs.format.extent import Extent
 from scoutfs.format.net import Command
 from scoutfs.metadata.block_lists import BlockList, ListHead, ListNode
-from scoutfs.server import allocator as server_allocator
-from scoutfs.server import get_log_trees
-from scoutfs.server.volume import ServerVolume
+from scoutfs.server.trees import allocator as server_allocator
+from scoutfs.server.trees import get_log_trees
+from scoutfs.server.trees.volume import ServerVolume
 from tests.budget import budget, soak
 from tests.server.mounts import GIB, Server, new_images
 

@@ -7,21 +7,21 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.leases import LENGTH
 from scoutfs.fencing.requests import REQUEST_TIMEOUT
 from scoutfs.format.keys import Key
 from scoutfs.format.net import Command, Header, NetError
 from scoutfs.format.payloads import LockMode, NetCount
-from scoutfs.locks.leases import LENGTH
 from scoutfs.locks.messages import LockMessage
 from scoutfs.metadata.blocks import StaleBlockError
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.network.framing import Frame
 from scoutfs.server import requests
-from scoutfs.server.client_recovery import FENCE_RETRY_INTERVAL, RECONNECT_TIMEOUT
-from scoutfs.server.lock_and_omap import REVOKE_WARNING
-from scoutfs.server.mounted_clients import recorded_mounts
+from scoutfs.server.fencing.client_recovery import FENCE_RETRY_INTERVAL, RECONNECT_TIMEOUT
+from scoutfs.server.locks.lock_and_omap import REVOKE_WARNING
 from scoutfs.server.service import RECLAIM_RETRY_INTERVAL
-from scoutfs.server.volume import ServerVolume
+from scoutfs.server.trees.mounted_clients import recorded_mounts
+from scoutfs.server.trees.volume import ServerVolume
 from tests.server.world import FAREWELL, FREE, FSID, TERM, serving
 
 # -- greeting ----------------------------------------------------------------------------------------------------------
@@ -31,10 +31,12 @@ async def test_a_client_is_greeted_with_the_term_and_logged_as_the_original_does
     async with serving() as world:
         peer = await world.mounted(1)
         assert peer.session.server_term == TERM
-        assert world.log.lines == ["server accepted 127.0.0.1:23450 -> 10.0.0.9:50001"]
+        accepted, recorded = world.log.lines
+        assert accepted == "server accepted 127.0.0.1:23450 -> 10.0.0.9:50001"
+        assert recorded.startswith("the host at 10.0.0.9 has mounted the volume with the kernel module")
         await peer.close()
         await wait_all_tasks_blocked()
-        assert world.log.lines[1:] == ["server closing 127.0.0.1:23450 -> 10.0.0.9:50001"]
+        assert world.log.lines[2:] == ["server closing 127.0.0.1:23450 -> 10.0.0.9:50001"]
 
 
 async def test_a_mount_of_another_volume_gets_einval_and_is_disconnected(autojump_clock: MockClock) -> None:

@@ -16,9 +16,9 @@ from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.format.payloads import LockMode, NetStall, OpenInoMapArgs
 from scoutfs.locks.messages import LockMessage
 from scoutfs.network.connection import Connection
-from scoutfs.network.session import Request
-from scoutfs.server import get_log_trees
-from scoutfs.server.eviction import Limits
+from scoutfs.network.session import PeerRequest
+from scoutfs.server.fencing.eviction import Limits
+from scoutfs.server.trees import get_log_trees
 from tests.network.peer import Peer
 from tests.server.fakes import memory_volume
 from tests.server.test_failover import recover
@@ -33,17 +33,17 @@ def lock(mode: LockMode) -> bytes:
 
 
 @asynccontextmanager
-async def reporting(peer: Peer, stalled: Callable[[], float]) -> AsyncIterator[list[Request]]:
+async def reporting(peer: Peer, stalled: Callable[[], float]) -> AsyncIterator[list[PeerRequest]]:
     """Answer PROGRESS with the seconds of `stalled`, and nothing else; yield the other requests."""
-    others: list[Request] = []
+    others: list[PeerRequest] = []
 
     async def report() -> None:
         while (frame := await peer.frame()) is not None:
             request = peer.session.receive(frame)
-            if isinstance(request, Request) and request.command is Command.PROGRESS:
+            if isinstance(request, PeerRequest) and request.command is Command.PROGRESS:
                 peer.session.respond(request, NetStall.build({"milliseconds": int(stalled() * 1000)}))
                 await peer.flush()
-            elif isinstance(request, Request):
+            elif isinstance(request, PeerRequest):
                 others.append(request)
 
     async with trio.open_nursery() as nursery:
@@ -128,6 +128,15 @@ async def test_a_missing_map_of_open_inodes_counts(autojump_clock: MockClock) ->
         assert await seconds_until_request(world) == about(30)
 
 
+@pytest.mark.parametrize(("stalled", "seconds"), [(1000, about(30)), (0, None)])
+async def test_a_missing_response_to_growth_counts(stalled: int, seconds: object, autojump_clock: MockClock) -> None:
+    async with serving() as world:
+        sick, waiter = [await world.mounted(rid, OURS | GreetingFlag.GROWTH) for rid in (SICK, WAITER)]
+        await waiter.ask(Command.GROWTH, bytes(16) + b"\x01" + bytes(127 + 8))
+        async with reporting(sick, lambda: stalled):
+            assert await seconds_until_request(world) == seconds
+
+
 async def test_a_commit_that_a_merge_needs_counts(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving() as world:
         sick, waiter = await world.mounted(SICK, OURS), await world.mounted(WAITER, OURS)
@@ -186,7 +195,7 @@ async def test_a_failed_fence_is_repeated_until_the_mount_recovers(autojump_cloc
 
 @pytest.mark.parametrize(
     ("flags", "answers", "predecessor", "seconds"),
-    [(OURS, False, None, 11), (OURS, False, SICK, 1.25), (OURS, True, SICK, 30), (MEMBER, False, SICK, 30)],
+    [(OURS, False, None, 11), (OURS, False, SICK, 0.25), (OURS, True, SICK, 30), (MEMBER, False, SICK, 30)],
 )
 async def test_time_for_a_missing_mount_after_a_failover(
     flags, answers, predecessor, seconds, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch

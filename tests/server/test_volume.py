@@ -13,8 +13,8 @@ from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.extent import Extent
 from scoutfs.metadata.block_lists import NO_LIST, BlockList, ListHead, read_first
 from scoutfs.metadata.btree import Btree, Root, TreeItem
-from scoutfs.metadata.writer import NoSpace
-from scoutfs.server.watermarks import ORIGINAL_TARGETS
+from scoutfs.metadata.writer import NoBlocks
+from scoutfs.server.trees.watermarks import ORIGINAL_TARGETS
 from scoutfs.storage.device import DeviceError
 from tests.memory import Image
 from tests.server.servers import Cluster, crashes, damage, index_key, new_volume, super_seq
@@ -90,7 +90,7 @@ def test_the_first_commit_of_the_worked_example() -> None:
 def test_a_server_cannot_start_on_a_volume_that_is_too_small() -> None:
     # Little more than its own blocks and the first list: the second list has fewer blocks than a change may need.
     c = cluster(1600)
-    with pytest.raises(NoSpace, match="285 of 8185"):
+    with pytest.raises(NoBlocks, match="285 of 8185"):
         c.commit()
     assert c.server.allocator.other_avail.head.first_nr == 285
     assert super_seq(c.images["meta"]) == 1

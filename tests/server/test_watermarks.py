@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from scoutfs.metadata.allocator import reserved_blocks
-from scoutfs.server.watermarks import ORIGINAL_TARGETS, AllocatorWatermarks
+from scoutfs.server.trees.watermarks import ORIGINAL_TARGETS, AllocatorWatermarks
 
 GIB_META, GIB_DATA = 1 << 14, 1 << 18
 

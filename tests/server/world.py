@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from unittest.mock import Mock
 
@@ -11,6 +11,7 @@ from trio.testing import memory_stream_pair, wait_all_tasks_blocked
 
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.leases import LENGTH, Grants, outlasted
 from scoutfs.fencing.requests import FenceRequests
 from scoutfs.format.block import Ref
 from scoutfs.format.net import GreetingFlag
@@ -20,14 +21,14 @@ from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import Connected, Connection
 from scoutfs.network.framing import Side
-from scoutfs.server.authority import Authority
-from scoutfs.server.client_recovery import Surroundings
 from scoutfs.server.clients import Clients
-from scoutfs.server.eviction import Limits
-from scoutfs.server.group_commit import GroupCommit, OpenTransactions, RunInThread
-from scoutfs.server.membership import Membership
-from scoutfs.server.mounted_clients import RecordedMount, record, recorded_mounts
+from scoutfs.server.fencing.authority import Authority
+from scoutfs.server.fencing.client_recovery import Surroundings
+from scoutfs.server.fencing.eviction import Limits
+from scoutfs.server.membership import MembersHandler
 from scoutfs.server.service import Service
+from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions, RunInThread
+from scoutfs.server.trees.mounted_clients import RecordedMount, record, recorded_mounts
 from scoutfs.storage.volume import Volume
 from tests.network.peer import Peer
 from tests.server.fakes import RecordedLog, memory_volume
@@ -72,6 +73,9 @@ class World:
 
     hosts_answer = True
     predecessor: int | None = None
+    is_confirmed: Callable[[int], bool] | None = None
+    lease_length = LENGTH
+    is_doubted = False
 
     def __init__(
         self,
@@ -94,7 +98,9 @@ class World:
             fsid, 2, term, votes_needed, trio.current_time(), expected, refused or set(), recorded=recorded
         )
         self.deposed: ScoutfsError | None = None
-        self.authority = Authority(self.check_leads, trio.current_time(), trio.current_time)
+        self.authority = Authority(
+            self.check_leads, Grants(self.lease_length, trio.current_time() + outlasted(LENGTH)), trio.current_time
+        )
         self.stopped = trio.Event()
         self.ended = trio.Event()
         self.failure: ScoutfsError | None = None
@@ -110,7 +116,7 @@ class World:
         self.service: Service
 
     async def run(self, nursery: trio.Nursery) -> None:
-        self.fences = FenceRequests(nursery, self.log)
+        self.fences = FenceRequests(nursery, self.log, is_confirmed=self.is_confirmed)
         await self.authority.confirm()
         nursery.start_soon(self.authority.run)
         self.service = Service(
@@ -119,7 +125,7 @@ class World:
             self.fences,
             self.volume,
             self.authority,
-            Mock(Membership),
+            Mock(MembersHandler),
             lambda: self.device_volume.data.size,
             self.statfs,
             self.roots,
@@ -129,7 +135,7 @@ class World:
                 self.host_answers,
                 lambda heard: self.may_fence,
                 lambda: self.limits,
-                self.predecessor,
+                lambda: self.predecessor,
             ),
             self.log,
             self.counters,
@@ -142,9 +148,10 @@ class World:
             self.failure = error
         self.ended.set()
 
-    async def check_leads(self) -> None:
+    async def check_leads(self) -> bool:
         if self.deposed is not None:
             raise self.deposed
+        return not self.is_doubted
 
     async def test_storage(self) -> None:
         await trio.lowlevel.checkpoint()

@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from scoutfs.quorum.actions import STRICT_RULES, Rules
-from scoutfs.simulation.cluster import Cluster, links_between
+from scoutfs.simulation.cluster import SimulatedCluster, links_between
 from scoutfs.simulation.config import ClusterConfig
-from scoutfs.simulation.member import Member
+from scoutfs.simulation.member import SimulatedMember
 
 _LIMIT = 300.0
 
 
 def cold_election(members: int, seed: int, *, rules: Rules = STRICT_RULES) -> float:
     """Return the seconds from the simultaneous mount of all members of a new volume until one leads."""
-    cluster = Cluster(ClusterConfig(members=members, rules=rules), seed)
+    cluster = SimulatedCluster(ClusterConfig(members=members, rules=rules), seed)
     cluster.start_all()
     _await_leader(cluster)
     return cluster.now
@@ -26,7 +26,7 @@ def cold_election(members: int, seed: int, *, rules: Rules = STRICT_RULES) -> fl
 
 def failover(seed: int, heartbeat_timeout: float = 10.0, *, members: int = 3, rules: Rules = STRICT_RULES) -> float:
     """Return the seconds from the silent death of a leader until another member leads."""
-    cluster = Cluster(ClusterConfig(members=members, heartbeat_timeout=heartbeat_timeout, rules=rules), seed)
+    cluster = SimulatedCluster(ClusterConfig(members=members, heartbeat_timeout=heartbeat_timeout, rules=rules), seed)
     cluster.start_all()
     leader = _await_leader(cluster)
     # a random point between two heartbeats
@@ -39,7 +39,7 @@ def failover(seed: int, heartbeat_timeout: float = 10.0, *, members: int = 3, ru
 
 def resignation(seed: int, *, members: int = 3, rules: Rules = STRICT_RULES) -> float:
     """Return the seconds from the clean unmount of a leader until another member leads."""
-    cluster = Cluster(ClusterConfig(members=members, rules=rules), seed)
+    cluster = SimulatedCluster(ClusterConfig(members=members, rules=rules), seed)
     cluster.start_all()
     leader = _await_leader(cluster)
     cluster.run(2.0 + cluster.random.random())
@@ -53,7 +53,7 @@ def isolation_return(
     seed: int, *, isolated: float = 30.0, heartbeat_timeout: float = 10.0, rules: Rules = STRICT_RULES
 ) -> bool:
     """Return True if a follower that was cut off from two others for `isolated` seconds deposes the healthy leader."""
-    cluster = Cluster(ClusterConfig(heartbeat_timeout=heartbeat_timeout, rules=rules), seed)
+    cluster = SimulatedCluster(ClusterConfig(heartbeat_timeout=heartbeat_timeout, rules=rules), seed)
     cluster.start_all()
     _await_leader(cluster)
     cluster.run(2.0 + cluster.random.random())
@@ -73,7 +73,7 @@ def percentile(figures: Sequence[float], percent: float) -> float:
     return ordered[max(0, -(-len(ordered) * int(percent * 100) // 10000) - 1)]
 
 
-def _await_leader(cluster: Cluster) -> Member:
+def _await_leader(cluster: SimulatedCluster) -> SimulatedMember:
     if not cluster.run_until(lambda: bool(cluster.leaders), _LIMIT):
         raise AssertionError(f"no leader after {_LIMIT:g} s")
     return cluster.leaders[0]

@@ -9,29 +9,29 @@ from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.simulation.changes import TIMEOUT, Command
-from scoutfs.simulation.cluster import Cluster
+from scoutfs.simulation.cluster import SimulatedCluster
 from scoutfs.simulation.config import ClusterConfig
-from scoutfs.simulation.faults import Fault, Kind, inject
-from scoutfs.simulation.member import Member
+from scoutfs.simulation.faults import Fault, FaultKind, inject
+from scoutfs.simulation.member import SimulatedMember
 from scoutfs.simulation.timeline import Line
 
 LONG = 1e6
 """Seconds for a fault that does not end."""
 
 
-class Scene(Cluster):
+class Scene(SimulatedCluster):
     """Cluster that records its timeline; `config` are fields of ClusterConfig."""
 
     def __init__(self, seed: int, **config: Any) -> None:
         self.lines: list[Line] = []
         super().__init__(ClusterConfig(**config), seed, lambda *line: self.lines.append(Line(*line)))
 
-    def fault(self, kind: Kind, slot: int = 0, seconds: float = LONG, **values: Any) -> None:
+    def fault(self, kind: FaultKind, slot: int = 0, seconds: float = LONG, **values: Any) -> None:
         """Start one fault now."""
         inject(self, [Fault(0.0, kind, slot, seconds=seconds, **values)])
         self.run(0.0)
 
-    def lead(self, *, calm: float = 2.0) -> Member:
+    def lead(self, *, calm: float = 2.0) -> SimulatedMember:
         """Mount all slots; returns the leader `calm` seconds after its server is up."""
         self.start_all()
         self.until(lambda: self.serving_leader is not None, 30.0)
@@ -53,24 +53,24 @@ class Scene(Cluster):
         self.until(lambda: bool(replies), 3 * TIMEOUT)
         return replies[0]
 
-    def until_other_leads(self, old: Member, seconds: float) -> float:
+    def until_other_leads(self, old: SimulatedMember, seconds: float) -> float:
         """Advance time until another mount than `old` leads."""
         return self.until(lambda: any(leader is not old for leader in self.leaders), seconds)
 
-    def until_other_serves(self, old: Member, seconds: float) -> Member:
+    def until_other_serves(self, old: SimulatedMember, seconds: float) -> SimulatedMember:
         """Advance time until the server of another mount than `old` is up; returns that mount."""
         self.until(lambda: any(member is not old for member in self.servers), seconds)
         return next(member for member in self.servers if member is not old)
 
-    def followers(self) -> list[Member]:
+    def followers(self) -> list[SimulatedMember]:
         """Return the members that do not lead, by slot."""
         return [member for _, member in sorted(self.members.items()) if member not in self.leaders]
 
-    def block(self, member: Member) -> QuorumBlock:
+    def block(self, member: SimulatedMember) -> QuorumBlock:
         """Return the block of a member's slot."""
         return self.disk.blocks[member.slot]
 
-    def has_stopped(self, member: Member, term: int) -> bool:
+    def has_stopped(self, member: SimulatedMember, term: int) -> bool:
         """Return True if the server of a member is down and its STOP is recorded for `term`."""
         stop = self.block(member).event(Event.STOP)
         return member.server.status is ServerStatus.DOWN and (stop.term, stop.rid) == (term, member.rid)

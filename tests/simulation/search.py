@@ -45,7 +45,10 @@ _EXCLUDED: Mapping[type, frozenset[str]] = MappingProxyType(
             {"_rules", "life_due", "is_unled", "unheard", "_read_for", "_heard_since_request", "_repeats"}
             | {"_isolated_at", "_voters", "_has_joined", "_start_stop"}
         ),
-        Leadership: frozenset({"_rules", "watch", "_poll_due", "_unreachable"}),
+        Leadership: frozenset(
+            {"_rules", "watch", "_poll_due", "_unreachable", "lease_terms", "_earlier_leases_end", "_answer_by"}
+        ),
+        QuorumBlockUpdates: frozenset({"doubt", "doubted_at"}),
         Voter: frozenset({"rules", "timeouts", "others", "votes_needed", "ballot", "timeout", "leader", "exchanges"}),
         Outbox: frozenset({"_actions", "read_since"}),
     }

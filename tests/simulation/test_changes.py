@@ -6,11 +6,11 @@ from random import Random
 
 import pytest
 
-from scoutfs.format.members import Outcome
+from scoutfs.format.members import MembersOutcome
 from scoutfs.simulation.cluster import links_between
 from scoutfs.simulation.disk import address_of
-from scoutfs.simulation.faults import Kind
-from scoutfs.simulation.member import Member
+from scoutfs.simulation.faults import FaultKind
+from scoutfs.simulation.member import SimulatedMember
 from tests.budget import SEED, budget, soak
 from tests.simulation.scene import Scene
 
@@ -24,7 +24,7 @@ def new_scene(seed: int, members: int, spares: int = 0) -> Scene:
     return Scene(seed, members=members, spares=spares, heartbeat_timeout=(2.0, 10.0)[seed % 2], clock_drift=0.0005)
 
 
-def led(seed: int, members: int) -> tuple[Scene, Member]:
+def led(seed: int, members: int) -> tuple[Scene, SimulatedMember]:
     """Return a cluster and its leader, at a random phase of its polls; `elections` counts from then."""
     scene = new_scene(seed, members)
     scene.start_all()
@@ -47,7 +47,7 @@ def test_a_cluster_grows_replaces_every_host_and_shrinks_without_fencing() -> No
         scene.lead(calm=0.3)
         for hosts in steps:
             begun, slots = scene.now, {slot: address_of(slot, host) for slot, host in hosts.items()}
-            assert scene.command(scene.changes.change(slots)).outcome is Outcome.DONE, seed
+            assert scene.command(scene.changes.change(slots)).outcome is MembersOutcome.DONE, seed
             assert scene.now - begun < 3.0, seed
             scene.start_all()
             scene.until(lambda scene=scene: scene.is_whole, 2.0)
@@ -65,7 +65,7 @@ def test_a_successor_whose_server_has_failed_before_does_not_back_off() -> None:
         scene.run(0.5)
         assert scene.lead() is not successor, seed
         begun = scene.now
-        assert scene.command(scene.changes.lead(0)).outcome is Outcome.DONE, seed
+        assert scene.command(scene.changes.lead(0)).outcome is MembersOutcome.DONE, seed
         assert scene.now - begun < 2.0, seed
 
 
@@ -92,7 +92,7 @@ def test_two_that_start_together_do_not_fence_each_other(has_network: bool) -> N
         scene.start_all()
         scene.run(0.2)
         if seed // 2 % 2:
-            scene.fault(Kind.STORAGE_HANGS, seconds=0.3)
+            scene.fault(FaultKind.STORAGE_HANGS, seconds=0.3)
         scene.run(20.0)
         assert scene.serving_leader is not None, seed
         assert (len(scene.members), fences(scene)) == (2, []), seed
@@ -105,7 +105,7 @@ def test_one_of_two_goes_on_when_the_other_dies(leader_dies: bool) -> None:
         scene, leader = led(seed, 2)
         (follower,) = scene.followers()
         if seed // 2 % 2:
-            scene.fault(Kind.OUTAGE)
+            scene.fault(FaultKind.OUTAGE)
             scene.run(Random(seed).uniform(0.0, 12.0))
         lost, survivor = (leader, follower) if leader_dies else (follower, leader)
         lost.crash()
@@ -122,12 +122,13 @@ def test_a_take_over_is_refused_while_the_leader_lives(cut_for: float | None) ->
         scene, leader = led(seed, 3)
         member = scene.followers()[0]
         if cut_for is not None:
-            scene.fault(Kind.ISOLATE, member.slot)
+            scene.fault(FaultKind.ISOLATE, member.slot)
             scene.run(cut_for + 0.001)
         evidence = "its heartbeats arrive" if cut_for is None else "it writes its quorum block"
-        assert scene.command(scene.changes.take_over(member)) == (Outcome.REFUSED, f"the leader lives: {evidence}"), (
-            seed
-        )
+        assert scene.command(scene.changes.take_over(member)) == (
+            MembersOutcome.REFUSED,
+            f"the leader lives: {evidence}",
+        ), seed
         scene.run(15.0)
         assert (scene.serving_leader, scene.elections, scene.disk.config.version) == (leader, 0, 1), seed
 
@@ -141,7 +142,7 @@ def test_survivors_take_over_after_the_loss_of_a_majority(members: int, survivor
             member.crash()
         scene.run(Random(seed).uniform(0.01, 30.0))
         assert not scene.leaders
-        assert scene.command(scene.changes.take_over(staying[0])).outcome is Outcome.DONE, seed
+        assert scene.command(scene.changes.take_over(staying[0])).outcome is MembersOutcome.DONE, seed
         scene.run(3.0)
         assert (scene.serving_leader, scene.is_whole, list(scene.members.values())) == (staying[0], True, staying), seed
         assert leader.rid in staying[0].server.fenced
@@ -153,7 +154,7 @@ def test_take_overs_on_both_sides_of_a_split_leave_one_server_and_fence_only_the
         scene, leader = led(seed, 3)
         sides = scene.followers()
         leader.crash()
-        scene.fault(Kind.OUTAGE)
+        scene.fault(FaultKind.OUTAGE)
         scene.run(Random(seed).uniform(0.01, 15.0))
         for member in sides:
             scene.changes.start(scene.changes.take_over(member))

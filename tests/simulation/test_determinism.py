@@ -9,11 +9,11 @@ import sys
 import pytest
 
 from scoutfs.simulation.faults import SCENARIOS
-from scoutfs.simulation.runs import Run, run_seed
+from scoutfs.simulation.runs import RunResult, run_seed
 from scoutfs.simulation.timeline import Line
 
 
-def timeline(seed: int, scenario: str) -> tuple[Run, list[Line]]:
+def timeline(seed: int, scenario: str) -> tuple[RunResult, list[Line]]:
     lines: list[Line] = []
     return run_seed(seed, scenario=scenario, seconds=60.0, tell=lambda *line: lines.append(Line(*line))), lines
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from scoutfs.quorum.actions import STRICT_RULES, Rules
 from scoutfs.simulation.config import ClusterConfig
-from scoutfs.simulation.faults import CHANGES, Fault, Kind
+from scoutfs.simulation.faults import CHANGES, Fault, FaultKind
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.runs import SimulationFailure, run_faults
 from tests.budget import SOAK, budget, soak
@@ -28,7 +28,7 @@ SCRIPTS = st.lists(
     st.builds(
         Fault,
         at=milliseconds(0, int(SECONDS * 1000)),
-        kind=st.sampled_from([kind for kind in Kind if kind not in CHANGES]),
+        kind=st.sampled_from([kind for kind in FaultKind if kind not in CHANGES]),
         slot=st.integers(0, MEMBERS - 1),
         peer=st.integers(0, MEMBERS - 1),
         seconds=milliseconds(1, 10_000),
@@ -72,12 +72,12 @@ def test_every_invariant_holds_under_every_script(faults: list[Fault]) -> None:
 
 
 RANDOM = [
-    Fault(at=0.199, kind=Kind.DELAY, seconds=1.177, amount=0.02),
-    Fault(at=0.571, kind=Kind.CRASH_AFTER, slot=0, seconds=1.67, amount=0.34),
-    Fault(at=0.376, kind=Kind.CRASH, slot=0, seconds=0.897),
-    Fault(at=0.688, kind=Kind.FORCE_UNMOUNT, slot=1, seconds=1.845),
-    Fault(at=0.187, kind=Kind.SPLIT, slot=1, seconds=0.385),
-    Fault(at=0.883, kind=Kind.FORCE_UNMOUNT, slot=0, seconds=1.116),
+    Fault(at=0.199, kind=FaultKind.DELAY, seconds=1.177, amount=0.02),
+    Fault(at=0.571, kind=FaultKind.CRASH_AFTER, slot=0, seconds=1.67, amount=0.34),
+    Fault(at=0.376, kind=FaultKind.CRASH, slot=0, seconds=0.897),
+    Fault(at=0.688, kind=FaultKind.FORCE_UNMOUNT, slot=1, seconds=1.845),
+    Fault(at=0.187, kind=FaultKind.SPLIT, slot=1, seconds=0.385),
+    Fault(at=0.883, kind=FaultKind.FORCE_UNMOUNT, slot=0, seconds=1.116),
 ]
 """Script of random faults; only two of them matter."""
 
@@ -110,7 +110,13 @@ def test_a_script_that_violates_an_invariant_shrinks_and_can_be_replayed() -> No
     assert caught.value.violation.invariant in ("I3", "I4", "I10")
     text = str(caught.value)
     code = text[text.index("config = ") : text.index("; end of the timeline:")]
-    names = {"ClusterConfig": ClusterConfig, "Rules": Rules, "Fault": Fault, "Kind": Kind, "run_faults": run_faults}
+    names = {
+        "ClusterConfig": ClusterConfig,
+        "Rules": Rules,
+        "Fault": Fault,
+        "Kind": FaultKind,
+        "run_faults": run_faults,
+    }
     with pytest.raises(SimulationFailure) as again:
         exec(code, names)
     assert str(again.value.violation) == str(caught.value.violation)

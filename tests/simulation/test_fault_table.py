@@ -23,7 +23,7 @@ from scoutfs.quorum.actions import STRICT_RULES
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Role
 from scoutfs.simulation.cluster import links_between
-from scoutfs.simulation.faults import Kind
+from scoutfs.simulation.faults import FaultKind
 from scoutfs.simulation.server import FENCE_WAIT
 from scoutfs.simulation.world import Fencing
 from tests.budget import budget, soak
@@ -49,7 +49,7 @@ def assert_between(value: float, limits: tuple[float, float]) -> None:
 def test_leader_killed(seed: int) -> None:
     scene = Scene(seed)
     old = scene.lead()
-    scene.fault(Kind.CRASH, old.slot)
+    scene.fault(FaultKind.CRASH, old.slot)
     assert_between(scene.until_other_leads(old, 20.0), FAILOVER)
     (new,) = scene.leaders
     assert old.term < new.term <= old.term + 2
@@ -66,7 +66,7 @@ def test_follower_killed(seed: int) -> None:
     scene = Scene(seed)
     leader = scene.lead()
     dead, other = scene.followers()
-    scene.fault(Kind.CRASH, dead.slot)
+    scene.fault(FaultKind.CRASH, dead.slot)
     scene.run(60.0)
     assert scene.serving_leader is leader
     assert scene.elections == 1
@@ -80,7 +80,7 @@ def test_follower_killed(seed: int) -> None:
 def test_leader_paused_and_fenced_never_resumes(seed: int) -> None:
     scene = Scene(seed)
     old = scene.lead()
-    scene.fault(Kind.PAUSE, old.slot, 30.0)
+    scene.fault(FaultKind.PAUSE, old.slot, 30.0)
     assert_between(scene.until_other_leads(old, 20.0), FAILOVER)
     scene.run(FENCE_WAIT)
     assert not old.alive
@@ -92,8 +92,8 @@ def test_leader_paused_and_not_fenced_stops_as_soon_as_it_resumes(seed: int) -> 
     old = scene.lead()
     term = old.term
     for slot in scene.slots:
-        scene.fault(Kind.FENCE_ABSENT, slot)
-    scene.fault(Kind.PAUSE, old.slot, 30.0)
+        scene.fault(FaultKind.FENCE_ABSENT, slot)
+    scene.fault(FaultKind.PAUSE, old.slot, 30.0)
     scene.run(29.99)
     assert old.server.status is ServerStatus.UP
     scene.run(0.02)
@@ -107,7 +107,7 @@ def test_follower_paused(seed: int) -> None:
     scene = Scene(seed)
     leader = scene.lead()
     paused, _ = scene.followers()
-    scene.fault(Kind.PAUSE, paused.slot, 30.0)
+    scene.fault(FaultKind.PAUSE, paused.slot, 30.0)
     scene.run(90.0)
     assert scene.serving_leader is leader
     assert scene.elections == 1
@@ -121,7 +121,7 @@ def test_leader_cut_off_steps_down_before_it_is_reached_again(seed: int) -> None
     term = old.term
     for slot in scene.slots:
         scene.fencing[slot] = Fencing.ABSENT
-    scene.fault(Kind.ISOLATE, old.slot, 60.0)
+    scene.fault(FaultKind.ISOLATE, old.slot, 60.0)
     assert_between(scene.until_other_leads(old, 20.0), FAILOVER)
     (new,) = (leader for leader in scene.leaders if leader is not old)
     assert term < new.term <= term + 2
@@ -136,7 +136,7 @@ def test_leader_cut_off_steps_down_before_it_is_reached_again(seed: int) -> None
 def test_leader_cut_off_is_fenced_by_the_majority(seed: int) -> None:
     scene = Scene(seed)
     old = scene.lead()
-    scene.fault(Kind.ISOLATE, old.slot, 60.0)
+    scene.fault(FaultKind.ISOLATE, old.slot, 60.0)
     new = scene.until_other_serves(old, FAILOVER[1] + FENCE_WAIT)
     assert not old.alive or scene.has_stopped(old, scene.block(old).event(Event.ELECT).term)
     scene.run(30.0)
@@ -149,7 +149,7 @@ def test_follower_cut_off_does_not_depose_the_leader_when_it_returns(seed: int) 
     leader = scene.lead()
     term = leader.term
     isolated, _ = scene.followers()
-    scene.fault(Kind.ISOLATE, isolated.slot, 60.0)
+    scene.fault(FaultKind.ISOLATE, isolated.slot, 60.0)
     scene.run(59.0)
     assert scene.serving_leader is leader
     assert isolated.role is Role.CANDIDATE
@@ -195,7 +195,7 @@ def test_majority_of_five_replaces_the_leader_of_the_minority(seed: int) -> None
 def test_two_slots_split_leave_one_server(seed: int) -> None:
     scene = Scene(seed, members=2)
     old = scene.lead()
-    scene.fault(Kind.SPLIT, 1, 120.0)
+    scene.fault(FaultKind.SPLIT, 1, 120.0)
     scene.run(100.0)
     assert (scene.servers, scene.elections, len(scene.members)) == ([old], 1, 2)
     scene.settle()
@@ -204,7 +204,7 @@ def test_two_slots_split_leave_one_server(seed: int) -> None:
 def test_two_slots_that_start_together_without_network_leave_one_server(seed: int) -> None:
     """Both may lead the same term: at most one serves, and no heartbeat silences the other (W9)."""
     scene = Scene(seed, members=2)
-    scene.fault(Kind.SPLIT, 1, 0.37)
+    scene.fault(FaultKind.SPLIT, 1, 0.37)
     scene.start_all()
     scene.run(0.365)
     assert scene.leaders
@@ -223,11 +223,11 @@ def test_own_block_unreadable_keeps_a_follower_out_of_elections(seed: int) -> No
     scene = Scene(seed, members=5)
     old = scene.lead()
     blind = scene.followers()[0]
-    scene.fault(Kind.READ_ERROR, blind.slot, peer=blind.slot)
+    scene.fault(FaultKind.READ_ERROR, blind.slot, peer=blind.slot)
     scene.run(30.0)
     assert scene.serving_leader is old
     assert blind.participates
-    scene.fault(Kind.CRASH, old.slot)
+    scene.fault(FaultKind.CRASH, old.slot)
     new = scene.until_other_serves(old, FAILOVER[1] + FENCE_WAIT)
     assert new is not blind
     assert blind.participates
@@ -241,7 +241,7 @@ def test_own_block_unreadable_makes_a_leader_stop_its_server(seed: int) -> None:
     scene.start_all()
     scene.until(lambda: bool(scene.servers), 5.0)
     (leader,) = scene.servers
-    scene.fault(Kind.READ_ERROR, leader.slot, peer=leader.slot)
+    scene.fault(FaultKind.READ_ERROR, leader.slot, peer=leader.slot)
     scene.run(0.05)
     assert any("while recording FENCE" in text for text in scene.texts(leader.slot, "log"))
     assert leader.participates
@@ -254,8 +254,8 @@ def test_block_of_another_slot_unreadable_leaves_running_agents_alone(seed: int)
     scene = Scene(seed)
     leader = scene.lead()
     for follower in scene.followers():
-        scene.fault(Kind.READ_ERROR, follower.slot, peer=leader.slot)
-        scene.fault(Kind.READ_ERROR, leader.slot, peer=follower.slot)
+        scene.fault(FaultKind.READ_ERROR, follower.slot, peer=leader.slot)
+        scene.fault(FaultKind.READ_ERROR, leader.slot, peer=follower.slot)
     scene.run(60.0)
     assert scene.serving_leader is leader
     assert scene.elections == 1
@@ -265,8 +265,8 @@ def test_block_of_another_slot_unreadable_at_the_start_is_skipped(seed: int) -> 
     scene = Scene(seed)
     leader = scene.lead()
     again, _ = scene.followers()
-    scene.fault(Kind.CRASH, again.slot)
-    scene.fault(Kind.READ_ERROR, again.slot, peer=leader.slot)
+    scene.fault(FaultKind.CRASH, again.slot)
+    scene.fault(FaultKind.READ_ERROR, again.slot, peer=leader.slot)
     back = scene.start(again.slot)
     scene.run(30.0)
     assert scene.serving_leader is leader
@@ -278,8 +278,8 @@ def test_block_of_another_slot_unreadable_fails_every_server_start(seed: int) ->
     scene = Scene(seed)
     old = scene.lead()
     blind, sighted = scene.followers()
-    scene.fault(Kind.READ_ERROR, blind.slot, peer=old.slot)
-    scene.fault(Kind.CRASH, old.slot)
+    scene.fault(FaultKind.READ_ERROR, blind.slot, peer=old.slot)
+    scene.fault(FaultKind.CRASH, old.slot)
     new = scene.until_other_serves(old, 60.0)
     assert new is sighted
     assert "is UP" not in " ".join(scene.texts(blind.slot, "server"))
@@ -290,7 +290,7 @@ def test_write_error_in_the_middle_of_an_election_lets_another_member_win(seed: 
     scene.start_all()
     scene.until(lambda: any(m.role is Role.CANDIDATE for m in scene.members.values()), 1.0)
     broken = next(m for m in scene.members.values() if m.role is Role.CANDIDATE)
-    scene.fault(Kind.WRITE_ERROR, broken.slot)
+    scene.fault(FaultKind.WRITE_ERROR, broken.slot)
     # if it sent a heartbeat before ELECT failed, the others wait for more
     scene.until(lambda: scene.serving_leader is not None, FAILOVER[1] + FENCE_WAIT)
     assert scene.serving_leader is not broken
@@ -301,7 +301,7 @@ def test_slot_of_a_leader_taken_on_another_host(seed: int) -> None:
     """A poll of the blocks detects it before the next election."""
     scene = Scene(seed)
     first = scene.lead()
-    scene.fault(Kind.REPLACE, first.slot, 1.0)
+    scene.fault(FaultKind.REPLACE, first.slot, 1.0)
     second = scene.members[first.slot]
     assert second is not first
     scene.until(lambda: first.election is not None and first.election.finished, 1.0 + LOOK)
@@ -316,7 +316,7 @@ def test_slot_of_a_follower_taken_on_another_host(seed: int) -> None:
     scene = Scene(seed)
     leader = scene.lead()
     first, _ = scene.followers()
-    scene.fault(Kind.REPLACE, first.slot, 1.0)
+    scene.fault(FaultKind.REPLACE, first.slot, 1.0)
     scene.until(lambda: first.election is not None and first.election.finished, FAILOVER[1] + 1.0)
     assert any("two mounts with one slot" in text for text in scene.texts(first.slot, "log"))
     assert scene.serving_leader is leader
@@ -329,7 +329,7 @@ def test_clocks_of_hosts_have_nothing_to_do_with_each_other(seed: int) -> None:
     leader = scene.lead()
     scene.run(120.0)
     assert scene.serving_leader is leader
-    scene.fault(Kind.CRASH, leader.slot)
+    scene.fault(FaultKind.CRASH, leader.slot)
     assert_between(scene.until_other_leads(leader, 20.0), FAILOVER)
 
 
@@ -337,7 +337,7 @@ def test_clocks_of_hosts_have_nothing_to_do_with_each_other(seed: int) -> None:
 def test_loss_of_30_percent_makes_no_election(seed: int, heartbeat_timeout: float) -> None:
     scene = Scene(seed, heartbeat_timeout=heartbeat_timeout)
     leader = scene.lead()
-    scene.fault(Kind.LOSS, amount=0.3)
+    scene.fault(FaultKind.LOSS, amount=0.3)
     scene.run(600.0)
     assert scene.serving_leader is leader
     assert scene.elections == 1
@@ -346,14 +346,14 @@ def test_loss_of_30_percent_makes_no_election(seed: int, heartbeat_timeout: floa
 def test_loss_of_30_percent_lengthens_elections(seed: int) -> None:
     """The longest of 2000 first elections took 1.42 s (spec 02 §12.1)."""
     scene = Scene(seed)
-    scene.fault(Kind.LOSS, amount=0.3)
+    scene.fault(FaultKind.LOSS, amount=0.3)
     scene.start_all()
     assert_between(scene.until(lambda: bool(scene.leaders), 10.0), (0.25, 2.0))
 
 
 def test_datagrams_that_arrive_twice_count_once(seed: int) -> None:
     scene = Scene(seed)
-    scene.fault(Kind.DUPLICATION, amount=1.0)
+    scene.fault(FaultKind.DUPLICATION, amount=1.0)
     leader = scene.lead()
     assert leader.term <= 3
     warnings = [text for text in scene.texts(leader.slot, "log") if "second vote" in text]
@@ -363,16 +363,16 @@ def test_datagrams_that_arrive_twice_count_once(seed: int) -> None:
     scene.run(60.0)
     assert scene.serving_leader is leader
     assert len(scene.texts(leader.slot, "role")) == 2
-    scene.fault(Kind.UNMOUNT, leader.slot)
+    scene.fault(FaultKind.UNMOUNT, leader.slot)
     assert_between(scene.until_other_leads(leader, 15.0), (0.25, FAILOVER[1]))
 
 
 def test_a_vote_that_arrives_twice_is_reported_and_no_majority(seed: int) -> None:
     scene = Scene(seed, members=5)
-    scene.fault(Kind.DUPLICATION, amount=1.0)
+    scene.fault(FaultKind.DUPLICATION, amount=1.0)
     scene.start_all()
     for slot in (2, 3, 4):
-        scene.fault(Kind.ISOLATE, slot)
+        scene.fault(FaultKind.ISOLATE, slot)
     scene.run(30.0)
     assert scene.leaders == []
 
@@ -381,11 +381,11 @@ def test_datagrams_that_are_overtaken(seed: int) -> None:
     """A heartbeat that arrives after the resignation of its leader makes a follower wait for a heartbeat timeout."""
     scene = Scene(seed)
     leader = scene.lead()
-    scene.fault(Kind.REORDERING, amount=1.0)
+    scene.fault(FaultKind.REORDERING, amount=1.0)
     scene.run(60.0)
     assert scene.serving_leader is leader
     assert scene.elections == 1
-    scene.fault(Kind.UNMOUNT, leader.slot)
+    scene.fault(FaultKind.UNMOUNT, leader.slot)
     assert_between(scene.until_other_leads(leader, 15.0), (0.25, FAILOVER[1]))
 
 
@@ -397,7 +397,7 @@ def test_datagrams_that_are_corrupt_are_as_good_as_lost(seed: int) -> None:
     scene = Scene(seed)
     leader = scene.lead()
     term = leader.term
-    scene.fault(Kind.CORRUPTION, seconds=60.0, amount=1.0)
+    scene.fault(FaultKind.CORRUPTION, seconds=60.0, amount=1.0)
     scene.run(59.0)
     assert scene.serving_leader is leader
     assert all(member.role is Role.CANDIDATE for member in scene.followers())
@@ -448,17 +448,17 @@ def test_heartbeat_of_a_greater_term_deposes_the_leader_and_another_follows(seed
 
 
 def test_fence_agent_absent_lets_every_server_start_fail(seed: int) -> None:
-    """One attempt every 15.3 to 15.7 s (spec 02 §12.5); our server also gives a live leader 1.5 s to stop."""
+    """One attempt every 15.3 to 15.7 s (spec 02 §12.5); our server first waits 0.6 to 1.5 s for the leader."""
     scene = Scene(seed)
     old = scene.lead()
     for slot in scene.slots:
         scene.fencing[slot] = Fencing.ABSENT
-    scene.fault(Kind.CRASH, old.slot)
+    scene.fault(FaultKind.CRASH, old.slot)
     scene.run(100.0)
     starts = [line.time for line in scene.lines if line.text.endswith("is STARTING") and line.time > FAILOVER[0]]
     assert len(starts) >= 5
     for earlier, later in pairwise(starts):
-        assert_between(later - earlier, (FENCE_WAIT + 1.75, FENCE_WAIT + 3.0))
+        assert_between(later - earlier, (FENCE_WAIT + 0.85, FENCE_WAIT + 3.0))
     assert scene.servers == []
     for slot in scene.slots:
         scene.fencing[slot] = Fencing.WORKS
@@ -472,7 +472,7 @@ def test_fence_command_that_lies_about_a_running_leader_is_survived(seed: int) -
     old = scene.lead()
     for slot in scene.slots:
         scene.fencing[slot] = Fencing.LIES
-    scene.fault(Kind.ISOLATE, old.slot, 60.0)
+    scene.fault(FaultKind.ISOLATE, old.slot, 60.0)
     scene.until_other_leads(old, 20.0)
     scene.until(lambda: old.server.status is not ServerStatus.UP, LOOK)
     scene.until_other_serves(old, FENCE_WAIT)
@@ -485,7 +485,7 @@ def test_fence_command_that_lies_about_a_paused_leader_gives_two_servers(seed: i
     old = scene.lead()
     for slot in scene.slots:
         scene.fencing[slot] = Fencing.LIES
-    scene.fault(Kind.PAUSE, old.slot, 30.0)
+    scene.fault(FaultKind.PAUSE, old.slot, 30.0)
     new = scene.until_other_serves(old, 30.0)
     assert old.rid in new.server.fenced
     assert set(scene.servers) == {old, new}
@@ -499,7 +499,7 @@ def test_unmount_of_the_leader(seed: int) -> None:
     old = scene.lead()
     term, block = old.term, scene.block(old)
     since = scene.now
-    scene.fault(Kind.UNMOUNT, old.slot)
+    scene.fault(FaultKind.UNMOUNT, old.slot)
     assert_between(scene.until_other_leads(old, 20.0), (0.25, 1.5))
     new = scene.until_other_serves(old, 1.0)
     assert new.server.fenced == set()
@@ -515,7 +515,7 @@ def test_forced_unmount_of_the_leader(seed: int) -> None:
     scene = Scene(seed)
     old = scene.lead()
     block, since = scene.block(old), scene.now
-    scene.fault(Kind.FORCE_UNMOUNT, old.slot)
+    scene.fault(FaultKind.FORCE_UNMOUNT, old.slot)
     assert_between(scene.until_other_leads(old, 20.0), FAILOVER)
     new = scene.until_other_serves(old, FENCE_WAIT)
     assert new.server.fenced == {old.rid}
@@ -527,7 +527,7 @@ def test_all_members_killed_then_mounted_again(seed: int) -> None:
     scene = Scene(seed)
     old = scene.lead()
     for slot in scene.slots:
-        scene.fault(Kind.CRASH, slot)
+        scene.fault(FaultKind.CRASH, slot)
     scene.run(5.0)
     scene.start_all()
     scene.until(lambda: scene.serving_leader is not None, FAILOVER[1] + FENCE_WAIT)
@@ -544,7 +544,7 @@ def test_interrupt_of_a_waiting_mount(seed: int) -> None:
     scene.start_all()
     scene.run(0.1)
     interrupted = scene.members[seed % 3]
-    scene.fault(Kind.FORCE_UNMOUNT, interrupted.slot)
+    scene.fault(FaultKind.FORCE_UNMOUNT, interrupted.slot)
     block = scene.block(interrupted)
     assert block.event(Event.BEGIN).write_nr > block.event(Event.END).write_nr
     assert_between(scene.until(lambda: scene.serving_leader is not None, 5.0), (0.1, 2.0))

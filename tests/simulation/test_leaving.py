@@ -10,21 +10,21 @@ import pytest
 
 from scoutfs.format.quorum import Event
 from scoutfs.server.clients import Clients
-from scoutfs.simulation.faults import SCENARIOS, Kind, inject, random_faults
-from scoutfs.simulation.member import Member
+from scoutfs.simulation.faults import SCENARIOS, FaultKind, inject, random_faults
+from scoutfs.simulation.member import SimulatedMember
 from tests.budget import SEED, budget, soak
 from tests.simulation.scene import Scene
 
 
-def started(seed: int = 1, members: int = 3) -> tuple[Scene, Member]:
+def started(seed: int = 1, members: int = 3) -> tuple[Scene, SimulatedMember]:
     scene = Scene(seed, members=members, evicts=True, writers=2, fence_time=(0.01, 0.02))
     return scene, scene.lead()
 
 
-def leave(scene: Scene, *members: Member, seconds: float = 10.5) -> float:
+def leave(scene: Scene, *members: SimulatedMember, seconds: float = 10.5) -> float:
     """Return the seconds until the members have left cleanly."""
     for member in members:
-        scene.fault(Kind.UNMOUNT, member.slot)
+        scene.fault(FaultKind.UNMOUNT, member.slot)
     took = scene.until(lambda: not any(member.alive for member in members), seconds)
     assert not any(scene.block(member).agent_may_run or scene.block(member).leader for member in members)
     return took
@@ -52,7 +52,7 @@ def all_write(scene: Scene) -> bool:
 def leader_leaves_after_a_death(seed: int = 1, members: int = 3) -> None:
     scene, leader = started(seed, members)
     for follower in scene.followers()[: (members - 1) // 2]:
-        scene.fault(Kind.CRASH, follower.slot)
+        scene.fault(FaultKind.CRASH, follower.slot)
     scene.run(scene.random.random())
     leave(scene, leader)
     scene.run(6.0)
@@ -63,7 +63,7 @@ def leader_leaves_after_a_death(seed: int = 1, members: int = 3) -> None:
 def leader_leaves_after_a_cut() -> None:
     scene, leader = started()
     cut, _ = scene.followers()
-    scene.fault(Kind.ISOLATE, cut.slot)
+    scene.fault(FaultKind.ISOLATE, cut.slot)
     leave(scene, leader, seconds=13.0)
     assert fenced_alive(scene) == [cut.slot], "the leader has not fenced the member that is cut off"
     scene.until(lambda: all_write(scene), 2.0)
@@ -99,7 +99,7 @@ def test_members_leave_in_any_order(order: tuple[int, ...], gap: float) -> None:
     scene, _ = started()
     *first, last = (scene.members[slot] for slot in order)
     for member in first:
-        scene.fault(Kind.UNMOUNT, member.slot)
+        scene.fault(FaultKind.UNMOUNT, member.slot)
         scene.run(gap)
     leave(scene, *first, last)
     assert not any(writer.has_transaction for writer in scene.departures.writers)
@@ -109,8 +109,8 @@ def test_members_leave_in_any_order(order: tuple[int, ...], gap: float) -> None:
 def test_the_successor_leaves_too_while_the_leader_steps_down() -> None:
     scene, leader = started()
     dead, other = scene.followers()
-    scene.fault(Kind.CRASH, dead.slot)
-    scene.fault(Kind.UNMOUNT, leader.slot)
+    scene.fault(FaultKind.CRASH, dead.slot)
+    scene.fault(FaultKind.UNMOUNT, leader.slot)
     scene.until(lambda: not scene.leaders, 4.0)
     leave(scene, leader, other, seconds=6.5)
 
@@ -119,7 +119,7 @@ def test_a_follower_of_a_greater_term_succeeds_the_leader_at_once() -> None:
     scene, leader = started(members=2)
     (follower,) = scene.followers()
     # as after an isolation: the follower has a greater term, and has not timed out since
-    scene.fault(Kind.CRASH, follower.slot, 0.5)
+    scene.fault(FaultKind.CRASH, follower.slot, 0.5)
     block = scene.block(follower)
     scene.disk.blocks[follower.slot] = block.updated(Event.TERM, follower.rid, leader.term + 1, 0)
     scene.proofs[follower.slot].add(follower.rid)
@@ -174,9 +174,9 @@ def test_after_random_faults_all_write_and_then_leave() -> None:
         scene.settle()
         assert scene.run_until(lambda scene=scene: all_write(scene), 20.0), seed
         if len(scene.slots) > 1 and random.random() < 0.5:
-            scene.fault(Kind.CRASH, scene.followers()[0].slot)
+            scene.fault(FaultKind.CRASH, scene.followers()[0].slot)
         for member in random.sample(list(scene.members.values()), len(scene.members)):
-            scene.fault(Kind.UNMOUNT, member.slot)
+            scene.fault(FaultKind.UNMOUNT, member.slot)
             scene.run(random.expovariate(0.5))
         assert scene.run_until(lambda scene=scene: not scene.members, 10.0), seed
         assert not any(writer.has_transaction for writer in scene.departures.writers), seed

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from scoutfs.simulation.cluster import links_between
-from scoutfs.simulation.faults import Kind
+from scoutfs.simulation.faults import FaultKind
 from tests.budget import SEED, budget, soak
 from tests.simulation.scene import Scene
 
@@ -24,8 +24,8 @@ def leave(scene: Scene, *slots: int) -> None:
 
 
 @soak
-@pytest.mark.parametrize("kind", [Kind.OUTAGE, Kind.STORAGE_FAILS, Kind.STORAGE_HANGS])
-def test_a_fault_of_all_hosts_passes_without_a_fence(kind: Kind) -> None:
+@pytest.mark.parametrize("kind", [FaultKind.OUTAGE, FaultKind.STORAGE_FAILS, FaultKind.STORAGE_HANGS])
+def test_a_fault_of_all_hosts_passes_without_a_fence(kind: FaultKind) -> None:
     for seed in range(SEED, SEED + budget(8, 2000)):
         random = Random(seed)
         scene = Scene(seed, members=random.choice((3, 5)), heartbeat_timeout=random.choice((2.0, 10.0)), evicts=True)
@@ -47,8 +47,8 @@ def test_the_ports_of_a_switch_may_return_one_after_the_other(late: int) -> None
     scene = Scene(1, evicts=True)
     scene.lead()
     mounted = list(scene.members.values())
-    scene.fault(Kind.OUTAGE, seconds=30.0)
-    scene.fault(Kind.ISOLATE, late, 38.0)
+    scene.fault(FaultKind.OUTAGE, seconds=30.0)
+    scene.fault(FaultKind.ISOLATE, late, 38.0)
     scene.run(70.0)
     assert is_served(scene)
     assert all(member.participates for member in mounted)
@@ -59,7 +59,7 @@ def test_a_leader_without_a_majority_does_not_fence_the_member_that_is_alive() -
     leader = scene.lead()
     dead, alive = scene.followers()
     dead.crash()
-    scene.fault(Kind.OUTAGE, seconds=40.0)
+    scene.fault(FaultKind.OUTAGE, seconds=40.0)
     scene.run(60.0)
     assert (scene.serving_leader, alive.participates) == (leader, True)
     assert scene.block(leader).mark.fenced == {dead.rid}
@@ -70,7 +70,7 @@ def test_a_single_member_that_is_cut_off_is_fenced_within_the_target(role: str) 
     scene = Scene(1, evicts=True, fence_time=(0.01, 0.02))
     leader = scene.lead()
     victim = leader if role == "leader" else scene.followers()[0]
-    scene.fault(Kind.ISOLATE, victim.slot)
+    scene.fault(FaultKind.ISOLATE, victim.slot)
     scene.until(lambda: not victim.alive, 15.0)
     scene.run(20.0)
     assert len(scene.members) == 2
@@ -88,12 +88,12 @@ def test_a_leader_whose_followers_are_powered_off_goes_on_alone() -> None:
     assert scene.serving_leader is leader
 
 
-@pytest.mark.parametrize("kind", [Kind.WRITE_ERROR, Kind.STALLED_DISK])
-def test_another_member_takes_over_from_a_leader_that_loses_its_storage(kind: Kind) -> None:
+@pytest.mark.parametrize("kind", [FaultKind.WRITE_ERROR, FaultKind.STALLED_DISK])
+def test_another_member_takes_over_from_a_leader_that_loses_its_storage(kind: FaultKind) -> None:
     scene = Scene(1)
     old = scene.lead()
     scene.fault(kind, old.slot)
-    if kind is Kind.WRITE_ERROR:
+    if kind is FaultKind.WRITE_ERROR:
         old.server.fail()
     new = scene.until_other_serves(old, 20.0)
     assert old.rid in new.server.fenced or scene.block(old).leader is None, "a failed STOP may reach the disk"
@@ -139,7 +139,7 @@ def test_a_fenced_member_is_not_needed_for_the_hand_over() -> None:
 def test_the_hand_over_does_not_depend_on_the_resignation() -> None:
     scene = Scene(1)
     leader = scene.lead()
-    scene.fault(Kind.MUTE, leader.slot)
+    scene.fault(FaultKind.MUTE, leader.slot)
     leave(scene, leader.slot)
     scene.until(lambda: is_served(scene), 2.5)
 

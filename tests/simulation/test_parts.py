@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 from scoutfs.format.message import Message, MessageType
-from scoutfs.simulation.cluster import Cluster, links_between
+from scoutfs.simulation.cluster import SimulatedCluster, links_between
 from scoutfs.simulation.config import ClusterConfig
 from scoutfs.simulation.disk import DiskPath
-from scoutfs.simulation.faults import SCENARIOS, Fault, Kind, inject, random_faults
+from scoutfs.simulation.faults import SCENARIOS, Fault, FaultKind, inject, random_faults
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.network import Network
 from scoutfs.simulation.runs import SimulationFailure, configure, run_faults
@@ -145,8 +145,8 @@ def test_drawn_faults_are_in_order_and_of_the_scenario(scenario: str) -> None:
     assert all(0.0 < fault.at < 6000.0 and fault.seconds > 0.0 and 0.0 <= fault.amount <= 1.0 for fault in faults)
 
 
-@pytest.mark.parametrize("kind", Kind)
-def test_every_kind_of_fault_has_a_text_and_can_be_injected(kind: Kind) -> None:
+@pytest.mark.parametrize("kind", FaultKind)
+def test_every_kind_of_fault_has_a_text_and_can_be_injected(kind: FaultKind) -> None:
     fault = Fault(5.0, kind, 1, 2, 3.0, 0.5)
     assert "{" not in str(fault)
     told: list[Line] = []
@@ -157,8 +157,8 @@ def test_every_kind_of_fault_has_a_text_and_can_be_injected(kind: Kind) -> None:
 
 
 def test_a_fault_of_an_absent_slot_does_nothing() -> None:
-    cluster = Cluster(ClusterConfig(slots=(1, 4)), 1)
-    inject(cluster, [Fault(0.1, Kind.CRASH, 0), Fault(0.1, Kind.CUT, 1, 2)])
+    cluster = SimulatedCluster(ClusterConfig(slots=(1, 4)), 1)
+    inject(cluster, [Fault(0.1, FaultKind.CRASH, 0), Fault(0.1, FaultKind.CUT, 1, 2)])
     cluster.start_all()
     cluster.run(5.0)
     assert sorted(cluster.members) == [1, 4]
@@ -175,11 +175,11 @@ def test_a_scenario_selects_members_with_the_rules_of_the_original() -> None:
 
 
 def test_a_failure_has_its_origin_and_the_end_of_its_timeline(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(cluster: Cluster) -> float:
+    def refuse(cluster: SimulatedCluster) -> float:
         raise Violation("I17", cluster.now, 1, "made up")
 
-    monkeypatch.setattr(Cluster, "settle", refuse)
-    faults = [Fault(1.0, Kind.CRASH, 1, seconds=0.5)]
+    monkeypatch.setattr(SimulatedCluster, "settle", refuse)
+    faults = [Fault(1.0, FaultKind.CRASH, 1, seconds=0.5)]
     with pytest.raises(SimulationFailure) as caught:
         run_faults(ClusterConfig(), faults, seconds=3.0, origin="the origin")
     first, *_ = text = str(caught.value).splitlines()

@@ -8,8 +8,8 @@ import pytest
 
 from scoutfs.quorum.actions import STRICT_RULES, Rules
 from scoutfs.simulation.config import ClusterConfig
-from scoutfs.simulation.faults import SCENARIOS, Fault, Kind
-from scoutfs.simulation.runs import Run, SimulationFailure, configure, run_faults, run_seed
+from scoutfs.simulation.faults import SCENARIOS, Fault, FaultKind
+from scoutfs.simulation.runs import RunResult, SimulationFailure, configure, run_faults, run_seed
 from tests.budget import SEED, budget, soak
 
 SECONDS = budget(150.0, 300.0)
@@ -28,7 +28,7 @@ def is_known_hole(failure: SimulationFailure, seed: int, scenario: str, members:
 @soak
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_every_invariant_holds_under_random_faults(scenario: str) -> None:
-    runs: list[Run] = []
+    runs: list[RunResult] = []
     failures: list[str] = []
     for seed, members in zip(range(SEED, SEED + SEEDS), cycle(MEMBERS)):
         if len(failures) == FAILURES_MAX:
@@ -49,7 +49,7 @@ def test_every_invariant_holds_under_random_faults(scenario: str) -> None:
 def elections_with_forger(seed: int, rules: Rules = STRICT_RULES) -> int:
     """Unmount members in turn while forged messages arrive from the ports of unmounted slots."""
     config = ClusterConfig(members=3, heartbeat_timeout=2.0, forger=True, rules=rules)
-    faults = [Fault(5.0 + 6.0 * turn, Kind.UNMOUNT, turn % 3, seconds=4.0) for turn in range(9)]
+    faults = [Fault(5.0 + 6.0 * turn, FaultKind.UNMOUNT, turn % 3, seconds=4.0) for turn in range(9)]
     return run_faults(config, faults, seed=seed, seconds=60.0).elections
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from scoutfs.simulation.faults import Kind
+from scoutfs.simulation.faults import FaultKind
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.world import Fencing
 from tests.simulation.scene import Scene
@@ -20,7 +20,7 @@ def fence_requests(scene: Scene) -> list[str]:
 def test_a_leader_that_reboots_is_not_fenced_and_not_awaited(seed: int, members: int) -> None:
     scene = Scene(seed, members=members)
     old = scene.lead()
-    scene.fault(Kind.REBOOT, old.slot, 3.0)
+    scene.fault(FaultKind.REBOOT, old.slot, 3.0)
     scene.until_other_serves(old, 3.0 + 2.0)
     assert fence_requests(scene) == []
 
@@ -30,7 +30,7 @@ def test_a_cluster_serves_after_a_power_failure_without_fencing(seed: int) -> No
     old = scene.lead()
     scene.fencing = dict.fromkeys(scene.slots, Fencing.ABSENT)
     for slot in scene.slots:
-        scene.fault(Kind.REBOOT, slot, 60.0 + 28.0 * scene.random.random())
+        scene.fault(FaultKind.REBOOT, slot, 60.0 + 28.0 * scene.random.random())
     scene.until_other_serves(old, 88.0 + 2.0)
     assert fence_requests(scene) == []
 
@@ -39,15 +39,15 @@ def test_a_leader_that_stays_off_after_a_power_failure_is_fenced(seed: int) -> N
     scene = Scene(seed)
     old = scene.lead()
     for slot in scene.slots:
-        scene.fault(Kind.REBOOT, slot, 1e6 if slot == old.slot else 1.0)
+        scene.fault(FaultKind.REBOOT, slot, 1e6 if slot == old.slot else 1.0)
     assert old.rid in scene.until_other_serves(old, 1.0 + 30.0 + 6.0).server.fenced
 
 
 def test_a_survivor_does_not_wait_for_the_boot_of_the_leader(seed: int) -> None:
     scene = Scene(seed)
     old = scene.lead()
-    scene.fault(Kind.REBOOT, scene.followers()[0].slot, 1.0)
-    scene.fault(Kind.REBOOT, old.slot)
+    scene.fault(FaultKind.REBOOT, scene.followers()[0].slot, 1.0)
+    scene.fault(FaultKind.REBOOT, old.slot)
     scene.until_other_leads(old, 11.0)
 
 
@@ -55,9 +55,9 @@ def test_the_proof_for_one_mount_does_not_hide_a_live_leader_of_the_slot(seed: i
     scene = Scene(seed)
     old = scene.lead()
     scene.fencing = dict.fromkeys(scene.slots, Fencing.ABSENT)
-    scene.fault(Kind.REPLACE, old.slot)
+    scene.fault(FaultKind.REPLACE, old.slot)
     scene.run(3.0)
-    scene.fault(Kind.REBOOT, old.slot, 1.0)
+    scene.fault(FaultKind.REBOOT, old.slot, 1.0)
     scene.run(30.0)
     assert scene.servers == [old]
     assert all(f"{old.rid:x}" in text for text in fence_requests(scene))
@@ -67,6 +67,6 @@ def test_a_false_proof_violates_an_invariant(seed: int) -> None:
     scene = Scene(seed)
     old = scene.lead()
     scene.proofs[old.slot].add(old.rid)
-    scene.fault(Kind.REPLACE, old.slot)
+    scene.fault(FaultKind.REPLACE, old.slot)
     with pytest.raises(Violation, match="which is alive"):
         scene.run(1.0)

@@ -19,9 +19,9 @@ from scoutfs.quorum.status import Role
 from scoutfs.simulation.cluster import links_between
 from scoutfs.simulation.config import STRICT_SERVER_RULES, ServerRules
 from scoutfs.simulation.disk import address_of
-from scoutfs.simulation.faults import Kind
+from scoutfs.simulation.faults import FaultKind
 from scoutfs.simulation.invariants import Violation
-from scoutfs.simulation.member import Member
+from scoutfs.simulation.member import SimulatedMember
 from scoutfs.simulation.world import Fencing
 from tests.simulation.measure import isolation_return
 from tests.simulation.scene import LONG, Scene
@@ -87,9 +87,9 @@ def two_candidates(seed: int, *, voter: bool = True, **config: Any) -> Scene:
     scene.run(0.2)
     scene.network.hold(links_between(scene.slots, scene.slots))
     for slot in (0, 1):
-        scene.fault(Kind.STALLED_DISK, slot, 0.3)
+        scene.fault(FaultKind.STALLED_DISK, slot, 0.3)
     if voter and len(scene.slots) > 2:
-        scene.fault(Kind.PAUSE, 2, 0.4)
+        scene.fault(FaultKind.PAUSE, 2, 0.4)
     scene.run(0.32)
     return scene
 
@@ -129,7 +129,7 @@ def a_leader_whose_server_failed_gives_its_term_a_second_leader(seed: int, **con
     first, rival = scene.members[0], scene.members[1]
     scene.until(lambda: first.server.status is ServerStatus.UP, 0.5)
     assert (first.role, first.term) == (Role.LEADER, 1)
-    scene.fault(Kind.SERVER_FAILURE, 0)
+    scene.fault(FaultKind.SERVER_FAILURE, 0)
     scene.until(lambda: first.role is Role.FOLLOWER, 0.5)
     deliver(scene, MessageType.REQUEST_VOTE, 1, 0)
     scene.run(0.01)
@@ -148,7 +148,7 @@ def two_that_expire_within_one_disk_write_split_the_vote(seed: int, **config: An
         scene.start(slot)
     scene.run(0.2)
     for slot in (0, 1):
-        scene.fault(Kind.STALLED_DISK, slot, 0.3)
+        scene.fault(FaultKind.STALLED_DISK, slot, 0.3)
     scene.run(0.2999)
     scene.paths[1].slowness = 20.0
     scene.until(lambda: bool(scene.leaders), 5.0)
@@ -167,8 +167,8 @@ def a_losing_candidate_misses_the_end_of_the_winner(seed: int, **config: Any) ->
     scene.run(0.2)
     assert winner.term == loser.term == 1
     since = scene.now
-    scene.fault(Kind.PAUSE, 2, 8.0)
-    scene.fault(Kind.UNMOUNT, 0)
+    scene.fault(FaultKind.PAUSE, 2, 8.0)
+    scene.fault(FaultKind.UNMOUNT, 0)
     scene.run(2.0)
     return not any(text.startswith("sends REQUEST_VOTE") for text in scene.texts(1, "send", since))
 
@@ -214,7 +214,7 @@ def a_candidate_that_dies_asks_for_votes_of_the_same_term_again(seed: int, **con
     for asked in (2, 4):
         scene.start(0)
         scene.until(lambda number=asked: len(scene.texts(0, "send")) == number, 1.0)  # type: ignore[misc]
-        scene.fault(Kind.CRASH, 0)
+        scene.fault(FaultKind.CRASH, 0)
     requests = [text for text in scene.texts(0, "send") if text.endswith("to 1")]
     return requests == ["sends REQUEST_VOTE 1 to 1"] * 2
 
@@ -238,7 +238,7 @@ SCENARIOS["remember_overwritten_leader"] = (new_mount_of_an_unfenced_leaders_slo
 def a_killed_leader_waits_for_itself(seed: int, **config: Any) -> bool:
     scene = Scene(seed, members=1, **config)
     leader = scene.lead()
-    scene.fault(Kind.CRASH, leader.slot)
+    scene.fault(FaultKind.CRASH, leader.slot)
     scene.start(leader.slot)
     return scene.until(lambda: bool(scene.leaders), 15.0) > 1.0
 
@@ -247,9 +247,9 @@ def a_killed_leader_waits_for_itself(seed: int, **config: Any) -> bool:
 def a_leader_that_leaves_while_its_server_stops_is_fenced(seed: int, **config: Any) -> bool:
     scene = Scene(seed, **config)
     old = scene.lead()
-    scene.fault(Kind.SERVER_FAILURE, old.slot)
+    scene.fault(FaultKind.SERVER_FAILURE, old.slot)
     scene.run(0.0005)
-    scene.fault(Kind.UNMOUNT, old.slot)
+    scene.fault(FaultKind.UNMOUNT, old.slot)
     return old.rid in scene.until_other_serves(old, 20.0).server.fenced
 
 
@@ -263,12 +263,12 @@ def an_isolated_member_stands_in_a_term_that_is_over(seed: int, **config: Any) -
     scene = Scene(seed, **config)
     scene.lead()
     isolated = scene.followers()[0]
-    scene.fault(Kind.ISOLATE, isolated.slot)
+    scene.fault(FaultKind.ISOLATE, isolated.slot)
     for _ in range(3):
         scene.run(1.0)
         leader = scene.serving_leader
         assert leader is not None
-        scene.fault(Kind.SERVER_FAILURE, leader.slot)
+        scene.fault(FaultKind.SERVER_FAILURE, leader.slot)
         scene.run(0.3)
         scene.until(lambda: scene.serving_leader is not None, 5.0)
     led = max(leader.term for leader in scene.leaders)
@@ -280,7 +280,7 @@ def isolate_a_follower(seed: int, seconds: float, **config: Any) -> tuple[Scene,
     scene = Scene(seed, **config)
     leader = scene.lead()
     isolated = scene.followers()[0]
-    scene.fault(Kind.ISOLATE, isolated.slot, seconds)
+    scene.fault(FaultKind.ISOLATE, isolated.slot, seconds)
     scene.run(seconds)
     return scene, leader, isolated
 
@@ -325,7 +325,7 @@ def an_isolated_leader_serves_until_it_is_fenced(seed: int, **config: Any) -> bo
     old = scene.lead()
     for slot in scene.slots:
         scene.fencing[slot] = Fencing.ABSENT
-    scene.fault(Kind.ISOLATE, old.slot)
+    scene.fault(FaultKind.ISOLATE, old.slot)
     scene.until_other_leads(old, 20.0)
     scene.run(5.0)
     return old.role is Role.LEADER and old.server.status is ServerStatus.UP
@@ -338,7 +338,7 @@ def a_leader_that_receives_nothing_keeps_leading(seed: int, **config: Any) -> bo
     old = scene.lead()
     others = scene.followers()
     for member in others:
-        scene.fault(Kind.CUT, member.slot, peer=old.slot)
+        scene.fault(FaultKind.CUT, member.slot, peer=old.slot)
     for _ in range(40):
         for member in others:
             if old in scene.leaders:
@@ -353,7 +353,7 @@ def all_followers_campaign_together_after_the_death_of_their_leader(seed: int, *
     scene = Scene(seed, heartbeat_timeout=2.0, **config)
     old = scene.lead()
     since = scene.now
-    scene.fault(Kind.CRASH, old.slot)
+    scene.fault(FaultKind.CRASH, old.slot)
     scene.until_other_leads(old, 5.0)
     told = [text for slot in scene.slots for text in scene.texts(slot, "role", since)]
     return sum("candidate" in text for text in told) > 1
@@ -377,7 +377,7 @@ def a_short_fault_of_the_storage_ends_members(seed: int, **config: Any) -> bool:
     scene = Scene(seed, **config)
     scene.lead(calm=0.2)
     mounted = list(scene.members.values())
-    scene.fault(Kind.STORAGE_FAILS, seconds=0.7)
+    scene.fault(FaultKind.STORAGE_FAILS, seconds=0.7)
     scene.run(4.0)
     return scene.serving_leader is None or not all(member.participates for member in mounted)
 
@@ -387,7 +387,7 @@ def a_switch_that_reboots_gets_followers_fenced(seed: int, **config: Any) -> boo
     """Without the rule, only candidates that outbid each other write their blocks."""
     scene = Scene(seed, evicts=True, **config)
     scene.lead(calm=4.0)
-    scene.fault(Kind.OUTAGE)
+    scene.fault(FaultKind.OUTAGE)
     scene.run(35.0)
     return len(scene.members) < 3
 
@@ -435,7 +435,7 @@ def a_leader_whose_server_always_fails_campaigns_three_times_a_second(seed: int,
     scene.start_all()
     while scene.now < 30.0:
         scene.until(lambda: bool(scene.servers), 10.0)
-        scene.fault(Kind.SERVER_FAILURE, 0)
+        scene.fault(FaultKind.SERVER_FAILURE, 0)
         scene.until(lambda: not scene.servers, 1.0)
     return scene.elections > 30
 
@@ -451,11 +451,11 @@ def a_leader_whose_disk_was_slow_serves_beside_a_later_one(seed: int, **config: 
     scene.start_all()
     scene.until(lambda: any(scene.texts(slot, "send") for slot in scene.slots), 5.0)
     slow = next(member for member in scene.members.values() if scene.texts(member.slot, "send"))
-    scene.fault(Kind.STALLED_DISK, slow.slot, 12.0)
+    scene.fault(FaultKind.STALLED_DISK, slow.slot, 12.0)
     scene.run(0.05)
     if scene.leaders != [slow]:
         return False
-    scene.fault(Kind.ISOLATE, slow.slot)
+    scene.fault(FaultKind.ISOLATE, slow.slot)
     scene.run(11.0)
     assert len(scene.servers) == 1
     scene.run(5.0)
@@ -469,7 +469,7 @@ def a_server_starts_although_the_paused_leader_cannot_be_fenced(seed: int, **con
     old = scene.lead()
     for slot in scene.slots:
         scene.fencing[slot] = Fencing.FAILS
-    scene.fault(Kind.PAUSE, old.slot, 40.0)
+    scene.fault(FaultKind.PAUSE, old.slot, 40.0)
     scene.run(30.0)
     return len(scene.servers) > 1
 
@@ -479,7 +479,7 @@ def a_mute_leader_is_fenced_although_it_stops(seed: int, **config: Any) -> bool:
     """The leader hears its successor immediately, and its server is down well within half a second."""
     scene = Scene(seed, **config)
     old = scene.lead()
-    scene.fault(Kind.MUTE, old.slot)
+    scene.fault(FaultKind.MUTE, old.slot)
     scene.until_other_serves(old, 30.0)
     scene.run(5.0)
     return not old.alive
@@ -507,7 +507,7 @@ def a_leader_that_has_missed_a_change_has_the_healthy_one_fenced(seed: int, **co
     return not healthy.alive
 
 
-def leader_that_misses_a_change(seed: int, **config: Any) -> tuple[Scene, Member]:
+def leader_that_misses_a_change(seed: int, **config: Any) -> tuple[Scene, SimulatedMember]:
     """Pause the follower of two just before its own vote elects it; then replace its slot by slot 2.
 
     The follower would notice the change at its first poll, or from a datagram, so it gets neither.
@@ -516,11 +516,40 @@ def leader_that_misses_a_change(seed: int, **config: Any) -> tuple[Scene, Member
     scene = Scene(seed, members=2, spares=1, heartbeat_timeout=2.0, **config)
     leader = scene.lead(calm=0.3)
     (late,) = scene.followers()
-    scene.fault(Kind.ISOLATE, late.slot)
+    scene.fault(FaultKind.ISOLATE, late.slot)
     scene.until(lambda: late.role is Role.CANDIDATE, 3.0)
     late.pause(LONG)
     scene.command(scene.changes.change({slot: address_of(slot) for slot in (leader.slot, 2)}))
     return scene, late
+
+
+@scenario("campaign_before_module", without=0.75)
+def the_original_wins_after_the_loss_of_a_leader(seed: int, **config: Any) -> bool:
+    scene = Scene(seed, originals=frozenset({0}), heartbeat_timeout=2.0, **config)
+    scene.start_all()
+    scene.run(12.0)
+    (leader,) = scene.servers
+    leader.crash()
+    return scene.until_other_serves(leader, 10.0).original
+
+
+@scenario("challenge_module")
+def the_original_leads_for_good(seed: int, **config: Any) -> bool:
+    scene = Scene(seed, originals=frozenset({0, 1}), **config)
+    scene.start(0)
+    scene.start(1)
+    scene.run(3.0)
+    scene.start(2)
+    scene.run(7.0)
+    return scene.serving_leader is not scene.members[2]
+
+
+@scenario("doubt_silent_leader")
+def the_leases_of_a_dead_leader_outlast_the_election(seed: int, **config: Any) -> bool:
+    scene = Scene(seed, heartbeat_timeout=2.0, fence_time=(0.0, 0.1), leases=True, **config)
+    scene.lead(calm=7.0).crash()
+    scene.run(3.5)
+    return not any("may reclaim" in line.text and line.time > scene.now - 3.5 for line in scene.lines)
 
 
 def test_every_rule_has_a_scenario() -> None:
@@ -539,7 +568,7 @@ def test_a_leader_is_fenced_even_if_the_next_mount_of_its_slot_crashes_first(see
     scene.fencing[first.slot] = Fencing.ABSENT
     for slot in scene.slots:
         if slot != first.slot:
-            scene.fault(Kind.PAUSE, slot, 0.5)
+            scene.fault(FaultKind.PAUSE, slot, 0.5)
     second = scene.start(first.slot)
     scene.until(lambda: second.server.status is ServerStatus.STARTING or len(scene.servers) > 1, 30.0)
     scene.run(0.1)

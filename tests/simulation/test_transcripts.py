@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs.cli import main
-from scoutfs.simulation.cluster import Cluster
+from scoutfs.simulation.cluster import SimulatedCluster
 from scoutfs.simulation.commands import perform
 from scoutfs.simulation.console import CommandError, Console
 from scoutfs.simulation.invariants import Violation
@@ -151,12 +151,12 @@ def test_a_cluster_that_cannot_be_is_refused(words: str) -> None:
         perform(Console(), f"cluster seed=1 {words}")
 
 
-def _fails(cluster: Cluster, seconds: float) -> None:
+def _fails(cluster: SimulatedCluster, seconds: float) -> None:
     raise Violation("I10", cluster.now + seconds, 2, "too many leaders")
 
 
 def test_a_violated_invariant_is_an_error_with_its_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "run", _fails)
+    monkeypatch.setattr(SimulatedCluster, "run", _fails)
     with pytest.raises(TranscriptError) as raised:
         replay("cluster members=3 seed=1\n# why\nrun 2s\n----\n", "bad.txt")
     assert str(raised.value) == "bad.txt:3: I10 violated at 2.000000 s, slot 2: too many leaders"
@@ -165,7 +165,7 @@ def test_a_violated_invariant_is_an_error_with_its_line(monkeypatch: pytest.Monk
 def test_a_cluster_without_a_rule_shows_a_violated_invariant_and_then_nothing_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Cluster, "run", _fails)
+    monkeypatch.setattr(SimulatedCluster, "run", _fails)
     text = "cluster members=3 seed=1 without=abstain_in_start_term\nrun 2s\n----\n"
     assert replay(text, "fault.txt") == f"{text}I10 violated at 2.000000 s, slot 2: too many leaders\n"
     with pytest.raises(TranscriptError, match=r"fault.txt:3: no command may follow a violated invariant"):

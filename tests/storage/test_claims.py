@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import subprocess
 import sys
@@ -77,8 +78,6 @@ def test_a_short_conflicting_claim_is_retried(file):
 
 @pytest.mark.parametrize("code", [errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS])
 def test_a_filesystem_without_locks_of_ranges(file, code, monkeypatch):
-    import fcntl
-
     def refuse(fd, command, argument):
         raise OSError(code, "no")
 
@@ -129,6 +128,25 @@ def test_a_block_device_in_use_by_the_kernel(file, sharing):
         finally:
             os.close(fd)
         opened(path, sharing).close()
+
+
+@needs_loop_devices
+def test_a_tool_waits_for_a_long_probe_of_udev_but_not_for_a_mount(file):
+    class Counting(SystemIO):
+        attempts = 0
+
+        def lock(self, fd, *, exclusive):
+            self.attempts += 1
+            if self.attempts == 50:
+                fcntl.flock(udev, fcntl.LOCK_UN)
+            super().lock(fd, exclusive=exclusive)
+
+    with loop_device(file) as path, open(path, "rb") as udev:
+        fcntl.flock(udev, fcntl.LOCK_SH)
+        Device.open(path, writable=True, sharing=Sharing.EXCLUSIVE, io=Counting()).close()
+        with opened(path, Sharing.SHARED), pytest.raises(DeviceError, match=BY_A_MOUNT):
+            Device.open(path, writable=True, sharing=Sharing.EXCLUSIVE, io=(io := Counting()))
+        assert io.attempts < 20
 
 
 @needs_loop_devices

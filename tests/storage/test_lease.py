@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 import trio
 
-from scoutfs.host.waiting import run_in_pool, run_in_thread
+from scoutfs.host.workers import offload, run_in_thread
 from scoutfs.storage import Device, DeviceError
 from scoutfs.storage.lease import Lease
 from tests.memory import Image, MemoryIO
@@ -127,7 +127,7 @@ def test_a_write_that_fails_late_is_not_repeated() -> None:
     assert disk.calls == 1
 
 
-@pytest.mark.parametrize("run", [run_in_thread, run_in_pool])
+@pytest.mark.parametrize("run", [run_in_thread, offload])
 async def test_a_task_that_waits_for_the_lease_in_a_thread_can_be_cancelled(run) -> None:
     disk = Disk()
     async with trio.open_nursery() as nursery:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import errno
 import itertools
@@ -16,16 +15,14 @@ from pathlib import Path
 import pytest
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import PLACEHOLDER, SWEEPING, KeyRemoved, Reserved, UnitState
+from scoutfs.fencing.reservation_rules import PLACEHOLDER, SWEEPING, KeyRemoved, Reserved, Visitor
 from scoutfs.format.fence_records import KEYS_PER_BLOCK, RecordBlock
 from scoutfs.metadata.mounts import of_other_hosts
+from scoutfs.mount.cluster.device_key import check_key, needs_key
 from scoutfs.mount.options import parse_options
-from scoutfs.mount.session.device_key import check_key, needs_key
-from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, Volume, logical_units
-from scoutfs.storage.logical_units import NoReservations, parse_nvme_state, parse_scsi_state, unit_in
+from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, Volume
 from scoutfs.storage.reservations import FenceRecords, MountKey
-from scoutfs.tools import fsck
-from scoutfs.tools.offline import change_fencing, change_quorum_config, mkfs
+from scoutfs.tools.offline import mkfs
 from tests.reservation_model import Initiator, Target
 
 SLOTS = ["-Q", "0,192.0.2.1,6000", "-Q", "1,192.0.2.2,6000"]
@@ -169,6 +166,7 @@ def test_a_healthy_mount_registers_again(storage: Storage, cause: Cause, notices
 
 
 def test_a_path_that_is_refused_with_its_key_registers_anew(storage: Storage) -> None:
+    Mount(storage, 2, "b")  # the only key would be the holder of the reservation, which is never refused
     mount = Mount(storage, 1, "a")
     for disk in storage.target.disks.values():
         disk.forgotten.add("a")
@@ -296,6 +294,31 @@ def test_no_key_stays_on_a_path_that_is_down(storage: Storage) -> None:
     again.key.leave()
     assert storage.target.registered() == {1}
     assert again.writes() == [False, False]
+
+
+def test_a_host_mounts_after_a_crash_with_another_login(storage: Storage) -> None:
+    Mount(storage, 1, "a")
+    for login in range(2, 9):
+        leave_key(storage, f"b/{login}", login)
+    mount = Mount(storage, 9, "b/1", joins=False)
+    mount.key.join(frozenset(range(2, 9)))
+    assert storage.target.registered() == {1, 9}
+    assert is_reserved(storage, "b/1") == [False, False]
+
+
+def test_a_tool_writes_after_a_crash_with_another_login(storage: Storage) -> None:
+    for rid, path in enumerate(("tool/2", "tool/3", "a", "b"), 1):
+        Mount(storage, rid, path)
+    assert storage.mkfs("-ff", io=Initiator(storage.target, "tool/1")) == 0
+    assert storage.target.registered() == set()
+
+
+def test_the_reservation_lasts_while_the_only_host_registers_anew(storage: Storage) -> None:
+    Mount(storage, 1, "a")
+    mount, seen = Mount(storage, 2, "a", joins=False), set()
+    mount.host.before = lambda: seen.update(disk.reserved for disk in storage.target.disks.values())
+    Visitor(2, mount.volume.meta.logical_unit()).exclude_others()
+    assert seen == {Reserved.FOR_REGISTRANTS}
 
 
 def leave_key(storage: Storage, path: str, key: int) -> None:
@@ -455,7 +478,7 @@ def test_a_fence_outlasts_mounts_that_leave_at_once(storage: Storage, fences_fir
 
 
 def test_a_host_has_one_mount_that_writes(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("scoutfs.mount.session.device_key._CLOSING_TIMEOUT", 0)
+    monkeypatch.setattr("scoutfs.mount.cluster.device_key._CLOSING_TIMEOUT", 0)
     first, second = (storage.open(Initiator(storage.target, "a")) for _ in range(2))
     check_key(first, 0)
     with pytest.raises(ScoutfsError, match="has only one key"):
@@ -485,140 +508,3 @@ def test_the_records_keep_the_latest_keys() -> None:
     raw = block.build()
     assert raw[:48] == b"SCFENCED" + struct.pack("<5Q", 7, 2, 510, 511, 3)
     assert (len(raw), RecordBlock.parse(raw, 7), RecordBlock.parse(raw, 8)) == (4096, block, RecordBlock(8))
-
-
-# -- tools -------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("options", "is_used", "said"),
-    [
-        ((), True, "Fencing is built in"),
-        (("--fencing", "daemon"), False, ""),
-        (("-Q", "2,127.0.0.1,6000"), False, ""),
-        (("-Q", "2,192.0.2.1,6001"), False, "several quorum slots are on one host"),
-    ],
-)
-def test_mkfs_decides(
-    blank: Storage, capsys: pytest.CaptureFixture[str], options: tuple[str, ...], is_used: bool, said: str
-) -> None:
-    assert blank.mkfs(*options) == 0
-    output = capsys.readouterr().out
-    assert (said in output, "Fencing" in output) == (True, bool(said))
-    assert blank.open().super.uses_reservations == is_used
-    assert blank.target.registered() == set()
-    assert fsck.main(["-n", *blank.paths]) == 0
-
-
-def test_mkfs_changes_nothing_if_reservations_are_impossible(
-    blank: Storage, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert blank.mkfs("--fencing=reservations", io=SystemIO()) == 1
-    assert "is a file: use whole SCSI or NVMe devices" in capsys.readouterr().err
-    disk = blank.target.disks[os.stat(blank.paths[1]).st_ino]
-    disk.keys["tool"], disk.reserved = 9, Reserved.OTHERWISE
-    assert blank.mkfs("-f", "--fencing=reservations") == 1
-    assert "another program has reserved the device" in capsys.readouterr().err
-    disk.reserved = Reserved.FOR_REGISTRANTS
-    assert blank.mkfs() == 1
-    assert "-f removes their keys" in capsys.readouterr().err
-    assert disk.keys == {"tool": 9}
-    assert [os.stat(path).st_blocks for path in blank.paths] == [0, 0]
-
-
-def test_a_foreign_reservation_is_named(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
-    class Denied(Initiator):
-        def pread(self, fd: int, buffer: memoryview, offset: int) -> int:
-            raise OSError(errno.EBADE, os.strerror(errno.EBADE))
-
-    for disk in storage.target.disks.values():
-        disk.keys["other"], disk.reserved = 9, Reserved.OTHERWISE
-    text = "a persistent reservation denies this host access: 'sg_persist"
-    assert storage.mkfs("-f") == 1
-    assert text in capsys.readouterr().err
-    with pytest.raises(ScoutfsError, match=f"reading .*{text}"):
-        storage.open(Denied(storage.target, "a"))
-
-
-def test_mkfs_warns_when_it_removes_keys(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
-    Mount(storage, 1, "a")
-    assert storage.mkfs("-f") == 0
-    assert "their keys are removed" in capsys.readouterr().err
-
-
-def change(storage: Storage, method: str) -> int:
-    arguments = argparse.Namespace(method=method, device=storage.paths[1], other=storage.paths[0], force=False)
-    return change_fencing.run(arguments, Initiator(storage.target, "tool"))
-
-
-@pytest.mark.parametrize("tool", [lambda storage: storage.mkfs("-f"), lambda storage: change(storage, "daemon")])
-def test_a_tool_fences_a_forgotten_mount(storage: Storage, tool: Callable[[Storage], int]) -> None:
-    mount = Mount(storage, 1, "a")
-    assert tool(storage) == 0
-    with pytest.raises(KeyRemoved):
-        mount.key.keep()
-    assert storage.target.registered() == set()
-
-
-def test_the_method_survives_other_changes(storage: Storage) -> None:
-    Mount(storage, 1, "a")
-    assert change_quorum_config.main(["-F", *SLOTS, storage.paths[0]], io=Initiator(storage.target, "tool")) == 0
-    assert storage.target.registered() == {1}
-    with open(storage.paths[0], "r+b") as file:
-        os.pwrite(file.fileno(), bytes(4096), 0x10000)
-    assert fsck.main(["-y", "--offline", *storage.paths], io=Initiator(storage.target, "tool")) == 1
-    assert storage.target.registered() == {PLACEHOLDER}
-    assert is_reserved(storage) == [True, True]
-    assert storage.open().super.uses_reservations
-    for method in ("daemon", "reservations"):
-        assert change(storage, method) == 0
-        assert storage.target.registered() == set()
-        assert storage.open().super.uses_reservations == (method == "reservations")
-
-
-# -- Linux -------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("entries", "refusal"),
-    [
-        (["device/scsi_disk"], ""),
-        (["nsid"], ""),
-        (["dm", "mq", "slaves/sda"], ""),
-        (["partition"], "is a partition"),
-        (["dm", "slaves/sda"], "is a logical volume"),
-        (["mq", "loop"], "is neither"),
-    ],
-)
-def test_kinds_of_devices(tmp_path: Path, entries: list[str], refusal: str) -> None:
-    for entry in entries:
-        (tmp_path / entry).mkdir(parents=True)
-    with pytest.raises(NoReservations, match=refusal) if refusal else contextlib.nullcontext():
-        unit_in(tmp_path, -1, "disk")
-
-
-@pytest.mark.parametrize(("results", "succeeds"), [([0], True), ([2, 2, 0], True), ([0x118], False), ([0x18], False)])
-def test_only_zero_is_success(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, results: list[int], succeeds: bool
-) -> None:
-    (tmp_path / "device/scsi_disk").mkdir(parents=True)
-    answers = itertools.cycle(results)
-    monkeypatch.setattr(logical_units.fcntl, "ioctl", lambda *_: next(answers))
-    with contextlib.nullcontext() if succeeds else pytest.raises(ScoutfsError, match="refused the command"):
-        unit_in(tmp_path, -1, "disk").preempt(1, 2)
-
-
-def test_answers_of_devices() -> None:
-    keys = bytes.fromhex("00000005 00000010 0000000000000001 0123456789abcdef")
-    reservation = bytes.fromhex("00000005 00000010 0000000000000000 00000000 00 07 0000")
-    both = UnitState(Reserved.FOR_REGISTRANTS, (1, 0x0123456789ABCDEF))
-    assert parse_scsi_state(keys, reservation) == both
-    assert parse_scsi_state(keys, reservation[:21] + b"\x05\0\0").reserved is Reserved.OTHERWISE
-    assert parse_scsi_state(bytes(8), bytes(24)) == UnitState(Reserved.NOT, ())
-    with pytest.raises(OSError, match="incomplete"):
-        parse_scsi_state(keys[:-8], reservation)
-
-    head = bytes.fromhex("05000000 05 0200")
-    short = head.ljust(24, b"\0") + b"".join(struct.pack("<16xQ", key) for key in both.keys)
-    extended = head.ljust(64, b"\0") + b"".join(struct.pack("<8xQ48x", key) for key in both.keys)
-    assert parse_nvme_state(short, is_extended=False) == parse_nvme_state(extended, is_extended=True) == both

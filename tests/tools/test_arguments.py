@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scoutfs.errors import ScoutfsError
-from scoutfs.tools.arguments import BadValue, Option, UsageError, parse_number, parse_size, run_command, scan
+from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.tools.arguments import BadValue, Option, parse_number, parse_size, run_command, scan
 
 OPTIONS = (
     Option("quorum-slot", "Q", takes_value=True),

@@ -242,11 +242,11 @@ def test_the_result_of_a_repair_as_json(capsys):
 
 def test_a_repair_is_taken_back(tmp_path, capsys, monkeypatch):
     io = _io("file_nlink")
-    before = io.images["/m"].read(SUPER, 4096)
+    before = _Given(io).with_next_write_counter()
     undo = tmp_path / "undo"
     assert fsck.main(["-y", "--undo", str(undo), "/m", "/d"], io=io) == 1
     monkeypatch.setattr(
-        "scoutfs.tools.offline.undo.open_devices", lambda paths, writable: open_devices(paths, io, writable=True)
+        "scoutfs.tools.offline.undo.open_devices", lambda paths, _, **options: open_devices(paths, io, **options)
     )
     repaired = io.images["/m"].copy()
     assert cli.main(["undo", str(undo), "/m", "/d"]) == 0

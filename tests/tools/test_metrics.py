@@ -18,9 +18,10 @@ from prometheus_client.openmetrics import exposition
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from scoutfs import cli
+from scoutfs.format.faults import NodeFault, NodeFaultKind
 from scoutfs.quorum.status import Delay, QuorumStatus, Role
 from scoutfs.tools.metrics.families import Families, families
-from scoutfs.tools.quorum.live import MountView
+from scoutfs.tools.quorum.live import LiveMount
 from scoutfs.tools.status.mounts import MountState
 from scoutfs.tools.status.report import Thresholds, judge
 from scoutfs.tools.status.volume import read_volume
@@ -38,6 +39,15 @@ METRICS: dict[str, Any] = {
     "requests": {"bounds_secs": [0.001, 2.5], "kinds": {"read": {"counts": [4, 2, 1], "total_secs": 9.5}}},
     "counters": {"quorum_elected": 3},
     "locks": {"held": 7, "grants": 9, "revocations": 2},
+    "stall": {"hanging_secs": 0.5, "failing_secs": 0.0},
+    "waits": {"lock_secs": 12, "transaction_secs": 0},
+    "cluster": {
+        "faults": [
+            NodeFault(NodeFaultKind.EVICTED, 3, "10.0.0.3", 20.0).fields(),
+            NodeFault(NodeFaultKind.ABSENT, 4, "10.0.0.3", 900.0).fields(),
+            NodeFault(NodeFaultKind.HANGING, 5, "10.0.0.4", 7.0).fields(),
+        ]
+    },
     "caches": {"metadata_blocks_bytes": 1, "dirty_data_bytes": 2, "dirty_items_bytes": 3, "items": 4, "inodes": 5},
 }
 STATUS = QuorumStatus(0, 7, Role.LEADER, -1, 3, 0.0, 7, 3, {}, {}, {1: Delay(4, 0.0), 2: Delay(1, 0.0)})
@@ -47,7 +57,7 @@ STATUS = QuorumStatus(0, 7, Role.LEADER, -1, 3, 0.0, 7, 3, {}, {}, {1: Delay(4, 
 def complete(tmp_path_factory: pytest.TempPathFactory) -> Families:
     """Metrics of a mount and a volume that have all of them."""
     volume = read_volume(str(kernel_images.unpack("fresh-v2", "meta", tmp_path_factory.mktemp("v") / "m")))
-    view = MountView('/mnt/"a"\n', volume.quorum.fsid, 2, 0, STATUS, True)
+    view = LiveMount('/mnt/"a"\n', volume.quorum.fsid, 2, 0, STATUS, True)
     mount = MountState(view.path, "", view, True, "10.0.0.1:1", 7, metrics=METRICS, read_at=1000.0)
     return families([judge(volume.quorum.fsid, volume, (mount,), Thresholds())])
 
@@ -72,6 +82,7 @@ def test_the_text_is_valid_openmetrics(complete: Families) -> None:
     assert values["scoutfs_last_commit_timestamp_seconds", None] == 990
     assert (values["scoutfs_quorum_slots", None], values["scoutfs_quorum_members", None]) == (1, 0)
     assert values["scoutfs_quorum_late_heartbeats_total", None] == 5
+    assert (values["scoutfs_last_fence_age_seconds", None], values["scoutfs_node_stall_seconds", None]) == (20, 7)
     mounted = {s.labels["mountpoint"] for m in parsed for s in m.samples if "mountpoint" in s.labels}
     assert mounted == {'/mnt/"a"\n'}
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import shutil
 import threading
 import time
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs import cli
 from scoutfs.errors import ScoutfsError
 from scoutfs.quorum.status import Exchange, Role
 from scoutfs.tools.quorum.as_json import mount_fields
@@ -153,3 +155,22 @@ def test_a_read_that_times_out() -> None:
     may_return.set()
     assert poller.result(time.monotonic() + 30) == 1
     assert poller.result(time.monotonic() + 30) == 2
+
+
+def test_commands_find_a_mount_of_the_kernel_module(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Its files have the number of its data device."""
+    monkeypatch.setattr("scoutfs.tools.quorum.control.KERNEL_DIRECTORY", tmp_path / "sys")
+    control = recreate(LEADER, tmp_path / "sys" / "f.e55dd1.r.c9e76d")
+    (directory := tmp_path / "mnt").mkdir()
+    assert cli.main(["counters", str(directory)]) == 1
+    assert "no ScoutFS is mounted here" in capsys.readouterr().err
+    device = directory.stat().st_dev
+    (control / "data_device_maj_min").write_text(f"{os.major(device)}:{os.minor(device)}\n")
+    assert cli.main(["counters", str(directory)]) == 0
+    assert "quorum_elected" in capsys.readouterr().out
+    assert cli.main(["quorum", "watch", "--once", "--json", str(directory)]) == 0
+    assert "c9e76d255f984b63" in capsys.readouterr().out
+    assert cli.main(["locks", str(directory)]) == 1
+    assert "are local: run lslocks" in capsys.readouterr().err

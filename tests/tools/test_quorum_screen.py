@@ -18,7 +18,7 @@ from scoutfs.quorum.status import Delay, QuorumStatus, Role
 from scoutfs.quorum.status_parser import parse_status
 from scoutfs.storage.creation import NewVolume
 from scoutfs.tools.quorum.as_json import snapshot_fields
-from scoutfs.tools.quorum.live import FenceRequest, MountView, Snapshot
+from scoutfs.tools.quorum.live import FenceRequest, LiveCluster, LiveMount
 from scoutfs.tools.quorum.report import Table
 from scoutfs.tools.quorum.screen import parts, plain_text
 from scoutfs.tools.quorum.terminal import rich_text
@@ -29,7 +29,7 @@ NOW = 1_795_550_400_123_456_789
 TIME = datetime.fromtimestamp(NOW // 10**9).astimezone().isoformat(sep=" ")
 
 
-def recorded_views() -> list[MountView]:
+def recorded_views() -> list[LiveMount]:
     """Return a view for every status of the recorded failover, in chronological order."""
     views = []
     for part in re.split(r"(?m)^### ", SERIES.read_text("ascii"))[1:]:
@@ -40,16 +40,16 @@ def recorded_views() -> list[MountView]:
         path = heading.split()[2]
         status = parse_status(text, 0.0)
         rid = int(path.rpartition(".")[2], 16) << 40
-        views.append(MountView(path, FSID, rid, status.slot, status, heading.endswith("is_leader=1")))
+        views.append(LiveMount(path, FSID, rid, status.slot, status, heading.endswith("is_leader=1")))
     return views
 
 
-def latest(views: list[MountView]) -> tuple[MountView, ...]:
+def latest(views: list[LiveMount]) -> tuple[LiveMount, ...]:
     """Return the last view of each slot, sorted by slot."""
     return tuple(view for _, view in sorted({view.slot: view for view in views}.items()))
 
 
-def tables(snapshot: Snapshot) -> list[Table]:
+def tables(snapshot: LiveCluster) -> list[Table]:
     return [part for part in parts(snapshot) if isinstance(part, Table)]
 
 
@@ -64,7 +64,7 @@ def volume() -> Overview:
 
 
 def test_three_members_of_the_kernel() -> None:
-    snapshot = Snapshot("/dev/m0", NOW, volume(), latest(recorded_views()[:3]))
+    snapshot = LiveCluster("/dev/m0", NOW, volume(), latest(recorded_views()[:3]))
     unusable = "m: quorum block 18: crc is 0x1, expected 0x2"
     # Recorded state: slot 0 leads term 11 with the votes 0x3, slot 1 voted for it 18.9 s ago, slot 2 only receives.
     assert (
@@ -108,7 +108,7 @@ slot  peer  last sent  term     ago  last received  term     ago
 
 def test_remote_members_are_shown_by_their_messages() -> None:
     views = recorded_views()
-    follower = Snapshot("/mnt", NOW, None, (views[1],))
+    follower = LiveCluster("/mnt", NOW, None, (views[1],))
     assert plain_text(follower).startswith(f"""\
 ScoutFS quorum of /mnt at {TIME}
 
@@ -117,17 +117,17 @@ slot  mount             role              term  vote  votes  timeout
    1  52f8960000000000  follower            11     0  -        9.9 s
 
 """)
-    leader = Snapshot("/mnt", NOW, None, (views[2],))
+    leader = LiveCluster("/mnt", NOW, None, (views[2],))
     [row] = [row for row in tables(leader)[0].rows if row[0] == "1"]
     assert row == ("1", "-", "sent vote 19.1 s ago", "11", "-", "-", "-")
 
 
 def test_a_recorded_failover() -> None:
     leaders = []
-    seen: list[MountView] = []
+    seen: list[LiveMount] = []
     for view in recorded_views():
         seen.append(view)
-        table = tables(Snapshot("/mnt", NOW, None, (view,)))[0]
+        table = tables(LiveCluster("/mnt", NOW, None, (view,)))[0]
         [row] = [row for row in table.rows if row[0] == str(view.slot)]
         assert view.status is not None
         assert row[2:4] == (view.status.role.name.lower(), str(view.status.term))
@@ -140,10 +140,10 @@ def test_a_recorded_failover() -> None:
     assert leaders[1][0] in ("1", "2")
 
 
-def leader(**fields: object) -> MountView:
+def leader(**fields: object) -> LiveMount:
     status = QuorumStatus(slot=0, term=3, role=Role.LEADER, vote_for=-1, votes=1, timeout=0.1)
     defaults: dict[str, object] = {"path": "/mnt", "fsid": FSID, "rid": 0xA, "slot": 0, "status": status}
-    return MountView(**{**defaults, "is_leader": True, **fields})  # type: ignore[arg-type]
+    return LiveMount(**{**defaults, "is_leader": True, **fields})  # type: ignore[arg-type]
 
 
 def test_delays_and_fence_requests() -> None:
@@ -160,7 +160,7 @@ def test_delays_and_fence_requests() -> None:
         FenceRequest(0xB, "10.0.0.2", "quorum_block_leader", 12, False, False),
         FenceRequest(0xC, "10.0.0.3", "client_recovery", 3, True, False),
     )
-    text = plain_text(Snapshot("/mnt", NOW, None, (leader(status=status, fences=fences),)))
+    text = plain_text(LiveCluster("/mnt", NOW, None, (leader(status=status, fences=fences),)))
     assert "   0  000000000000000a  leader     3     -  0       -2.5 s\n" in text
     assert (
         """\
@@ -186,7 +186,7 @@ def test_a_small_terminal_shows_problems_slots_and_the_leader() -> None:
     console = pytest.importorskip("rich.console")
     waiting = "waiting for a server for 3.0 s: no quorum slot has a leader"
     views = tuple(replace(view, notes=(waiting,)) for view in latest(recorded_views()[:1]))
-    snapshot = Snapshot("/mnt", NOW, volume(), views, ("/mnt/b: no response for 1.0 s",))
+    snapshot = LiveCluster("/mnt", NOW, volume(), views, ("/mnt/b: no response for 1.0 s",))
     output = io.StringIO()
     console.Console(file=output, width=80).print(rich_text(snapshot))
     lines = output.getvalue().splitlines()[:24]
@@ -199,20 +199,20 @@ def test_a_small_terminal_shows_problems_slots_and_the_leader() -> None:
 
 
 def test_mounts_without_a_slot_or_a_status() -> None:
-    text = plain_text(Snapshot("/mnt", NOW, None, (leader(slot=-1, status=None, is_leader=False),)))
+    text = plain_text(LiveCluster("/mnt", NOW, None, (leader(slot=-1, status=None, is_leader=False),)))
     assert "This mount is not a quorum member" in text
     assert "   -  000000000000000a  /mnt  -\n" in text
-    text = plain_text(Snapshot("/mnt", NOW, None, (leader(status=None, is_leader=False),)))
+    text = plain_text(LiveCluster("/mnt", NOW, None, (leader(status=None, is_leader=False),)))
     assert "   0  000000000000000a  starting     -     -  -            -\n" in text
 
 
 def test_a_snapshot_with_only_a_problem() -> None:
-    snapshot = Snapshot("/mnt", NOW, None, (), ("/mnt: no answer",))
+    snapshot = LiveCluster("/mnt", NOW, None, (), ("/mnt: no answer",))
     assert plain_text(snapshot) == f"ScoutFS quorum of /mnt at {TIME}\n\nProblem:  /mnt: no answer\n\n"
 
 
 def test_json_output() -> None:
-    snapshot = Snapshot("/dev/m0", NOW, volume(), latest(recorded_views()[:3]), ("hm",))
+    snapshot = LiveCluster("/dev/m0", NOW, volume(), latest(recorded_views()[:3]), ("hm",))
     found = snapshot_fields(snapshot)
     assert json.loads(json.dumps(found)) == found
     assert found["volume"]["server"]["slot"] == 0
@@ -229,7 +229,7 @@ def test_json_output() -> None:
 
 def test_control_characters_are_replaced() -> None:
     hostile = leader(path="/m\x1b[31m\n\udcff", notes=("a\rb",))
-    text = plain_text(Snapshot("/t\x1b", NOW, None, (hostile,), ("p\x07",)))
+    text = plain_text(LiveCluster("/t\x1b", NOW, None, (hostile,), ("p\x07",)))
     assert text.startswith("ScoutFS quorum of /t? at ")
     assert "   0  000000000000000a  /m?[31m??  a?b\n" in text
     assert "Problem:  p?\n" in text
@@ -238,7 +238,7 @@ def test_control_characters_are_replaced() -> None:
 def test_colours() -> None:
     console = pytest.importorskip("rich.console")
     hostile = leader(path="[red]/mnt[/red] \x1b[31m", notes=("[bold]x",))
-    snapshot = Snapshot("/dev/m0", NOW, volume(), (hostile,), ("broken",))
+    snapshot = LiveCluster("/dev/m0", NOW, volume(), (hostile,), ("broken",))
     output = io.StringIO()
     console.Console(file=output, width=300, force_terminal=True, color_system="standard").print(rich_text(snapshot))
     text = output.getvalue()

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.quorum import QuorumConfig, SlotAddress
 from scoutfs.quorum.slots import verify_slots
-from scoutfs.tools.arguments import BadValue, UsageError
+from scoutfs.tools.arguments import BadValue
 from scoutfs.tools.host_names import is_name
 from scoutfs.tools.quorum_slots import add_slot, parse_address, parse_slot, resolve_slots, slot_lines, slot_warnings
 

@@ -15,13 +15,14 @@ import pytest
 
 from scoutfs import cli
 from scoutfs.fencing.registration import Registration
+from scoutfs.format.faults import NodeFault, NodeFaultKind
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event
 from scoutfs.quorum.status import Exchange, QuorumStatus, Role
-from scoutfs.tools.quorum.live import FenceRequest, MountView
+from scoutfs.tools.quorum.live import FenceRequest, LiveMount
 from scoutfs.tools.status.mounts import MountState
 from scoutfs.tools.status.output import plugin_line, text
-from scoutfs.tools.status.report import Severity, Thresholds, judge
+from scoutfs.tools.status.report import Problem, ProblemSeverity, Thresholds, judge
 from scoutfs.tools.status.volume import VolumeState, read_volume
 from tests import kernel_images
 from tests.quorum.test_overview import ADDRESSES, seen
@@ -182,8 +183,8 @@ def test_a_dead_mount_whose_device_hangs(status: Status, tmp_path: Path, monkeyp
     mount = add_dead_mount(tmp_path, "a", tmp_path / "device")
     for function in ("identify", "read_volume"):
         monkeypatch.setattr(f"scoutfs.tools.status.gather.{function}", lambda path: time.sleep(3600))
-    number, view = status("-t", "1", mount)
-    assert (number, view["fsid"]) == (2, None)
+    number, view = status("-t", "5", mount)
+    assert (number, view["fsid"]) == (2, None), "a dead mount counts more than a missing answer"
     assert view["problems"][1]["text"].startswith(f"{tmp_path}/device: no response for ")
 
 
@@ -201,14 +202,15 @@ SPACE = {"free_meta_blocks": 600, "total_meta_blocks": 1000, "free_data_blocks":
 
 
 def mounted(waiting: str = "", **metrics: Any) -> MountState:
-    view = MountView("/mnt/a", 1, 2, 0, None, True, metrics.pop("fences", ()))
+    view = LiveMount("/mnt/a", 1, 2, 0, None, True, metrics.pop("fences", ()))
     is_connected = "server" not in waiting
     server = "10.0.0.1:1" if is_connected else ""
     found = {"space": SPACE, "commits": {"age_secs": 3.0}, "errors": {"damage": 0, "internal": 0}, **metrics}
     return MountState("/mnt/a", "", view, is_connected, server, 3, waiting, metrics=found)
 
 
-HUNG = MountState("/mnt/b", "/mnt/b: no response for 3.0 s")
+HUNG = MountState("/mnt/b", "/mnt/b: no response for 3.0 s", is_late=True)
+DEAD = MountState("/mnt/e", "/mnt/e: killed")
 READER = MountState("/mnt/c", is_offline=True)
 DEAD_READER = MountState("/mnt/d", "/mnt/d: killed", is_offline=True)
 FENCE = FenceRequest(7, "10.0.0.2", "client_reconnect", 12, fenced=False, error=False)
@@ -217,21 +219,35 @@ FENCE = FenceRequest(7, "10.0.0.2", "client_reconnect", 12, fenced=False, error=
 @pytest.mark.parametrize(
     ("mounts", "severity", "problem"),
     [
-        ([mounted()], Severity.DEGRADED, "95 % of the space for data is used"),
-        ([mounted("waiting for a server for 3 s")], Severity.DOWN, "/mnt/a: waiting for a server for 3 s"),
-        ([mounted(), HUNG], Severity.DEGRADED, "/mnt/b: no response for 3.0 s"),
-        ([HUNG], Severity.DOWN, "/mnt/b: no response for 3.0 s"),
-        ([HUNG, READER], Severity.DOWN, "/mnt/b: no response for 3.0 s"),
-        ([DEAD_READER, READER], Severity.DEGRADED, "/mnt/d: killed"),
-        ([DEAD_READER, mounted()], Severity.DEGRADED, "/mnt/d: killed"),
-        ([DEAD_READER], Severity.DOWN, "/mnt/d: killed"),
-        ([mounted(commits={"age_secs": 99.0})], Severity.DEGRADED, "/mnt/a: the last commit was 99 s ago"),
-        ([mounted(errors={"damage": 2})], Severity.DEGRADED, "/mnt/a: 2 requests have failed because of damage"),
-        ([mounted(fences=(FENCE,))], Severity.DEGRADED, "fencing of mount 0000000000000007 at 10.0.0.2 waits for 12 s"),
-        ([mounted(space=SPACE | {"writable_data_blocks": 0})], Severity.DOWN, "/mnt/a: no space is left for writing"),
+        ([mounted()], ProblemSeverity.DEGRADED, "95 % of the space for data is used"),
+        ([mounted("waiting for a server for 3 s")], ProblemSeverity.DOWN, "/mnt/a: waiting for a server for 3 s"),
+        ([mounted(), HUNG], ProblemSeverity.UNKNOWN, "/mnt/b: no response for 3.0 s"),
+        ([HUNG], ProblemSeverity.UNKNOWN, "/mnt/b: no response for 3.0 s"),
+        ([HUNG, DEAD], ProblemSeverity.UNKNOWN, "/mnt/e: killed"),
+        ([mounted(), DEAD], ProblemSeverity.DEGRADED, "/mnt/e: killed"),
+        ([DEAD, READER], ProblemSeverity.DOWN, "/mnt/e: killed"),
+        ([mounted(stall={"hanging_secs": 6})], ProblemSeverity.DEGRADED, "/mnt/a: an I/O has not returned for 6 s"),
+        ([mounted(stall={"failing_secs": 16})], ProblemSeverity.DEGRADED, "/mnt/a: changes have been failing for 16 s"),
+        ([mounted(waits={"lock_secs": 16})], ProblemSeverity.DEGRADED, "/mnt/a: waiting for a cluster lock for 16 s"),
+        ([mounted(waits={"transaction_secs": 16})], ProblemSeverity.DEGRADED, "/mnt/a: waiting for a step of its"),
+        ([DEAD_READER, READER], ProblemSeverity.DEGRADED, "/mnt/d: killed"),
+        ([DEAD_READER, mounted()], ProblemSeverity.DEGRADED, "/mnt/d: killed"),
+        ([DEAD_READER], ProblemSeverity.DOWN, "/mnt/d: killed"),
+        ([mounted(commits={"age_secs": 99.0})], ProblemSeverity.DEGRADED, "/mnt/a: the last commit was 99 s ago"),
+        ([mounted(errors={"damage": 2})], ProblemSeverity.DEGRADED, "/mnt/a: 2 requests have failed because of damage"),
+        (
+            [mounted(fences=(FENCE,))],
+            ProblemSeverity.DEGRADED,
+            "fencing of mount 0000000000000007 at 10.0.0.2 waits for 12 s",
+        ),
+        (
+            [mounted(space=SPACE | {"writable_data_blocks": 0})],
+            ProblemSeverity.DOWN,
+            "/mnt/a: no space is left for writing",
+        ),
     ],
 )
-def test_problems_of_mounts(mounts: list[MountState], severity: Severity, problem: str) -> None:
+def test_problems_of_mounts(mounts: list[MountState], severity: ProblemSeverity, problem: str) -> None:
     report = judge(1, None, tuple(mounts), Thresholds())
     assert report.severity is severity
     assert any(found.text.startswith(problem) for found in report.problems)
@@ -240,9 +256,14 @@ def test_problems_of_mounts(mounts: list[MountState], severity: Severity, proble
 
 @pytest.mark.parametrize(
     ("warning", "critical", "severity"),
-    [(96, 100, Severity.FINE), (95, 100, Severity.DEGRADED), (50, 95, Severity.DOWN), (30, 99, Severity.DEGRADED)],
+    [
+        (96, 100, ProblemSeverity.FINE),
+        (95, 100, ProblemSeverity.DEGRADED),
+        (50, 95, ProblemSeverity.DOWN),
+        (30, 99, ProblemSeverity.DEGRADED),
+    ],
 )
-def test_thresholds_for_space(warning: float, critical: float, severity: Severity) -> None:
+def test_thresholds_for_space(warning: float, critical: float, severity: ProblemSeverity) -> None:
     assert judge(1, None, (mounted(),), Thresholds(warning, critical)).severity is severity
 
 
@@ -279,7 +300,7 @@ def test_wrong_options_of_a_plugin(words: list[str], capsys: pytest.CaptureFixtu
 def member(slot: int, role: Role, heard: dict[int, float], waiting: str = "", **cluster: Any) -> MountState:
     """Return a mount of the recorded volume that got heartbeats of slots, some seconds ago."""
     received = {nr: Exchange(1, MessageType.HEARTBEAT, -age) for nr, age in heard.items()}
-    view = MountView("/mnt/a", BUSY_FSID, 2, slot, QuorumStatus(slot, 1, role, -1, 0, 0.0, last_recv=received), False)
+    view = LiveMount("/mnt/a", BUSY_FSID, 2, slot, QuorumStatus(slot, 1, role, -1, 0, 0.0, last_recv=received), False)
     return MountState("/mnt/a", "", view, True, "10.0.0.1:1", 1, waiting, metrics={"cluster": cluster})
 
 
@@ -289,18 +310,24 @@ NO_LEASE = "waiting for a server for 1.0 s: the server at 10.0.0.1:1 does not re
 @pytest.mark.parametrize(
     ("mount", "severity", "missing"),
     [
-        pytest.param(member(1, Role.FOLLOWER, {0: 0.1}), Severity.FINE, [], id="healthy"),
-        pytest.param(member(1, Role.FOLLOWER, {0: 5.0}, NO_LEASE), Severity.DOWN, [0], id="frozen leader"),
-        pytest.param(member(1, Role.FOLLOWER, {0: 0.1}, NO_LEASE), Severity.DOWN, [], id="slow server"),
-        pytest.param(member(1, Role.CANDIDATE, {0: 20.0}, NO_LEASE), Severity.DOWN, [0, 2], id="lost majority"),
-        pytest.param(member(1, Role.CANDIDATE, {0: 20.0, 2: 0.2}, NO_LEASE), Severity.DOWN, [0], id="election"),
-        pytest.param(MountState("/mnt/a", waiting=NO_LEASE), Severity.DOWN, [0], id="client of a frozen leader"),
-        pytest.param(member(1, Role.FOLLOWER, {}, absent=["17"]), Severity.DEGRADED, [], id="lost client"),
-        pytest.param(member(1, Role.FOLLOWER, {}, member_lacks_fencing=True), Severity.DEGRADED, [], id="no daemon"),
-        pytest.param(member(1, Role.FOLLOWER, {}, leader_lacks_fencing=True), Severity.DEGRADED, [], id="nor there"),
+        pytest.param(member(1, Role.FOLLOWER, {0: 0.1}), ProblemSeverity.FINE, [], id="healthy"),
+        pytest.param(member(1, Role.FOLLOWER, {0: 5.0}, NO_LEASE), ProblemSeverity.DOWN, [0], id="frozen leader"),
+        pytest.param(member(1, Role.FOLLOWER, {0: 0.1}, NO_LEASE), ProblemSeverity.DOWN, [], id="slow server"),
+        pytest.param(member(1, Role.CANDIDATE, {0: 20.0}, NO_LEASE), ProblemSeverity.DOWN, [0, 2], id="lost majority"),
+        pytest.param(member(1, Role.CANDIDATE, {0: 20.0, 2: 0.2}, NO_LEASE), ProblemSeverity.DOWN, [0], id="election"),
+        pytest.param(MountState("/mnt/a", waiting=NO_LEASE), ProblemSeverity.DOWN, [0], id="client of a frozen leader"),
+        pytest.param(member(1, Role.FOLLOWER, {}, absent=["17"]), ProblemSeverity.DEGRADED, [], id="lost client"),
+        pytest.param(
+            member(1, Role.FOLLOWER, {}, member_lacks_fencing=True), ProblemSeverity.DEGRADED, [], id="no daemon"
+        ),
+        pytest.param(
+            member(1, Role.FOLLOWER, {}, leader_lacks_fencing=True), ProblemSeverity.DEGRADED, [], id="nor there"
+        ),
     ],
 )
-def test_what_mounts_know_beyond_the_device(busy: Path, mount: MountState, severity: Severity, missing: list[int]):
+def test_what_mounts_know_beyond_the_device(
+    busy: Path, mount: MountState, severity: ProblemSeverity, missing: list[int]
+):
     report = judge(BUSY_FSID, read_volume(str(busy)), (mount,), Thresholds())
     assert (report.severity, [slot.slot for slot in report.slots if slot.missing]) == (severity, missing)
     assert f"{3 - len(missing)} of 3 slots" in text(report)
@@ -309,7 +336,41 @@ def test_what_mounts_know_beyond_the_device(busy: Path, mount: MountState, sever
 
 
 def test_the_leader_is_unknown_without_the_device_and_without_a_server() -> None:
-    assert "\nLeader     unknown\n" in text(judge(1, None, (HUNG,), Thresholds(), failure="meta: no response"))
+    shown = text(judge(1, None, (HUNG,), Thresholds(), failure=Problem(ProblemSeverity.UNKNOWN, "meta: no response")))
+    assert "\nLeader     unknown\n" in shown
+
+
+def test_a_timeout_is_no_outage(status: Status, busy: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    mount = add_dead_mount(tmp_path, "a", busy)
+    monkeypatch.setattr("scoutfs.tools.status.gather.read_state", lambda *_: time.sleep(3600))
+    number, view = status("-t", "0.5", mount)
+    assert (number, view["state"]) == (3, "unknown")
+
+
+def told(kind: NodeFaultKind, seconds: float, **flags: bool) -> MountState:
+    return member(1, Role.FOLLOWER, {0: 0.1}, faults=[NodeFault(kind, 0x17, "10.0.0.9", seconds, **flags).fields()])
+
+
+NODE = "mount 0000000000000017 at 10.0.0.9"
+
+
+@pytest.mark.parametrize(
+    ("mount", "verdict", "line"),
+    [
+        (told(NodeFaultKind.HANGING, 7), "degraded", f"  {NODE}: an I/O has not returned for 7 s"),
+        (told(NodeFaultKind.HANGING, 2), "fine", ""),
+        (told(NodeFaultKind.EVICTED, 30), "degraded", f"Fenced     {NODE}, 30 s ago: other mounts waited for it"),
+        (told(NodeFaultKind.ABSENT, 600, is_back=True), "fine", f"Fenced     {NODE}, 10 min ago: it did not connect"),
+        (told(NodeFaultKind.ABSENT, 36000), "fine", f"Fenced     {NODE}, 10 h ago"),
+        (told(NodeFaultKind.LEADER, 30, is_member=True), "fine", f"Fenced     {NODE}, 30 s ago: it was the leader"),
+        (told(NodeFaultKind.DEAD, 30), "fine", f"Fenced     {NODE}, 30 s ago: its end was proved"),
+        (member(1, Role.FOLLOWER, {0: 0.1}, faults=[{"kind": "of a later version"}]), "fine", ""),
+    ],
+)
+def test_faults_of_other_hosts(busy: Path, mount: MountState, verdict: str, line: str) -> None:
+    lines = text(judge(BUSY_FSID, read_volume(str(busy)), (mount,), Thresholds())).splitlines()
+    assert lines[0].endswith(f": {verdict}")
+    assert any(each.startswith(line) for each in lines), lines
 
 
 @pytest.mark.parametrize(
@@ -347,7 +408,7 @@ def test_a_leader_that_waits_for_its_fence_is_no_member() -> None:
 
 @pytest.mark.parametrize(
     ("first_leader", "verdict"),
-    [([], "nobody can write"), ([(Event.STOP, 0xA, 1)], "this host cannot write, and others may not either")],
+    [([], "nobody can write"), ([(Event.STOP, 0xA, 1)], "this host cannot write, and cannot tell if others can")],
     ids=["the server waits for a fence", "the server does not answer"],
 )
 def test_the_headline_of_a_host_without_a_server(first_leader: list[tuple[Event, int, int]], verdict: str) -> None:

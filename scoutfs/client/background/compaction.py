@@ -11,11 +11,11 @@ from scoutfs.client.volume.search_log import SearchLog
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.xattr.search import SearchFile
 from scoutfs.format.block import LARGE_BLOCK_SIZE, BlockError
-from scoutfs.format.srch import Entry, SrchCompact, SrchCompactFlag, SrchFile, read_entries
+from scoutfs.format.srch import SearchEntry, SrchCompact, SrchCompactFlag, SrchFile, read_entries
 from scoutfs.metadata.allocator import ListAllocator
 from scoutfs.metadata.block_lists import ListHead
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock
-from scoutfs.metadata.writer import BlockWriter, NoSpace
+from scoutfs.metadata.writer import BlockWriter, NoBlocks
 from scoutfs.storage.device import Device
 
 DIRTY_MAX = 32 << 20
@@ -76,7 +76,7 @@ class _Compaction:
         out = SearchLog(self._writer, self._allocator, self._asked.out)
         for entry in _without_pairs(entries):
             if self._allocator.is_low(_BLOCKS_OF_APPEND):
-                raise NoSpace("too few free metadata blocks for the entries of these search files")
+                raise NoBlocks("too few free metadata blocks for the entries of these search files")
             self._pace()
             out.append(entry)
         self._asked.out = out.fields()
@@ -84,7 +84,7 @@ class _Compaction:
 
     def _merge_sorted(self) -> bool:
         out = SearchLog(self._writer, self._allocator, self._asked.out)
-        pending: Entry | None = None
+        pending: SearchEntry | None = None
         done = True
         streams = [self._positioned(each) for each in self._inputs]
         for entry, each, blk, pos in heapq.merge(*streams, key=lambda found: found[0]):
@@ -104,12 +104,12 @@ class _Compaction:
         self._asked.out = out.fields()
         return done
 
-    def _positioned(self, each: Any) -> Iterator[tuple[Entry, Any, int, int]]:
+    def _positioned(self, each: Any) -> Iterator[tuple[SearchEntry, Any, int, int]]:
         """Yield the remaining entries of a file: each entry, the file, and the position behind the entry."""
         for entry, blk, pos in self._entries(each):
             yield entry, each, blk, pos
 
-    def _entries(self, each: Any) -> Iterator[tuple[Entry, int, int]]:
+    def _entries(self, each: Any) -> Iterator[tuple[SearchEntry, int, int]]:
         """Yield the entries of a file from its current position on, each with the position of the next entry."""
         file = self._file(each)
         start = each.pos
@@ -157,9 +157,9 @@ class _Compaction:
         return file
 
 
-def _without_pairs(entries: Iterable[Entry]) -> Iterator[Entry]:
+def _without_pairs(entries: Iterable[SearchEntry]) -> Iterator[SearchEntry]:
     """Yield sorted entries without pairs of equal ones: such an attribute was created and removed."""
-    pending: Entry | None = None
+    pending: SearchEntry | None = None
     for entry in entries:
         if pending == entry:
             pending = None

@@ -23,6 +23,7 @@ from scoutfs.files.store import inode_request
 from scoutfs.files.xattr.indexes import orphans
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import OpenInoMapArgs
+from scoutfs.host.workers import run_in_thread
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock
 from scoutfs.metadata.snapshot import Roots, Snapshot
@@ -113,7 +114,7 @@ class Deletions:
         return found
 
     async def _unused_of(self, inos: Sequence[int]) -> list[int]:
-        """Return those of the sorted inodes that no mount uses, after all kernels have evicted what they only cache."""
+        """Return those of the sorted inodes that no mount uses, after all kernels have dropped what they only cache."""
         files, found = self._files, list[int]()
         for group, members in groupby(inos, lambda ino: ino // LOCK_GROUP):
             wanted = list(members)
@@ -153,7 +154,7 @@ class Deletions:
         the deletion of others.
         """
         snapshot = Snapshot(self._reader, Roots(roots.fs_root))
-        found = await self._files.offload(self._next_orphans, snapshot)
+        found = await run_in_thread(self._next_orphans, snapshot)
         left, damage = len(found), list[ScoutfsError]()
         cached = sum(ino in self._files.open_inodes for ino in found)
         unused = await self._unused_of(found)

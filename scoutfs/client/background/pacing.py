@@ -10,9 +10,6 @@ from collections.abc import Callable
 
 import trio
 
-# the public name is in trio.testing, whose import takes a tenth of a second
-from trio._core import wait_all_tasks_blocked  # type: ignore[attr-defined]
-
 SLICE = 0.004
 """Seconds after which background work pauses."""
 IDLE = 0.002
@@ -29,8 +26,15 @@ async def pause(spent: float, backlog: int = 0) -> None:
     spent: seconds that the last slice took
     backlog: number of pending pieces of work
     """
-    with trio.move_on_after(spent * PAUSE_MAX / (1 + backlog / BACKLOG)):
-        await wait_all_tasks_blocked(IDLE)
+    # not `trio.testing.wait_all_tasks_blocked`: that module imports pytest if it is installed
+    trio.lowlevel.add_instrument(steps := _Steps())
+    try:
+        with trio.move_on_after(spent * PAUSE_MAX / (1 + backlog / BACKLOG)):
+            while steps.count != 1:  # the only step is that of this task
+                steps.count = 0
+                await trio.sleep(IDLE)
+    finally:
+        trio.lowlevel.remove_instrument(steps)
 
 
 class ThreadPacing:
@@ -48,3 +52,10 @@ class ThreadPacing:
         if spent >= SLICE:
             self._sleep(spent)
             self._since = self._clock()
+
+
+class _Steps(trio.abc.Instrument):
+    count = 0
+
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        self.count += 1

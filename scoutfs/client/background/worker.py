@@ -17,6 +17,7 @@ from scoutfs.client.volume.volume_client import VolumeClient, new_seq
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.net import Command
 from scoutfs.format.srch import SrchCompact
+from scoutfs.host.workers import run_in_thread
 from scoutfs.log import Log, RepeatFilter
 from scoutfs.metadata.blocks import StaleBlockError
 
@@ -145,7 +146,7 @@ class Background:
         """
         files, failures = self._files, list[str]()
         volume = files.volume
-        answer = await files.offload(work, volume.meta, volume.fsid, request, new_seq, failures.append)
+        answer = await run_in_thread(work, volume.meta, volume.fsid, request, new_seq, failures.append)
         try:
             await files.client.ask(commit, answer)
         except ScoutfsError as error:
@@ -161,7 +162,7 @@ class Background:
 
     async def _scan(self) -> bool:
         self._files.client.counters.add("orphan_scan")
-        await self._files.kernel.evict_unlinked()
+        await self._files.kernel.prune_unlinked()
         await self._queue_unused()
         try:
             await self.deletions.delete_orphans(await self._files.client.roots())
@@ -186,7 +187,7 @@ class Background:
 
     async def _delete_unused(self) -> None:
         """Delete all inodes that were unlinked so far, unless a mount uses them."""
-        await self._files.kernel.evict_unlinked()
+        await self._files.kernel.prune_unlinked()
         await self._delete_queued()
         with suppress(ScoutfsError):  # the background tasks report it
             await self._queue_unused()

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from scoutfs.format.block import FormatError
 from scoutfs.format.keys import KEY_SIZE
 from scoutfs.format.net import Command
-from scoutfs.format.payloads import OpenInoMap, OpenInoMapArgs, build_lock_recover, parse_payload
-from scoutfs.network.session import Request, SessionError
+from scoutfs.format.payloads import InoMap, OpenInoMapArgs, build_lock_recover, parse_payload
+from scoutfs.network.session import PeerRequest, SessionError
 
 
-def answer(request: Request) -> bytes:
+def answer(request: PeerRequest) -> bytes:
     """Return the payload of the response to a request from the server.
 
     Raises SessionError if the command is not a request to a client, or if the payload is invalid.
@@ -40,7 +40,11 @@ def _lock_recover(payload: bytes) -> bytes:
 
 def _open_ino_map(payload: bytes) -> bytes:
     args = parse_payload(OpenInoMapArgs, payload, "OPEN_INO_MAP")
-    return OpenInoMap.build({"args": args, "bits": [0] * 16})
+    return InoMap(args.group_nr, args.req_id, 0).build()
+
+
+def _growth(payload: bytes) -> bytes:
+    return InoMap.parse_growth(payload)._replace(bits=0, sizes=()).build()
 
 
 def _expect(payload: bytes, size: int, what: str) -> None:
@@ -52,4 +56,5 @@ _HANDLERS: dict[Command, Callable[[bytes], bytes]] = {
     Command.SYNC_LOG_TREES: _sync_log_trees,
     Command.LOCK_RECOVER: _lock_recover,
     Command.OPEN_INO_MAP: _open_ino_map,
+    Command.GROWTH: _growth,
 }

@@ -19,12 +19,13 @@ import trio
 
 from scoutfs.client.connection.conversation import Conversation, NoConversation
 from scoutfs.client.connection.discovery import (
+    FoundServer,
     Quorum,
-    Server,
     find,
     has_left,
     held_back_text,
     is_deserted,
+    lost_address_text,
     no_leader_text,
     read_quorum,
     refused_text,
@@ -32,21 +33,22 @@ from scoutfs.client.connection.discovery import (
 from scoutfs.client.connection.file_locks import FileLocks
 from scoutfs.client.connection.proofs import Proofs
 from scoutfs.client.connection.renewals import MountEnded, Renewals
-from scoutfs.client.connection.requests import Requests, request_error
+from scoutfs.client.connection.requests import PendingRequests, request_error
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.leases import LENGTH
 from scoutfs.format.block import FormatError
+from scoutfs.format.faults import Stall
 from scoutfs.format.net import EXTENSIONS, Command, Greeting, GreetingFlag
 from scoutfs.format.payloads import NetLease, NetRid, NetStall
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.host.waiting import Offload
-from scoutfs.locks.leases import LENGTH
+from scoutfs.host.workers import offload
 from scoutfs.log import Log
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.snapshot import Roots, parse_roots
 from scoutfs.network.connection import Connected, Connection, connect
 from scoutfs.network.framing import Frame, Side
-from scoutfs.network.session import ClientSession, Request
+from scoutfs.network.session import ClientSession, PeerRequest
 from scoutfs.network.socket_owners import PeerCheck
 from scoutfs.quorum.leader_check import LeaderCheck
 from scoutfs.storage.confirmations import confirm
@@ -61,12 +63,12 @@ SERVER_TIMEOUT = 1.0
 
 WATCH_INTERVAL = 1.0
 """Seconds between two checks for a server that has stopped responding."""
+PAUSED_WATCH_INTERVAL = 0.2
+"""The same while the mount has no lease."""
 CONFIRMATION_INTERVAL = 2.0
 """Seconds between two checks for a confirmation of the death of this mount."""
 EXPLAIN_INTERVAL = 2.0
 """Seconds between two checks of the reason for which a farewell is pending."""
-
-_ENDED = "all requests fail, and changes that were not synced are lost; unmount it and mount again"
 
 _Answer = TypeVar("_Answer")
 
@@ -79,7 +81,6 @@ class Client:
     member: True if the mount has a quorum slot
     keepalive_ms: TCP keepalive time of the next connection; may be changed at any time
     dial: function that connects to a server
-    offload: runner of blocking functions in worker threads
     proofs: dead mounts of this host, which each server is told about
     clock: clock of the lease
 
@@ -90,6 +91,8 @@ class Client:
     """False: other mounts may write to the volume."""
     is_confirmed_dead: Callable[[], bool] | None = None
     """Blocking check for a confirmation of the death of this mount (spec 07 §2.4); set it before `run`."""
+    on_end: Callable[[str], str] = staticmethod(lambda reason: f"{reason}: all requests fail")
+    """Function that gets the reason for `end` before any request fails, and returns the line for the log."""
     file_locks: FileLocks | None = None
     """File locks of the mount, after `share_file_locks`."""
 
@@ -103,7 +106,6 @@ class Client:
         log: Log,
         counters: Counters,
         dial: Dial = connect,
-        offload: Offload | None = None,
         proofs: Proofs | None = None,
         clock: Clock = boot_time,
     ) -> None:
@@ -112,12 +114,12 @@ class Client:
         self.renewals = Renewals(self.lease, log)
         self.ended = trio.Event()
         """Set by `end`."""
+        self._end_text = ""
         self.keepalive_ms = keepalive_ms
         self._volume, self._rid, self._member = volume, rid, member
         self._log, self.counters = log, counters
         self._dial, self._proofs = dial, proofs
         self._peers = PeerCheck(volume.metadata_path)
-        self._offload = offload or Offload()
         self._leader_check = LeaderCheck(volume, lambda: volume.quorum_config.slots)
         self._session = ClientSession()
         self._connection: Connection | None = None
@@ -126,7 +128,7 @@ class Client:
         self.conversation: Conversation = NoConversation()
         self.failing_for: Callable[[], float] = lambda: 0.0
         """Returns the seconds for which changes have been failing in this mount, not in the server."""
-        self._requests = Requests(self._session, self._wake, self._aborted)
+        self._requests = PendingRequests(self._session, self._wake, self._aborted)
         self._usable = trio.Event()
         self.tried = trio.Event()
         """Set when the first attempt to reach a server has succeeded or failed."""
@@ -136,6 +138,8 @@ class Client:
         self._unreached_since: float | None = None
         self.is_deserted = False
         """True while no server is to be expected; never for a member."""
+        self._has_greeted = False
+        """True once a greeting is on its way: a server may record the mount even if its answer never arrives."""
         self._stays_recorded = False
         self._leaving = False
         self._left = trio.Event()
@@ -181,11 +185,20 @@ class Client:
     def lease_text(self) -> str:
         """Reason why requests fail, or wait in spite of a connection; empty if they do not."""
         if self.ended.is_set():
-            return self.lease.ended
+            return self._end_text
         if self.server is None or not self.renewals.is_paused:
             return ""
         overdue = self.lease.now() - self.lease.until
-        return f"waiting for a server for {overdue:.1f} s: the server at {self.server[0]} does not renew the lease"
+        lost = self.has_own_server and lost_address_text(self.server[0])
+        reason = lost or f"the server at {self.server[0]} does not renew the lease"
+        return f"waiting for a server for {overdue:.1f} s: {reason}"
+
+    @property
+    def stall(self) -> Stall:
+        """Times for which the I/O of this mount has been hanging and failing."""
+        return Stall(
+            max(self._volume.meta.health.blocked_for, self._volume.data.health.blocked_for), self.failing_for()
+        )
 
     @property
     def unreached_since(self) -> float | None:
@@ -194,7 +207,7 @@ class Client:
 
     @property
     def stays_recorded(self) -> bool:
-        """True if `farewell` has returned without a server; the next server has to reclaim the mount."""
+        """True if `farewell` has returned without an answer; a server may have to reclaim the mount."""
         return self._stays_recorded
 
     def set_member(self, member: bool) -> None:
@@ -238,7 +251,7 @@ class Client:
 
         report_delay: called with the reason for a delay and what to do about it, again whenever the reason changes
         """
-        if self._requests.is_abandoned or self._session.server_term == 0:
+        if self._requests.is_abandoned or not self._has_greeted:
             self._life.cancel()
             return
         self._leaving = True
@@ -250,19 +263,31 @@ class Client:
             nursery.cancel_scope.cancel()
         self._life.cancel()
 
+    async def confirm_end(self) -> None:
+        """Confirm the end of a mount that `stays_recorded`, so that no server fences its host.
+
+        A server takes that for a fence, so the member of the mount must have ended.
+        """
+        if self._stays_recorded:
+            try:
+                await offload(confirm, self._volume.meta, self.fsid, self._volume.quorum_config, [self._rid])
+            except ScoutfsError as error:
+                self._log(logging.WARNING, f"the leader may fence this host unless it mounts again: {error}")
+
     @property
     def abandoned(self) -> bool:
         """True after a forced unmount, or after `end`."""
         return self._requests.is_abandoned
 
     def end(self, reason: str) -> None:
-        """End the mount for good: no more I/O or messages, and all requests fail with EIO until it is unmounted.
+        """End this life of the mount: no more I/O or messages, and all its requests fail with EIO.
 
         reason: start of the line in the log, such as "this mount was fenced"
         """
         if not self._requests.is_abandoned:
-            self._log(logging.ERROR, f"{reason}: {_ENDED}")
-            self.renewals.end(f"{reason}: {_ENDED}")
+            self.renewals.end(reason)
+            self._end_text = self.on_end(reason)
+            self._log(logging.ERROR, self._end_text)
             self.ended.set()
             self.abandon()
 
@@ -316,7 +341,7 @@ class Client:
         if not self._requests.is_abandoned:
             self._requests.send(command, payload)
 
-    def answer(self, request: Request, payload: bytes) -> None:
+    def answer(self, request: PeerRequest, payload: bytes) -> None:
         """Respond to a request that `conversation` received, unless another server has accepted the client since."""
         if not self._requests.is_abandoned:
             self._session.respond(request, payload)
@@ -384,22 +409,19 @@ class Client:
         delay = 0.0
         while True:
             await trio.sleep(delay)
-            if self._leaving and await self._offload(has_left, self._volume, self._rid):
+            if self._leaving and not self._session.server_term:  # a missing record may still be written
+                self._leave_unheard("no server has answered the greeting")
+                return
+            if self._leaving and await offload(has_left, self._volume, self._rid):
                 self._left.set()
                 return
             delay = 0.0 if await self._connect_and_serve() else RETRY_DELAY
-            if self._leaving and self.is_deserted and not await self._offload(has_left, self._volume, self._rid):
-                await self._leave_unheard()
+            if self._leaving and self.is_deserted and not await offload(has_left, self._volume, self._rid):
+                self._leave_unheard("no member leads")
                 return
 
-    async def _leave_unheard(self) -> None:
-        """Leave without a server, and confirm the end of this mount so that the next one does not fence its host."""
-        text = "no member leads: leaving without a farewell, all changes are committed"
-        try:
-            await self._offload(confirm, self._volume.meta, self.fsid, self._volume.quorum_config, [self._rid])
-        except ScoutfsError as error:
-            text += f"; the next leader fences this host unless it mounts again: {error}"
-        self._log(logging.WARNING, text)
+    def _leave_unheard(self, reason: str) -> None:
+        self._log(logging.WARNING, f"{reason}: leaving without a farewell, all changes are committed")
         self._stays_recorded = True
         self._left.set()
 
@@ -412,29 +434,30 @@ class Client:
         if self._leaving:
             await trio.sleep_forever()
         if self.shares(GreetingFlag.LEASES):
-            response = await self._requests.request(Command.RENEW, resent=False)
+            report = self.stall.build() if self.shares(GreetingFlag.FAULTS) else b""
+            response = await self._requests.request(Command.RENEW, report, resent=False)
             is_valid = len(response.payload) == NetLease.sizeof()
             return int(NetLease.parse(response.payload).milliseconds) / 1000 if is_valid else 0.0
         # This server may answer after it was deposed, so the mount checks the quorum blocks in its place.
         await self._requests.request(Command.GET_ROOTS, resent=False)
-        await self._offload(self._leader_check, self._session.server_term)
+        await offload(self._leader_check, self._session.server_term)
         return LENGTH
 
     async def _check_fenced(self) -> None:
         """End the mount if a server has accepted it, and the volume does not record it any more."""
-        if self._session.server_term and await self._offload(has_left, self._volume, self._rid) and not self._leaving:
+        if self._session.server_term and await offload(has_left, self._volume, self._rid) and not self._leaving:
             self.end("this mount was fenced")
 
     async def _obey_confirmation(self, is_confirmed_dead: Callable[[], bool]) -> None:
         """End the mount if it is confirmed dead by mistake: no server would fence it at a later fault."""
-        while not await self._offload(is_confirmed_dead):
+        while not await offload(is_confirmed_dead):
             await trio.sleep(CONFIRMATION_INTERVAL)
         self.end("this mount was confirmed dead")
 
     def _conflict(self, token: trio.lowlevel.TrioToken, text: str) -> None:
         """End the mount after a reservation conflict; called in the thread of the I/O."""
         reason = f"this mount was fenced ({text})"
-        self.lease.end(f"{reason}: {_ENDED}")
+        self.lease.end(reason)
         with contextlib.suppress(trio.RunFinishedError):
             token.run_sync_soon(self.end, reason)
 
@@ -457,7 +480,8 @@ class Client:
             return False
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno else str(error)
-            self._wait_for(f"the server of slot {server.leader.slot} at {server.address} does not answer: {reason}")
+            text = f"the server of slot {server.leader.slot} at {server.address} does not answer: {reason}"
+            self._wait_for((server.leader.rid == self._rid and lost_address_text(server.address)) or text)
             return False
         refusal = self._peers.refusal_of_server(dialled.peer, dialled.local)
         if refusal:
@@ -470,6 +494,7 @@ class Client:
             self._volume.fsid, self._volume.fmt_vers, self._session.server_term, self._rid, self._flags()
         )
         connection.greet(self._session.greet(greeting))
+        self._has_greeted = True
         started = trio.current_time()
         self._connection, self._server_rid = connection, server.leader.rid
         try:
@@ -513,13 +538,13 @@ class Client:
             return
         received = connection.receive(frame)
         if received is not None and received.command is Command.FILE_LOCKS and self.file_locks is not None:
-            if isinstance(received, Request):
+            if isinstance(received, PeerRequest):
                 self.answer(received, b"")
                 self.file_locks.received(received.payload)
             else:
                 self._requests.deliver(received)
                 self.file_locks.acknowledged(received.id)
-        elif isinstance(received, Request):
+        elif isinstance(received, PeerRequest):
             payload = self._stall() if received.command is Command.PROGRESS else self.conversation.asked(received)
             if payload is not None:
                 self._session.respond(received, payload)
@@ -529,8 +554,7 @@ class Client:
 
     def _stall(self) -> bytes:
         """Return the response to PROGRESS."""
-        seconds = max(self.failing_for(), self._volume.meta.health.blocked_for, self._volume.data.health.blocked_for)
-        return NetStall.build({"milliseconds": int(seconds * 1000)})
+        return NetStall.build({"milliseconds": int(max(self.stall) * 1000)})
 
     def _ended(self, connection: Connection, accepted: bool) -> None:
         reason = connection.reason or "closed"
@@ -562,15 +586,25 @@ class Client:
         self.tried.set()
         self._usable.set()
 
-    async def _watch(self, connection: Connection, server: Server) -> None:
-        """Close a connection without responses once the quorum blocks show a later leader: the server may be frozen."""
+    async def _watch(self, connection: Connection, server: FoundServer) -> None:
+        """Close a connection without responses once the quorum blocks show a later leader: the server may be frozen.
+
+        Without a lease nothing is lost by that, so the mount looks more often, and leaves at once.
+        """
         connected, later_since = trio.current_time(), None
         while True:
-            await trio.sleep(WATCH_INTERVAL)
+            if connection.session is None:
+                await trio.sleep(WATCH_INTERVAL)
+            else:
+                await trio.sleep(PAUSED_WATCH_INTERVAL)
+                with trio.move_on_after(WATCH_INTERVAL - PAUSED_WATCH_INTERVAL):
+                    await self.renewals.wait_expired()
             now = trio.current_time()
             if connection.session is None:
                 oldest: float | None = connected
                 self._wait_for(f"the server at {connection.peer} has not answered the greeting yet")
+                if self._leaving and not self._session.server_term:
+                    connection.close("this mount is leaving")
             else:
                 oldest = self._requests.oldest(connected)
             if oldest is None or now - oldest < SERVER_TIMEOUT:
@@ -581,14 +615,14 @@ class Client:
             term = server.leader.term if connection.session is None else self._session.server_term
             if found is None or found.leader.term <= term:
                 later_since = None
-            elif later_since is None:
-                later_since = now
-            elif now - later_since >= SERVER_TIMEOUT:
+                continue
+            later_since = now if later_since is None else later_since
+            if self.renewals.is_paused or now - later_since >= SERVER_TIMEOUT:
                 connection.close(f"slot {found.leader.slot} has a later leader, of term {found.leader.term}")
                 return
 
     async def _read_quorum(self) -> Quorum | ScoutfsError:
         try:
-            return await self._offload(read_quorum, self._volume)
+            return await offload(read_quorum, self._volume)
         except ScoutfsError as error:
             return error

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from scoutfs.client.connection.answers import answer
-from scoutfs.network.session import Request, Response
+from scoutfs.network.session import PeerRequest, Response
 
 
 class Conversation(Protocol):
@@ -14,7 +14,7 @@ class Conversation(Protocol):
     def server_changed(self) -> None:
         """Handle a new server.  Requests without a response are sent to it again."""
 
-    def asked(self, request: Request) -> bytes | None:
+    def asked(self, request: PeerRequest) -> bytes | None:
         """Return the payload of the response to a request, or None to respond later.
 
         Raises FormatError if the request is invalid.
@@ -36,7 +36,7 @@ class NoConversation:
     def server_changed(self) -> None:
         pass
 
-    def asked(self, request: Request) -> bytes | None:
+    def asked(self, request: PeerRequest) -> bytes | None:
         return answer(request)
 
     def answered(self, response: Response) -> None:

@@ -13,6 +13,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import BlockError
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
+from scoutfs.host.addresses import is_local
 from scoutfs.metadata.btree import tree_of
 from scoutfs.quorum.leaders import Leader, fenced_rids, find_server, previous_leaders
 from scoutfs.quorum.roster import Roster, marked_as_fenced
@@ -28,6 +29,7 @@ class Quorum:
 
     config: QuorumConfig
     blocks: dict[int, QuorumBlock | None]
+    has_kernel_hosts: bool = False
 
     @property
     def unreadable(self) -> list[int]:
@@ -48,7 +50,7 @@ class Quorum:
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
+class FoundServer:
     """Leader whose server may be running, and the address of that server."""
 
     leader: Leader
@@ -57,27 +59,30 @@ class Server:
 
 def read_quorum(volume: Volume) -> Quorum:
     """Read the slots and their blocks from the device.  Raises ScoutfsError if the super block cannot be read."""
-    config = volume.read_super().quorum_config
+    super_block = volume.read_super()
+    config = super_block.quorum_config
     blocks = volume.read_quorum_blocks(config.slots)
     readable = {slot: block if isinstance(block, QuorumBlock) else None for slot, block in blocks.items()}
-    return Quorum(config, readable)
+    return Quorum(config, readable, super_block.has_kernel_hosts)
 
 
-def find(quorum: Quorum) -> Server | None:
+def find(quorum: Quorum) -> FoundServer | None:
     """Return the latest leader whose server may be running (spec 02 §5.4), None if there is none.
 
     Unreadable blocks are ignored (W11).
     """
     leader = find_server(quorum.blocks)
-    return None if leader is None else Server(leader, quorum.config.slots[leader.slot])
+    return None if leader is None else FoundServer(leader, quorum.config.slots[leader.slot])
 
 
 def is_deserted(quorum: Quorum | ScoutfsError, waited: float) -> bool:
     """Return True if no server is to be expected: no member is mounted, or ours elect none, for they may be dead.
 
+    Never if the next leader may be of the kernel module: it would fence a mount that has left without a farewell.
+
     waited: seconds for which the mount has had no server
     """
-    if isinstance(quorum, ScoutfsError) or find(quorum) is not None:
+    if isinstance(quorum, ScoutfsError) or quorum.has_kernel_hosts or find(quorum) is not None:
         return False
     return not quorum.mounted_slots(but_rid=0) or (waited >= ELECTION_TIMEOUT and Roster.of(quorum.blocks).hands_over)
 
@@ -104,7 +109,7 @@ def lacking_members_text(quorum: Quorum) -> str:
     return f"the volume waits for {more}: {config.votes_needed} of its {len(config.slots)} slots must be mounted"
 
 
-def refused_text(quorum: Quorum, server: Server) -> str:
+def refused_text(quorum: Quorum, server: FoundServer) -> str:
     """Return the reason for a refused connection.
 
     A server listens only after all earlier leaders are fenced (spec 02 §5.5).
@@ -122,6 +127,16 @@ def refused_text(quorum: Quorum, server: Server) -> str:
     return f"{name} cannot start before the fencing of {mounts}; {remedy}"
 
 
+def lost_address_text(address: SlotAddress) -> str:
+    """Return the reason why a mount cannot reach its own server, empty if this host still has the address."""
+    remedy = "add it to an interface again, or run 'scoutfs member replace SLOT ADDRESS'"
+    return (
+        ""
+        if is_local(address.address)
+        else f"this host no longer has {address.address}, the address of its slot: {remedy}"
+    )
+
+
 def has_left(volume: Volume, rid: int) -> bool:
     """Return True if a mount has left the volume although no server acknowledged its farewell.
 
@@ -136,6 +151,14 @@ def has_left(volume: Volume, rid: int) -> bool:
         return False
 
 
+def is_shut_down(volume: Volume, but_rid: int) -> bool:
+    """Return True if all mounts other than `but_rid` have left, so that tools may change the volume.
+
+    Raises ScoutfsError if the super block cannot be read.
+    """
+    return not volume.read_super().raw.mounted_clients.ref.blkno and not read_quorum(volume).mounted_slots(but_rid)
+
+
 def held_back_text(quorum: Quorum, rid: int, member: bool, waiting_for: str) -> str:
     """Return the reason for a pending farewell, as far as the volume shows it, and what to do (spec 02 §8.3).
 
@@ -147,9 +170,11 @@ def held_back_text(quorum: Quorum, rid: int, member: bool, waiting_for: str) -> 
     if not member:
         return "the server has not answered yet; if that lasts, its log says why"
     others = quorum.mounted_slots(but_rid=rid)
+    if not others and quorum.has_kernel_hosts:
+        text = "hosts with the kernel module belong to the volume, so the last quorum member leaves last"
+        return f"{text}: unmount every mount without a quorum slot; a lost one is fenced"
     if not others:
-        text = "the last quorum member gives every mount without a quorum slot a few seconds to leave"
-        return f"{text}, also a lost one; only those of the kernel module have to be unmounted or fenced first"
+        return "the last quorum member gives every mount without a quorum slot a few seconds to leave, even a lost one"
     if Roster.of(quorum.blocks).hands_over:
         return "the leader hands over to the members that stay; it may have to fence absent ones first"
     needed = quorum.config.votes_needed

@@ -14,10 +14,20 @@ from typing import Any
 import trio
 
 from scoutfs.client.connection.renewals import Renewals
-from scoutfs.client.connection.requests import Requests
+from scoutfs.client.connection.requests import PendingRequests
 from scoutfs.file_locks.mount_side import MountLocks
 from scoutfs.file_locks.stream import Stream
-from scoutfs.format.file_locks import EXCLUSIVE, OFFSET_MAX, UNLOCKED, Lock, Message, Op, Owner, Result, parse_messages
+from scoutfs.format.file_locks import (
+    EXCLUSIVE,
+    OFFSET_MAX,
+    UNLOCKED,
+    FileLockMessage,
+    Lock,
+    Op,
+    Owner,
+    Result,
+    parse_messages,
+)
 from scoutfs.format.net import Command
 from scoutfs.log import Log
 
@@ -25,14 +35,15 @@ LIST_TIMEOUT = 3.0
 """Seconds after which a listing does without the mounts that have not answered."""
 
 _UNSERVED = (
-    "the server is a kernel mount or an older version, so flock and fcntl locks fail with ENOLCK: let a mount of "
-    "this version lead, or mount with local_lock for locks that exclude only the programs of one mount"
+    "the server is a kernel mount or an older version, so flock and fcntl locks fail with ENOLCK until a member of "
+    "this version leads: one that is mounted replaces the kernel module within seconds; without one, give a mount a "
+    "quorum slot, or mount with local_lock for locks that exclude only the programs of one mount"
 )
 
 
 @dataclass(slots=True)
 class _Call:
-    answer: Message | None = None
+    answer: FileLockMessage | None = None
     done: trio.Event = field(default_factory=trio.Event)
 
 
@@ -41,7 +52,7 @@ class _Listing:
     id: int
     hosts: dict[int, str] = field(default_factory=dict)
     missing: set[int] = field(default_factory=set)
-    locks: list[Message] = field(default_factory=list)
+    locks: list[FileLockMessage] = field(default_factory=list)
     done: trio.Event = field(default_factory=trio.Event)
 
 
@@ -51,13 +62,13 @@ class FileLocks:
     wait_for_releases: returns when the locks are released that programs have ended so far on an inode
     """
 
-    def __init__(self, rid: int, requests: Requests, renewals: Renewals, log: Log) -> None:
+    def __init__(self, rid: int, requests: PendingRequests, renewals: Renewals, log: Log) -> None:
         self.rid, self._requests, self._renewals, self._log = rid, requests, renewals, log
         self.wait_for_releases: Callable[[int], Awaitable[None]] = lambda ino: trio.lowlevel.checkpoint()
         self.state = MountLocks(rid)
         self._stream = Stream(partial(requests.send, Command.FILE_LOCKS))
         self._calls: dict[int, _Call] = {}
-        self._pings: list[Message] = []
+        self._pings: list[FileLockMessage] = []
         self._pinged, self._room = trio.Event(), trio.lowlevel.ParkingLot()
         self._listing, self._listing_turn = _Listing(0), trio.Lock()
         self._has_complained = False
@@ -67,8 +78,7 @@ class FileLocks:
 
         interruptible: its cancellation ends the wait for another holder with EINTR, unless the lock was granted before
 
-        A call that is cancelled itself may still get the lock: its caller is killed, and its files are about to be
-        closed.
+        A call that is cancelled itself does not wait for its answer, and is undone.
         """
         needs_lease = lock.mode != UNLOCKED or op is Op.TEST
         if needs_lease:
@@ -78,8 +88,12 @@ class FileLocks:
             await self._room.park()
         request = self.state.request(op, lock)
         answer = next((each for each in self.state.answers if each.id == request.id), None)
-        self._flush()
-        answer = answer or await self._answer(request, interruptible or trio.CancelScope())
+        try:
+            self._flush()
+            answer = answer or await self._answer(request, interruptible or trio.CancelScope())
+        finally:
+            self.state.end(request, answer.result if answer else None)
+            self._flush()
         if answer.result is Result.OK:
             return answer.lock
         if not (self.state.is_served or self._has_complained):
@@ -99,7 +113,7 @@ class FileLocks:
         async with self._listing_turn:
             listing = self._listing = _Listing(self._listing.id + 1, missing={self.rid})
             if self.state.is_served:
-                self.state.outgoing.append(Message(Op.LIST, Lock(0, Owner(self.rid)), listing.id))
+                self.state.outgoing.append(FileLockMessage(Op.LIST, Lock(0, Owner(self.rid)), listing.id))
                 self._flush()
                 with trio.move_on_after(LIST_TIMEOUT):
                     await listing.done.wait()
@@ -122,7 +136,7 @@ class FileLocks:
                 while self._pings:
                     nursery.start_soon(self._pong, self._pings.pop(), self._stream)
 
-    async def _pong(self, ping: Message, stream: Stream) -> None:
+    async def _pong(self, ping: FileLockMessage, stream: Stream) -> None:
         await self.wait_for_releases(ping.lock.ino)
         if stream is self._stream:
             self.state.outgoing.append(ping._replace(op=Op.PONG))
@@ -157,7 +171,7 @@ class FileLocks:
         self._stream.acknowledged(id)
         self._room.unpark_all()
 
-    async def _answer(self, request: Message, interruptible: trio.CancelScope) -> Message:
+    async def _answer(self, request: FileLockMessage, interruptible: trio.CancelScope) -> FileLockMessage:
         """Wait for an answer.  A grant counts only with a lease: without one, the mount may have been fenced."""
         call = self._calls[request.id] = _Call()
         try:
@@ -186,7 +200,7 @@ class FileLocks:
                 call.done.set()
         state.answers.clear()
 
-    def _listed(self, message: Message) -> None:
+    def _listed(self, message: FileLockMessage) -> None:
         listing, rid = self._listing, message.lock.owner.rid
         if message.op is Op.HOST:
             address = ipaddress.IPv6Address(message.lock.start << 64 | message.lock.end)
@@ -200,7 +214,7 @@ class FileLocks:
                 listing.done.set()
 
 
-def _described(message: Message) -> dict[str, Any]:
+def _described(message: FileLockMessage) -> dict[str, Any]:
     lock = message.lock
     return {
         "ino": lock.ino,

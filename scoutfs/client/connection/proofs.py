@@ -12,7 +12,7 @@ from scoutfs.client.connection.discovery import Quorum, has_left, read_quorum
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
 from scoutfs.host.addresses import is_local
-from scoutfs.host.waiting import Offload
+from scoutfs.host.workers import offload
 from scoutfs.quorum.leaders import greatest_term, may_name, previous_leaders
 from scoutfs.storage.confirmations import confirm
 from scoutfs.storage.volume import Volume
@@ -29,7 +29,6 @@ class Proofs:
 
     def __init__(self, fencer: LocalFencer, volume: Volume) -> None:
         self._fencer, self._volume = fencer, volume
-        self._offload = Offload()
         self._confirm_at = -math.inf
 
     async def offer(self, tell: Callable[[int], Awaitable[None]]) -> None:
@@ -41,14 +40,14 @@ class Proofs:
         forget_at = -math.inf
         while True:
             with contextlib.suppress(ScoutfsError):  # the next round tries again
-                dead = await self._offload(self._fencer.dead_mounts)
+                dead = await offload(self._fencer.dead_mounts)
                 for rid in sorted(dead - told):
                     await tell(rid)
                     told.add(rid)
                 # only now: until the server knows, it may still record a mount for its last greeting
                 if dead and trio.current_time() >= forget_at:
                     forget_at = trio.current_time() + FORGET_INTERVAL
-                    await self._offload(self._forget_unneeded, dead)
+                    await offload(self._forget_unneeded, dead)
             await trio.sleep(LOOK_INTERVAL)
 
     async def confirm_dead_leaders(self, quorum: Quorum) -> None:
@@ -60,7 +59,7 @@ class Proofs:
         if trio.current_time() >= self._confirm_at:
             self._confirm_at = trio.current_time() + LOOK_INTERVAL
             with contextlib.suppress(ScoutfsError):
-                await self._offload(self._confirm_dead_leaders, quorum)
+                await offload(self._confirm_dead_leaders, quorum)
 
     def _confirm_dead_leaders(self, quorum: Quorum) -> None:
         if all(is_local(slot.address) for slot in quorum.config.slots.values()):

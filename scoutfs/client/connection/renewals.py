@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.locks.leases import LENGTH, lease_end
+from scoutfs.fencing.leases import LENGTH, lease_end
 from scoutfs.log import Log
 from scoutfs.storage.lease import Lease
 

@@ -46,7 +46,7 @@ class _Waiter:
         self.response: Response | None = None
 
 
-class Requests:
+class PendingRequests:
     """Requests of a session, and the tasks that wait for their responses.  Use it in one trio loop.
 
     wake: lets the current connection send, if there is one

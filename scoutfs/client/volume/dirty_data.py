@@ -14,7 +14,8 @@ from scoutfs.client.volume.block_runs import BlockRuns, Contents, Run
 from scoutfs.files.data.extent_map import Piece, spans_of
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format.checksum import Buffer
-from scoutfs.host.waiting import Promptly, run_in_thread
+from scoutfs.host.waiting import Promptly
+from scoutfs.host.workers import run_in_thread
 from scoutfs.storage.device import Device, DeviceError
 from scoutfs.storage.transfers import Transfer, Transfers
 
@@ -79,7 +80,7 @@ class DirtyData:
             return not (self.count or self.unsettled_count)
 
     def write(self, blkno: int, data: Buffer) -> None:
-        """Take over whole blocks; `data` must not change any more."""
+        """Keep whole blocks; `data` must not change any more."""
         run = Run(blkno, blkno + len(data) // BLOCK_SIZE, Contents(blkno, memoryview(data)))
         with self._changing:
             self._dirty.put(run)

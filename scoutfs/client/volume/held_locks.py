@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
@@ -64,10 +64,13 @@ class KernelSide(Protocol):
         """Process changes of items by this mount; called under the metadata mutex, possibly in another thread."""
 
     async def deletion_wanted(self, group: int) -> None:
-        """Make the kernel evict unused inodes of a lock group, in which a mount has to delete some; wait for that."""
+        """Make the kernel drop unused inodes of a lock group, in which a mount has to delete some; wait for that."""
 
-    async def evict_unlinked(self) -> None:
-        """Make the kernel evict the unused inodes that are known to have no links; wait for that."""
+    async def files_grown(self, sizes: Mapping[int, int]) -> list[int]:
+        """Give the kernel the sizes of files that another mount has extended, by inode; return the open ones."""
+
+    async def prune_unlinked(self) -> None:
+        """Make the kernel drop the unused inodes that are known to have no links; wait for that."""
 
 
 class NoKernel:
@@ -92,7 +95,11 @@ class NoKernel:
     async def deletion_wanted(self, group: int) -> None:
         """Return immediately."""
 
-    async def evict_unlinked(self) -> None:
+    async def files_grown(self, sizes: Mapping[int, int]) -> list[int]:
+        """Return no inode."""
+        return []
+
+    async def prune_unlinked(self) -> None:
         """Return immediately."""
 
 

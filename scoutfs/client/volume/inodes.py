@@ -10,7 +10,8 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from scoutfs.format.payloads import OpenInoMap
+from scoutfs.format.net import Command
+from scoutfs.format.payloads import InoMap
 from scoutfs.locks.ranges import LOCK_GROUP
 
 _GROUP = LOCK_GROUP  # a C variable if compiled
@@ -49,23 +50,20 @@ class OpenInodes:
 
     def answer(self, group: int, req_id: int) -> bytes:
         """Return the payload of the response to OPEN_INO_MAP for a group."""
-        bits = int.from_bytes(self._groups.get(group, _UNUSED), "little")
-        words = [bits >> 64 * index & (1 << 64) - 1 for index in range(16)]
-        return OpenInoMap.build({"args": {"group_nr": group, "req_id": req_id}, "bits": words})
+        return InoMap(group, req_id, int.from_bytes(self._groups.get(group, _UNUSED), "little")).build()
 
 
 def open_elsewhere(payload: bytes) -> int:
     """Return the inodes of a group that other mounts use, from a response of the server; bit n is inode n."""
-    found = OpenInoMap.parse(payload)
-    return sum(word << 64 * index for index, word in enumerate(found.bits))
+    return InoMap.parse(payload, Command.OPEN_INO_MAP).bits
 
 
 GATHERING = 0.02
-"""Seconds for which evicted inodes are collected into one batch."""
+"""Seconds for which dropped inodes are collected into one batch."""
 
 
 class DroppedInodes:
-    """Queue of unlinked inodes that the kernel has evicted, for the background task that deletes them."""
+    """Queue of unlinked inodes that the kernel has dropped, for the background task that deletes them."""
 
     def __init__(self) -> None:
         self.inos: set[int] = set()

@@ -20,7 +20,7 @@ from scoutfs.format.keys import Key
 from scoutfs.format.payloads import LOCK_RECOVER_MAX, LockMode
 from scoutfs.locks.messages import LockMessage, may_read, serves
 from scoutfs.locks.ranges import LOCK_GROUP
-from scoutfs.network.session import Request, SessionError
+from scoutfs.network.session import PeerRequest, SessionError
 
 IDLE_COUNT_DEFAULT = 10_000
 """Number of locks above which a mount releases unused ones."""
@@ -44,7 +44,7 @@ class Ask(NamedTuple):
 class Answer(NamedTuple):
     """Answer a request of the server, unless another server has taken over."""
 
-    request: Request
+    request: PeerRequest
     lock: LockMessage
 
 
@@ -124,7 +124,7 @@ class Holder:
 
 
 class _Invalidation(NamedTuple):
-    request: Request
+    request: PeerRequest
     lock: LockMessage
 
 
@@ -339,7 +339,7 @@ class LockClient:
         self._park(lock)
         return actions
 
-    def invalidate(self, request: Request, message: LockMessage) -> list[Action]:
+    def invalidate(self, request: PeerRequest, message: LockMessage) -> list[Action]:
         """Process an invalidation: the server requests a downgrade or the release of a lock."""
         lock = self._locks.get(message.key)
         if lock is None:

@@ -21,7 +21,7 @@ from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import LockMessage, may_read, may_write
 from scoutfs.log import Log
-from scoutfs.network.session import Request
+from scoutfs.network.session import PeerRequest
 
 SLOW_GRANT = 0.04
 """Seconds for a lock grant above which another mount had probably to commit changes first."""
@@ -56,6 +56,12 @@ class Locking:
         if holder is None or holder.waiting is None:
             return ""
         return f"waiting for lock {Key.from_sort_bytes(holder.waiting.start)}"
+
+    @property
+    def waited_for(self) -> float:
+        """Seconds since the oldest request for a lock that the server has not granted yet."""
+        now = trio.current_time()
+        return now - min(self._asked.values(), default=now)
 
     # -- tasks -----------------------------------------------------------------------------------------------------
 
@@ -116,7 +122,7 @@ class Locking:
             self.kernel.contended(message.key)
         self._act(self.locks.granted(message))
 
-    def invalidate(self, request: Request, message: LockMessage) -> None:
+    def invalidate(self, request: PeerRequest, message: LockMessage) -> None:
         """Process an invalidation: now, or in the background if the lock is in use or the kernel has dentries."""
         self.revocations += 1
         self._count("lock_invalidate_request")
@@ -156,7 +162,7 @@ class Locking:
             elif action.holder in self._waits:
                 self._waits[action.holder].set()
 
-    async def _invalidate_later(self, request: Request, message: LockMessage, server: int, is_kept: bool) -> None:
+    async def _invalidate_later(self, request: PeerRequest, message: LockMessage, server: int, is_kept: bool) -> None:
         """Process an invalidation when the dentries have expired.
 
         server: value of `_server_changes` at the request; after a failover the request is void

@@ -11,7 +11,7 @@ import trio
 
 from scoutfs.client.volume.data_space import MountSpace
 from scoutfs.client.volume.quick_reads import QuickReads
-from scoutfs.host.waiting import run_in_thread
+from scoutfs.host.workers import run_in_thread
 from scoutfs.metadata.blocks import BlockReader, NotCached
 
 Result = TypeVar("Result")

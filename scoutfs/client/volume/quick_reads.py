@@ -11,8 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-import trio
-
+from scoutfs.host.workers import start_job
 from scoutfs.metadata.blocks import NotCached
 
 READ_TIMEOUT = 0.003
@@ -44,7 +43,7 @@ class QuickReads:
         begun, self._waited = self._clock(), 0.0 if is_first else self._waited
         if begun < self._resume_at or self._waited >= READ_TIMEOUT or not self._in_flight.acquire(blocking=False):
             raise NotCached
-        trio.lowlevel.start_thread_soon(read, self._deliver)
+        start_job(read, self._deliver)
         if not self._in_flight.acquire(timeout=READ_TIMEOUT):
             self._resume_at = self._clock() + BACKOFF
             raise NotCached

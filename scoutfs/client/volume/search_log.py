@@ -6,7 +6,7 @@ import struct
 from typing import Any
 
 from scoutfs.format.block import NO_REF, Magic, Ref
-from scoutfs.format.srch import BLOCK_SAFE_SIZE, ENTRIES_OFFSET, PARENT_REFS, Entry, encode_entry
+from scoutfs.format.srch import BLOCK_SAFE_SIZE, ENTRIES_OFFSET, PARENT_REFS, SearchEntry, encode_entry
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.writer import BlockAllocator, BlockWriter, RawBlock
 
@@ -27,7 +27,9 @@ class SearchLog:
 
     def __init__(self, writer: BlockWriter, allocator: BlockAllocator, parsed: Any) -> None:
         self._writer, self._allocator = writer, allocator
-        self._first, self._last = (Entry(entry.hash, entry.ino, entry.id) for entry in (parsed.first, parsed.last))
+        self._first, self._last = (
+            SearchEntry(entry.hash, entry.ino, entry.id) for entry in (parsed.first, parsed.last)
+        )
         self._ref = Ref(parsed.ref.blkno, parsed.ref.seq)
         self._blocks, self._entries, self._height = parsed.blocks, parsed.entries, parsed.height
 
@@ -42,7 +44,7 @@ class SearchLog:
             "height": self._height,
         }
 
-    def append(self, entry: Entry) -> None:
+    def append(self, entry: SearchEntry) -> None:
         """Append an entry.  Raises the errors of the writer and the allocator; the entry is not added then."""
         number = max(self._blocks - 1, 0)
         block = self._block(number)
@@ -51,7 +53,7 @@ class SearchLog:
             number += 1
             block = self._block(number)
             span = _SPAN.unpack_from(block.data, _SPAN_OFFSET)
-        first, last, tail = (Entry(*span[i : i + 3]) for i in (0, 3, 6))
+        first, last, tail = (SearchEntry(*span[i : i + 3]) for i in (0, 3, 6))
         count, size = span[9:]
         coded = encode_entry(entry, tail)
         start = ENTRIES_OFFSET + size

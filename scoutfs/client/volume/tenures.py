@@ -1,6 +1,6 @@
 """Tenures: how long a mount keeps a lock that other mounts request (spec 05 §2.4).  Pure.
 
-To hand a lock over, a mount commits its changes, and the next one fetches roots and reads the changed blocks.  All
+To move a lock, a mount commits its changes, and the next one fetches roots and reads the changed blocks.  All
 limits are multiples of what that takes, so that mounts that use the same files spend most of their time working.
 """
 
@@ -12,7 +12,7 @@ SHORTEST, LONGEST = 0.05, 0.15
 """Limits for a tenure in seconds."""
 
 COSTS = 8.0
-"""Length of a tenure, as a multiple of the cost of a hand-over."""
+"""Length of a tenure, as a multiple of the cost of a lock move."""
 
 PAUSE = 0.003
 """Seconds without a use after which a lock that was in use at the request is released before its tenure ends."""
@@ -55,7 +55,7 @@ class Tenures:
 
     @property
     def cost(self) -> float:
-        """Duration of a hand-over: of a release, and of the first use after a grant."""
+        """Duration of a lock move: of a release, and of the first use after a grant."""
         return self._first_use + self._release
 
     def requested(self, start: bytes, now: float) -> None:

@@ -20,10 +20,9 @@ from scoutfs.format.btree_columns import Leaf, Parent
 from scoutfs.format.hashes import bloom_bits
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.logs import LogTrees, bloom_set
-from scoutfs.format.srch import ENTRY_MAX_SIZE, Entry
+from scoutfs.format.srch import ENTRY_MAX_SIZE, SearchEntry
 from scoutfs.metadata.allocator import ListAllocator
 from scoutfs.metadata.block_lists import ListHead
-from scoutfs.metadata.blocks import NotCached
 from scoutfs.metadata.btree import Root, tree_of
 from scoutfs.metadata.btree_writer import BtreeWriter
 from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
@@ -96,7 +95,7 @@ class MountTransaction:
         self.low = bool(parsed.meta_avail.flags & LOW)
         self.inodes = 0
         self._search = SearchLog(writer, self.allocator, parsed.srch_file)
-        self._entries: list[Entry] = []
+        self._entries: list[SearchEntry] = []
         self._tree_leaves: int | None = None
         self._payload = b""
         self._deltas_done = 0
@@ -107,7 +106,7 @@ class MountTransaction:
 
     # -- while it is open --------------------------------------------------------------------------------------------
 
-    def add_search_entry(self, entry: Entry) -> None:
+    def add_search_entry(self, entry: SearchEntry) -> None:
         """Log an entry for the search of attributes by name."""
         self._entries.append(entry)
 
@@ -147,14 +146,9 @@ class MountTransaction:
         return self._tree_leaves
 
     def _children(self, root: Root) -> int:
-        """Return an upper limit for the number of children of the root, without reading the device."""
-        try:
-            with self._writer.reader.only_cached():
-                block = self._writer.btree_block(root.ref, root.height - 1)
-        except NotCached:
-            return FANOUT
-        assert isinstance(block, Parent)
-        return len(block.refs)
+        """Return an upper limit for the number of children of the root, without the device or the mutex."""
+        block = self._writer.reader.peek(root.ref)
+        return len(block.refs) if isinstance(block, Parent) else FANOUT
 
     # -- its end -----------------------------------------------------------------------------------------------------
 

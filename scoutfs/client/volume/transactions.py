@@ -61,7 +61,7 @@ class OwnServer(Protocol):
         """Send a request only to the server of this mount, and return the payload of the response."""
 
 
-class Server:
+class ServerLink:
     """Connection to the server, as far as transactions need it.
 
     ask: sends a request and returns the payload of the response
@@ -92,7 +92,7 @@ class Transactions:
         writer: BlockWriter,
         cache: ItemCache,
         mutex: MetadataMutex,
-        server: Server,
+        server: ServerLink,
         log: Log,
         counters: Counters,
     ) -> None:
@@ -116,7 +116,7 @@ class Transactions:
         self.data = DirtyData(volume.data)
         """Dirty file data; it is on the device before the transaction is committed."""
         self.reads = InflightReads()
-        """Pending reads of file data: a commit waits for them, since it hands freed blocks over to other mounts."""
+        """Pending reads of file data: a commit waits for them, since it gives freed blocks to other mounts."""
         self._volume, self._writer, self._cache = volume, writer, cache
         self._mutex, self._server, self._log, self._counters = mutex, server, log, counters
         self._own_log = OwnLog()
@@ -142,9 +142,12 @@ class Transactions:
     @property
     def waiting_for(self) -> str:
         """Current step of the commit and its duration; empty if no commit is running."""
-        if not self._step:
-            return ""
-        return f"{self._step} for {trio.current_time() - self._step_since:.0f} s"
+        return self._step and f"{self._step} for {self.waited_for:.0f} s"
+
+    @property
+    def waited_for(self) -> float:
+        """Seconds since the start of that step, 0 without one."""
+        return trio.current_time() - self._step_since if self._step else 0.0
 
     @property
     def freed_data_blocks(self) -> int:

@@ -10,7 +10,7 @@ import errno
 import logging
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, ParamSpec, Protocol, TypeVar
 
@@ -19,6 +19,7 @@ import trio
 from scoutfs.client.connection.client import Client
 from scoutfs.client.connection.renewals import MountEnded
 from scoutfs.client.volume.attempts import KERNEL_CLOCK, Attempts
+from scoutfs.client.volume.growth import Growth
 from scoutfs.client.volume.held_locks import (
     Holding,
     KernelSide,
@@ -34,13 +35,14 @@ from scoutfs.client.volume.locking import Locking
 from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.quotas import MountQuotas, TotalsNeeded
 from scoutfs.client.volume.roots import RootsRefresher
-from scoutfs.client.volume.transactions import Server, Transactions
+from scoutfs.client.volume.transactions import ServerLink, Transactions
 from scoutfs.client.volume.writeback import Writeback
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch, run_operation
 from scoutfs.files.errors import NoSpace
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.items import key_fields
 from scoutfs.files.namespace.links import parent
 from scoutfs.files.namespace.rename import Kinship, Names, find_kinship, rename
 from scoutfs.files.store import (
@@ -56,7 +58,7 @@ from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.keys import KEY_SIZE, Key, Zone
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode, NetCount, NetInodeAlloc, OpenInoMapArgs, parse_payload
-from scoutfs.host.waiting import run_in_pool
+from scoutfs.host.workers import run_in_thread
 from scoutfs.locks.messages import LockMessage, build_recovered, may_read
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import DamageLog, Log, RepeatFilter
@@ -64,7 +66,7 @@ from scoutfs.metadata.blocks import BlockReader, StaleBlockError
 from scoutfs.metadata.forest import super_roots
 from scoutfs.metadata.snapshot import Snapshot
 from scoutfs.metadata.writer import BlockWriter
-from scoutfs.network.session import Request, Response, SessionError
+from scoutfs.network.session import PeerRequest, Response, SessionError
 from scoutfs.storage.device import DeviceTooSmall
 from scoutfs.storage.volume import Volume
 
@@ -83,8 +85,8 @@ DELETION_TIMEOUT = 2.0
 SYNC_DELETION_TIMEOUT = 5.0
 """The same for a sync: a deletion needs an answer from every mount, and a paused one must not prevent the commit."""
 
-EVICTION_TIMEOUT = 0.5
-"""Seconds for which the kernel's eviction of inodes may delay the answer to a mount that has to delete them."""
+PRUNE_TIMEOUT = 0.5
+"""Seconds for which the pruning of inodes may delay the answer to a mount that has to delete them."""
 
 COMMITTED_MAX = 4096
 """Number of cached committed items at which newer roots are fetched: these items slow down range queries."""
@@ -93,7 +95,7 @@ CACHE_BYTES = 24 << 20
 """Size of the cache for metadata blocks."""
 
 
-class Worker(Protocol):
+class BackgroundWorker(Protocol):
     """Background worker of a mount."""
 
     async def stop(self) -> None:
@@ -122,6 +124,7 @@ class VolumeClient:
         """Returns True while the locks of the mount count; nothing is answered from a cache without that."""
         self.fmt_vers = volume.fmt_vers
         self._locking = Locking(client, self._prepare_downgrade, log)
+        self._growth = Growth(client, self._locking)
         self.locks = self._locking.locks
         self.take, self.release = self._locking.take, self._locking.release
         self.open_inodes, self.ino_pools = OpenInodes(), InoPools(self._allocate_inos)
@@ -137,7 +140,7 @@ class VolumeClient:
         self._cache = ItemCache(reader, self.locks.write_seq)
         self._mutex = MetadataMutex(reader)
         self._roots = RootsRefresher(self._cache, self.locks, self._mutex, client.roots)
-        server = Server(client.ask, client.wait_usable, lambda: client.abandoned, client)
+        server = ServerLink(client.ask, client.wait_usable, lambda: client.abandoned, client)
         self.transactions = Transactions(volume, writer, self._cache, self._mutex, server, log, client.counters)
         self.dirty_data, self.reads = self.transactions.data, self.transactions.reads
         self._writeback = Writeback(self.dirty_data, log)
@@ -148,7 +151,7 @@ class VolumeClient:
         )
         self.ask, self.run, self.try_run = attempts.ask, attempts.run, attempts.try_run
         self.generation = attempts.generation
-        self.worker: Worker | None = None
+        self.worker: BackgroundWorker | None = None
         """Background worker; stopped before the mount leaves."""
         client.conversation = self
         client.failing_for = self._failing_for
@@ -178,10 +181,11 @@ class VolumeClient:
         return self.client.renewals.is_paused
 
     def metrics(self) -> dict[str, dict[str, int]]:
-        """Return the numbers of locks and the sizes of the caches for `.scoutfs/metrics`."""
+        """Return the numbers of locks, the present waits and the sizes of the caches for `.scoutfs/metrics`."""
         locking, items = self._locking, self._cache
         return {
             "locks": {"held": len(self.locks), "grants": locking.grants, "revocations": locking.revocations},
+            "waits": {"lock_secs": int(locking.waited_for), "transaction_secs": int(self.transactions.waited_for)},
             "caches": {
                 "metadata_blocks_bytes": self._reader.used_bytes,
                 "dirty_data_bytes": self.dirty_data.count * BLOCK_SIZE,
@@ -345,6 +349,11 @@ class VolumeClient:
         if self.worker is not None:
             await self.worker.finish_deletions(timeout)
 
+    def unsynced_inodes(self) -> set[int]:
+        """Return the inodes with uncommitted changes."""
+        firsts = (key_fields(start)[1] for start in self._cache.dirty_locks() if start[0] == Zone.FS)
+        return {ino for first in firsts for ino in range(first, first + LOCK_GROUP) if self._cache.is_inode_dirty(ino)}
+
     async def commit(self) -> None:
         """Sync, and always begin a new transaction: an old open one delays the index listings of all mounts."""
         await self.transactions.commit()
@@ -407,6 +416,14 @@ class VolumeClient:
         self._locking.kernel = kernel
         self._cache.report_changes = kernel.items_changed
 
+    async def announce_growth(self, sizes: Mapping[int, int]) -> set[int]:
+        """Wait until the other mounts have run `files_grown` for these files; return those that are open there.
+
+        Under a server without the extension all files count as open.  Raises
+        MountEnded.
+        """
+        return await self._growth.announce(sizes)
+
     # -- start and end ---------------------------------------------------------------------------------------------
 
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -427,6 +444,8 @@ class VolumeClient:
         self._locking.kernel = NoKernel()
         if self.client.server is not None or self.transactions.current is not None:
             await commit_for_the_last_time(self.transactions, self.client, report_delay)
+        else:
+            await self.transactions.stop()  # the farewell must not overtake the request for the first one
         self._writeback.stop(MountEnded("the mount is leaving"))
         await self.client.farewell(report_delay)
 
@@ -447,10 +466,6 @@ class VolumeClient:
                 self._cache.forget(start)
             self.client.counters.add("item_invalidate")
 
-    async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
-        """Run a blocking function in a thread, to its end even if the caller is cancelled; return its result."""
-        return await run_in_pool(function, *arguments)
-
     async def forget_committed(self) -> None:
         """Fetch newer roots if many committed items are cached, so that the cache can drop them.
 
@@ -460,7 +475,7 @@ class VolumeClient:
             await self._roots.renew(RootsNeeded())
 
     async def _read_totals(self) -> None:
-        roots = await run_in_pool(super_roots, self.volume)
+        roots = await run_in_thread(super_roots, self.volume)
         self._quotas.install(Snapshot(self._reader, roots))
 
     # -- messages of the server ------------------------------------------------------------------------------------
@@ -469,7 +484,7 @@ class VolumeClient:
         """Process a failover: another server has accepted this mount."""
         self._locking.server_changed()
 
-    def asked(self, request: Request) -> bytes | None:
+    def asked(self, request: PeerRequest) -> bytes | None:
         """Return the response to a request of the server, None if it follows later.  Raises FormatError."""
         if request.command is Command.LOCK:
             self._locking.invalidate(request, LockMessage.parse(request.payload))
@@ -484,14 +499,17 @@ class VolumeClient:
             assert self._locking.background is not None
             self._locking.background.start_soon(self._answer_open_inodes, request, args.group_nr, args.req_id)
             return None
+        if request.command is Command.GROWTH:
+            self._growth.asked(request)
+            return None
         if request.command is Command.SYNC_LOG_TREES and not request.payload:
             self.transactions.want_commit()
             return b""
         raise SessionError(f"{request.command.name} is not a request for clients")
 
-    async def _answer_open_inodes(self, request: Request, group: int, req_id: int) -> None:
+    async def _answer_open_inodes(self, request: PeerRequest, group: int, req_id: int) -> None:
         """Respond with the inodes of a group that are in use, without those that the kernel only caches."""
-        with trio.move_on_after(EVICTION_TIMEOUT):
+        with trio.move_on_after(PRUNE_TIMEOUT):
             await self.kernel.deletion_wanted(group)
         self.client.answer(request, self.open_inodes.answer(group, req_id))
 

@@ -25,7 +25,7 @@ class Preallocation(NamedTuple):
 DEFAULT_PREALLOCATION = Preallocation()
 
 
-class Request(NamedTuple):
+class AllocationRequest(NamedTuple):
     """Request to the allocator: `length` blocks for the file's blocks from `start` on."""
 
     start: int
@@ -58,20 +58,20 @@ def allocate(
 
 def request(
     batch: WriteBatch, inode: InodeItem, block: int, found: DataExtent | None, options: Preallocation
-) -> Request:
+) -> AllocationRequest:
     """Return the allocator request for a write of `block` alone.  Raises as reading items does."""
     limit, online = options.blocks, inode.online_blocks
     if found is not None and found.start <= block:
-        return Request(block, min(found.end - block, limit))
+        return AllocationRequest(block, min(found.end - block, limit))
     room = limit if found is None else found.start - block
     if options.contig_only:
         if block > 1 and block == online:
-            return Request(block, min(block, room, limit))
-        return Request(block, 1)
+            return AllocationRequest(block, min(block, room, limit))
+        return AllocationRequest(block, 1)
     start, count = block - block % limit, limit
     first = extent_at(batch, inode.ino, start)
     if first is not None and first.start < block:
         start, count, first = block, count - block % limit, found
     if first is not None and start < first.start < start + count:
         count = first.start - start
-    return Request(start, max(1, min(count, online)))
+    return AllocationRequest(start, max(1, min(count, online)))

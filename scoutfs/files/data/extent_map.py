@@ -75,7 +75,7 @@ class KnownExtents:
         return None
 
     def add(self, known: ExtentMap) -> None:
-        """Cache a map; the oldest one is evicted if there are too many."""
+        """Cache a map; the oldest one is dropped if there are too many."""
         self._maps.appendleft(known)
 
     def ahead(self, first: int) -> int:

@@ -10,7 +10,7 @@ from scoutfs.files.xattr.tags import BadTag, parse_tags
 from scoutfs.format.block import LARGE_BLOCK_SIZE, BlockError, Magic, Ref
 from scoutfs.format.hashes import hash64
 from scoutfs.format.keys import Key, SrchType, Zone
-from scoutfs.format.srch import PARENT_REFS, Entry, SrchBlock, SrchFile, read_entries, read_parent
+from scoutfs.format.srch import PARENT_REFS, SearchEntry, SrchBlock, SrchFile, read_entries, read_parent
 from scoutfs.metadata.blocks import BlockReader, DamagedBlock
 from scoutfs.metadata.btree import Btree
 from scoutfs.metadata.log_trees import wrong_size
@@ -32,8 +32,8 @@ Run = Callable[[Callable[[Snapshot], "_Found"]], "_Found"]
 
 
 class _Found(NamedTuple):
-    members: list[Entry]
-    end: Entry
+    members: list[SearchEntry]
+    end: SearchEntry
 
 
 def search_xattrs(
@@ -51,7 +51,7 @@ def search_xattrs(
             f"attribute {name.decode(errors='backslashreplace')}: only names with the srch tag can be searched"
         )
     hash = hash64(name)
-    start, final = Entry(hash, first_ino, 0), Entry(hash, last_ino, NUMBER_MAX)
+    start, final = SearchEntry(hash, first_ino, 0), SearchEntry(hash, last_ino, NUMBER_MAX)
     previous = None
     while start <= final:
         found = run(lambda snapshot, start=start: _search(snapshot, start, final, members_max))  # type: ignore[misc]
@@ -64,12 +64,12 @@ def search_xattrs(
         start = _after(found.end)
 
 
-def _search(snapshot: Snapshot, start: Entry, final: Entry, members_max: int) -> _Found:
+def _search(snapshot: Snapshot, start: SearchEntry, final: SearchEntry, members_max: int) -> _Found:
     """Return the entries from `start` on, and the end of the searched range.
 
     The range ends before `final` if there are too many entries.
     """
-    members: set[Entry] = set()
+    members: set[SearchEntry] = set()
     end = final
     for file, sorted_entries in _files(snapshot):
         for entry in file.entries(start, end, sorted_entries):
@@ -107,7 +107,7 @@ class SearchFile:
         self._first, self._last = _entry(parsed.first), _entry(parsed.last)
         self._parents: dict[int, tuple[Ref, dict[int, Ref]]] = {}
 
-    def entries(self, first: Entry, last: Entry, sorted_entries: bool) -> Iterator[Entry]:
+    def entries(self, first: SearchEntry, last: SearchEntry, sorted_entries: bool) -> Iterator[SearchEntry]:
         """Yield at least the entries from `first` to `last`."""
         if not self._ref.blkno or last < self._first or first > self._last:
             return
@@ -137,7 +137,7 @@ class SearchFile:
             for number in range(start, count):
                 yield self._ref_of(number * PARENT_REFS ** (level - 1), level - 1)
 
-    def _first_block(self, first: Entry) -> int:
+    def _first_block(self, first: SearchEntry) -> int:
         """Return the first block of a sorted file whose last entry is not before `first`."""
         low, high = 0, self._count
         while low < high:
@@ -178,19 +178,19 @@ class SearchFile:
         return children
 
 
-def _entry(parsed: Any) -> Entry:
-    return Entry(parsed.hash, parsed.ino, parsed.id)
+def _entry(parsed: Any) -> SearchEntry:
+    return SearchEntry(parsed.hash, parsed.ino, parsed.id)
 
 
-def _after(entry: Entry) -> Entry:
+def _after(entry: SearchEntry) -> SearchEntry:
     number = _number(entry) + 1
-    return Entry(number >> 128, number >> 64 & NUMBER_MAX, number & NUMBER_MAX)
+    return SearchEntry(number >> 128, number >> 64 & NUMBER_MAX, number & NUMBER_MAX)
 
 
-def _before(entry: Entry) -> Entry:
+def _before(entry: SearchEntry) -> SearchEntry:
     number = _number(entry) - 1
-    return Entry(number >> 128, number >> 64 & NUMBER_MAX, number & NUMBER_MAX)
+    return SearchEntry(number >> 128, number >> 64 & NUMBER_MAX, number & NUMBER_MAX)
 
 
-def _number(entry: Entry) -> int:
+def _number(entry: SearchEntry) -> int:
     return entry.hash << 128 | entry.ino << 64 | entry.id

@@ -23,7 +23,7 @@ from scoutfs.files.xattr.tags import NO_TAGS, BadTag, Tags, indx_name, parse_num
 from scoutfs.format.block import BlockError
 from scoutfs.format.hashes import hash64, xattr_name_hash
 from scoutfs.format.keys import FsType
-from scoutfs.format.srch import Entry
+from scoutfs.format.srch import SearchEntry
 from scoutfs.format.xattr import HEADER_SIZE, NAME_MAX, VALUE_MAX, IndxEntry, Xattr, indx_key, split_xattr, xattr_name
 
 _PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")
@@ -196,4 +196,4 @@ def _index(batch: WriteBatch, ino: int, id: int, name: bytes, tags: Tags, *, cre
     if tags.indx:
         batch.set_indx(ino, indx_key(IndxEntry(*indx_name(name), ino, id)).sort_bytes, there=created)
     if tags.srch:
-        batch.add_search_entry(Entry(hash64(name), ino, id))
+        batch.add_search_entry(SearchEntry(hash64(name), ino, id))

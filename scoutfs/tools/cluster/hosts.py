@@ -38,7 +38,7 @@ _TIMEOUT = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Fence:
+class FenceRun:
     """Run of the fence command: at `time` in seconds since 1970, host `by` has fenced `host` for the mount `rid`."""
 
     time: float
@@ -89,10 +89,10 @@ class SeparateHosts:
             failure = f"{self.directory}: a fence daemon does not start: see fenced.log in the directory of its host"
             wait_for(lambda: all(daemon.is_running(host.run_directory) for host in hosts), failure)
 
-    def fences(self) -> list[Fence]:
+    def fences(self) -> list[FenceRun]:
         """Return all runs of the fence command so far."""
         lines = map(str.split, self._fence_log.read_text().splitlines())
-        return [Fence(float(at), int(by), int(host), rid) for at, by, host, rid in lines]
+        return [FenceRun(float(at), int(by), int(host), rid) for at, by, host, rid in lines]
 
     def remove(self) -> None:
         """End all processes and mounts of the hosts, and remove everything; may be repeated."""
@@ -115,7 +115,7 @@ class SeparateHosts:
     def _fence_script(self) -> str:
         lines = ["#!/bin/sh", "set -e", "case $SCOUTFS_FENCED_REQ_IP in"]
         for host in self.hosts:
-            lines += [f"{host.address})", f"host={host.nr}", host.storage.fence_script(), ";;"]
+            lines += [f"{host.address})", f"host={host.nr}", host.fence_script(), ";;"]
         entry = '"$(date +%s.%N) $SCOUTFS_CLUSTER_HOST $host $SCOUTFS_FENCED_REQ_RID"'
         return "\n".join([*lines, "*) exit 1 ;;", "esac", f"echo {entry} >>{shlex.quote(str(self._fence_log))}", ""])
 
@@ -165,6 +165,28 @@ class SeparateHost:
                     if os.path.samestat(os.stat(f"/proc/{name}/ns/net"), namespace):
                         found.append(Process.of(int(name)))
         return [process for process in found if process]
+
+    def fence_script(self) -> str:
+        """Return shell commands that fence the mount $SCOUTFS_FENCED_REQ_RID as a persistent reservation would.
+
+        The devices refuse writes until the mount has ended all I/O with that rid, and continues with another one.
+        """
+        mounts = shlex.quote(str(self.state_directory / "mounts"))
+        is_disowned = """grep -q '"processes": \\[]' <&8"""
+        unfence = "import pathlib, sys; from scoutfs.tools.cluster.storage import HostStorage as S;"
+        unfence += " S(pathlib.Path(sys.argv[1])).unfence()"
+        run_unfence = shlex.join([sys.executable, "-P", "-c", unfence, str(self.directory / "storage")])
+        watch = shlex.join(
+            [*self.prefix, "setsid", "--fork", "sh", "-c", f"flock -s 8; {is_disowned} && {run_unfence}"]
+        )
+        lines = [
+            f"record=$(ls {mounts}/*.$SCOUTFS_FENCED_REQ_RID 2>/dev/null) || record=/dev/null",
+            f'if ! {{ flock -sn 8 && {is_disowned}; }} 8<"$record"; then',
+            self.storage.fence_script(),
+            f'{watch} 8<"$record" 9>&- </dev/null >/dev/null 2>&1 || :',
+            "fi",
+        ]
+        return "\n".join(lines)
 
     def power_off(self) -> None:
         """End all processes, without a word to other hosts; writes that hang are lost.  Does nothing if it is off.

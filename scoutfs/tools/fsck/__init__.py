@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.fsck.check import Outcome, check_volume
 from scoutfs.host.standard_streams import open_missing_streams
 from scoutfs.repair.policy import MOUNTS
@@ -21,7 +21,7 @@ from scoutfs.repair.repair import Repaired, repair_volume
 from scoutfs.storage import SystemIO, read_super_block
 from scoutfs.storage.identity import DataDeviceOnly
 from scoutfs.storage.reservations import exclude_mounts
-from scoutfs.tools.arguments import Option, UsageError, output_lost, scan
+from scoutfs.tools.arguments import Option, output_lost, scan
 from scoutfs.tools.fsck.devices import mount_points, open_devices, reason_not_to_accept, reason_not_to_repair
 from scoutfs.tools.fsck.output import ProgressBar, json_text, repair_lines, text
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import sys
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
 
-from scoutfs.ioctl.framing import name_bytes
+from scoutfs.errors import ScoutfsError
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.json_output import json_line, json_path
-from scoutfs.tools.reading.arguments import Parser, add_json, add_path_option, number, open_mount, open_volume
+from scoutfs.tools.reading.arguments import Parser, add_json, add_path_option, mount_to_ask, number, open_volume
 from scoutfs.tools.reading.names import literal, quoting
 
 _DESCRIPTION = """\
@@ -46,12 +49,25 @@ def _run(args: argparse.Namespace) -> int:
 
 def _paths(args: argparse.Namespace) -> Generator[tuple[bytes, int, int], None, None]:
     """Yield each path with the inode number of its directory and the position of the entry there."""
-    mounted = open_mount(args)
-    if mounted is not None:
-        with mounted:
-            for answer in mounted.answers("ino_path", ino=args.ino):
-                yield from ((name_bytes(row["path"]), row["dir_ino"], row["pos"]) for row in answer["paths"])
+    if mount_to_ask(args) is not None:
+        with MountedPath(args.device) as volume:
+            volume.call(abi.GET_INODE, ino=args.ino)  # INO_PATH has the same error for no inode and no further path
+            yield from _asked_paths(volume, args.ino)
         return
     with open_volume(args) as files:
         files.inode(args.ino)
         yield from ((path, link.dir_ino, link.pos) for path, link in files.paths(args.ino))
+
+
+def _asked_paths(volume: MountedPath, ino: int) -> Iterator[tuple[bytes, int, int]]:
+    dir_ino = pos = 0
+    while True:
+        try:
+            rows = volume.call(abi.INO_PATH, ino=ino, dir_ino=dir_ino, pos=pos, room=ROOM).rows
+        except ScoutfsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return
+        head = abi.PathHead.parse(rows)
+        yield rows[abi.PathHead.sizeof() :][: head.path_bytes - 1], head.dir_ino, head.pos
+        dir_ino, pos = head.dir_ino, head.pos + 1

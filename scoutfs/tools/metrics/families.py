@@ -18,9 +18,11 @@ from prometheus_client.core import (
     SummaryMetricFamily,
 )
 
+from scoutfs.format.faults import NodeFaultKind
 from scoutfs.tools.json_output import json_id
+from scoutfs.tools.status.faults import told_fences, told_stalls
 from scoutfs.tools.status.mounts import MountState
-from scoutfs.tools.status.report import Report, votes_needed
+from scoutfs.tools.status.report import ProblemSeverity, StatusReport, votes_needed, worst
 
 
 class Families:
@@ -73,15 +75,16 @@ class Families:
         return self._found[name]
 
 
-def families(reports: Iterable[Report]) -> Families:
+def families(reports: Iterable[StatusReport]) -> Families:
     """Return the metrics of volumes and their mounts on this host."""
     found = Families()
     mounts = 0
-    states: dict[str, int] = {}
+    states: dict[str, ProblemSeverity] = {}
     for report in reports:
         # several volumes may be unknown, but each sample must have its own labels
-        states[_fsid(report)] = max(report.severity, states.get(_fsid(report), 0))
+        states[_fsid(report)] = worst((report.severity, states.get(_fsid(report), report.severity)))
         _add_volume(found, report)
+        _add_faults(found, report)
         for mount in report.mounts:
             labels = {"fsid": _fsid(report), "mountpoint": mount.directory}
             _add_mount(found, mount, labels)
@@ -93,11 +96,11 @@ def families(reports: Iterable[Report]) -> Families:
     return found
 
 
-def _fsid(report: Report) -> str:
+def _fsid(report: StatusReport) -> str:
     return "" if report.fsid is None else json_id(report.fsid)
 
 
-def _add_volume(found: Families, report: Report) -> None:
+def _add_volume(found: Families, report: StatusReport) -> None:
     labels = {"fsid": _fsid(report)}
     for part in report.space:
         on = labels | {"device": part.title}
@@ -122,6 +125,18 @@ def _add_volume(found: Families, report: Report) -> None:
                 found.gauge("scoutfs_log_trees", text, labels | {"state": state}, count)
 
 
+def _add_faults(found: Families, report: StatusReport) -> None:
+    """Add what the leader knows about the nodes of all hosts."""
+    for stall in told_stalls(report.mounts):
+        labels = {"fsid": _fsid(report), "address": stall.address, "rid": json_id(stall.rid)}
+        text = "Time for which the I/O of a node has been hanging or failing, as the leader knows it; from 1 s on."
+        found.gauge("scoutfs_node_stall_seconds", text, labels | {"state": stall.kind.name.lower()}, stall.seconds)
+    fences = [fence for fence in reversed(told_fences(report.mounts)) if fence.kind is not NodeFaultKind.DEAD]
+    for address, age in {fence.address: fence.seconds for fence in fences}.items():
+        text = "Time since the present leader has last fenced a node of a host."
+        found.gauge("scoutfs_last_fence_age_seconds", text, {"fsid": _fsid(report), "address": address}, age)
+
+
 def _add_mount(found: Families, mount: MountState, labels: Mapping[str, str]) -> None:
     found.gauge("scoutfs_mount_up", "1 if the mount answers.", labels, not mount.error)
     if mount.view is None:
@@ -136,6 +151,14 @@ def _add_mount(found: Families, mount: MountState, labels: Mapping[str, str]) ->
         late = sum(delay.occurrences for delay in mount.view.status.delays.values())
         text = "Heartbeats of the leader that were late by a second or more."
         found.counter("scoutfs_quorum_late_heartbeats", text, labels, late)
+    for state in ("hanging", "failing"):
+        text = "Age of the oldest I/O of the mount, and the time for which its changes have been failing."
+        found.gauge("scoutfs_stall_seconds", text, {**labels, "state": state}, mount.number("stall", f"{state}_secs"))
+    if (fences := mount.number("fenced", "count")) is not None:
+        found.counter("scoutfs_mount_fences", "Times that the mount was fenced.", labels, fences)
+    for kind in ("unsynced_files", "open_files", "file_locks"):
+        text = "Numbers of the things that the mount has lost at its last fence."
+        found.gauge("scoutfs_last_fence_losses", text, {**labels, "kind": kind}, mount.last_fence.get(kind))
     _add_requests(found, mount, labels)
     _add_work(found, mount, labels)
     counters = mount.metrics.get("counters")
@@ -186,11 +209,14 @@ def _add_work(found: Families, mount: MountState, labels: Mapping[str, str]) -> 
         found.summary("scoutfs_commit_duration_seconds", text, labels, commits["count"], commits["total_secs"])
         text = "Time of the last commit of the mount, in seconds since 1970."
         found.gauge("scoutfs_last_commit_timestamp_seconds", text, labels, mount.read_at - commits["age_secs"])
+    for name in ("lock", "transaction"):
+        text = "Time for which the mount has been waiting for a cluster lock, or for a step of its transaction."
+        found.gauge("scoutfs_wait_seconds", text, {**labels, "for": name}, mount.number("waits", f"{name}_secs"))
     text = "Cluster locks that the mount holds."
     found.gauge("scoutfs_locks", text, labels, mount.number("locks", "held"))
     text = "Cluster locks that the server has granted to the mount."
     found.counter("scoutfs_lock_grants", text, labels, mount.number("locks", "grants"))
-    text = "Cluster locks that the mount had to hand over to other mounts, or to share with them."
+    text = "Cluster locks that the mount had to give up to other mounts, or to share with them."
     found.counter("scoutfs_lock_revocations", text, labels, mount.number("locks", "revocations"))
     caches = mount.metrics.get("caches") or {}
     for name in ("metadata_blocks", "dirty_data", "dirty_items"):

@@ -11,9 +11,9 @@ from functools import partial
 from typing import Any
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import mount_parser
-from scoutfs.tools.mounted.many_files import STATUS, Entry, add_list, for_each_file
+from scoutfs.tools.mounted.many_files import STATUS, ListedFile, add_list, for_each_file
 from scoutfs.tools.progress import Advance
 
 _DESCRIPTION = """\
@@ -33,8 +33,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     return parser.run(argv, lambda args: for_each_file(parser, args, ["FILE"], partial(_print, args), prints=True))
 
 
-def _print(args: argparse.Namespace, entry: Entry, mount: Mount, advance: Advance) -> dict[str, Any]:
-    ino, version = mount.status.st_ino, mount.ask("get_attr_x")["data_version"]
+def _print(args: argparse.Namespace, entry: ListedFile, mount: MountedPath, advance: Advance) -> dict[str, Any]:
+    ino, version = mount.status.st_ino, mount.attributes()["data_version"]
     try:
         # after a crash, an uncommitted version would be given to other contents
         os.fsync(mount.descriptor())

@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import OPERATIONS, add_mount, add_version, mount_parser, number, size
 
 _DESCRIPTION = """\
@@ -34,9 +35,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with Mount(args.path) as volume:
-        found = volume.ask(
-            "data_wait_err",
+    with MountedPath(args.path) as volume:
+        found = volume.call(
+            abi.DATA_WAIT_ERR,
             ino=args.inode,
             data_version=args.data_version,
             offset=args.offset,
@@ -44,7 +45,7 @@ def _run(args: argparse.Namespace) -> int:
             ops=OPERATIONS[args.op],
             err=args.error,
         )
-    print(f"data_wait_err found {found['waiters']} waiters.")
+    print(f"data_wait_err found {found.result} waiters.")
     return 0
 
 

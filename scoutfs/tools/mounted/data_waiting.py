@@ -6,7 +6,8 @@ import argparse
 from collections.abc import Sequence
 
 from scoutfs.files.inode import BLOCK_SIZE
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.mounted.arguments import OPERATIONS, add_mount, mount_parser, number
 from scoutfs.tools.reading.arguments import add_json
@@ -32,13 +33,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with Mount(args.path) as volume:
-        for answer in volume.answers("data_waiting", ino=args.inode, block=args.block):
-            for found in answer["waiting"]:
+    after, room = {"ino": args.inode, "block": args.block}, ROOM // abi.WaitingEntry.sizeof()
+    with MountedPath(args.path) as volume:
+        while entries := volume.call(abi.DATA_WAITING, room=room, **after).entries(abi.WaitingEntry):
+            for found in entries:
                 ops = [name for name, bit in OPERATIONS.items() if found["ops"] & bit]
                 if args.json:
-                    offset = found["block"] * BLOCK_SIZE
-                    print(json_line({"ino": found["ino"], "offset": offset, "ops": ops}), end="")
+                    print(json_line({"ino": found["ino"], "offset": found["block"] * BLOCK_SIZE, "ops": ops}), end="")
                 else:
                     print(f"ino {found['ino']} iblock {found['block']} ops {','.join(ops)}")
+            after = entries[-1]
     return 0

@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser, number
 from scoutfs.tools.reading.arguments import add_json
@@ -28,8 +29,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with Mount(args.path) as volume:
-        for ino in volume.ask("allocated_inos", ino=args.ino)["inos"]:
-            if not args.single or ino == args.ino:
-                print(json_line({"ino": ino}) if args.json else f"{ino}\n", end="")
+    with MountedPath(args.path) as volume:
+        for found in volume.call(abi.GET_ALLOCATED_INOS, ino=args.ino, room=ROOM).entries(abi.InoEntry):
+            if not args.single or found["ino"] == args.ino:
+                print(json_line(found) if args.json else f"{found['ino']}\n", end="")
     return 0

@@ -7,7 +7,7 @@ import errno
 from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.json_output import json_line, json_time
 from scoutfs.tools.mounted.arguments import mount_parser
 from scoutfs.tools.mounted.attributes import ATTRIBUTES, TIMES
@@ -36,8 +36,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(args: argparse.Namespace) -> int:
     asked = [name for name, *_ in ATTRIBUTES if getattr(args, name)]
-    with Mount(args.file) as volume:
-        found = volume.ask("get_attr_x")
+    with MountedPath(args.file) as volume:
+        found = volume.attributes()
     missing = [name for name in asked if name not in found]
     if missing:
         text = f"volumes of format version 1 do not support {' and '.join(missing)}"

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
-from scoutfs.ioctl.framing import name_bytes
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.files.namespace.links import Link
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.json_output import entry_type, json_line, json_name
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser, number
 from scoutfs.tools.reading.arguments import add_json
@@ -32,14 +33,25 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(args: argparse.Namespace) -> int:
     out, quote = sys.stdout.buffer, quoting()
-    with Mount(args.path) as volume:
-        for answer in volume.answers("referring_entries", ino=args.ino):
-            for found in answer["entries"]:
-                name = name_bytes(found.pop("name"))
-                if args.json:
-                    kind = entry_type(found["type"])
-                    out.write(json_line(found | {"type": kind} | json_name("name", name)).encode())
-                    continue
-                place = f"dir {found['dir_ino']} pos {found['pos']} type {found['type']} name "
-                out.write(place.encode() + quote(name) + b"\n")
+    with MountedPath(args.path) as volume:
+        for link in _links(volume, args.ino):
+            if args.json:
+                found = {"dir_ino": link.dir_ino, "pos": link.pos, "type": entry_type(link.type)}
+                out.write(json_line(found | json_name("name", link.name)).encode())
+            else:
+                place = f"dir {link.dir_ino} pos {link.pos} type {link.type} name "
+                out.write(place.encode() + quote(link.name) + b"\n")
     return 0
+
+
+def _links(volume: MountedPath, ino: int) -> Iterator[Link]:
+    """Yield the links of an inode, with the types of readdir(3)."""
+    dir_ino = pos = 0
+    while (reply := volume.call(abi.GET_REFERRING_ENTRIES, ino=ino, dir_ino=dir_ino, pos=pos, room=ROOM)).result:
+        rows = reply.rows
+        for _ in range(reply.result):
+            head = abi.LinkHead.parse(rows)
+            yield Link(head.dir_ino, head.pos, ino, head.type, rows[abi.LinkHead.sizeof() :][: head.name_bytes])
+            if head.is_last & 1:
+                return
+            dir_ino, pos, rows = head.dir_ino, head.pos + 1, rows[head.entry_bytes :]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.ioctl.framing import name_bytes
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.json_output import json_line, json_name
 from scoutfs.tools.mounted.arguments import mount_parser
 from scoutfs.tools.reading.arguments import add_json
@@ -27,10 +27,12 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with Mount(args.file) as volume:
-        for answer in volume.answers("listxattr_hidden"):
-            for name in map(name_bytes, answer["names"]):
+    position = {"room": ROOM}
+    with MountedPath(args.file) as volume:
+        while (reply := volume.call(abi.LISTXATTR_HIDDEN, **position)).result:
+            for name in reply.rows[: reply.result].split(b"\0")[:-1]:
                 print(json_line(json_name("name", name)) if args.json else _printable(name) + "\n", end="")
+            position = reply.fields
     return 0
 
 

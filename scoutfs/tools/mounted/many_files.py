@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.items import NUMBER_MAX
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.json_output import json_line, json_name
 from scoutfs.tools.progress import Advance, shown_progress
 from scoutfs.tools.reading.arguments import Parser, add_json
@@ -30,7 +30,7 @@ _FIELD_MAX = 1 << 16
 """Maximum number of bytes without a line end or zero byte: more than any entry has."""
 
 
-class Entry(NamedTuple):
+class ListedFile(NamedTuple):
     """File to process.  `version` and `ino` are those that the caller expects, None for any."""
 
     file: str
@@ -39,7 +39,7 @@ class Entry(NamedTuple):
     ino: int | None = None
 
 
-Action = Callable[[Entry, Mount, Advance], dict[str, Any]]
+Action = Callable[[ListedFile, MountedPath, Advance], dict[str, Any]]
 """Work on a regular file.  It reports its bytes, and returns fields for `--json`.  Raises ScoutfsError."""
 
 
@@ -99,8 +99,8 @@ def for_each_file(
     return problems.status
 
 
-def _process(entry: Entry, action: Action, advance: Advance) -> dict[str, Any]:
-    with Mount(entry.file) as mount:
+def _process(entry: ListedFile, action: Action, advance: Advance) -> dict[str, Any]:
+    with MountedPath(entry.file) as mount:
         if not stat.S_ISREG(mount.status.st_mode):
             raise ScoutfsError("not a regular file", errno.EINVAL)
         # an archive has the link, not the contents of its target
@@ -112,12 +112,12 @@ def _process(entry: Entry, action: Action, advance: Advance) -> dict[str, Any]:
         return action(entry, mount, advance)
 
 
-def _entry(row: Sequence[str], names: Sequence[str]) -> Entry:
+def _entry(row: Sequence[str], names: Sequence[str]) -> ListedFile:
     """Return the entry with these fields.  Raises ScoutfsError."""
     if len(row) != len(names) or any("\0" in field for field in row):
         raise ScoutfsError(f"a line of the list must be {'<tab>'.join(names)}; -0 allows any name", errno.EINVAL)
     fields = dict(zip(names, row))
-    entry = Entry(fields["FILE"], fields.get("ARCHIVE", ""))
+    entry = ListedFile(fields["FILE"], fields.get("ARCHIVE", ""))
     if "VERSION" not in fields:
         return entry
     found = _VERSION.fullmatch(fields["VERSION"])

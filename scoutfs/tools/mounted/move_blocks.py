@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import argparse
 import errno
+import os
 from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import mount_parser, size
 
 _DESCRIPTION = """\
@@ -32,15 +34,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with Mount(args.source) as source, Mount(args.target) as volume:
+    with MountedPath(args.source) as source, MountedPath(args.target) as volume:
         if source.status.st_dev != volume.status.st_dev:
             raise ScoutfsError(f"{args.source} and {args.target} are on different mounts", errno.EXDEV)
-        volume.ask(
-            "move_blocks",
-            source=args.source,
-            from_ino=source.status.st_ino,
-            from_offset=args.from_offset,
-            length=args.length,
-            offset=args.to_offset,
-        )
+        ranges = {"from_offset": args.from_offset, "length": args.length, "offset": args.to_offset}
+        volume.call(abi.MOVE_BLOCKS, os.O_WRONLY, from_fd=source.descriptor(), **ranges)
     return 0

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Sequence
 
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import add_version, mount_parser, size
 
 _DESCRIPTION = """\
@@ -28,6 +30,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with Mount(args.file) as volume:
-        volume.ask("punch_offline", offset=args.offset, length=args.length, data_version=args.data_version)
+    with MountedPath(args.file) as volume:
+        volume.call(
+            abi.PUNCH_OFFLINE, os.O_WRONLY, offset=args.offset, length=args.length, data_version=args.data_version
+        )
     return 0

@@ -6,9 +6,10 @@ import argparse
 import sys
 from collections.abc import Callable, Iterable, Sequence
 
-from scoutfs.files.quota_rules import FORM, parse_rule, rank, rule_text
-from scoutfs.format.quota import QuotaRuleFlag
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.files.quota_rules import FORM, Rule, decode_rule, encode_rule, parse_rule, rank, rule_text
+from scoutfs.format import ioctl as abi
+from scoutfs.format.quota import QuotaRule, QuotaRuleFlag
+from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser
 from scoutfs.tools.reading.arguments import add_json
@@ -27,12 +28,12 @@ _RESTORE = "  scoutfs quota-restore -p /mnt/scoutfs < rules"
 
 def quota_add(argv: Sequence[str]) -> int:
     """Run `quota-add`; return the exit status."""
-    return _change_rule("quota-add", "Add", argv)
+    return _change_rule("quota-add", "Add", abi.ADD_QUOTA_RULE, argv)
 
 
 def quota_del(argv: Sequence[str]) -> int:
     """Run `quota-del`; return the exit status."""
-    return _change_rule("quota-del", "Delete", argv)
+    return _change_rule("quota-del", "Delete", abi.DEL_QUOTA_RULE, argv)
 
 
 def quota_list(argv: Sequence[str]) -> int:
@@ -58,7 +59,7 @@ def quota_restore(argv: Sequence[str]) -> int:
     return _for_all_rules("quota-restore", description, _RESTORE, _restore, argv)
 
 
-def _change_rule(command: str, verb: str, argv: Sequence[str]) -> int:
+def _change_rule(command: str, verb: str, ioctl: abi.Ioctl, argv: Sequence[str]) -> int:
     parser = mount_parser(
         f"scoutfs {command}",
         description=f"{verb} a quota rule.  The change takes effect immediately on all mounts.\n\n{_RULE_HELP}",
@@ -68,9 +69,9 @@ def _change_rule(command: str, verb: str, argv: Sequence[str]) -> int:
     add_mount(parser)
 
     def run(args: argparse.Namespace) -> int:
-        rule = rule_text(parse_rule(args.rule))
-        with Mount(args.path) as volume:
-            volume.ask(command.replace("-", "_"), rule=rule)
+        rule = encode_rule(parse_rule(args.rule))
+        with MountedPath(args.path) as volume:
+            volume.call(ioctl, rule=rule)
         return 0
 
     return parser.run(argv, run)
@@ -87,55 +88,58 @@ def _for_all_rules(
 
 
 def _list(args: argparse.Namespace) -> int:
-    with Mount(args.path) as volume:
+    with MountedPath(args.path) as volume:
         _print_rules(_read_rules(volume, unsorted=args.unsorted), json_lines=args.json)
     return 0
 
 
 def _wipe(args: argparse.Namespace) -> int:
-    with Mount(args.path) as volume:
+    with MountedPath(args.path) as volume:
         for rule in _read_rules(volume, unsorted=args.unsorted):
             # Print first: if the command is interrupted, every deleted rule can be restored.
             _print_rules([rule], json_lines=args.json)
-            volume.ask("quota_del", rule=rule)
+            volume.call(abi.DEL_QUOTA_RULE, rule=encode_rule(rule))
     return 0
 
 
 def _restore(args: argparse.Namespace) -> int:
-    rules = [rule_text(parse_rule(line)) for line in sys.stdin if line.strip()]
-    with Mount(args.path) as volume:
+    rules = [parse_rule(line) for line in sys.stdin if line.strip()]
+    with MountedPath(args.path) as volume:
         for rule in rules if args.unsorted else _in_order(rules):
-            volume.ask("quota_add", rule=rule)
+            volume.call(abi.ADD_QUOTA_RULE, rule=encode_rule(rule))
             _print_rules([rule], json_lines=args.json)
     return 0
 
 
-def _read_rules(volume: Mount, *, unsorted: bool) -> list[str]:
-    """Return the lines of all rules."""
-    rules = [rule for answer in volume.answers("quota_get") for rule in answer["rules"]]
+def _read_rules(volume: MountedPath, *, unsorted: bool) -> list[Rule]:
+    """Return all rules."""
+    rules, size = list[Rule](), QuotaRule.sizeof()
+    position = {"room": ROOM // size}
+    while (reply := volume.call(abi.GET_QUOTA_RULES, **position)).result:
+        rules += [decode_rule(reply.rows[at : at + size]) for at in range(0, reply.result * size, size)]
+        position = reply.fields
     return rules if unsorted else _in_order(rules)
 
 
-def _in_order(rules: Iterable[str]) -> list[str]:
-    """Sort lines of rules by priority, highest first (spec 06 §9.3)."""
-    return sorted(rules, key=lambda rule: rank(parse_rule(rule)), reverse=True)
+def _in_order(rules: Iterable[Rule]) -> list[Rule]:
+    """Sort rules by priority, highest first (spec 06 §9.3)."""
+    return sorted(rules, key=rank, reverse=True)
 
 
-def _print_rules(rules: Iterable[str], *, json_lines: bool) -> None:
+def _print_rules(rules: Iterable[Rule], *, json_lines: bool) -> None:
     """Print rules as lines, or as JSON objects."""
     for rule in rules:
         if not json_lines:
-            print(rule, flush=True)
+            print(rule_text(rule), flush=True)
             continue
-        parsed = parse_rule(rule)
         numbers = [
-            {"value": value, "source": source.name.lower(), "select": select} for value, source, select in parsed.names
+            {"value": value, "source": source.name.lower(), "select": select} for value, source, select in rule.names
         ]
         found = {
-            "prio": parsed.prio,
+            "prio": rule.prio,
             "numbers": numbers,
-            "op": parsed.op.name.lower(),
-            "limit": parsed.limit,
-            "flags": ["count"] if parsed.rule_flags & QuotaRuleFlag.TOTL_COUNT else [],
+            "op": rule.op.name.lower(),
+            "limit": rule.limit,
+            "flags": ["count"] if rule.rule_flags & QuotaRuleFlag.TOTL_COUNT else [],
         }
         print(json_line(found), end="", flush=True)

@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any
 
 from scoutfs.files.inode import BLOCK_SIZE
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import add_range, add_version, mount_parser
-from scoutfs.tools.mounted.many_files import STATUS, Entry, add_any_version, add_list, for_each_file, is_single
+from scoutfs.tools.mounted.many_files import STATUS, ListedFile, add_any_version, add_list, for_each_file, is_single
 from scoutfs.tools.progress import Advance
 from scoutfs.tools.reading.arguments import Parser
 
@@ -44,20 +44,20 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run(parser: Parser, args: argparse.Namespace) -> int:
     if not is_single(parser, args, ["FILE"]):
         return for_each_file(parser, args, ["FILE"] if args.any_version else ["VERSION", "FILE"], _release_whole)
-    with Mount(args.operands[0]) as mount:
+    with MountedPath(args.operands[0]) as mount:
         length = _whole_blocks(mount) if args.length is None else args.length
-        mount.ask("release", offset=args.offset, length=length, data_version=args.data_version)
+        mount.release(args.offset, length, args.data_version)
     return 0
 
 
-def _release_whole(entry: Entry, mount: Mount, advance: Advance) -> dict[str, Any]:
-    version = mount.ask("get_attr_x")["data_version"] if entry.version is None else entry.version
+def _release_whole(entry: ListedFile, mount: MountedPath, advance: Advance) -> dict[str, Any]:
+    version = mount.attributes()["data_version"] if entry.version is None else entry.version
     # for an empty file too: a request without a length checks nothing
-    mount.ask("release", offset=0, length=_whole_blocks(mount) or BLOCK_SIZE, data_version=version)
+    mount.release(0, _whole_blocks(mount) or BLOCK_SIZE, version)
     advance(0, mount.status.st_size)
     return {"data_version": version, "size": mount.status.st_size}
 
 
-def _whole_blocks(mount: Mount) -> int:
+def _whole_blocks(mount: MountedPath) -> int:
     """Return the size of the file in bytes, rounded up to blocks."""
     return -(-mount.status.st_size // BLOCK_SIZE) * BLOCK_SIZE

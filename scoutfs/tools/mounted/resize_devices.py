@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import errno
 from collections.abc import Sequence
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.format import ioctl as abi
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser, size
 from scoutfs.tools.sizes import size_text
 
@@ -30,17 +32,23 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with Mount(args.path) as volume:
+    with MountedPath(args.path) as volume:
         if args.meta_size is not None or args.data_size is not None:
-            volume.ask(
-                "resize",
+            volume.call(
+                abi.RESIZE_DEVICES,
                 meta_blocks=_blocks("metadata", args.meta_size or 0, LARGE_BLOCK_SIZE),
                 data_blocks=_blocks("data", args.data_size or 0, SMALL_BLOCK_SIZE),
             )
             return 0
-        before = volume.ask("statfs")
-        volume.ask("resize", whole=True)
-        after = volume.ask("statfs")
+        before = volume.call(abi.STATFS_MORE).fields
+        try:
+            volume.call(abi.GROW)
+        except ScoutfsError as error:
+            if error.errno != errno.ENOTTY:
+                raise
+            text = "this is a mount of the kernel module: give the new sizes with -m and -d"
+            raise ScoutfsError(text, error.errno) from error
+        after = volume.call(abi.STATFS_MORE).fields
     for what, name, block_size in (
         ("metadata", "total_meta_blocks", LARGE_BLOCK_SIZE),
         ("data", "total_data_blocks", SMALL_BLOCK_SIZE),

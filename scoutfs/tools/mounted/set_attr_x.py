@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import mount_parser, number, size, time
 from scoutfs.tools.mounted.attributes import ATTRIBUTES, READ_ONLY, TIMES
 
@@ -40,8 +40,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(args: argparse.Namespace) -> int:
     given = {name: getattr(args, name) for name, *_ in ATTRIBUTES if name not in READ_ONLY}
-    with Mount(args.file) as volume:
-        volume.ask("set_attr_x", **{name: value for name, value in given.items() if value is not None})
+    with MountedPath(args.file) as volume:
+        volume.set_attributes(**given)
     return 0
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import mount_parser, number, size, time
 
 _DESCRIPTION = """\
@@ -33,9 +33,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with Mount(args.file) as volume:
-        volume.ask(
-            "set_attr_x",
+    with MountedPath(args.file) as volume:
+        volume.set_attributes(
             ctime=args.ctime,
             crtime=args.crtime,
             size=args.size,

@@ -12,13 +12,15 @@ from functools import partial
 from typing import Any, BinaryIO
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.ioctl.framing import PAYLOAD_MAX
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import add_range, add_version, mount_parser
-from scoutfs.tools.mounted.many_files import STATUS, Entry, add_any_version, add_list, for_each_file, is_single
+from scoutfs.tools.mounted.many_files import STATUS, ListedFile, add_any_version, add_list, for_each_file, is_single
 from scoutfs.tools.progress import Advance
 from scoutfs.tools.reading.arguments import Parser
 from scoutfs.tools.reading.names import shown
+
+PIECE_SIZE = 1 << 20
+"""Number of bytes that are staged at once."""
 
 _USAGE = """\
 %(prog)s -V VERSION [-o SIZE] [-l SIZE] ARCHIVE FILE
@@ -57,7 +59,7 @@ def _run(parser: Parser, args: argparse.Namespace) -> int:
         names = [*["VERSION"] * (not args.any_version), *["ARCHIVE"] * (not args.archive_dir), "FILE"]
         return for_each_file(parser, args, names, partial(_stage_whole, args.archive_dir))
     path, file = args.operands
-    with _errors_of(path), open(path, "rb") as archive, Mount(file) as mount:
+    with _errors_of(path), open(path, "rb") as archive, MountedPath(file) as mount:
         length, status = args.length, os.fstat(archive.fileno())
         if length is None and stat.S_ISREG(status.st_mode):
             length = status.st_size
@@ -65,8 +67,8 @@ def _run(parser: Parser, args: argparse.Namespace) -> int:
     return 0
 
 
-def _stage_whole(directory: str | None, entry: Entry, mount: Mount, advance: Advance) -> dict[str, Any]:
-    found = mount.ask("get_attr_x")
+def _stage_whole(directory: str | None, entry: ListedFile, mount: MountedPath, advance: Advance) -> dict[str, Any]:
+    found = mount.attributes()
     size, version = found["size"], found["data_version"] if entry.version is None else entry.version
     # a request would overwrite online contents, such as those of an archive that was given in place of the file
     if not found["offline_blocks"]:
@@ -104,17 +106,19 @@ def _data_ranges(fd: int, size: int) -> Iterator[tuple[int, int]]:
         yield start, end
 
 
-def _copy(archive: BinaryIO, mount: Mount, offset: int, length: int | None, version: int, advance: Advance) -> None:
+def _copy(
+    archive: BinaryIO, mount: MountedPath, offset: int, length: int | None, version: int, advance: Advance
+) -> None:
     """Stage `length` bytes, or all up to the end of a pipe or a tape.  Raises ScoutfsError, OSError for the archive."""
     at = 0
     while length is None or at < length:
-        wanted = PAYLOAD_MAX if length is None else min(PAYLOAD_MAX, length - at)
+        wanted = PIECE_SIZE if length is None else min(PIECE_SIZE, length - at)
         data = archive.read(wanted)
         if length is not None and len(data) < wanted:
             raise OSError(errno.EIO, f"it has only {at + len(data)} of {length} bytes")
         if not data:
             break
-        mount.ask("stage", data, offset=offset + at, data_version=version)
+        mount.stage(offset + at, data, version)
         at += len(data)
         advance(0, len(data))
 

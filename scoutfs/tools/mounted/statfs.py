@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.json_output import json_id, json_line
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser
 from scoutfs.tools.reading.arguments import add_json
@@ -34,8 +35,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with Mount(args.path) as volume:
-        answer = volume.ask("statfs")
+    with MountedPath(args.path) as volume:
+        answer = volume.call(abi.STATFS_MORE).fields
     found = {name: answer[name] for name in FIELDS} | {name: json_id(answer[name]) for name in ("fsid", "rid")}
     if args.single_field:
         found = {args.single_field: found[args.single_field]}

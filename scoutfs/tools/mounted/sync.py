@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser
 
 _DESCRIPTION = """\
@@ -24,6 +24,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    with Mount(args.path) as volume:
-        volume.ask("sync")
+    with MountedPath(args.path) as volume:
+        volume.sync()
     return 0

@@ -41,12 +41,18 @@ def add_parser(subparsers: Any) -> None:
 
 def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
     """Run the command and return its exit status; raises ScoutfsError."""
-    with open_devices([args.device] if args.other is None else [args.device, args.other], io, writable=True) as found:
+    paths = [args.device] if args.other is None else [args.device, args.other]
+    with open_devices(paths, io, writable=True, accept_outdated=args.force) as found:
         meta, data = found.meta, found.data
         if data is None:
             raise ScoutfsError(f"{meta.path}: this is a metadata device: give its data device as well", errno.EINVAL)
+        if found.outdated:  # more than a crash explains
+            raise ScoutfsError(found.outdated)
         meta_super = read_super(meta, "meta")
         data_super = read_super(data, "data", fsid=meta_super.fsid)
+        if args.method == RESERVATIONS and meta_super.has_kernel_hosts:
+            text = "hosts with the kernel module belong to the volume, and reservations would exclude them"
+            raise ScoutfsError(f"{meta.path}: {text}: first run 'scoutfs change-kernel-hosts no'", errno.EINVAL)
         if not args.force:
             check_unused(meta, meta_super, "change its fencing", is_dead_here)
         exclude_mounts(meta, data, meta_super.fsid, release=args.method == DAEMON)

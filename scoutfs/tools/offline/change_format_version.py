@@ -9,11 +9,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.superblock import FORMAT_VERSION_MAX
 from scoutfs.storage import Device, DeviceError, SystemIO
 from scoutfs.storage.volume import SUPER_OFFSET
-from scoutfs.tools.arguments import Option, Refusal, UsageError, scan_names
+from scoutfs.tools.arguments import Option, Refusal, scan_names
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import (
     IsDead,

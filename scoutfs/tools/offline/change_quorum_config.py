@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 import sys
 import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.block import BlockError
 from scoutfs.format.quorum import QuorumConfig, SlotAddress, config_to_struct
 from scoutfs.format.superblock import SuperBlock
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.volume import SUPER_OFFSET
-from scoutfs.tools.arguments import Option, UsageError, scan_names
+from scoutfs.tools.arguments import Option, scan_names
+from scoutfs.tools.offline.change_kernel_hosts import module_obstacle
 from scoutfs.tools.offline.contents import identify_for_writing
 from scoutfs.tools.offline.super_blocks import (
     IsDead,
@@ -107,6 +110,8 @@ def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
     with open_device(path, "meta", io, read_only=request.dry_run) as device:
         old = read_meta_super(device)
         identify_for_writing([device])
+        if old.has_kernel_hosts and (obstacle := module_obstacle(request.slots, uses_reservations=False)):
+            raise ScoutfsError(f"{path}: {obstacle}, or first run 'scoutfs change-kernel-hosts no'", errno.EINVAL)
         damaged = check_unused(device, old, "change the quorum config", is_dead)
         config = QuorumConfig(old.raw.qconf.version + 1, request.slots)
         block = changed_super(old, {"qconf": config_to_struct(config)})

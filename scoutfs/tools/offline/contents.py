@@ -30,8 +30,8 @@ def identify_for_writing(devices: Sequence[Device], *, accept_outdated: bool = F
     for device in devices:
         refuse_signatures(device)
     found = identify(devices)
-    if found.outdated and not accept_outdated:
-        raise ScoutfsError(found.outdated, errno.EINVAL)
+    if not accept_outdated:
+        found.check_generations()
     return found
 
 

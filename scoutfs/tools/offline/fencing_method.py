@@ -44,7 +44,7 @@ def choose_method(
     if not obstacle:
         return (
             RESERVATIONS,
-            "Fencing is built in, by persistent reservations. For the kernel module, use --fencing daemon.",
+            "Fencing is built in, by persistent reservations. For the kernel module, use --kernel-hosts.",
         )
     if wanted == RESERVATIONS:
         raise no_reservations(obstacle)

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.format.superblock import FORMAT_VERSION_MAX
@@ -26,7 +26,6 @@ from scoutfs.tools.arguments import (
     BadValue,
     Information,
     Option,
-    UsageError,
     parse_number,
     parse_size,
     run_command,
@@ -34,8 +33,10 @@ from scoutfs.tools.arguments import (
     version,
 )
 from scoutfs.tools.json_output import json_address, json_id, json_line, json_name
+from scoutfs.tools.offline.change_kernel_hosts import module_obstacle
 from scoutfs.tools.offline.contents import refuse_contents, running_mounts, wipe_signatures
 from scoutfs.tools.offline.fencing_method import AUTO, DAEMON, RESERVATIONS, choose_method
+from scoutfs.tools.offline.live_mounts import refuse_mounted
 from scoutfs.tools.offline.super_blocks import parse_format_version
 from scoutfs.tools.quorum_slots import add_slot, resolve_slots, slot_lines, slot_warnings
 from scoutfs.tools.sizes import size_text
@@ -70,6 +71,7 @@ _OPTIONS = (
     Option("metadata-size", takes_value=True),
     Option("root-owner", takes_value=True),
     Option("fencing", takes_value=True),
+    Option("kernel-hosts"),
     Option("quiet", "q"),
     Option("json"),
     Option("version"),
@@ -87,8 +89,8 @@ Create a ScoutFS volume on one or two devices.  A device can be a block device o
 
   -Q, --quorum-slot NR,ADDRESS,PORT  a quorum slot, 0 to 14, and the address and port of its member;
                                      at least one, three or five survive the loss of members
-  -f, --force                        overwrite existing contents; a device that is in use on this host
-                                     is still refused
+  -f, --force                        overwrite existing contents; twice: even a volume that other hosts
+                                     may have mounted; a device that is in use on this host is refused
   -A, --allow-small-size             allow devices smaller than 64 GiB, with a warning
   -m, --max-meta-size SIZE           use at most SIZE for metadata, rounded down to 64 KiB
   -d, --max-data-size SIZE           use at most SIZE for data, rounded down to 4 KiB
@@ -97,8 +99,10 @@ Create a ScoutFS volume on one or two devices.  A device can be a block device o
   -V, --format-version 1|2           format version (default 2)
       --root-owner UID:GID           owner of the root directory (default 0:0)
       --fencing METHOD               reservations: built in, by the persistent reservations of SCSI or
-                                     NVMe devices; daemon: by scoutfs-fenced, also for the kernel
-                                     module; auto (default): reservations if they work
+                                     NVMe devices; daemon: by scoutfs-fenced; auto (default):
+                                     reservations if they work
+      --kernel-hosts                 hosts with the kernel module will mount the volume too; implies
+                                     --fencing daemon
   -q, --quiet                        print only errors and warnings
       --json                         print the result as JSON
   -h, --help                         print this help
@@ -122,7 +126,7 @@ class _Request:
 
     slots: dict[int, SlotAddress] = field(default_factory=dict)
     paths: list[str] = field(default_factory=list)
-    force: bool = False
+    force: int = 0
     allow_small: bool = False
     meta_limit: int = 0
     data_limit: int = 0
@@ -131,6 +135,7 @@ class _Request:
     fmt_vers: int = FORMAT_VERSION_MAX
     root_owner: tuple[int, int] | None = None
     fencing: str = AUTO
+    kernel_hosts: bool = False
     quiet: bool = False
     json: bool = False
 
@@ -170,6 +175,10 @@ def _parse(arguments: Sequence[str], program: str) -> _Request:
         raise UsageError("no metadata device argument given")
     if request.metadata_size and len(request.paths) == 2:
         raise UsageError("--metadata-size is only valid for a volume on one device")
+    if request.kernel_hosts:
+        if obstacle := module_obstacle(request.slots, uses_reservations=request.fencing == RESERVATIONS):
+            raise UsageError(obstacle)
+        request.fencing = DAEMON
     return request
 
 
@@ -178,7 +187,7 @@ def _take(request: _Request, name: str, value: str, program: str) -> None:
         case "quorum-slot":
             add_slot(request.slots, value)
         case "force":
-            request.force = True
+            request.force += 1
         case "allow-small-size":
             request.allow_small = True
         case "max-meta-size":
@@ -199,6 +208,8 @@ def _take(request: _Request, name: str, value: str, program: str) -> None:
             if value not in (AUTO, RESERVATIONS, DAEMON):
                 raise BadValue(f"fencing '{value}' is not one of {AUTO}, {RESERVATIONS} and {DAEMON}")
             request.fencing = value
+        case "kernel-hosts":
+            request.kernel_hosts = True
         case "quiet":
             request.quiet = True
         case "json":
@@ -262,7 +273,9 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
         if request.root_owner is None and os.geteuid():
             text = "only root can write to this volume: its root directory can belong to you with --root-owner"
             warnings.append(f"warning: {text} {os.geteuid()}:{os.getegid()}")
-        method, note = choose_method(request.fencing, whole, request.slots, force=request.force)
+        if request.force == 1:
+            refuse_mounted(whole, "give -f twice")
+        method, note = choose_method(request.fencing, whole, request.slots, force=bool(request.force))
         if request.force:
             warnings += [f"warning: {line}" for line in running_mounts(meta)]
             for device in whole:
@@ -278,6 +291,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
             request.zone_blocks,
             request.root_owner or (0, 0),
             method == RESERVATIONS,
+            request.kernel_hosts,
         )
         write_volume(meta, data, new)
         if request.force:
@@ -446,6 +460,7 @@ def _as_json(new: NewVolume, meta: Device, data: Device) -> dict[str, Any]:
         "total_data_blocks": new.data_blocks,
         "data_alloc_zone_blocks": new.zone_blocks,
         "fencing": RESERVATIONS if new.uses_reservations else DAEMON,
+        "kernel_hosts": new.has_kernel_hosts,
         "quorum_config_version": new.quorum_config.version,
         "slots": [{"slot": nr} | json_address(address) for nr, address in sorted(new.slots.items())],
     }

@@ -7,14 +7,14 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, build, seal
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.storage import Device, SystemIO
 from scoutfs.storage.identity import intact_super_block, metadata_fsid
 from scoutfs.storage.reservations import is_image, require_reservations
-from scoutfs.storage.volume import SUPER_OFFSET, is_earlier_metadata, outdated_text
-from scoutfs.tools.arguments import Option, UsageError, scan_names
+from scoutfs.storage.volume import SUPER_OFFSET, unproven_text
+from scoutfs.tools.arguments import Option, scan_names
 from scoutfs.tools.offline.contents import has_super_block, identify_for_writing, refuse_signatures
 from scoutfs.tools.offline.super_blocks import (
     IsDead,
@@ -141,8 +141,13 @@ def _check_new(meta: Device, data: Device, super_block: SuperBlock, request: _Re
         text = f"this is the {role} device of the volume {uuid.UUID(bytes=found.uuid)}: check the name of the device"
         erase = f"dd if=/dev/zero of={data.path} bs=128K count=1 conv=notrunc"
         raise ScoutfsError(f"{data.path}: {text}; if it is not needed any more, '{erase}' releases it", errno.EINVAL)
-    if found is not None and is_earlier_metadata(meta, super_block, found):
-        raise ScoutfsError(outdated_text(meta, super_block, data, found), errno.EINVAL)
+    # An earlier copy of the data device may be prepared again.
+    if (
+        found is not None
+        and found.generation.lead(super_block.generation) >= 0
+        and (text := unproven_text(meta, super_block, data, found))
+    ):
+        raise ScoutfsError(text, errno.EINVAL)
     if not request.force and (has_super_block(data) or metadata_fsid(data) is not None):
         text = "appears to contain an existing ScoutFS superblock or metadata: if these are not needed any more, use -f"
         raise ScoutfsError(f"{data.path}: {text}", errno.EINVAL)

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
-from scoutfs.errors import ScoutfsError
+from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.fencing.registration import LocalFencer
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, SUPER_BLKNO, BlockError, build, seal
 from scoutfs.format.quorum import Event, EventRecord, QuorumBlock
@@ -16,7 +16,7 @@ from scoutfs.format.superblock import FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, Su
 from scoutfs.quorum.leaders import greatest_fence, with_mounts_ended
 from scoutfs.storage import Device, DeviceError, Sharing, SystemIO, read_quorum_block
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
-from scoutfs.tools.arguments import UsageError, parse_number, run_command
+from scoutfs.tools.arguments import parse_number, run_command
 from scoutfs.tools.offline.contents import has_super_block
 
 IsDead = Callable[[int, int], bool]

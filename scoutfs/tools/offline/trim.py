@@ -18,14 +18,15 @@ from scoutfs.format.superblock import SuperBlock
 from scoutfs.fsck.check import Evidence, Progress, check_volume
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Btree, Root
+from scoutfs.repair.transaction import count_write
 from scoutfs.storage import Device, DeviceError, SystemIO
 from scoutfs.storage.identity import Identity
-from scoutfs.storage.volume import SUPER_OFFSET
+from scoutfs.storage.volume import SUPER_OFFSET, read_super_block
 from scoutfs.tools.arguments import BadValue, parse_size
 from scoutfs.tools.fsck.devices import open_devices
 from scoutfs.tools.fsck.output import ProgressBar
 from scoutfs.tools.json_output import json_line, json_name
-from scoutfs.tools.offline.super_blocks import changed_super, check_unused, is_dead_here
+from scoutfs.tools.offline.super_blocks import check_unused, is_dead_here
 from scoutfs.tools.sizes import size_text
 
 _DESCRIPTION = """\
@@ -67,24 +68,23 @@ class _Unmounted:
     Claims keep only the mounts of this host away.  A mount of another host writes its quorum block before any other.
     """
 
-    def __init__(self, meta: Device) -> None:
-        self._meta = meta
-        self._state = meta.read(SUPER_OFFSET, _STATE_BYTES)
+    def __init__(self, found: Identity) -> None:
+        self._meta, self._data = found.meta, found.data
+        self._state = found.meta.read(SUPER_OFFSET, _STATE_BYTES)
         self._is_marked = False
 
     def before_discard(self) -> None:
         """Raise ScoutfsError (EBUSY) if the volume has been mounted since.
 
-        The first call counts a write in the super block: `scoutfs undo` must not go back to trees in free blocks.
+        The first call counts a write in both super blocks: `scoutfs undo` must not go back to what is in free blocks.
         """
         if self._meta.read(SUPER_OFFSET, _STATE_BYTES) != self._state:
             text = "another host has begun to use the volume: no further blocks were discarded"
             raise ScoutfsError(f"{self._meta.path}: {text}", errno.EBUSY)
         if not self._is_marked:
-            super_block = SuperBlock.parse(self._state[:SMALL_BLOCK_SIZE])
-            header = super_block.raw.hdr
-            block = changed_super(super_block, {"hdr": {**header, "seq": (header.seq + 1) % 2**64}})
-            self._meta.write(SUPER_OFFSET, block, durable=True)
+            assert self._data is not None
+            count_write(self._data, read_super_block(self._data))
+            block = count_write(self._meta, SuperBlock.parse(self._state[:SMALL_BLOCK_SIZE])).build()
             self._state, self._is_marked = block + self._state[SMALL_BLOCK_SIZE:], True
 
 
@@ -110,7 +110,7 @@ def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
     """Run the command and return its exit status; raises ScoutfsError."""
     paths = [args.device] if args.other is None else [args.device, args.other]
     with open_devices(paths, io, writable=not args.dry_run) as found:
-        unmounted = _Unmounted(found.meta)
+        unmounted = _Unmounted(found)
         with _progress(args, f"checking {found.meta.path}") as progress:
             parts = _free_space(found, progress)
         for part in parts:
@@ -143,6 +143,7 @@ def _free_space(found: Identity, progress: Callable[[Progress], None]) -> list[_
         raise ScoutfsError(f"{meta.path}: this is a metadata device: give its data device as well", errno.EINVAL)
     if found.meta_super is not None:
         check_unused(meta, found.meta_super, "discard its free blocks", is_dead_here)
+    found.check_generations()
     outcome = check_volume(meta, data, progress=progress)
     if outcome.report.errors or outcome.super_block is None or outcome.evidence is None:
         damage = f"the volume is damaged ({outcome.report.findings()[0].text})"

@@ -8,11 +8,12 @@ from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.repair.transaction import read_undo, take_back
+from scoutfs.storage import SystemIO
 from scoutfs.tools.fsck.devices import open_devices
 
 _DESCRIPTION = """\
-Take back a repair that fsck.scoutfs --undo FILE has made.  This works as long as no mount has written to the volume
-since."""
+Take back a repair that fsck.scoutfs --undo FILE has made.  This works as long as nothing else has written to the
+volume since."""
 
 _EXAMPLES = """\
 examples:
@@ -32,14 +33,16 @@ def add_parser(subparsers: Any) -> None:
     parser.add_argument("devices", metavar="DEVICE", nargs="+", help="devices of the volume, one or two")
 
 
-def run(args: argparse.Namespace) -> int:
+def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
     """Run the command and return its exit status; raises ScoutfsError."""
     writes = read_undo(args.file)
     if len(args.devices) > 2:
         raise ScoutfsError("give one or two devices: a volume has no more")
-    with open_devices(args.devices, writable=True) as found:
+    # The file is better proof than the generations, which differ after an interrupted repair or undo.
+    with open_devices(args.devices, io, writable=True, accept_outdated=True) as found:
         meta, data = found.meta, found.data
-        devices = {"meta": meta} if data is None else {"meta": meta, "data": data}
-        take_back(devices, writes)
+        if data is None:
+            raise ScoutfsError(f"{meta.path}: this is a metadata device: give its data device as well")
+        take_back({"meta": meta, "data": data}, writes)
     print(f"{meta.path}: the repair was taken back")
     return 0

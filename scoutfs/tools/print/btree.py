@@ -13,7 +13,7 @@ from scoutfs.format.block import LARGE_BLOCK_SIZE, BlockHeader
 from scoutfs.format.btree import ITEM_SIZE, ITEMS_OFFSET, MAX_HEIGHT, NODE_BASE, REF_SIZE, ItemFlag, read_buckets
 from scoutfs.format.hashes import LEAF_BUCKETS
 from scoutfs.storage.device import DeviceError
-from scoutfs.tools.print.output import Blocks, BlockSet, Output
+from scoutfs.tools.print.output import BlockSet, Output, UnverifiedBlocks
 
 _HEAD = struct.Struct("<HHHHB")
 _ITEM = struct.Struct("<HHHBxQQQBBB5xQHHB3x")
@@ -25,7 +25,7 @@ _HASH_WRAP_COLUMN = 78
 _HASH_INDENT = "\n   "
 
 
-class Entry(NamedTuple):
+class StoredItem(NamedTuple):
     """Stored item; the fields of its key come first, in comparison order.
 
     value: the part of the value that lies inside the block
@@ -60,7 +60,7 @@ class Entry(NamedTuple):
         return bool(self.flags & ItemFlag.DELETION)
 
 
-ItemText = Callable[[Entry, bool], str]
+ItemText = Callable[[StoredItem, bool], str]
 """Function that returns the text of an item of a leaf (True) or of a parent (False)."""
 
 
@@ -76,7 +76,7 @@ class _Block(NamedTuple):
     def of(cls, data: bytes) -> _Block:
         return cls(data, *_HEAD.unpack_from(data, NODE_BASE))
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[StoredItem]:
         """Return the items in key order, at most as many as fit into a block."""
         data = self.data
         end = ITEMS_OFFSET + ITEM_SIZE * min(self.nr_items, _ITEMS_MAX)
@@ -87,12 +87,12 @@ class _Block(NamedTuple):
             offset = ITEMS_OFFSET + ITEM_SIZE * index
             value = data[val_off : val_off + val_len]
             key = (zone, first, type_, second, third, fourth)
-            entries.append(Entry(*key, offset, parent, left, right, height, seq, flags, val_off, val_len, value))
+            entries.append(StoredItem(*key, offset, parent, left, right, height, seq, flags, val_off, val_len, value))
         entries.sort()
         return entries
 
 
-def print_tree(blocks: Blocks, output: Output, name: str, root: Any, item_text: ItemText) -> None:
+def print_tree(blocks: UnverifiedBlocks, output: Output, name: str, root: Any, item_text: ItemText) -> None:
     """Print the tree below `root`, a parsed `BtreeRoot`, from the level of the root down to the leaves."""
     if root.ref.blkno and root.height > MAX_HEIGHT:
         output.problem(f"{name} btree: height is {root.height}, greater than {MAX_HEIGHT}: skipped")
@@ -108,7 +108,7 @@ def print_tree(blocks: Blocks, output: Output, name: str, root: Any, item_text: 
                 output.problem(f"{what}: level is {block.level}, expected {level}{below}")
 
 
-def leaf_entries(blocks: Blocks, root: Any) -> Iterator[Entry]:
+def leaf_entries(blocks: UnverifiedBlocks, root: Any) -> Iterator[StoredItem]:
     """Yield the items of the tree below `root` in key order; unreadable blocks are skipped silently."""
     if root.height <= MAX_HEIGHT:
         for _, block in _walk(blocks, root, 0):
@@ -117,7 +117,7 @@ def leaf_entries(blocks: Blocks, root: Any) -> Iterator[Entry]:
 
 
 def _walk(
-    blocks: Blocks, root: Any, wanted: int, name: str = "", output: Output | None = None
+    blocks: UnverifiedBlocks, root: Any, wanted: int, name: str = "", output: Output | None = None
 ) -> Iterator[tuple[int, _Block]]:
     """Yield (blkno, block) for the blocks at level `wanted`, in key order.
 
@@ -147,7 +147,7 @@ def _walk(
             pending += [(child, level - 1) for child, _ in reversed(children)]
 
 
-def _child(entry: Entry) -> tuple[int, int]:
+def _child(entry: StoredItem) -> tuple[int, int]:
     """Return the blkno and seq of the child of an item, zeros if the item has no reference."""
     if len(entry.value) < REF_SIZE:
         return 0, 0

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from scoutfs.format.keys import ORPHAN_TYPE, QUOTA_RULE_TYPE, FsType, InodeIndexType, Key, Zone
 from scoutfs.format.xattr import indx_entry
 from scoutfs.tools.print import text
-from scoutfs.tools.print.btree import Entry
+from scoutfs.tools.print.btree import StoredItem
 
 _INODE = struct.Struct("<8QQ6IQI4xQI4xQI4x16x")
 _PROJ = struct.Struct("<Q")
@@ -24,7 +24,7 @@ _QUOTA = struct.Struct("<3QQBBB3B3B7x")
 _MASK = 2**64 - 1
 
 
-def fs_item(entry: Entry, is_leaf: bool) -> str:
+def fs_item(entry: StoredItem, is_leaf: bool) -> str:
     """Return the text of an item of `fs_root` or of a log tree."""
     if not is_leaf:
         return f"    {entry.key} 0 -\n"
@@ -34,19 +34,19 @@ def fs_item(entry: Entry, is_leaf: bool) -> str:
     return f"    {entry.key} {entry.seq} -\n{item_text(entry)}"
 
 
-def _unknown(entry: Entry) -> str:
+def _unknown(entry: StoredItem) -> str:
     return f"      (unknown zone {entry.zone} type {entry.type})\n"
 
 
-def _index(entry: Entry) -> str:
+def _index(entry: StoredItem) -> str:
     return f"      index: major {entry.second} ino {entry.third}\n"
 
 
-def _orphan(entry: Entry) -> str:
+def _orphan(entry: StoredItem) -> str:
     return f"    orphan: ino {entry.second}\n"
 
 
-def _quota(entry: Entry) -> str:
+def _quota(entry: StoredItem) -> str:
     line = f"    quota rule: hash 0x{entry.second:016x} coll_nr {entry.third}"
     if len(entry.value) < _QUOTA.size:
         return _short(line, "quota rule", entry)
@@ -57,7 +57,7 @@ def _quota(entry: Entry) -> str:
     return f"{line}\n      [{prio} {names} {op} {limit} {rule_flags:x}]\n"
 
 
-def _totl(entry: Entry) -> str:
+def _totl(entry: StoredItem) -> str:
     line = f"    xattr totl: {entry.first}.{entry.second}.{entry.third}"
     if len(entry.value) < _TOTL.size:
         return _short(line, "xattr totl", entry)
@@ -65,13 +65,13 @@ def _totl(entry: Entry) -> str:
     return f"{line} = {total}, {count}\n"
 
 
-def _indx(entry: Entry) -> str:
+def _indx(entry: StoredItem) -> str:
     found = indx_entry(Key(entry.zone, entry.first, entry.type, entry.second, entry.third, entry.fourth))
     # The original prints no newline here.
     return f"    xattr indx: major {found.major} minor {found.minor} ino {found.ino} xid {found.xid}"
 
 
-def _inode(entry: Entry) -> str:
+def _inode(entry: StoredItem) -> str:
     line = f"    inode: ino {entry.first}"
     value = entry.value
     if len(value) < _INODE.size:
@@ -106,7 +106,7 @@ def _inode(entry: Entry) -> str:
     )
 
 
-def _xattr(entry: Entry) -> str:
+def _xattr(entry: StoredItem) -> str:
     line = f"    xattr: ino {entry.first} name_hash {entry.second:08x} id {entry.third} part {entry.fourth}"
     if entry.fourth:
         return line + "\n"
@@ -117,7 +117,7 @@ def _xattr(entry: Entry) -> str:
     return f"{line}\n      name_len {name_len} val_len {val_len} name {name}\n"
 
 
-def _dirent(entry: Entry) -> str:
+def _dirent(entry: StoredItem) -> str:
     line = f"    dirent: dir {entry.first}"
     if len(entry.value) < _DIRENT.size:
         return _short(line, "dirent", entry)
@@ -126,12 +126,12 @@ def _dirent(entry: Entry) -> str:
     return f"{line} hash {name_hash:016x} pos {pos} type {type_} ino {ino}\n      name {name}\n"
 
 
-def _symlink(entry: Entry) -> str:
+def _symlink(entry: StoredItem) -> str:
     target = text.name(entry.value.removesuffix(b"\0"))
     return f"    symlink: ino {entry.first} nr {entry.second}\n      target {target}\n"
 
 
-def _data_extent(entry: Entry) -> str:
+def _data_extent(entry: StoredItem) -> str:
     line = f"    extent: ino {entry.first} iblock {(entry.second - entry.third + 1) & _MASK} len {entry.third}"
     if len(entry.value) < _EXTENT.size:
         return _short(line, "extent", entry)
@@ -139,13 +139,13 @@ def _data_extent(entry: Entry) -> str:
     return f"{line} blkno {blkno} flags {flags:x}\n"
 
 
-def _short(line: str, what: str, entry: Entry) -> str:
+def _short(line: str, what: str, entry: StoredItem) -> str:
     return f"{line} (short {what} value: val_len {entry.val_len})\n"
 
 
 _INDEX_TYPES = range(InodeIndexType.META_SEQ, InodeIndexType.DATA_SEQ + 1)
 
-_ITEMS: Mapping[tuple[int, int], Callable[[Entry], str]] = MappingProxyType(
+_ITEMS: Mapping[tuple[int, int], Callable[[StoredItem], str]] = MappingProxyType(
     {
         **{(Zone.INODE_INDEX, type_): _index for type_ in _INDEX_TYPES},
         (Zone.ORPHAN, ORPHAN_TYPE): _orphan,

@@ -8,14 +8,14 @@ from typing import Any
 
 from scoutfs.format.alloc import LIST_MAX_BLOCKS, AllocListBlock
 from scoutfs.tools.print import text
-from scoutfs.tools.print.output import Blocks, BlockSet, Output
+from scoutfs.tools.print.output import BlockSet, Output, UnverifiedBlocks
 
 _ENTRIES_OFFSET = 56
 _WRAP_COLUMN = 72
 _INDENT = "        "
 
 
-def print_list(blocks: Blocks, output: Output, name: str, head: Any) -> None:
+def print_list(blocks: UnverifiedBlocks, output: Output, name: str, head: Any) -> None:
     """Print the blocks of the list of `head`, a parsed `AllocListHead`."""
     seen = BlockSet()
     blkno = head.ref.blkno

@@ -26,7 +26,7 @@ class Output:
         self._report(text)
 
 
-class Blocks:
+class UnverifiedBlocks:
     """Unverified blocks of a metadata device."""
 
     def __init__(self, device: Device) -> None:

@@ -19,12 +19,12 @@ from scoutfs.format.logs import (
 from scoutfs.format.quorum import AddressFamily, MountedClient, address_from_struct
 from scoutfs.format.srch import COMPACT_FILES, SrchCompact, SrchFile
 from scoutfs.tools.print import text
-from scoutfs.tools.print.btree import Entry
+from scoutfs.tools.print.btree import StoredItem
 
 _MAX = 2**64 - 1
 
 
-def mounted_client(entry: Entry, is_leaf: bool) -> str:
+def mounted_client(entry: StoredItem, is_leaf: bool) -> str:
     """Return the text of an item of `mounted_clients`."""
     line = f"    rid {entry.first:016x}"
     if not is_leaf:
@@ -37,7 +37,7 @@ def mounted_client(entry: Entry, is_leaf: bool) -> str:
     return f"{line} ipv4_addr {_dotted(parsed.addr.addr)} flags 0x{parsed.flags:x}\n"
 
 
-def log_merge(entry: Entry, is_leaf: bool) -> str:
+def log_merge(entry: StoredItem, is_leaf: bool) -> str:
     """Return the text of an item of `log_merge`, empty for items of parents."""
     if not is_leaf:
         return ""
@@ -50,7 +50,7 @@ def log_merge(entry: Entry, is_leaf: bool) -> str:
     return f"    {line(parsed)}\n"
 
 
-def free_extent(entry: Entry, is_leaf: bool) -> str:
+def free_extent(entry: StoredItem, is_leaf: bool) -> str:
     """Return the text of an item of an allocator tree."""
     if entry.zone == Zone.FREE_EXTENT_BLKNO:
         last, length = entry.first, entry.second
@@ -61,7 +61,7 @@ def free_extent(entry: Entry, is_leaf: bool) -> str:
     return f"    free extent: blkno {(last - length + 1) & _MAX} len {length} {tail}\n"
 
 
-def srch(entry: Entry, is_leaf: bool) -> str:
+def srch(entry: StoredItem, is_leaf: bool) -> str:
     """Return the text of an item of `srch_root`."""
     line = f"    {entry.key}\n"
     if not is_leaf:
@@ -81,7 +81,7 @@ def srch(entry: Entry, is_leaf: bool) -> str:
     return f"{line}      compact {_COMPACTIONS[entry.type]}: nr {parsed.nr} flags 0x{parsed.flags:x}\n{inputs}"
 
 
-def srch_files(entry: Entry) -> list[Any]:
+def srch_files(entry: StoredItem) -> list[Any]:
     """Return the parsed `SrchFile` structures in a leaf item of `srch_root`."""
     if entry.type in _COMPACTIONS:
         parsed = _parse(SrchCompact, entry.value)
@@ -90,7 +90,7 @@ def srch_files(entry: Entry) -> list[Any]:
     return [] if parsed is None else [parsed]
 
 
-def log_trees(entry: Entry, is_leaf: bool) -> str:
+def log_trees(entry: StoredItem, is_leaf: bool) -> str:
     """Return the text of an item of `logs_root`."""
     line = f"    rid {entry.first} nr {entry.second}\n"
     if not is_leaf:
@@ -121,7 +121,7 @@ def log_trees(entry: Entry, is_leaf: bool) -> str:
     )
 
 
-def parse_log_trees(entry: Entry) -> Any:
+def parse_log_trees(entry: StoredItem) -> Any:
     """Return the parsed `LogTrees` of a leaf item of `logs_root`, None if its value is too short."""
     return _parse(LogTrees, entry.value)
 

@@ -7,12 +7,12 @@ from typing import Any
 from scoutfs.format.block import BlockError, Magic
 from scoutfs.format.srch import SrchBlock, read_entries, read_parent
 from scoutfs.tools.print import text
-from scoutfs.tools.print.output import Blocks, BlockSet, Output
+from scoutfs.tools.print.output import BlockSet, Output, UnverifiedBlocks
 
 _BLOCK_HEAD = 112
 
 
-def print_srch_file(blocks: Blocks, output: Output, file: Any) -> None:
+def print_srch_file(blocks: UnverifiedBlocks, output: Output, file: Any) -> None:
     """Print all blocks of `file`, a parsed `SrchFile`: each parent before its children."""
     seen = BlockSet()
     waiting = [(file.ref.blkno, file.height)] if file.height else []

@@ -12,7 +12,7 @@ from scoutfs.tools.print import server_items
 from scoutfs.tools.print.btree import leaf_entries, print_tree
 from scoutfs.tools.print.fs_items import fs_item
 from scoutfs.tools.print.lists import print_list
-from scoutfs.tools.print.output import Blocks, Output
+from scoutfs.tools.print.output import Output, UnverifiedBlocks
 from scoutfs.tools.print.srch import print_srch_file
 from scoutfs.tools.print.superblock import quorum_text, super_text
 
@@ -24,7 +24,7 @@ def print_volume(device: Device, output: Output, *, skip_likely_huge: bool = Fal
 
     Raises ScoutfsError if the device is not a metadata device; the super block of a data device is printed before.
     """
-    blocks = Blocks(device)
+    blocks = UnverifiedBlocks(device)
     raw, parsed = _read_super(blocks)
     output.write(super_text(raw, parsed))
     if not parsed.flags & SuperFlag.IS_META_BDEV:
@@ -53,7 +53,7 @@ def print_volume(device: Device, output: Output, *, skip_likely_huge: bool = Fal
         print_tree(blocks, output, "fs_root", parsed.fs_root, fs_item)
 
 
-def _read_super(blocks: Blocks) -> tuple[bytes, Any]:
+def _read_super(blocks: UnverifiedBlocks) -> tuple[bytes, Any]:
     try:
         raw = blocks.small(SUPER_BLKNO)
     except DeviceError as error:
@@ -67,7 +67,7 @@ def _no_metadata(path: str, parsed: Any) -> str:
     return f"{path}: Printing from data device is not allowed, name the metadata device"
 
 
-def _print_quorum_blocks(blocks: Blocks, output: Output) -> None:
+def _print_quorum_blocks(blocks: UnverifiedBlocks, output: Output) -> None:
     for slot in range(QUORUM_MAX_SLOTS):
         try:
             raw = blocks.small(QUORUM_BLKNO + slot)
@@ -77,7 +77,7 @@ def _print_quorum_blocks(blocks: Blocks, output: Output) -> None:
         output.write(quorum_text(raw, slot))
 
 
-def _print_log_trees(blocks: Blocks, output: Output, trees: Any) -> None:
+def _print_log_trees(blocks: UnverifiedBlocks, output: Output, trees: Any) -> None:
     """Print all structures of the log tree of a mount, except its bloom block."""
     print_list(blocks, output, "lt_meta_avail", trees.meta_avail)
     print_list(blocks, output, "lt_meta_freed", trees.meta_freed)

@@ -11,7 +11,7 @@ from scoutfs.quorum.leaders import Leader
 from scoutfs.quorum.overview import Overview, SlotState, SlotView
 from scoutfs.quorum.status import Exchange, QuorumStatus
 from scoutfs.tools.json_output import json_address, json_id, json_name, json_time
-from scoutfs.tools.quorum.live import FenceRequest, MountView, Snapshot, type_name
+from scoutfs.tools.quorum.live import FenceRequest, LiveCluster, LiveMount, type_name
 
 _DECIMALS = 9
 
@@ -34,7 +34,7 @@ def overview_fields(device: str, view: Overview) -> dict[str, Any]:
     }
 
 
-def snapshot_fields(snapshot: Snapshot) -> dict[str, Any]:
+def snapshot_fields(snapshot: LiveCluster) -> dict[str, Any]:
     """Return one snapshot; `volume` is the state on the metadata device, None if it is not watched."""
     return {
         "time": json_time(snapshot.time),
@@ -44,7 +44,7 @@ def snapshot_fields(snapshot: Snapshot) -> dict[str, Any]:
     }
 
 
-def mount_fields(mount: MountView) -> dict[str, Any]:
+def mount_fields(mount: LiveMount) -> dict[str, Any]:
     """Return the state that a mount publishes."""
     return json_name("directory", mount.path) | {
         "fsid": json_id(mount.fsid),

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.daemon import address_file
-from scoutfs.host.paths import absolute, mount_name, walked_once
+from scoutfs.host.paths import KERNEL_DIRECTORY, absolute, mount_name, walked_once
 from scoutfs.quorum.status_parser import parse_status
-from scoutfs.tools.quorum.live import FenceRequest, MountView
+from scoutfs.tools.quorum.live import FenceRequest, LiveMount
 
 NAME = ".scoutfs"
 _FILE_MAX = 65536
@@ -35,8 +35,21 @@ def control_directory(directory: Path) -> Path:
                 return candidate
     except OSError as error:
         raise _failed(directory, error) from error
-    text = "no ScoutFS is mounted here (for a kernel mount, give its directory in /sys/fs/scoutfs)"
-    raise ControlError(f"{directory}: {text}", errno.ENOENT)
+    with contextlib.suppress(OSError, KeyError):
+        device = directory.stat().st_dev
+        return kernel_controls(KERNEL_DIRECTORY)[f"{os.major(device)}:{os.minor(device)}"]
+    raise ControlError(f"{directory}: no ScoutFS is mounted here", errno.ENOENT)
+
+
+def kernel_controls(directory: Path) -> dict[str, Path]:
+    """Return the control directories in `directory` by "MAJOR:MINOR" of the data devices of their mounts."""
+    found = {}
+    with contextlib.suppress(OSError):
+        for control in directory.iterdir():
+            with contextlib.suppress(OSError):
+                if not control.is_symlink():  # links are those of `scoutfs run`, and their mounts may hang
+                    found[optional_text(control / "data_device_maj_min").strip()] = control
+    return found
 
 
 def control_above(directory: Path) -> Path:
@@ -58,11 +71,11 @@ def reading(control: Path) -> Iterator[Path]:
         raise ControlError(f"{control}: {error}", errno.EPROTO) from error
 
 
-def read_mount(control: Path, shown_as: str) -> MountView:
+def read_mount(control: Path, shown_as: str) -> LiveMount:
     """Read the state that a mount publishes; `shown_as` is its name in the output. Raises ControlError. May block."""
     with reading(control) as opened:
         status = optional_text(opened / "quorum" / "status")
-        return MountView(
+        return LiveMount(
             path=shown_as,
             fsid=_hexadecimal(opened / "fsid"),
             rid=_hexadecimal(opened / "rid"),

@@ -7,20 +7,20 @@ from datetime import datetime
 
 from scoutfs.format.message import MessageType
 from scoutfs.quorum.status import Exchange
-from scoutfs.tools.quorum.live import MountView, Snapshot, heard_from, type_name
+from scoutfs.tools.quorum.live import LiveCluster, LiveMount, heard_from, type_name
 from scoutfs.tools.quorum.report import Table, leader_lines, plain_lines
 
 _NONE = "-"
 _NANOSECONDS = 1_000_000_000
 
 
-def title(snapshot: Snapshot) -> str:
+def title(snapshot: LiveCluster) -> str:
     """Return the first line."""
     now = datetime.fromtimestamp(snapshot.time // _NANOSECONDS).astimezone().isoformat(sep=" ")
     return _printable(f"ScoutFS quorum of {snapshot.target} at {now}")
 
 
-def parts(snapshot: Snapshot) -> list[Table | list[str]]:
+def parts(snapshot: LiveCluster) -> list[Table | list[str]]:
     """Return the tables and groups of lines that are not empty, with the most urgent first.
 
     A small terminal shows only the first ones.  The styles of the tables are roles and states.
@@ -42,20 +42,20 @@ def parts(snapshot: Snapshot) -> list[Table | list[str]]:
     ]
 
 
-def plain_text(snapshot: Snapshot) -> str:
+def plain_text(snapshot: LiveCluster) -> str:
     """Return the whole snapshot as plain text, with an empty line after each part."""
     found = [[title(snapshot)], *(plain_lines(part) if isinstance(part, Table) else part for part in parts(snapshot))]
     return "".join("\n".join(part) + "\n\n" for part in found)
 
 
-def _problems(snapshot: Snapshot) -> list[str]:
+def _problems(snapshot: LiveCluster) -> list[str]:
     waiting = [
         f"{mount.path}: {note}" for mount in snapshot.mounts for note in mount.notes if note.startswith("waiting")
     ]
     return [*snapshot.problems, *(snapshot.volume.problems if snapshot.volume else ()), *waiting]
 
 
-def _leader_lines(snapshot: Snapshot) -> list[str]:
+def _leader_lines(snapshot: LiveCluster) -> list[str]:
     """Return the lines about the leader according to the device."""
     if snapshot.volume:
         return leader_lines(snapshot.volume)
@@ -64,7 +64,7 @@ def _leader_lines(snapshot: Snapshot) -> list[str]:
     return []
 
 
-def _slot_table(snapshot: Snapshot) -> Table:
+def _slot_table(snapshot: LiveCluster) -> Table:
     volume = snapshot.volume
     members = {mount.slot: mount for mount in snapshot.mounts if mount.slot >= 0}
     recorded = {view.slot: view for view in volume.slots} if volume else {}
@@ -87,7 +87,7 @@ def _slot_table(snapshot: Snapshot) -> Table:
     return Table("", header, tuple(rows), tuple(styles))
 
 
-def _member_cells(mount: MountView) -> tuple[str, str, str, str, str]:
+def _member_cells(mount: LiveMount) -> tuple[str, str, str, str, str]:
     """Return role, term, vote, votes and timeout from the status of a local member."""
     status = mount.status
     if status is None:
@@ -105,13 +105,13 @@ def _peer_cells(heard: Exchange | None) -> tuple[str, str, str, str, str]:
     return f"{role} {_seconds(-heard.time)} ago", str(heard.term), _NONE, _NONE, _NONE
 
 
-def _recorded_table(snapshot: Snapshot) -> Table:
+def _recorded_table(snapshot: LiveCluster) -> Table:
     slots = snapshot.volume.slots if snapshot.volume else ()
     rows = tuple((str(view.slot), view.text) for view in slots)
     return Table("Recorded on the device", (">slot", "state"), rows, tuple(str(view.state) for view in slots))
 
 
-def _message_table(snapshot: Snapshot) -> Table:
+def _message_table(snapshot: LiveCluster) -> Table:
     rows = []
     for mount in snapshot.mounts:
         status = mount.status
@@ -130,7 +130,7 @@ def _message_cells(exchange: Exchange | None) -> tuple[str, str, str]:
     return type_name(exchange.type), str(exchange.term), _seconds(-exchange.time)
 
 
-def _delay_table(snapshot: Snapshot) -> Table:
+def _delay_table(snapshot: LiveCluster) -> Table:
     rows = [
         (str(mount.status.slot), f"{late} s", str(delay.occurrences), _seconds(-delay.time))
         for mount in snapshot.mounts
@@ -141,7 +141,7 @@ def _delay_table(snapshot: Snapshot) -> Table:
     return Table("Late heartbeats", header, tuple(rows), ("late",) * len(rows))
 
 
-def _fence_table(snapshot: Snapshot) -> Table:
+def _fence_table(snapshot: LiveCluster) -> Table:
     rows = tuple(
         (_slot_text(mount), f"{fence.rid:016x}", fence.address, fence.reason, f"{fence.elapsed} s", fence.state)
         for mount in snapshot.mounts
@@ -151,7 +151,7 @@ def _fence_table(snapshot: Snapshot) -> Table:
     return Table("Fence requests", header, rows, tuple(row[-1] for row in rows))
 
 
-def _mount_table(snapshot: Snapshot) -> Table:
+def _mount_table(snapshot: LiveCluster) -> Table:
     rows = tuple(
         (_slot_text(mount), f"{mount.rid:016x}", mount.path, "; ".join(mount.notes) or _NONE)
         for mount in snapshot.mounts
@@ -159,7 +159,7 @@ def _mount_table(snapshot: Snapshot) -> Table:
     return Table("Mounts on this host", (">slot", "mount", "at", "client"), rows)
 
 
-def _slot_text(mount: MountView) -> str:
+def _slot_text(mount: LiveMount) -> str:
     return _NONE if mount.slot < 0 else str(mount.slot)
 
 

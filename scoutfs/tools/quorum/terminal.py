@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING
 
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.quorum.as_json import snapshot_fields
-from scoutfs.tools.quorum.live import Snapshot
+from scoutfs.tools.quorum.live import LiveCluster
 from scoutfs.tools.quorum.report import Table
 from scoutfs.tools.quorum.screen import parts, plain_text, title
 
 if TYPE_CHECKING:
     import rich.console
 
-Show = Callable[[Snapshot], None]
+Show = Callable[[LiveCluster], None]
 
 _STYLES: Mapping[str, str] = MappingProxyType(
     {
@@ -53,7 +53,7 @@ def json_lines() -> Iterator[Show]:
 def plain(*, clear: bool = False) -> Iterator[Show]:
     """Print each snapshot as plain text; `clear` clears the terminal before."""
 
-    def show(snapshot: Snapshot) -> None:
+    def show(snapshot: LiveCluster) -> None:
         sys.stdout.write((_CLEAR if clear else "") + plain_text(snapshot))
         sys.stdout.flush()
 
@@ -131,7 +131,7 @@ def _exit_on_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
-def rich_text(snapshot: Snapshot) -> rich.console.Group:
+def rich_text(snapshot: LiveCluster) -> rich.console.Group:
     """Return the content of `plain_text` with colours, for a console of `rich`."""
     import rich.console
     import rich.table

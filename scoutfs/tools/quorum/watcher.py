@@ -26,7 +26,7 @@ from scoutfs.tools.quorum.control import (
     mounts_of,
     read_mount,
 )
-from scoutfs.tools.quorum.live import MountView, Snapshot
+from scoutfs.tools.quorum.live import LiveCluster, LiveMount
 from scoutfs.tools.quorum.volume import read_overview
 
 _Result = TypeVar("_Result")
@@ -104,12 +104,12 @@ class Watcher:
         self._target = self._device = target
         self._directories = tuple(directories)
         self._volume: Poller[Overview] | None = None
-        self._own: dict[Path, Poller[MountView]] = {}
+        self._own: dict[Path, Poller[LiveMount]] = {}
         """The mount that the target names, which is read even if the directories do not have it."""
-        self._mounts: dict[Path, Poller[MountView]] = {}
+        self._mounts: dict[Path, Poller[LiveMount]] = {}
         self._fsid: int | None = None
 
-    def first(self) -> Snapshot:
+    def first(self) -> LiveCluster:
         """Return the first snapshot; raises ScoutfsError, FormatError or OSError if the target cannot be read."""
         deadline = time.monotonic() + FIRST_ANSWER
         target = Path(self._target)
@@ -130,14 +130,14 @@ class Watcher:
             self._fsid = volume.fsid
         return self._with_mounts(volume, [], deadline)
 
-    def next(self) -> Snapshot:
+    def next(self) -> LiveCluster:
         """Return the next snapshot; failed reads are listed in its problems."""
         deadline = time.monotonic() + LATER_ANSWERS
         problems: list[str] = []
         volume = _result(self._volume, deadline, problems) if self._volume else None
         return self._with_mounts(volume, problems, deadline)
 
-    def _with_mounts(self, volume: Overview | None, problems: list[str], deadline: float) -> Snapshot:
+    def _with_mounts(self, volume: Overview | None, problems: list[str], deadline: float) -> LiveCluster:
         assert self._fsid is not None
         own = {os.path.abspath(control) for control in self._own}
         found = [path for path in mounts_of(self._fsid, self._directories) if control_path(path) not in own]
@@ -148,14 +148,14 @@ class Watcher:
         views = [_result(poller, deadline, problems) for poller in self._mounts.values()]
         ours = [view for view in views if view is not None and view.fsid == self._fsid]
         ours.sort(key=lambda view: (view.slot < 0, view.slot, view.rid))
-        return Snapshot(self._target, time.time_ns(), volume, tuple(ours), tuple(problems), self._device)
+        return LiveCluster(self._target, time.time_ns(), volume, tuple(ours), tuple(problems), self._device)
 
     def _read_volume(self) -> Overview:
         with Device.open(self._device) as device:
             return read_overview(device)
 
     @staticmethod
-    def _poller(path: Path, shown_as: str) -> Poller[MountView]:
+    def _poller(path: Path, shown_as: str) -> Poller[LiveMount]:
         return Poller(shown_as, lambda: read_mount(path, shown_as))
 
 

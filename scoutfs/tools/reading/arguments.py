@@ -8,7 +8,6 @@ after it has committed its changes.
 from __future__ import annotations
 
 import argparse
-import errno
 import os
 import re
 import sys
@@ -17,7 +16,6 @@ from typing import Any, NamedTuple, NoReturn
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
-from scoutfs.ioctl.client import MountedFile, MountedVolume
 from scoutfs.metadata.damaged import Report
 from scoutfs.storage.identity import DataDeviceOnly
 from scoutfs.tools.arguments import CommandParser, run_command
@@ -165,36 +163,10 @@ def operands_on_mount(args: argparse.Namespace) -> Mounted | None:
     return on_mount(args.device, getattr(args, "paths", None) or ())
 
 
-def open_mount(args: argparse.Namespace) -> MountedVolume | None:
-    """Connect to the mount that `args` names; return None if it takes no requests, so that its devices must be read."""
-    if args.metadev is not None:
-        return None
-    try:
-        return MountedVolume.at(args.device)
-    except ScoutfsError:
-        return None
-
-
-def open_mounted_file(args: argparse.Namespace) -> MountedFile | None:
-    """Connect to the mount of the file that `args` names; return None if the devices must be read.
-
-    Raises ScoutfsError.
-    """
-    volume, mounted = open_mount(args), operands_on_mount(args)
-    if volume is None or mounted is None:
-        return None
-    try:
-        if len(mounted.operands) > 1:
-            raise ScoutfsError("more than one file given")
-        path = mounted.operands[0].local
-        status = os.stat(path)
-    except OSError as error:
-        volume.close()
-        raise ScoutfsError(f"{os.fsdecode(path)}: {error.strerror}", error.errno or errno.EIO) from error
-    except ScoutfsError:
-        volume.close()
-        raise
-    return MountedFile(volume, status.st_ino, status.st_size)
+def mount_to_ask(args: argparse.Namespace) -> Mounted | None:
+    """Return `operands_on_mount` if that mount is to be asked; None if the devices must be read."""
+    mounted = operands_on_mount(args)
+    return mounted if mounted is not None and mounted.has_changes and args.metadev is None else None
 
 
 def operand(text: str) -> bytes:

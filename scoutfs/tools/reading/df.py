@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
-from dataclasses import fields
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
-from scoutfs.format.ioctl import RESERVED_META_BLOCKS
+from scoutfs.format.ioctl import GET_SPACE, RESERVED_META_BLOCKS
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
-from scoutfs.tools.reading.arguments import Parser, add_path_option, open_mount, open_volume
+from scoutfs.tools.reading.arguments import Parser, add_path_option, mount_to_ask, open_volume
 from scoutfs.tools.sizes import size_text
 
 _DESCRIPTION = """\
@@ -25,14 +25,11 @@ _EXAMPLES = """\
 
 def _count(args: argparse.Namespace) -> Statfs:
     """Return the free space from the server if `args` names a mount, else from the devices."""
-    mounted = open_mount(args)
-    if mounted is None:
+    if mount_to_ask(args) is None:
         with open_volume(args) as files:
             return files.statfs()
-    with mounted:
-        answer = mounted.ask("statfs")
-    names = [field.name for field in fields(Statfs) if field.name != "uuid"]
-    return Statfs(b"", **{name: answer[name] for name in names})
+    with MountedPath(args.device) as volume:
+        return Statfs(b"", **volume.call(GET_SPACE).fields)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Generator, Sequence
 from contextlib import closing
 
+from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extents import FiemapFlag, Mapping
 from scoutfs.files.errors import FileError, WrongType
 from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
-from scoutfs.tools.reading.arguments import Parser, add_device, add_json, open_location, open_mounted_file
+from scoutfs.tools.reading.arguments import Parser, add_device, add_json, mount_to_ask, open_location
 from scoutfs.tools.reading.describe import type_name
 from scoutfs.tools.reading.names import shown
 from scoutfs.tools.reading.problems import reason
@@ -53,11 +57,14 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def _mappings(args: argparse.Namespace) -> Generator[Mapping, None, None]:
-    mounted = open_mounted_file(args)
-    if mounted is not None:
-        with mounted.volume as volume:
-            for answer in volume.answers("fiemap", ino=mounted.ino):
-                yield from (Mapping(*row) for row in answer["extents"])
+    if (mounted := mount_to_ask(args)) is not None:
+        if len(mounted.operands) > 1:
+            raise ScoutfsError("more than one file given")
+        with MountedPath(os.fsdecode(mounted.operands[0].local)) as file:
+            block, room = 0, ROOM // abi.ExtentEntry.sizeof()
+            while found := file.call(abi.GET_EXTENTS, block=block, room=room).entries(abi.ExtentEntry):
+                yield from (Mapping(**extent) for extent in found)
+                block = (found[-1]["logical"] + found[-1]["length"]) // BLOCK_SIZE
         return
     files, (path,) = open_location(args)
     with files:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.mount_table import MountEntry, metadata_path, mount_of, mount_table
 from scoutfs.host.paths import absolute
-from scoutfs.ioctl.mounts import Mount
+from scoutfs.ioctl.client import MountedPath
 
 COMMIT_TIMEOUT = 5.0
 """Seconds that a command waits for a mount to commit its changes, before it shows an older state."""
@@ -37,12 +37,14 @@ class Mounted(NamedTuple):
 
     point: mount point of the root of the volume, if it is visible
     metadata: metadata device, None for a volume on one device
+    has_changes: it is a writable mount of this project, which is asked because its devices lack the latest changes
     """
 
     point: str
     data: str
     metadata: str | None
     operands: list[Operand]
+    has_changes: bool
 
 
 class _Place(NamedTuple):
@@ -74,8 +76,9 @@ def on_mount(first: str, others: Sequence[bytes] = ()) -> Mounted | None:
     # A bind mount of a directory has no control files: use the mount of the root.
     point = next((mount.target for mount in mounts if mount.device == entry.device and mount.root == "/"), entry.target)
     metadata = _metadata_of(point, entry.options)
+    has_changes = entry.is_scoutfs and "ro" not in entry.options.split(",")
     # A mount of a volume on one device reports the same device twice.
-    return Mounted(point, entry.source, None if metadata == entry.source else metadata, operands)
+    return Mounted(point, entry.source, None if metadata == entry.source else metadata, operands, has_changes)
 
 
 def commit(mounted: Mounted) -> None:
@@ -95,12 +98,12 @@ def commit(mounted: Mounted) -> None:
 
 
 def _commit(mounted: Mounted) -> None:
-    with contextlib.suppress(ScoutfsError), Mount(mounted.point) as volume:
+    with contextlib.suppress(ScoutfsError), MountedPath(mounted.point) as volume:
         for operand in mounted.operands:
             # This takes a lock, for which other mounts commit.
             with contextlib.suppress(OSError):
                 os.lstat(operand.local)
-        volume.ask("sync")
+        volume.sync()
 
 
 def _place(mounts: list[MountEntry], word: str) -> _Place | None:

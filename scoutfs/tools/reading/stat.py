@@ -5,19 +5,23 @@ from __future__ import annotations
 import argparse
 import errno
 import os
+import stat
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.errors import NotFound
 from scoutfs.files.filesystem import Filesystem
-from scoutfs.files.inode import Inode
-from scoutfs.ioctl.client import MountedVolume
+from scoutfs.files.inode import Inode, decode_inode
+from scoutfs.files.items import NUMBER_MAX
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.json_output import json_line, json_name, json_path
 from scoutfs.tools.reading import describe
-from scoutfs.tools.reading.arguments import Parser, add_device, add_json, open_location, open_mount, operands_on_mount
+from scoutfs.tools.reading.arguments import Parser, add_device, add_json, mount_to_ask, open_location
 from scoutfs.tools.reading.mounts import Operand
 from scoutfs.tools.reading.names import quoting
 from scoutfs.tools.reading.problems import Problems
@@ -46,13 +50,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     numbers: list[bytes] = []
     if args.inode:
         numbers, args.paths = args.paths, []
-    mounted, place = open_mount(args), operands_on_mount(args)
     volume: AbstractContextManager[object]
     read_fields: Callable[[bytes], dict[str, Any]]
-    if mounted is not None and place is not None:
-        named = {operand.given: operand for operand in place.operands}
-        volume, paths = mounted, numbers or list(named)
-        read_fields = partial(_mounted_fields, mounted, args, named)
+    if (mounted := mount_to_ask(args)) is not None:
+        named = {operand.given: operand for operand in mounted.operands}
+        volume, paths = nullcontext(), numbers or list(named)
+        read_fields = partial(_mounted_fields, args, named)
     else:
         files, paths = open_location(args, problems.damaged)
         volume, paths, named = files, numbers or paths, {}
@@ -68,19 +71,21 @@ def main(argv: Sequence[str] | None = None) -> int:
     return problems.status
 
 
-def _mounted_fields(
-    mounted: MountedVolume, args: argparse.Namespace, named: Mapping[bytes, Operand], word: bytes
-) -> dict[str, Any]:
+def _mounted_fields(args: argparse.Namespace, named: Mapping[bytes, Operand], word: bytes) -> dict[str, Any]:
     """Return the fields of a file, or of an inode number, from a mount; they include uncommitted changes."""
     if args.inode:
-        ino = _number(word)
+        path, ino = args.device, _number(word)
     else:
         try:
-            ino = os.stat(named[word].local, follow_symlinks=args.dereference).st_ino
+            status = os.stat(path := os.fsdecode(named[word].local), follow_symlinks=args.dereference)
         except OSError as error:
             raise ScoutfsError(error.strerror or str(error), error.errno or errno.EIO) from error
-    inode = Inode(**mounted.ask("stat", ino=ino)["inode"])
-    return _shown(inode, args)
+        ino = status.st_ino
+        if stat.S_IFMT(status.st_mode) not in (stat.S_IFREG, stat.S_IFDIR):
+            path = os.path.dirname(os.path.realpath(path) if args.dereference else path)
+    with MountedPath(path) as mount:
+        size, _, item = mount.call(abi.GET_INODE, ino=ino)
+    return _shown(decode_inode(ino, item[:size], fmt_vers=2), args)
 
 
 def _inode(files: Filesystem, path: bytes, args: argparse.Namespace) -> Inode:
@@ -91,9 +96,12 @@ def _inode(files: Filesystem, path: bytes, args: argparse.Namespace) -> Inode:
 
 def _number(path: bytes) -> int:
     try:
-        return int(path)
+        ino = int(path)
     except ValueError as error:
         raise ScoutfsError("this is not an inode number") from error
+    if not 0 <= ino <= NUMBER_MAX:
+        raise NotFound(f"inode {ino} does not exist")
+    return ino
 
 
 def _shown(inode: Inode, args: argparse.Namespace) -> dict[str, Any]:

@@ -12,11 +12,11 @@ from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.status.gather import read_reports
 from scoutfs.tools.status.output import fields, plugin_line, text
-from scoutfs.tools.status.report import Severity, Thresholds
+from scoutfs.tools.status.report import ProblemSeverity, Thresholds, worst
 
 _DESCRIPTION = """\
 Show the state of a volume: who leads, which members are missing, what waits and why, the space of both devices, log
-trees that wait for merges, the last commit, fence requests, and damage that was found.
+trees that wait for merges, the last commit, hosts whose storage hangs, the last fences, and damage that was found.
 
 DIR is a mount of the volume on this host.  DEV is its metadata device, also of a volume that is not mounted here.
 Both show all mounts of the volume on this host.  Without an argument, the command shows the volumes of all mounts of
@@ -27,7 +27,7 @@ exit status:
   0  fine
   1  degraded: a member is missing, space is short, a mount fails, damage was found ...
   2  nobody can write, or no mount of this host works
-  3  the state is unknown
+  3  the state is unknown: a mount or a device has not answered within the timeout
   With --check these are OK, WARNING, CRITICAL and UNKNOWN of monitoring plugins.
 
 examples:
@@ -46,7 +46,7 @@ class _Parser(CommandParser):
     def error(self, message: str) -> NoReturn:
         if self.is_plugin:
             print(f"SCOUTFS UNKNOWN - {message}")
-            self.exit(Severity.UNKNOWN)
+            self.exit(ProblemSeverity.UNKNOWN)
         super().error(message)
 
 
@@ -66,14 +66,14 @@ def main(argv: Sequence[str] | None = None) -> int:
             sys.stdout.write(plugin_line((), thresholds, [str(error)]))
         else:
             print(f"scoutfs: status: {error}", file=sys.stderr)
-        return Severity.UNKNOWN
+        return ProblemSeverity.UNKNOWN
     if args.check:
         sys.stdout.write(plugin_line(reports, thresholds))
     elif args.json:
         sys.stdout.write("".join(json_line(fields(report)) for report in reports))
     else:
         sys.stdout.write("\n".join(text(report) for report in reports))
-    return max(report.severity for report in reports)
+    return worst(report.severity for report in reports)
 
 
 def _parser() -> _Parser:

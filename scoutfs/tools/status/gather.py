@@ -13,9 +13,9 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.isolated import Isolated, NoAnswer
 from scoutfs.host.mount_table import mount_table, recorded_options
 from scoutfs.host.paths import KERNEL_DIRECTORY, absolute, run_directory
-from scoutfs.tools.quorum.control import control_directory, control_path, mounts_of
-from scoutfs.tools.status.mounts import MountState, Place, kernel_controls, places, read_state, registered
-from scoutfs.tools.status.report import Report, Thresholds, judge, unreachable
+from scoutfs.tools.quorum.control import control_directory, control_path, kernel_controls, mounts_of
+from scoutfs.tools.status.mounts import MountState, Place, places, read_state, registered
+from scoutfs.tools.status.report import Problem, ProblemSeverity, StatusReport, Thresholds, judge, unreachable
 from scoutfs.tools.status.volume import VolumeState, identify, read_volume
 
 _FIRST_SHARE = 0.6
@@ -24,7 +24,7 @@ _ON_THE_DEVICE = "members, log trees, and leaders of other hosts"
 """Parts of a report that come only from the metadata device."""
 
 
-def read_reports(target: str | None, thresholds: Thresholds, timeout: float) -> list[Report]:
+def read_reports(target: str | None, thresholds: Thresholds, timeout: float) -> list[StatusReport]:
     """Return a report for each volume: that of a mount or metadata device, or those of all mounts of this host.
 
     A report covers all mounts of its volume on this host, also if `target` names one of them.
@@ -47,12 +47,12 @@ def read_reports(target: str | None, thresholds: Thresholds, timeout: float) -> 
         try:
             path, is_directory, control = Isolated(target, _resolved, path).result(halfway)
         except NoAnswer as error:
-            return [unreachable(str(error))]
+            return [unreachable(str(error), ProblemSeverity.UNKNOWN)]
         place = _on(mounted, path)
         if place is None and control:
             place = Place(target, Path(control))
         elif place is None and is_directory:
-            return [unreachable(f"{target}: no ScoutFS is mounted here")]
+            return [unreachable(f"{target}: no ScoutFS is mounted here", ProblemSeverity.DOWN)]
     if place is not None:
         same = [each for each in mounted if each.shares_volume(place)]
         return _by_volume(same or [place], thresholds, halfway, deadline)
@@ -78,11 +78,13 @@ def _resolved(path: str) -> tuple[str, bool, str]:
     return resolved, os.path.isdir(resolved), control
 
 
-def _of_device(path: str, mounted: list[Place], thresholds: Thresholds, halfway: float, deadline: float) -> Report:
+def _of_device(
+    path: str, mounted: list[Place], thresholds: Thresholds, halfway: float, deadline: float
+) -> StatusReport:
     try:
         volume = Isolated(path, read_volume, path).result(halfway)
     except NoAnswer as error:
-        return unreachable(str(error))
+        return unreachable(str(error), ProblemSeverity.UNKNOWN)
     fsid = volume.quorum.fsid
     # the names of the links contain only a part of the fsid
     linked = {control_path(link): link for link in mounts_of(fsid, (run_directory(), KERNEL_DIRECTORY))}
@@ -98,7 +100,7 @@ def _of_device(path: str, mounted: list[Place], thresholds: Thresholds, halfway:
     return judge(fsid, volume, tuple(mounts), thresholds)
 
 
-def _by_volume(chosen: list[Place], thresholds: Thresholds, halfway: float, deadline: float) -> list[Report]:
+def _by_volume(chosen: list[Place], thresholds: Thresholds, halfway: float, deadline: float) -> list[StatusReport]:
     """Return a report for each volume of some mounts."""
     states = _read_mounts(chosen, halfway)
     groups: dict[object, list[tuple[Place, MountState]]] = {}
@@ -112,7 +114,7 @@ def _by_volume(chosen: list[Place], thresholds: Thresholds, halfway: float, dead
     reports = []
     for (key, group), reading in zip(groups.items(), reads, strict=True):
         volume: VolumeState | None = None
-        failure = ""
+        failure: Problem | None = None
         notes: tuple[str, ...] = ()
         try:
             if reading is None:
@@ -123,7 +125,8 @@ def _by_volume(chosen: list[Place], thresholds: Thresholds, halfway: float, dead
             if error.errno in (errno.EACCES, errno.EPERM):
                 notes = (f"{_ON_THE_DEVICE}: {error}",)
             else:
-                failure = str(error)
+                is_late = isinstance(error, NoAnswer)
+                failure = Problem(ProblemSeverity.UNKNOWN if is_late else ProblemSeverity.DEGRADED, str(error))
         fsid = key if isinstance(key, int) else volume.quorum.fsid if volume else None
         mounts = tuple(state for _, state in group)
         reports.append(judge(fsid, volume, mounts, thresholds, failure=failure, notes=notes))
@@ -170,7 +173,8 @@ def _state(place: Place, reading: Isolated[MountState], deadline: float) -> Moun
     try:
         return reading.result(deadline)
     except NoAnswer as error:
-        text = f"{error}: its process is stopped or overloaded, or a device hangs"
+        text = f"{error}: this host may be busy, the process of the mount stopped, or a device may hang"
+        return MountState(place.directory, text, is_offline=place.is_offline, is_late=True)
     except ScoutfsError as error:
         text = f"{place.directory}: {str(error).removeprefix(f'{place.control}: ')}"
     return MountState(place.directory, text, is_offline=place.is_offline)

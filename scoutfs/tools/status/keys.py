@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from scoutfs.tools.json_output import json_id, json_name
-from scoutfs.tools.status.report import Report
+from scoutfs.tools.status.report import StatusReport
 
 
-def key_fields(report: Report) -> list[dict[str, Any]]:
+def key_fields(report: StatusReport) -> list[dict[str, Any]]:
     """Return each key in use with the slots and the mounts of this host that have it, for `--json`."""
     return [
         {"id": id, "slots": slots, "mounts": [json_name("directory", directory) for directory in directories]}
@@ -16,7 +16,7 @@ def key_fields(report: Report) -> list[dict[str, Any]]:
     ]
 
 
-def keys_text(report: Report) -> str:
+def keys_text(report: StatusReport) -> str:
     """Return the same for people; empty for a volume without keys."""
     return "; ".join(
         f"{id}: {', '.join([*(f'slot {slot}' for slot in slots), *directories])}"
@@ -24,7 +24,7 @@ def keys_text(report: Report) -> str:
     )
 
 
-def _holders(report: Report) -> dict[str, tuple[list[int], list[str]]]:
+def _holders(report: StatusReport) -> dict[str, tuple[list[int], list[str]]]:
     found: dict[str, tuple[list[int], list[str]]] = {}
     if (volume := report.volume) is not None:
         for view in volume.quorum.slots:

@@ -15,7 +15,7 @@ from scoutfs.fencing.registration import Host, MountRecord
 from scoutfs.host.mount_table import MountEntry, metadata_path
 from scoutfs.host.paths import mounts_directory
 from scoutfs.tools.quorum.control import NAME, optional_text, read_mount, reading
-from scoutfs.tools.quorum.live import MountView
+from scoutfs.tools.quorum.live import LiveMount
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class MountState:
-    """State of a mount; only `directory`, `error` and `is_offline` are set if it does not answer.
+    """State of a mount; only `directory`, `error`, `is_offline` and `is_late` are set if it does not answer.
 
     is_connected: False without a server; True for kernel mounts, which do not publish this
     server: address and port of the server, empty if it is unknown
@@ -57,11 +57,12 @@ class MountState:
     metrics: contents of `.scoutfs/metrics`, empty for mounts that have none
     key_ids: shared keys of the mount
     read_at: time at which they were read, in seconds since 1970
+    is_late: True if the only error is a timeout, which a busy host causes too
     """
 
     directory: str
     error: str = ""
-    view: MountView | None = None
+    view: LiveMount | None = None
     is_connected: bool = False
     server: str = ""
     term: int = 0
@@ -72,6 +73,7 @@ class MountState:
     metrics: dict[str, Any] = field(default_factory=dict)
     read_at: float = 0.0
     key_ids: tuple[str, ...] = ()
+    is_late: bool = False
 
     @property
     def is_usable(self) -> bool:
@@ -92,6 +94,11 @@ class MountState:
     def cluster(self) -> dict[str, Any]:
         """Group `cluster` of the metrics, empty if the mount does not have it."""
         return self.metrics.get("cluster") or {}
+
+    @property
+    def last_fence(self) -> dict[str, Any]:
+        """Time, reason and losses of the last fence of the mount itself, empty if there was none."""
+        return (self.metrics.get("fenced") or {}).get("last") or {}
 
     def number(self, group: str, name: str) -> float | None:
         """Return a number of the metrics, None if the mount does not have it."""
@@ -137,17 +144,6 @@ def places(
     return [place for _, place in sorted(found.items())]
 
 
-def kernel_controls(directory: Path) -> dict[str, Path]:
-    """Return the control directories in `directory` by "MAJOR:MINOR" of the data devices of their mounts."""
-    found = {}
-    with contextlib.suppress(OSError):
-        for control in directory.iterdir():
-            with contextlib.suppress(OSError):
-                if not control.is_symlink():  # links are those of `scoutfs run`, and their mounts may hang
-                    found[optional_text(control / "data_device_maj_min").strip()] = control
-    return found
-
-
 def registered() -> list[MountRecord]:
     """Return the registrations of this host since its boot, the oldest first, as far as this user may read them."""
     boot_id = Host.current().boot_id
@@ -168,7 +164,7 @@ def read_state(control: Path, directory: str) -> MountState:
         return _state(opened, directory, view)
 
 
-def _state(control: Path, directory: str, view: MountView) -> MountState:
+def _state(control: Path, directory: str, view: LiveMount) -> MountState:
     server, _, term = optional_text(control / "connection").partition("\n")
     requests, metadata = "", ""
     with contextlib.suppress(FileNotFoundError):  # a mount that leaves has no options any more

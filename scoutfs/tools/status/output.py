@@ -10,15 +10,24 @@ from scoutfs.tools.json_output import json_id, json_name
 from scoutfs.tools.quorum.as_json import fence_fields
 from scoutfs.tools.quorum.report import Table, plain_lines
 from scoutfs.tools.sizes import size_text
+from scoutfs.tools.status.faults import fence_text, told_fences, told_stalls
 from scoutfs.tools.status.keys import key_fields, keys_text
 from scoutfs.tools.status.mounts import MountState
-from scoutfs.tools.status.report import Leading, Report, Severity, Space, Thresholds, votes_needed
+from scoutfs.tools.status.report import (
+    Leading,
+    ProblemSeverity,
+    SpaceUsage,
+    StatusReport,
+    Thresholds,
+    votes_needed,
+    worst,
+)
 
 _REQUESTS_SHOWN = 5
 """Maximum number of blocked requests of a mount that the text lists: it should fit on a screen."""
 
 
-def text(report: Report) -> str:
+def text(report: StatusReport) -> str:
     """Return the state of a volume for people; it ends with a newline."""
     if report.fsid is None and not report.mounts:
         return "".join(f"{problem.text}\n" for problem in report.problems)
@@ -31,7 +40,7 @@ def text(report: Report) -> str:
     return "\n\n".join("\n".join(lines) for lines in sections if lines) + "\n"
 
 
-def fields(report: Report) -> dict[str, Any]:
+def fields(report: StatusReport) -> dict[str, Any]:
     """Return the state of a volume for `--json`."""
     volume, leader = report.volume, report.leader
     found: dict[str, Any] = {
@@ -59,6 +68,8 @@ def fields(report: Report) -> dict[str, Any]:
         ],
         "keys": key_fields(report),
         "fence": [fence_fields(fence) for fence in report.fences],
+        "last_fences": [fence.fields() for fence in told_fences(report.mounts)],
+        "stalls": [stall.fields() for stall in told_stalls(report.mounts)],
         "mounts": [_mount_fields(mount) for mount in report.mounts],
         "problems": [{"state": each.severity.name.lower(), "text": each.text} for each in report.problems],
         "notes": list(report.notes),
@@ -68,14 +79,14 @@ def fields(report: Report) -> dict[str, Any]:
 _PLUGIN_STATES = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 
 
-def plugin_line(reports: Sequence[Report], thresholds: Thresholds, failures: Sequence[str] = ()) -> str:
+def plugin_line(reports: Sequence[StatusReport], thresholds: Thresholds, failures: Sequence[str] = ()) -> str:
     """Return one line with performance data, as the guidelines for monitoring plugins define it.
 
     failures: reasons why volumes are not in `reports`
     """
-    severity = max((report.severity for report in reports), default=Severity.UNKNOWN)
-    if failures and severity < Severity.DOWN:
-        severity = Severity.UNKNOWN
+    severity = worst(report.severity for report in reports)
+    if failures or not reports:
+        severity = worst((severity, ProblemSeverity.UNKNOWN))
     texts = [*failures]
     numbers: list[str] = []
     for report in reports:
@@ -88,7 +99,7 @@ def plugin_line(reports: Sequence[Report], thresholds: Thresholds, failures: Seq
     return f"SCOUTFS {_PLUGIN_STATES[severity]} - {line}" + (f" | {' '.join(numbers)}" if numbers else "") + "\n"
 
 
-def _performance(report: Report, thresholds: Thresholds) -> list[tuple[str, str]]:
+def _performance(report: StatusReport, thresholds: Thresholds) -> list[tuple[str, str]]:
     """Return labels and values: `VALUE[UNIT];WARNING;CRITICAL;MINIMUM;MAXIMUM`."""
     found = [(f"{part.title}_used", _limited(part, thresholds)) for part in report.space]
     if report.slots:
@@ -105,32 +116,32 @@ def _performance(report: Report, thresholds: Thresholds) -> list[tuple[str, str]
     return found
 
 
-def _limited(part: Space, thresholds: Thresholds) -> str:
+def _limited(part: SpaceUsage, thresholds: Thresholds) -> str:
     warning, critical = (int(part.total * percent / 100) for percent in (thresholds.warning, thresholds.critical))
     return f"{part.used}B;{warning};{critical};0;{part.total}"
 
 
-def _title(report: Report) -> str:
+def _title(report: StatusReport) -> str:
     return "unknown volume" if report.fsid is None else f"volume {json_id(report.fsid)}"
 
 
-def _verdict(report: Report) -> str:
-    if report.severity is not Severity.DOWN:
+def _verdict(report: StatusReport) -> str:
+    if report.severity is not ProblemSeverity.DOWN:
         return report.severity.name.lower()
     # A recorded leader may serve other hosts, or be as lost to them as to this one.
     others_may_write = report.volume is None or (report.leader is not None and not report.volume.quorum.to_fence)
     only_here = others_may_write and any(not mount.is_usable for mount in report.mounts)
-    return "this host cannot write, and others may not either" if only_here else "nobody can write"
+    return "this host cannot write, and cannot tell if others can" if only_here else "nobody can write"
 
 
-def _summary(report: Report) -> str:
+def _summary(report: StatusReport) -> str:
     parts = [] if report.leader is None else [f"{_leader(report.leader)} leads"]
     if report.slots:
         parts.append(f"{len(report.slots)} of {len(report.slots)} slots have members")
     return ", ".join([*parts, *(f"{part.percent:.0f} % of {part.title} used" for part in report.space)])
 
 
-def _volume_lines(report: Report) -> list[str]:
+def _volume_lines(report: StatusReport) -> list[str]:
     rows = []
     if report.leader is not None:
         confirmed = "" if report.leader.is_confirmed else ", as recorded on the device"
@@ -161,6 +172,7 @@ def _volume_lines(report: Report) -> list[str]:
         # only the leader has them
         fences = [f"mount {fence.rid:016x} at {fence.address}: {fence.state}" for fence in report.fences]
         rows.append(("Fencing", "; ".join(fences) or "no requests"))
+    rows += [("" if nr else "Fenced", fence_text(fence)) for nr, fence in enumerate(told_fences(report.mounts))]
     return [f"{label:<10} {value}" for label, value in rows]
 
 
@@ -172,6 +184,9 @@ def _mount_lines(mounts: Sequence[MountState]) -> list[str]:
         rows.append((mount.directory, _role(mount), commit, "-" if blocked is None else f"{blocked:.0f}"))
     lines = plain_lines(Table("", ("mount", "role", "last commit", ">blocked requests"), tuple(rows)))
     for mount in mounts:
+        if fence := mount.last_fence:
+            ago = max(mount.read_at - fence["time"], 0)
+            lines += ["", f"{mount.directory} was fenced {ago:.0f} s ago; {fence['loss']}"]
         if mount.requests:
             lines += ["", f"Blocked requests of {mount.directory}:"]
             lines += [f"  {line}" for line in mount.requests[:_REQUESTS_SHOWN]]
@@ -217,6 +232,8 @@ def _mount_fields(mount: MountState) -> dict[str, Any]:
         "waiting": mount.waiting or None,
         "last_commit_age_secs": mount.number("commits", "age_secs"),
         "blocked_requests": mount.metrics.get("blocked_requests"),
+        "stall": mount.metrics.get("stall"),
+        "fenced": mount.metrics.get("fenced"),
         "requests": list(mount.requests),
         "errors": mount.metrics.get("errors"),
     }

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
 
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
+from scoutfs.format.faults import NodeFaultKind
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.quorum.overview import SlotState, SlotView
 from scoutfs.tools.quorum.live import FenceRequest
+from scoutfs.tools.status.faults import stalls_by_place, told_fences
 from scoutfs.tools.status.mounts import MountState
 from scoutfs.tools.status.presence import absent_mounts, silent_slots
 from scoutfs.tools.status.volume import VolumeState
@@ -17,27 +19,47 @@ from scoutfs.tools.status.volume import VolumeState
 LATE_COMMIT = 60.0
 """Seconds without a commit that are a problem: a healthy mount commits every 10 s."""
 
+LONG_STALL = 5.0
+"""Seconds of hanging or failing I/O that are a problem."""
 
-class Severity(IntEnum):
-    """Severity of a problem; the greatest is the exit status."""
+LONG_WAIT = 10.0
+"""Seconds of waiting for a cluster lock or a step of a commit that are a problem."""
+
+RECENT_FENCE = 3600.0
+"""Seconds for which a fenced client that has not returned is a problem; no slot says if it is meant to return."""
+
+
+class ProblemSeverity(IntEnum):
+    """Severity of a problem; the `worst` is the exit status."""
 
     FINE = 0
     DEGRADED = 1
     DOWN = 2
     """Nobody can write."""
     UNKNOWN = 3
+    """A mount or a device has not answered in time."""
+
+    @property
+    def rank(self) -> float:
+        """Order of severities: a known outage counts more than a missing answer."""
+        return ProblemSeverity.DOWN - 0.5 if self is ProblemSeverity.UNKNOWN else self
+
+
+def worst(severities: Iterable[ProblemSeverity]) -> ProblemSeverity:
+    """Return the severity of the greatest rank, FINE for none."""
+    return max(severities, key=lambda severity: severity.rank, default=ProblemSeverity.FINE)
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
     """A problem and its severity."""
 
-    severity: Severity
+    severity: ProblemSeverity
     text: str
 
 
 @dataclass(frozen=True, slots=True)
-class Space:
+class SpaceUsage:
     """Space for metadata or for data, in blocks of `block_size` bytes; `name` is `meta` or `data`."""
 
     name: str
@@ -104,7 +126,7 @@ class SlotReport:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class StatusReport:
     """State of a volume.
 
     fsid: None if nothing is known about the volume
@@ -119,15 +141,15 @@ class Report:
     mounts: tuple[MountState, ...]
     leader: Leading | None
     slots: tuple[SlotReport, ...]
-    space: tuple[Space, ...]
+    space: tuple[SpaceUsage, ...]
     fences: tuple[FenceRequest, ...]
     problems: tuple[Problem, ...]
     notes: tuple[str, ...] = ()
 
     @property
-    def severity(self) -> Severity:
-        """The greatest severity of a problem."""
-        return max((problem.severity for problem in self.problems), default=Severity.FINE)
+    def severity(self) -> ProblemSeverity:
+        """The worst severity of a problem."""
+        return worst(problem.severity for problem in self.problems)
 
     def sum_of(self, group: str, name: str) -> int:
         """Return the sum of a number in the metrics of all mounts."""
@@ -146,9 +168,9 @@ def votes_needed(volume: VolumeState, leader: Leading | None) -> int:
     return quorum.config.votes_needed if leader is None else quorum.roster.votes_needed
 
 
-def unreachable(text: str) -> Report:
+def unreachable(text: str, severity: ProblemSeverity) -> StatusReport:
     """Return the report about a volume of which only is known that it cannot be reached, for the reason in `text`."""
-    return Report(None, None, (), None, (), (), (), (Problem(Severity.DOWN, text),))
+    return StatusReport(None, None, (), None, (), (), (), (Problem(severity, text),))
 
 
 def judge(
@@ -157,9 +179,9 @@ def judge(
     mounts: tuple[MountState, ...],
     thresholds: Thresholds,
     *,
-    failure: str = "",
+    failure: Problem | None = None,
     notes: tuple[str, ...] = (),
-) -> Report:
+) -> StatusReport:
     """Return the report about a volume.
 
     mounts: its mounts on this host
@@ -172,18 +194,19 @@ def judge(
     problems = [
         *_problems_of_the_quorum(volume, leader, slots),
         *_problems_of_mounts(mounts),
+        *_problems_of_nodes(mounts),
         *_problems_of_space(space, mounts, thresholds),
         *_problems_of_fencing(fences),
         *_problems_of_the_cluster(volume, mounts),
     ]
     if volume is not None and volume.damage:
-        problems.append(Problem(Severity.DEGRADED, f"{volume.damage}: run fsck.scoutfs"))
-    if failure:
-        problems.append(Problem(Severity.DEGRADED, failure))
+        problems.append(Problem(ProblemSeverity.DEGRADED, f"{volume.damage}: run fsck.scoutfs"))
+    if failure is not None:
+        problems.append(failure)
     if volume is not None and volume.quorum.members and all(mount.error or mount.is_offline for mount in mounts):
         notes = (*notes, "whether the recorded members still run, and can fence: only a mount of this host can tell")
-    problems.sort(key=lambda problem: -problem.severity)
-    return Report(fsid, volume, mounts, leader, slots, space, fences, tuple(problems), notes)
+    problems.sort(key=lambda problem: -problem.severity.rank)
+    return StatusReport(fsid, volume, mounts, leader, slots, space, fences, tuple(problems), notes)
 
 
 def _leader(volume: VolumeState | None, mounts: tuple[MountState, ...]) -> Leading | None:
@@ -215,7 +238,7 @@ def _missing(volume: VolumeState, view: SlotView, silent: Collection[int]) -> st
         return "it was never mounted"
     if view.rid in volume.dead:
         return "the processes of its mount have ended"
-    if view.state is SlotState.FENCED:
+    if _is_fenced(volume, view):
         return "its mount was fenced"
     if not view.agent_may_run:
         is_mounted = volume.trees is not None and view.rid in volume.trees.clients
@@ -226,7 +249,12 @@ def _missing(volume: VolumeState, view: SlotView, silent: Collection[int]) -> st
     server = volume.quorum.server
     is_recorded = volume.trees is None or view.rid in volume.trees.clients
     follows = server is None or server.slot in (view.slot, *silent) or is_recorded
-    return "" if follows else "its mount has no connection to the leader"
+    return "" if follows else "the leader does not record its mount, which is joining or leaving, or was fenced"
+
+
+def _is_fenced(volume: VolumeState, view: SlotView) -> bool:
+    """Return True if a later leader has recorded the fence of the mount of a slot."""
+    return view.state is SlotState.FENCED or (view.agent_may_run and view.rid not in volume.quorum.roster.rids)
 
 
 def _problems_of_the_quorum(
@@ -236,10 +264,10 @@ def _problems_of_the_quorum(
         return
     needed, present = votes_needed(volume, leader), sum(not slot.missing for slot in slots)
     if not volume.quorum.members and leader is None:
-        yield Problem(Severity.DOWN, "the volume is not mounted: no quorum slot has a member")
+        yield Problem(ProblemSeverity.DOWN, "the volume is not mounted: no quorum slot has a member")
         return
     are_mounted = all(
-        view.agent_may_run and view.state is not SlotState.FENCED and view.rid not in volume.dead
+        view.agent_may_run and not _is_fenced(volume, view) and view.rid not in volume.dead
         for view in volume.quorum.slots
     )
     remedy = "check their hosts, the network and the storage" if are_mounted else "mount more slots"
@@ -247,41 +275,63 @@ def _problems_of_the_quorum(
         why = "an election should end within seconds"
         if present < needed:
             why = f"{present} of {len(slots)} slots have members, and {needed} can elect a leader: {remedy}"
-        yield Problem(Severity.DOWN, f"no mount leads: {why}")
+        yield Problem(ProblemSeverity.DOWN, f"no mount leads: {why}")
     elif present < needed:
         text = f"{present} of {len(slots)} slots have members, too few to elect another leader: {remedy}"
-        yield Problem(Severity.DEGRADED, text)
+        yield Problem(ProblemSeverity.DEGRADED, text)
     for slot, view in zip(slots, volume.quorum.slots, strict=True):
         # the problems of the quorum name unreadable blocks, with the consequences
         if slot.missing and view.state is not SlotState.UNREADABLE:
-            yield Problem(Severity.DEGRADED, f"slot {slot.slot} at {slot.address} has no member: {slot.missing}")
+            yield Problem(ProblemSeverity.DEGRADED, f"slot {slot.slot} at {slot.address} has no member: {slot.missing}")
     for text in volume.quorum.problems:
-        yield Problem(Severity.DEGRADED, text)
+        yield Problem(ProblemSeverity.DEGRADED, text)
 
 
 def _problems_of_mounts(mounts: tuple[MountState, ...]) -> Iterator[Problem]:
     online = [mount for mount in mounts if not mount.is_offline]
     # one mount that fails is a problem of that mount; if all fail, nobody can write on this host
-    severity = Severity.DEGRADED if any(mount.is_usable for mount in online) else Severity.DOWN
-    if_offline = Severity.DOWN if all(mount.error for mount in mounts) else Severity.DEGRADED
+    may_write = any(mount.is_usable or mount.is_late for mount in online)
+    may_read = any(mount.is_late or not mount.error for mount in mounts)
+    severity = ProblemSeverity.DEGRADED if may_write else ProblemSeverity.DOWN
+    if_offline = ProblemSeverity.DEGRADED if may_read else ProblemSeverity.DOWN
     for mount in mounts:
-        if mount.error:
+        if mount.is_late:
+            yield Problem(ProblemSeverity.UNKNOWN, mount.error)
+        elif mount.error:
             yield Problem(if_offline if mount.is_offline else severity, mount.error)
         elif not mount.is_offline and not mount.is_usable:
             yield Problem(severity, f"{mount.directory}: {mount.waiting or 'the mount has no server'}")
     for mount in mounts:
         age = mount.number("commits", "age_secs")
         if age is not None and age > LATE_COMMIT:
-            yield Problem(Severity.DEGRADED, f"{mount.directory}: the last commit was {age:.0f} s ago")
+            yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: the last commit was {age:.0f} s ago")
+        for name, what in (("lock_secs", "a cluster lock"), ("transaction_secs", "a step of its transaction")):
+            if mount.is_usable and (waited := mount.number("waits", name) or 0) >= LONG_WAIT:
+                yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: waiting for {what} for {waited:.0f} s")
         if damage := mount.number("errors", "damage"):
             text = f"{damage:.0f} requests have failed because of damage: see .scoutfs/errors, and run fsck.scoutfs"
-            yield Problem(Severity.DEGRADED, f"{mount.directory}: {text}")
+            yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: {text}")
         if internal := mount.number("errors", "internal"):
             text = f"{internal:.0f} requests have failed with internal errors: see .scoutfs/errors"
-            yield Problem(Severity.DEGRADED, f"{mount.directory}: {text}")
+            yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: {text}")
 
 
-def _space(volume: VolumeState | None, mounts: tuple[MountState, ...]) -> tuple[Space, ...]:
+def _problems_of_nodes(mounts: tuple[MountState, ...]) -> Iterator[Problem]:
+    """Yield the stalls of the nodes of all hosts, and the fenced clients; a fenced member is a problem of its slot."""
+    for seconds, text in stalls_by_place(mounts):
+        if seconds >= LONG_STALL:
+            yield Problem(ProblemSeverity.DEGRADED, f"{text}: check the storage and the log of its host")
+    for fence in told_fences(mounts):
+        if (
+            fence.kind is not NodeFaultKind.DEAD
+            and not (fence.is_member or fence.is_back)
+            and fence.seconds < RECENT_FENCE
+        ):
+            text = f"the client at {fence.address} was fenced, and has not joined again: see the log of its host"
+            yield Problem(ProblemSeverity.DEGRADED, text)
+
+
+def _space(volume: VolumeState | None, mounts: tuple[MountState, ...]) -> tuple[SpaceUsage, ...]:
     """Return the used space: as the server of a mount counts it, or as it is on the device."""
     for mount in mounts:
         if mount.metrics.get("space"):
@@ -293,8 +343,8 @@ def _space(volume: VolumeState | None, mounts: tuple[MountState, ...]) -> tuple[
         numbers = [getattr(volume.trees.space, name) for name in _SPACE_FIELDS]
     free_meta, total_meta, free_data, total_data = map(int, numbers)
     return (
-        Space("meta", LARGE_BLOCK_SIZE, free_meta, total_meta),
-        Space("data", SMALL_BLOCK_SIZE, free_data, total_data),
+        SpaceUsage("meta", LARGE_BLOCK_SIZE, free_meta, total_meta),
+        SpaceUsage("data", SMALL_BLOCK_SIZE, free_data, total_data),
     )
 
 
@@ -302,16 +352,16 @@ _SPACE_FIELDS = ("free_meta_blocks", "total_meta_blocks", "free_data_blocks", "t
 
 
 def _problems_of_space(
-    space: tuple[Space, ...], mounts: tuple[MountState, ...], thresholds: Thresholds
+    space: tuple[SpaceUsage, ...], mounts: tuple[MountState, ...], thresholds: Thresholds
 ) -> Iterator[Problem]:
     for part in space:
         if part.percent >= min(thresholds.warning, thresholds.critical):
-            severity = Severity.DOWN if part.percent >= thresholds.critical else Severity.DEGRADED
+            severity = ProblemSeverity.DOWN if part.percent >= thresholds.critical else ProblemSeverity.DEGRADED
             yield Problem(severity, f"{part.percent:.0f} % of the space for {part.title} is used")
     for mount in mounts:
         if mount.number("space", "writable_data_blocks") == 0:
             text = f"{mount.directory}: no space is left for writing: delete files, or grow the volume"
-            yield Problem(Severity.DOWN, text)
+            yield Problem(ProblemSeverity.DOWN, text)
 
 
 def _problems_of_fencing(fences: tuple[FenceRequest, ...]) -> Iterator[Problem]:
@@ -320,7 +370,7 @@ def _problems_of_fencing(fences: tuple[FenceRequest, ...]) -> Iterator[Problem]:
             state = "has failed" if fence.error else f"waits for {fence.elapsed} s"
             text = f"fencing of mount {fence.rid:016x} at {fence.address} {state}: see scoutfs-fenced(8)"
             text += f"; if its host is off, run: scoutfs confirm-dead {fence.rid:016x}"
-            yield Problem(Severity.DEGRADED, text)
+            yield Problem(ProblemSeverity.DEGRADED, text)
 
 
 def _problems_of_the_cluster(volume: VolumeState | None, mounts: tuple[MountState, ...]) -> Iterator[Problem]:
@@ -329,14 +379,14 @@ def _problems_of_the_cluster(volume: VolumeState | None, mounts: tuple[MountStat
     if lacking:
         where = "this host" if lacking[0] == "member" else "the host of the leader"
         text = f"no fencing: the mounts use no persistent reservations, and scoutfs-fenced does not run on {where}"
-        yield Problem(Severity.DEGRADED, f"{text}: the volume stops if another host fails")
+        yield Problem(ProblemSeverity.DEGRADED, f"{text}: the volume stops if another host fails")
     in_slots = set() if volume is None else {slot.rid for slot in volume.quorum.slots}
     addresses = volume.trees.clients if volume is not None and volume.trees is not None else {}
     for rid in sorted(absent_mounts(mounts) - in_slots):
         at = f" at {addresses[rid]}" if rid in addresses else ""
         text = f"mount {rid:016x}{at} has no contact with the leader: other mounts may wait for its locks"
-        yield Problem(Severity.DEGRADED, text)
+        yield Problem(ProblemSeverity.DEGRADED, text)
     if volume is not None and not any(mount.is_served for mount in mounts):
         for lost in volume.quorum.to_fence:
             text = f"no server can start before the fencing of mount {lost.rid:016x}, the leader of term {lost.term}"
-            yield Problem(Severity.DOWN, text)
+            yield Problem(ProblemSeverity.DOWN, text)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
 import pytest
 
 from scoutfs.client.background.deletion import Deletions
@@ -22,9 +19,6 @@ class Files:
         self.volume, self.client, self.counters = memory_volume(), self, Counters()
         self.open_inodes: set[int] = set()
 
-    async def offload(self, function: Callable[..., Any], *arguments: Any) -> list[int]:
-        return [2000, 3000, 4000]
-
 
 async def test_a_damaged_orphan_does_not_block_the_deletion_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     deletions = Deletions(Files())  # type: ignore[arg-type]
@@ -39,6 +33,7 @@ async def test_a_damaged_orphan_does_not_block_the_deletion_of_others(monkeypatc
         gone.append(ino)
         return 1
 
+    monkeypatch.setattr(deletions, "_next_orphans", lambda snapshot: [2000, 3000, 4000])
     monkeypatch.setattr(deletions, "_ask", no_other_mount)
     monkeypatch.setattr(deletions, "delete", delete)
     with pytest.raises(DamagedItem, match=r"16\.2000"):

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import pytest
 import trio
+from trio.testing import MockClock
 
-from scoutfs.client.background.pacing import BACKLOG, PAUSE_MAX, SLICE, ThreadPacing, pause
+from scoutfs.client.background.pacing import BACKLOG, IDLE, PAUSE_MAX, SLICE, ThreadPacing, pause
 
 
-async def run_others(turns: list[int]) -> None:
+async def run_others(turns: list[int], clock: MockClock) -> None:
     while True:
         turns.append(1)
+        clock.jump(IDLE / 10)
         await trio.lowlevel.checkpoint()
 
 
@@ -20,10 +22,10 @@ async def test_work_continues_as_soon_as_the_event_loop_is_idle() -> None:
     assert trio.current_time() - start < 100
 
 
-async def test_a_busy_event_loop_gets_most_of_the_time_but_not_all() -> None:
+async def test_a_busy_event_loop_gets_most_of_the_time_but_not_all(mock_clock: MockClock) -> None:
     turns: list[int] = []
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(run_others, turns)
+        nursery.start_soon(run_others, turns, mock_clock)
         start = trio.current_time()
         await pause(0.01)
         assert trio.current_time() - start >= 0.01 * PAUSE_MAX

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 import trio
 from trio.testing import MockClock
@@ -16,6 +14,7 @@ from scoutfs.format.logs import LogMergeRequest
 from scoutfs.format.net import Command
 from scoutfs.format.srch import SrchCompact, SrchCompactFlag
 from tests.server.fakes import RecordedLog, memory_volume
+from tests.server.world import run_here
 
 DAMAGED = {"blkno": 99, "seq": 1}
 """Reference to an empty block."""
@@ -62,16 +61,18 @@ class Mount:
         assert self.tries < 1000, "it never pauses"
         return self._request
 
-    async def offload(self, function: Any, *arguments: Any) -> Any:
-        return function(*arguments)
-
     async def wait_usable(self) -> None:
         await trio.lowlevel.checkpoint()
 
     async def idle(self) -> None:
         await trio.sleep_forever()
 
-    forget_committed = roots = evict_unlinked = idle
+    forget_committed = roots = prune_unlinked = idle
+
+
+@pytest.fixture(autouse=True)
+def _without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scoutfs.client.background.worker.run_in_thread", run_here)
 
 
 @pytest.mark.parametrize(

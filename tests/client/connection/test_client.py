@@ -8,6 +8,7 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -20,12 +21,11 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.net import Command, Greeting
 from scoutfs.format.payloads import LockMode
 from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
-from scoutfs.host.waiting import Offload
 from scoutfs.locks.messages import LockMessage
 from scoutfs.network.connection import Connected, Connection
 from scoutfs.network.framing import Side, greeting_response
-from scoutfs.network.session import Request, Response, ServerSession
-from scoutfs.server.mounted_clients import forget
+from scoutfs.network.session import PeerRequest, Response, ServerSession
+from scoutfs.server.trees.mounted_clients import forget
 from tests.server.fakes import FakeVolume, RecordedLog, record_mount
 from tests.server.world import FREE, ROOTS, World, serving
 
@@ -33,12 +33,10 @@ US, B, C = 0xA1, 0xB2, 0xC3
 SLOTS = {slot: SlotAddress(f"127.0.0.{slot + 1}", 23450) for slot in range(3)}
 
 
-class Inline(Offload):
+async def inline(function, *arguments):
     """Run synchronously: virtual time must not pass meanwhile."""
-
-    async def __call__(self, function, *arguments):
-        await trio.lowlevel.checkpoint()
-        return function(*arguments)
+    await trio.lowlevel.checkpoint()
+    return function(*arguments)
 
 
 class Cluster:
@@ -57,7 +55,6 @@ class Cluster:
             log=self.log,
             counters=self.counters,
             dial=self.dial,
-            offload=Inline(),
             clock=trio.current_time,
         )
         self.held_back: list[str] = []
@@ -91,7 +88,7 @@ class Cluster:
 
 @asynccontextmanager
 async def mounted(member: bool = True) -> AsyncIterator[Cluster]:
-    with trio.fail_after(2000):
+    with trio.fail_after(2000), patch("scoutfs.client.connection.client.offload", inline):
         async with trio.open_nursery() as nursery:
             cluster = Cluster(member)
             await nursery.start(cluster.client.run)
@@ -379,7 +376,7 @@ async def test_requests_of_the_server_get_a_response(autojump_clock: MockClock) 
 
         def recorded(frame):
             received = receive(frame)
-            if isinstance(received, (Request, Response)):
+            if isinstance(received, (PeerRequest, Response)):
                 answers.append(received)
             return received
 

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.client.connection.discovery import Quorum, find, has_left, held_back_text, read_quorum
+from scoutfs.client.connection.discovery import Quorum, find, has_left, held_back_text, is_deserted, read_quorum
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
+from scoutfs.format.superblock import SuperFlag
+from scoutfs.storage.volume import SUPER_OFFSET
 from tests import images
 from tests.memory import Image
 from tests.metadata.test_free_space import SYNTHETIC, MetadataOnly
@@ -83,6 +85,14 @@ def test_reasons_for_a_pending_farewell() -> None:
     assert "no quorum slot has a leader" in held_back_text(quorum, US, True, "no quorum slot has a leader")
     volume.record(1, Event.END, B, 1)
     assert "the last quorum member gives every mount" in held_back_text(quorum_of(volume), US, True, "")
+
+
+def test_beside_hosts_with_the_kernel_module_a_client_waits_for_a_server() -> None:
+    volume = volume_of(3)
+    assert is_deserted(quorum_of(volume), 0.0)
+    volume.super.raw.flags |= SuperFlag.KERNEL_HOSTS.value
+    volume.meta.write(SUPER_OFFSET, volume.super.build())
+    assert not is_deserted(quorum_of(volume), 1000.0)
 
 
 def test_fenced_mounts_are_not_listed_for_unmounting() -> None:

@@ -11,11 +11,11 @@ from trio.testing import MockClock
 
 from scoutfs.client.connection.renewals import MountEnded, Renewals
 from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.leases import LENGTH
 from scoutfs.format.net import GreetingFlag
 from scoutfs.format.quorum import Event
-from scoutfs.locks.leases import LENGTH
 from scoutfs.server import service
-from scoutfs.server.mounted_clients import forget
+from scoutfs.server.trees.mounted_clients import forget
 from scoutfs.storage import Device, DeviceError
 from scoutfs.storage.lease import Lease
 from tests.client.connection.test_client import US, B, C, mounted

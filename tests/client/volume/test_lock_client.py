@@ -21,7 +21,7 @@ from scoutfs.format.keys import Key
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import NO_KEY, LockMessage
-from scoutfs.network.session import UNANSWERED_MAX, Request, SessionError
+from scoutfs.network.session import UNANSWERED_MAX, PeerRequest, SessionError
 
 NULL, READ, WRITE, WRITE_ONLY = LockMode
 LOCK = inode_request(5)
@@ -45,11 +45,11 @@ class Mount:
 
     def invalidate(self, old: LockMode, new: LockMode, key: bytes = KEY, epoch: int = 1):
         self.requests += 1
-        request = Request(Command.LOCK, self.requests, b"", epoch)
+        request = PeerRequest(Command.LOCK, self.requests, b"", epoch)
         return self.locks.invalidate(request, LockMessage(key, old, new))
 
     def answer(self, number: int, old: LockMode, new: LockMode, epoch: int = 1) -> Answer:
-        return Answer(Request(Command.LOCK, number, b"", epoch), LockMessage(KEY, old, new))
+        return Answer(PeerRequest(Command.LOCK, number, b"", epoch), LockMessage(KEY, old, new))
 
     def has(self, mode: LockMode, lock=LOCK) -> None:
         """Take and release a lock, so that the mount keeps it."""

@@ -15,7 +15,7 @@ from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import LockMessage
-from scoutfs.network.session import Request
+from scoutfs.network.session import PeerRequest
 from tests.client.cluster import ROOT_INO, Mount, mounted
 
 LOCK = b"lock"
@@ -156,7 +156,7 @@ async def test_an_invalidation_of_the_previous_server_is_dropped(tmp_path: Path)
             files._locking._tenures.granted(lock.start, trio.current_time())
             message = LockMessage(lock.start, LockMode.WRITE, LockMode.NULL)
             # the connection does not exist, so no server waits for the response
-            files.asked(Request(Command.LOCK, 1, message.build(), -1))
+            files.asked(PeerRequest(Command.LOCK, 1, message.build(), -1))
 
         want_back(directory)
         files.server_changed()
@@ -175,7 +175,7 @@ def endless_tenures(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def request_back(mount: Mount, lock: LockRequest) -> None:
     """Revoke a lock on a connection that does not exist, so that no server waits for the response."""
-    mount.files.asked(Request(Command.LOCK, 1, LockMessage(lock.start, LockMode.WRITE, LockMode.NULL).build(), -1))
+    mount.files.asked(PeerRequest(Command.LOCK, 1, LockMessage(lock.start, LockMode.WRITE, LockMode.NULL).build(), -1))
 
 
 UNUSED = inode_request(1 << 30, LockMode.WRITE)

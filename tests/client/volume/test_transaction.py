@@ -25,7 +25,7 @@ from scoutfs.format.block import Magic, Ref
 from scoutfs.format.hashes import bloom_bits
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.format.logs import BLOOM_BITS_OFFSET, LogTrees, bloom_has
-from scoutfs.format.srch import Entry
+from scoutfs.format.srch import SearchEntry
 from scoutfs.locks.ranges import lock_of
 from scoutfs.metadata.allocator import DATA_FILL_TARGET
 from scoutfs.metadata.btree import Btree, Root
@@ -241,7 +241,7 @@ def test_searches_find_logged_entries(mount: Mount) -> None:
 def test_a_search_log_of_many_blocks(mount: Mount) -> None:
     rng = random.Random(3)
     for _ in range(9000):
-        mount.transaction.add_search_entry(Entry(rng.getrandbits(64), rng.getrandbits(64), rng.getrandbits(64)))
+        mount.transaction.add_search_entry(SearchEntry(rng.getrandbits(64), rng.getrandbits(64), rng.getrandbits(64)))
     mount.commit()
     file = committed(mount).srch_file
     assert (file.entries, file.blocks, file.height) == (9000, 4, 2)
@@ -259,6 +259,17 @@ def test_a_transaction_is_full_before_the_blocks_run_out() -> None:
         count += 1
         assert count < 100_000
     mount.finish()
+
+
+def test_the_estimate_does_not_disturb_a_thread_that_reads(mount: Mount, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is made without the mutex, so it must change neither the reader's permission nor its cache."""
+    for number in range(1000):
+        mount.make(b"%d" % number)
+    mount.commit()
+    assert committed(mount).item_root.height == 2
+    for name in ("only_cached", "decoded"):
+        monkeypatch.setattr(mount.reader, name, None)
+    assert mount.transaction.blocks_left(mount.cache) >= 0
 
 
 def test_low_data_space_causes_a_commit() -> None:

@@ -13,7 +13,7 @@ import trio
 from trio.testing import MockClock
 
 from scoutfs.client.volume.mutex import MetadataMutex
-from scoutfs.client.volume.transactions import COMMIT_INTERVAL, RETRY_PAUSE, Server, Transactions
+from scoutfs.client.volume.transactions import COMMIT_INTERVAL, RETRY_PAUSE, ServerLink, Transactions
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import read_inode
@@ -72,7 +72,7 @@ class World:
             self.mount.writer,
             self.mount.cache,
             Inline(self.mount.reader),
-            Server(self.ask, trio.lowlevel.checkpoint, lambda: self.abandoned),
+            ServerLink(self.ask, trio.lowlevel.checkpoint, lambda: self.abandoned),
             self.log,
             self.counters,
         )

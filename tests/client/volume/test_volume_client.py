@@ -26,7 +26,7 @@ from scoutfs.files.namespace.rename import Names
 from scoutfs.files.store import inode_request
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode
-from scoutfs.network.session import Request
+from scoutfs.network.session import PeerRequest
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.storage import Device
 from tests.client.cluster import Mount, mounted
@@ -331,7 +331,7 @@ async def test_a_paused_mount_does_not_block_access_to_neighbours_of_a_deleted_f
         neighbour = await one.make(b"neighbour")
         asked, answer = trio.Event(), paused.files.asked
 
-        def pause(request: Request) -> bytes | None:
+        def pause(request: PeerRequest) -> bytes | None:
             if request.command is Command.OPEN_INO_MAP:
                 asked.set()
                 return None

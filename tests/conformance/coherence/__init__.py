@@ -8,6 +8,7 @@ not return is a finding like a wrong byte.  Some files are changed in every way 
 * Concurrent mode: one mount makes changes while the others read.  A result must fit the states that the file had
   between the start and the end of the call.  A bystander has only one state, so its check is still exact.
 
-`ways` has the system calls, `model` the expected results, `checker` the choice of steps, and `worker` the processes.
+`ways` has the system calls, `model` and `directories` the expected results, `checker` the choice of steps, and `worker`
+the processes.
 `python -m tests.conformance.coherence --help` shows how to run it on any filesystem.
 """

@@ -44,11 +44,13 @@ def main() -> int:
     if not has_io_uring():
         print("not run: io_uring, which this kernel does not allow")
         args.skip.append("*io-uring")
+    if not args.root:
+        args.skip.append("refused-umount")
     chosen = [way for ways in (READS, CHANGES) for way in _matching(ways, args.only) or ways]
     ways = [way for way in chosen if way not in _matching(WAYS, args.skip)]
     if not (READS.keys() & ways and CHANGES.keys() & ways):
         parser.error("at least one way to read and one way to change must remain")
-    settings = Settings(args.seed, ways, args.longest_pause, args.timeout, print if args.trace else len)
+    settings = Settings(args.seed, ways, args.longest_pause, args.timeout, print if args.trace else len, args.root)
     failed = False
     for mode in args.mode or MODES:
         report = _run(mode, args, settings)
@@ -66,6 +68,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     add = parser.add_argument
     add("directory", type=Path, nargs="+", help="the same directory through each mount")
+    add("--root", action="store_true", help="they are mount points: change their attributes, and try to unmount them")
     add("--seed", type=int, default=random.randrange(1 << 32), help="default: a random one")
     add("--mode", choices=MODES, action="append", help="default: both")
     add("--seconds", type=float, help="time for each mode (default: 10, or no limit with --rounds)")

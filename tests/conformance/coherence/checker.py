@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import os
 import random
 import time
 from collections import Counter, defaultdict
@@ -13,8 +14,21 @@ from multiprocessing.connection import wait
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.conformance.coherence.directories import Attributes, after_change, exactly, judge_attributes
 from tests.conformance.coherence.model import State, judge, judge_listing, states_of_change, whole_pages
-from tests.conformance.coherence.ways import CHANGES, LARGEST, PAGE, READS, TEMPORARY, WAYS, Kind, Reach, Request
+from tests.conformance.coherence.ways import (
+    CHANGES,
+    LARGEST,
+    PAGE,
+    READS,
+    ROOT,
+    SUBDIRECTORY,
+    TEMPORARY,
+    WAYS,
+    Kind,
+    Reach,
+    Request,
+)
 from tests.conformance.coherence.worker import CLOSE, ENTER, Failure, Worker
 
 SHORTEST_PAUSE = 0.05
@@ -23,6 +37,8 @@ CHANGED_FILES = 2
 """Number of changed files that each mount creates."""
 READERS = 2
 """Number of workers in each reading mount, in the concurrent mode."""
+WRITE_DELAY = 1.0
+"""Seconds after which all kernels must know the size that a write has given to a file."""
 SHELL = Path("/bin/sh")
 """Source of the programs: a mark replaces the message for an unknown command."""
 
@@ -58,6 +74,7 @@ class Settings:
     ways: names of the reads and changes to use
     timeout: for one step
     trace: receives a line for each step
+    root: the parent of the directory is the root of each mount, and nothing else uses it
     """
 
     seed: int
@@ -65,6 +82,7 @@ class Settings:
     longest_pause: float
     timeout: float
     trace: Callable[[str], object]
+    root: bool
 
 
 @dataclass
@@ -74,6 +92,7 @@ class _Step:
     states: for a read, the states of its file so far, by name or number; for a change, those that it causes
     opens: it opens an old handle, so the model must know which file has the name
     files: numbers of the files that a read by name may have opened; they can be renamed and changed before it ends
+    attributes: as `states`, for a directory
     """
 
     request: Request
@@ -82,6 +101,7 @@ class _Step:
     opens: bool
     states: dict[str | int, list[State]] = field(default_factory=dict)
     files: set[int | None] = field(default_factory=set)
+    attributes: list[Attributes] = field(default_factory=list)
 
 
 class Checker:
@@ -96,6 +116,10 @@ class Checker:
         self._running: dict[Worker, _Step] = {}
         self._names: dict[str, int | None] = {}
         self._contents: dict[int, bytes] = {}
+        self._sizes_due: dict[int, list[tuple[float, int]]] = defaultdict(list)
+        """For each file, the times from which all kernels must have at least a size."""
+        self._attributes: dict[str, Attributes] = {}
+        self._subdirectories: dict[str, list[str]] = defaultdict(list)
         self._history: dict[int, list[str]] = defaultdict(list)
         self._suspects: list[str] = []
         self._numbers, self._file_numbers = itertools.count(1), itertools.count(1)
@@ -159,6 +183,8 @@ class Checker:
             for name, data in files.items():
                 self._names[name] = None
                 self._require(mounts.index(mount), Request("recreate", name, data=data))
+        for name in (SUBDIRECTORY, ROOT) if self._settings.root else (SUBDIRECTORY,):
+            self._require(0, _of_directory("directory-stat", name))
 
     def _shuffled(self, ways: list[str]) -> Iterator[str]:
         """Yield ways without end, all of them equally often."""
@@ -197,11 +223,18 @@ class Checker:
 
     def _start_read(self, index: int, preferred: str) -> None:
         way = next(self._reads)
+        stats = [one for one in self._settings.ways if WAYS[one].kind is Kind.ATTRIBUTES]
+        if preferred in self._attributes and stats and self._random.random() < 0.5:
+            way = self._random.choice(stats)
         kind = READS[way].kind
+        if kind is Kind.ATTRIBUTES:
+            name = preferred if preferred in self._attributes else self._random.choice(list(self._attributes))
+            self._start(index, _of_directory(way, name))
+            return
         if kind is Kind.NAMES:
             self._start(index, Request(way, "."))
             return
-        names = [preferred, *self._random.sample(list(self._names), len(self._names))]
+        names = [preferred] * (preferred in self._names) + self._random.sample(list(self._names), len(self._names))
         if kind is Kind.OUTPUT or READS[way].flags not in (None, 0):
             # A program cannot run while it is open for writing.
             names = [name for name in names if name.endswith("program") == (kind is Kind.OUTPUT)]
@@ -223,10 +256,15 @@ class Checker:
         if way.reach is Reach.ANY:
             return LARGEST
         size = len(self._contents.get(request.file, b""))
-        kept = self._workers[index].held.get(way.key(request.file), size) if way.old else size
-        if way.reach is Reach.KEPT and kept < size:
-            return kept
+        if way.reach is Reach.KNOWN and (known := self._known_size(index, request)) < size:
+            return known
         return whole_pages(size) if request.way in READS else size
+
+    def _known_size(self, index: int, request: Request) -> int:
+        """Return the size that the kernel must have at least, if the way sends no request."""
+        way, size, now = WAYS[request.way], len(self._contents.get(request.file, b"")), time.monotonic()
+        held = self._workers[index].held.get(way.key(request.file), size) if way.old else size
+        return max([held, *(size for due, size in self._sizes_due[request.file] if due <= now)])
 
     def _start_change(self, index: int) -> str:
         """Start a change and return the name of its file."""
@@ -234,6 +272,8 @@ class Checker:
         while True:
             # Other ways may need a file that the chosen ones cannot make.
             for way in (next(self._changes), "rename-over"):
+                if CHANGES[way].kind is Kind.DIRECTORY:
+                    return self._start_directory_change(index, way)
                 for target in self._targets(index, way, self._random.sample(names, len(names))):
                     request = self._change_of(index, target)
                     if request is not None:
@@ -241,6 +281,28 @@ class Checker:
                             self._finish_some()
                         self._start(index, request)
                         return request.target or request.name or names[0]
+
+    def _start_directory_change(self, index: int, way: str) -> str:
+        name = ROOT if way == "refused-umount" else self._random.choice(list(self._attributes))
+        made = self._subdirectories[name]
+        if way == "directory-rmdir" and not made:
+            way = "directory-mkdir"
+        request = _of_directory(way, name)
+        match way:
+            case "directory-utime":
+                request = request._replace(length=self._random.randrange(10**18))
+            case "directory-chmod":
+                request = request._replace(length=0o700 | self._random.randrange(0o100))
+            case "directory-chown":
+                uid, gid = (os.geteuid(), os.getegid()) if os.geteuid() else self._random.sample(range(1000), 2)
+                request = request._replace(length=uid, offset=gid)
+            case "directory-rmdir":
+                request = request._replace(target=made.pop())
+            case "directory-mkdir" | "directory-create":
+                request = request._replace(target=f"{name}/{self._directories[0].name}-{next(self._file_numbers)}")
+                made += [request.target] * (way == "directory-mkdir")
+        self._start(index, request)
+        return name
 
     def _change_of(self, index: int, request: Request) -> Request | None:
         """Return the request with its range and data, or None if the way does not apply to the file."""
@@ -309,6 +371,7 @@ class Checker:
         for file in self._contents.keys() - used:
             del self._contents[file]
             self._history.pop(file, None)
+            self._sizes_due.pop(file, None)
 
     def _replace_suspects(self) -> None:
         """Replace changed files after a finding, so that one lost change is not reported by all later reads."""
@@ -340,7 +403,9 @@ class Checker:
         step = _Step(request, text, time.monotonic() + self._settings.timeout, self._opens(index, request))
         if step.opens:
             worker.held[WAYS[request.way].key(request.file)] = len(self._contents.get(request.file, b""))
-        if request.way in CHANGES:
+        if request.file < 0:
+            self._expect_attributes(step)
+        elif request.way in CHANGES:
             step.states = self._states_of_change(request)
             for other in self._running.values():
                 other.files |= {other.request.file, self._names.get(other.request.name)}
@@ -350,11 +415,23 @@ class Checker:
             way = READS[request.way]
             if way.old and way.may_end_early and not step.opens:
                 for states in step.states.values():
-                    states.insert(0, (states[0] or b"")[: worker.held[way.key(request.file)]])
+                    states.insert(0, (states[0] or b"")[: self._known_size(index, request)])
             for other in self._running.values():
                 _add_states(step, other)
         self._running[worker] = step
         worker.connection.send(request)
+
+    def _expect_attributes(self, step: _Step) -> None:
+        """Record what a step on a directory may see, or lets concurrent reads see."""
+        request = step.request
+        others = [other for other in self._running.values() if other.request.file == request.file]
+        if request.way in CHANGES:
+            step.attributes = [after_change(self._attributes[request.name], request, time.time_ns())]
+            for other in others:
+                other.attributes += step.attributes
+        elif request.name in self._attributes:
+            changed = [other.attributes[0] for other in others if other.request.way in CHANGES]
+            step.attributes = [self._attributes[request.name], *changed]
 
     def _subjects(self, read: Request) -> list[str | int]:
         if READS[read.way].kind is Kind.NAMES:
@@ -400,6 +477,11 @@ class Checker:
         self._report.steps[request.way] += 1
         if request.way not in READS:
             wrong = result.text if isinstance(result, Failure) else None
+        elif READS[request.way].kind is Kind.ATTRIBUTES:
+            wrong = judge_attributes(result, step.attributes) if step.attributes else None
+            if isinstance(result, dict) and not wrong and len(step.attributes) < 2:
+                # All mounts must show the same times from now on.
+                self._attributes[request.name] = exactly(result)
         elif READS[request.way].kind is Kind.NAMES:
             wrong = judge_listing(result, {str(name): states for name, states in step.states.items()})
         else:
@@ -421,14 +503,20 @@ class Checker:
         request, kind = step.request, CHANGES[step.request.way].kind
         file = next(self._file_numbers) if kind in (Kind.REPLACE, Kind.RECREATE) else request.file
         self._history[file] = [*self._history[file][-2:], step.text]
+        if kind is Kind.DIRECTORY:
+            self._attributes[request.name] = step.attributes[0]
+            return
         after = step.states[request.name][-1]
         if kind in _NAME_CHANGES:
             self._names[request.name] = None if after is None else file
         if kind is Kind.RENAME:
             self._names[request.target] = file
         if after is not None:
+            at_once = kind in (Kind.GROW, Kind.ALLOCATE) and len(after) > len(self._contents[file])
             self._contents[file] = after
             smallest = min(len(state or b"") for state in step.states[request.name])
+            self._sizes_due[file] = [(due, min(size, smallest)) for due, size in self._sizes_due[file][-20:]]
+            self._sizes_due[file].append((time.monotonic() + (0 if at_once else WRITE_DELAY), len(after)))
             for worker in self._workers:
                 worker.held.update({key: min(size, smallest) for key, size in worker.held.items() if key[0] == file})
 
@@ -440,6 +528,11 @@ class Checker:
         self._report.findings.append(Finding(request.way, text))
         names = {request.name, request.target} | {name for name, file in self._names.items() if file == request.file}
         self._suspects += sorted(name for name in names if name.startswith("file"))
+
+
+def _of_directory(way: str, name: str) -> Request:
+    """Return a request for a directory; these have negative numbers."""
+    return Request(way, name, -1 if name == ROOT else -2)
 
 
 def _add_states(read: _Step, change: _Step) -> None:

@@ -47,6 +47,12 @@ def fallocate(fd: int, mode: int, offset: int, length: int) -> None:
     _call("fallocate", fd, mode, offset, length)
 
 
+def unmount(path: str) -> None:
+    """Unmount a filesystem, without a helper."""
+    name = ctypes.create_string_buffer(os.fsencode(path))
+    _call("umount2", ctypes.addressof(name), 0)
+
+
 def has_io_uring() -> bool:
     """Return True if this process may use io_uring."""
     try:

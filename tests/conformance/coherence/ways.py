@@ -22,6 +22,10 @@ LARGEST = 1 << 19
 """Limit for the size of files, and length of all mappings, in bytes."""
 SCRATCH = "scratch"
 """Directory for the targets of copies."""
+SUBDIRECTORY, ROOT = f"{SCRATCH}/directory", ".."
+"""Directories whose attributes are checked."""
+FIELDS = ("st_mode", "st_uid", "st_gid", "st_nlink", "st_mtime_ns", "st_ctime_ns")
+"""Attributes of a directory that are checked."""
 TEMPORARY = "temporary"
 """Name of a new file before it replaces another one."""
 MARK = re.compile(rb"<\d{7}>")
@@ -38,6 +42,7 @@ class Kind(enum.Enum):
     SIZE = enum.auto()
     NAMES = enum.auto()
     OUTPUT = enum.auto()
+    ATTRIBUTES = enum.auto()
 
     OVERWRITE = enum.auto()
     EXTEND = enum.auto()
@@ -51,6 +56,7 @@ class Kind(enum.Enum):
     RECREATE = enum.auto()
     RENAME = enum.auto()
     UNLINK = enum.auto()
+    DIRECTORY = enum.auto()
 
 
 class Reach(enum.Enum):
@@ -59,15 +65,15 @@ class Reach(enum.Enum):
     ANY = enum.auto()
     PRESENT = enum.auto()
     """Bytes that the file has now; an access to a later page raises SIGBUS."""
-    KEPT = enum.auto()
-    """Bytes that the file has had ever since it was mapped; POSIX specifies no others."""
+    KNOWN = enum.auto()
+    """Bytes that the kernel must know of without a request (docs/decisions/file-sizes.md)."""
 
 
 class Request(NamedTuple):
     """Arguments of one step.
 
     file: number of the file in the model; old descriptors are kept under it, because names change
-    target: new name, for a rename
+    target: new name, for a rename; an entry, for a change of a directory
     """
 
     way: str
@@ -109,7 +115,7 @@ class Way:
     mapping: flags of mmap(2), or 0
     old: descriptor and mapping stay open for later steps, also when the file loses its name
     may_end_early: Linux ends the call at the size that it knows and sends no request, so through an old descriptor it
-        may lack the bytes that another mount has added since (docs/decisions/kept-by-the-kernel.md)
+        may lack the bytes beyond `Reach.KNOWN`
     """
 
     kind: Kind
@@ -134,6 +140,19 @@ def _after_fstat(call: Callable[[Handle, Request], object]) -> Callable[[Handle,
     def both(handle: Handle, request: Request) -> object:
         os.fstat(handle.fd)
         return call(handle, request)
+
+    return both
+
+
+def _under_lock(
+    lock: Callable[[int, int], object], call: Callable[[Handle, Request], object]
+) -> Callable[[Handle, Request], object]:
+    def both(handle: Handle, request: Request) -> object:
+        lock(handle.fd, fcntl.LOCK_SH)
+        try:
+            return call(handle, request)
+        finally:
+            lock(handle.fd, fcntl.LOCK_UN)
 
     return both
 
@@ -231,7 +250,17 @@ def _sizes_in_listing(handle: Handle, request: Request) -> int:
     return os.stat(request.name).st_size
 
 
-_SHARED = Way(Kind.PAGES, _load, mapping=mmap.MAP_SHARED, reach=Reach.KEPT)
+def _attributes(place: str | int) -> dict[str, int]:
+    found = os.stat(place)
+    return {name: getattr(found, name) for name in FIELDS}
+
+
+def _attributes_in_listing(handle: Handle, request: Request) -> dict[str, int]:
+    os.listdir(os.path.dirname(request.name) or request.name)
+    return _attributes(request.name)
+
+
+_SHARED = Way(Kind.PAGES, _load, mapping=mmap.MAP_SHARED, reach=Reach.KNOWN)
 _PRIVATE = replace(_SHARED, mapping=mmap.MAP_PRIVATE)
 
 
@@ -262,12 +291,19 @@ READS = {
             "listing": Way(Kind.NAMES, lambda handle, request: os.listdir(handle.fd), os.O_RDONLY | os.O_DIRECTORY),
         }
     ),
+    "old-flock-sendfile": Way(Kind.BYTES, _under_lock(fcntl.flock, _sendfile), old=True),
+    "old-lockf-splice": Way(Kind.BYTES, _under_lock(fcntl.lockf, _splice), old=True),
+    "old-flock-copy-file-range": Way(Kind.BYTES, _under_lock(fcntl.flock, _copy_file_range), old=True),
+    "old-lockf-mapping": replace(_SHARED, call=_under_lock(fcntl.lockf, _load), reach=Reach.PRESENT, old=True),
     "old-read-of-writer": Way(Kind.BYTES, _pread, os.O_RDWR, old=True),
     "old-read-of-appender": Way(Kind.BYTES, _pread, os.O_RDWR | os.O_APPEND, old=True),
     "mapping-until-fault": replace(_SHARED, call=_load_until_fault, reach=Reach.ANY),
     "exec": Way(Kind.OUTPUT, _execute, None),
     "stat": Way(Kind.SIZE, lambda handle, request: os.stat(request.name).st_size, None),
     "listing-stat": Way(Kind.SIZE, _sizes_in_listing, None),
+    "directory-stat": Way(Kind.ATTRIBUTES, lambda handle, request: _attributes(request.name), None),
+    "directory-listing-stat": Way(Kind.ATTRIBUTES, _attributes_in_listing, None),
+    "old-directory-fstat": Way(Kind.ATTRIBUTES, lambda handle, request: _attributes(handle.fd), old=True),
 }
 """Ways to read, by name."""
 
@@ -342,8 +378,28 @@ def _recreate(handle: Handle, request: Request) -> None:
     _create(request.name, request)
 
 
+def _create_and_unlink(request: Request) -> None:
+    os.close(os.open(request.target, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
+    os.unlink(request.target)
+
+
+def _refused_umount(request: Request) -> None:
+    # The working directory keeps the mount busy.
+    try:
+        syscalls.unmount(request.name)
+    except OSError as error:
+        if error.errno != errno.EBUSY:
+            raise
+    else:
+        raise OSError(errno.EIO, "a busy mount was unmounted")
+
+
+def _of_directory(call: Callable[[Request], object]) -> Way:
+    return Way(Kind.DIRECTORY, lambda handle, request: call(request), None)
+
+
 _NEW_FILE = Way(Kind.RECREATE, _write, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
-_STORE = Way(Kind.OVERWRITE, _store_and_sync, os.O_RDWR, mmap.MAP_SHARED, Reach.KEPT)
+_STORE = Way(Kind.OVERWRITE, _store_and_sync, os.O_RDWR, mmap.MAP_SHARED, Reach.KNOWN)
 
 CHANGES = {
     **_new_and_old(
@@ -373,6 +429,14 @@ CHANGES = {
     "recreate": Way(Kind.RECREATE, _recreate, None),
     "rename": Way(Kind.RENAME, lambda handle, request: os.rename(request.name, request.target), None),
     "unlink": Way(Kind.UNLINK, lambda handle, request: os.unlink(request.name), None),
+    "directory-touch": _of_directory(lambda request: os.utime(request.name)),
+    "directory-utime": _of_directory(lambda request: os.utime(request.name, ns=(0, request.length))),
+    "directory-chmod": _of_directory(lambda request: os.chmod(request.name, request.length)),
+    "directory-chown": _of_directory(lambda request: os.chown(request.name, request.length, request.offset)),
+    "directory-mkdir": _of_directory(lambda request: os.mkdir(request.target)),
+    "directory-rmdir": _of_directory(lambda request: os.rmdir(request.target)),
+    "directory-create": _of_directory(_create_and_unlink),
+    "refused-umount": _of_directory(_refused_umount),
 }
 """Ways to change, by name."""
 

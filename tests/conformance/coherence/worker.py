@@ -11,7 +11,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.conformance.coherence.ways import SCRATCH, WAYS, Handle, Request
+from tests.conformance.coherence.ways import SUBDIRECTORY, WAYS, Handle, Request
 
 CLOSE = "close"
 """Request to close the old descriptors and mappings of a file."""
@@ -89,7 +89,7 @@ def _serve(connection: Connection) -> None:
 
 def _perform(request: Request, handles: dict[tuple[int, int | None, int], Handle]) -> object:
     if request.way == ENTER:
-        os.makedirs(f"{request.name}/{SCRATCH}", exist_ok=True)
+        os.makedirs(f"{request.name}/{SUBDIRECTORY}", exist_ok=True)
         return os.chdir(request.name)
     if request.way == CLOSE:
         for handle in [handles.pop(key) for key in list(handles) if key[0] == request.file]:

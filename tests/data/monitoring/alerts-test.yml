@@ -16,6 +16,9 @@ tests:
       - {series: 'scoutfs_last_commit_timestamp_seconds{fsid="1", instance="a", mountpoint="/mnt"}', values: "-5+60x180"}
       - {series: 'scoutfs_request_errors_total{fsid="1", instance="a", mountpoint="/mnt", reason="damage"}', values: "2x180"}
       - {series: 'scoutfs_fence_requests{fsid="1", instance="a", mountpoint="/mnt", state="fenced"}', values: "1x180"}
+      - {series: 'scoutfs_stall_seconds{fsid="1", instance="a", mountpoint="/mnt", state="hanging"}', values: "2x180"}
+      - {series: 'scoutfs_node_stall_seconds{fsid="1", instance="a", address="b", rid="2", state="hanging"}', values: "2x180"}
+      - {series: 'scoutfs_last_fence_age_seconds{fsid="1", instance="a", address="b"}', values: "0+60x180"}
     promql_expr_test:
       - {expr: count(ALERTS) or vector(0), eval_time: 170m, exp_samples: [{labels: "{}", value: 0}]}
 
@@ -34,6 +37,9 @@ tests:
       - {series: 'scoutfs_request_errors_total{fsid="1", instance="a", mountpoint="/mnt", reason="damage"}', values: "2+1x180"}
       - {series: 'scoutfs_request_errors_total{fsid="1", instance="a", mountpoint="/mnt", reason="internal"}', values: "2+1x180"}
       - {series: 'scoutfs_fence_requests{fsid="1", instance="a", mountpoint="/mnt", state="waiting"}', values: "1x180"}
+      - {series: 'scoutfs_wait_seconds{fsid="1", instance="a", mountpoint="/mnt", for="lock"}', values: "0+60x180"}
+      - {series: 'scoutfs_node_stall_seconds{fsid="1", instance="a", address="b", rid="2", state="hanging"}', values: "0+60x180"}
+      - {series: 'scoutfs_last_fence_age_seconds{fsid="1", instance="a", address="b"}', values: "30x180"}
     promql_expr_test:
       # each rule of alerts.yml fires
-      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 170m, exp_samples: [{labels: "{}", value: 11}]}
+      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 170m, exp_samples: [{labels: "{}", value: 14}]}

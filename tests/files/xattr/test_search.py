@@ -15,7 +15,7 @@ from scoutfs.format.block import LARGE_BLOCK_SIZE, Magic, Ref, seal
 from scoutfs.format.hashes import hash64
 from scoutfs.format.keys import Key, SrchType, Zone
 from scoutfs.format.logs import LogTrees
-from scoutfs.format.srch import BLOCK_SAFE_SIZE, FIRST_BASE, Entry, encode_entry
+from scoutfs.format.srch import BLOCK_SAFE_SIZE, FIRST_BASE, SearchEntry, encode_entry
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.btree import NO_ROOT
 from scoutfs.metadata.forest import Forest
@@ -36,7 +36,7 @@ def put(device: Blocks, magic: Magic, body: bytes) -> Ref:
     return ref
 
 
-def add_file(device: Blocks, entries: list[Entry], *, per_block: int = 10**6) -> bytes:
+def add_file(device: Blocks, entries: list[SearchEntry], *, per_block: int = 10**6) -> bytes:
     """Write a search file; return its 88 bytes."""
     blocks = []
     while entries:
@@ -78,10 +78,12 @@ def searching(
 
 def test_all_files_are_searched() -> None:
     device = Blocks()
-    sorted_file = add_file(device, [Entry(WANTED - 1, 5, 0), Entry(WANTED, 10, 1), Entry(WANTED, 30, 1)])
-    log = add_file(device, [Entry(WANTED, 20, 1), Entry(WANTED + 1, 1, 1), Entry(WANTED, 5, 2)])
-    other = add_file(device, [Entry(WANTED + 1, 2, 2)])
-    own = add_file(device, [Entry(WANTED, 7, 0), Entry(WANTED, 10, 2)])
+    sorted_file = add_file(
+        device, [SearchEntry(WANTED - 1, 5, 0), SearchEntry(WANTED, 10, 1), SearchEntry(WANTED, 30, 1)]
+    )
+    log = add_file(device, [SearchEntry(WANTED, 20, 1), SearchEntry(WANTED + 1, 1, 1), SearchEntry(WANTED, 5, 2)])
+    other = add_file(device, [SearchEntry(WANTED + 1, 2, 2)])
+    own = add_file(device, [SearchEntry(WANTED, 7, 0), SearchEntry(WANTED, 10, 2)])
     files = [(SrchType.BLOCKS, sorted_file), (SrchType.LOG, log), (SrchType.BLOCKS, other)]
     search = searching(device, files, [own, bytes(88)])
     assert search() == [5, 7, 10, 20, 30]
@@ -92,8 +94,8 @@ def test_all_files_are_searched() -> None:
 
 def test_entries_of_removed_attributes_cancel_those_of_their_creation() -> None:
     device = Blocks()
-    created = add_file(device, [Entry(WANTED, ino, 0) for ino in (1, 2, 3, 3, 3)])
-    removed = add_file(device, [Entry(WANTED, 3, 0), Entry(WANTED, 1, 0), Entry(WANTED, 2, 1)])
+    created = add_file(device, [SearchEntry(WANTED, ino, 0) for ino in (1, 2, 3, 3, 3)])
+    removed = add_file(device, [SearchEntry(WANTED, 3, 0), SearchEntry(WANTED, 1, 0), SearchEntry(WANTED, 2, 1)])
     search = searching(device, [(SrchType.LOG, created), (SrchType.LOG, removed)])
     assert search() == [2]
 
@@ -104,11 +106,11 @@ def test_portions(members_max: int) -> None:
     """Random entries in files of several blocks, compared with a full count."""
     source = random.Random(members_max)
     device = Blocks()
-    everything: Counter[Entry] = Counter()
+    everything: Counter[SearchEntry] = Counter()
     files: list[tuple[SrchType, bytes]] = []
     for kind in (SrchType.BLOCKS, SrchType.LOG) * 2:
-        entries = [Entry(WANTED, source.randrange(200), source.randrange(2)) for _ in range(150)]
-        entries += [Entry(WANTED + source.choice([-1, 1]), 5, number) for number in range(50)]
+        entries = [SearchEntry(WANTED, source.randrange(200), source.randrange(2)) for _ in range(150)]
+        entries += [SearchEntry(WANTED + source.choice([-1, 1]), 5, number) for number in range(50)]
         if kind == SrchType.BLOCKS:
             entries.sort()
         everything.update(entry for entry in entries if entry.hash == WANTED)
@@ -121,8 +123,8 @@ def test_portions(members_max: int) -> None:
 
 def test_sorted_files_use_binary_search() -> None:
     device = Blocks()
-    entries = [Entry(number << 40, 1, 1) for number in range(3000)]
-    entries = sorted([*entries, Entry(WANTED, 44, 1), Entry(WANTED, 45, 1)])
+    entries = [SearchEntry(number << 40, 1, 1) for number in range(3000)]
+    entries = sorted([*entries, SearchEntry(WANTED, 44, 1), SearchEntry(WANTED, 45, 1)])
     search = searching(device, [(SrchType.BLOCKS, add_file(device, entries, per_block=20))])
     device.reads = 0
     assert search() == [44, 45]
@@ -133,7 +135,7 @@ def test_full_blocks() -> None:
     """An entry may start at byte 65398, and the next one is in another block (spec 06 §8.1)."""
     device = Blocks()
     source = random.Random(1)
-    entries = sorted(Entry(source.choice([WANTED, WANTED + 1]), source.getrandbits(64), 3) for _ in range(20_000))
+    entries = sorted(SearchEntry(source.choice([WANTED, WANTED + 1]), source.getrandbits(64), 3) for _ in range(20_000))
     search = searching(device, [(SrchType.BLOCKS, add_file(device, entries))])
     assert search() == [entry.ino for entry in entries if entry.hash == WANTED]
 
@@ -146,7 +148,7 @@ def test_names_that_cannot_be_searched() -> None:
 
 def test_invalid_files() -> None:
     device = Blocks(size=1 << 30)
-    file = bytearray(add_file(device, [Entry(WANTED, number, 1) for number in range(30)], per_block=10))
+    file = bytearray(add_file(device, [SearchEntry(WANTED, number, 1) for number in range(30)], per_block=10))
     for offset, number, text in (
         (80, 0, "height 0"),
         (80, 8, "height 8"),
@@ -165,7 +167,7 @@ def test_invalid_files() -> None:
 
 def test_a_parent_that_refers_to_a_block_twice_is_damage() -> None:
     device = Blocks()
-    file = bytearray(add_file(device, [Entry(WANTED, number, 1) for number in range(30)], per_block=10))
+    file = bytearray(add_file(device, [SearchEntry(WANTED, number, 1) for number in range(30)], per_block=10))
     (blkno,) = struct.unpack_from("<Q", file, 48)
     data = bytearray(device.contents[blkno])
     data[48:64] = data[32:48]

@@ -108,7 +108,7 @@ def test_umount_arguments():
     line = umount.parse_command_line(["/mnt", "-f", "-l", "-n", "-t", "fuse.scoutfs"])
     assert (line.targets, line.force, line.lazy) == (("/mnt",), True, True)
     line = umount.parse_command_line(["/mnt/a", "-rv", "/mnt/b", "/mnt/a"])
-    assert line == umount.CommandLine(("/mnt/a", "/mnt/b"), read_only=True, verbose=True)
+    assert line == umount.UmountCommandLine(("/mnt/a", "/mnt/b"), read_only=True, verbose=True)
     for words in ([], ["-x", "a"]):
         assert umount.main(words) == ExitCode.USAGE
 
@@ -117,7 +117,7 @@ def test_umount_arguments():
 def test_the_status_for_several_directories(monkeypatch: pytest.MonkeyPatch, capsys, failing: str, status: int):
     resumed = []
 
-    def resume(target: str, line: umount.CommandLine) -> None:
+    def resume(target: str, line: umount.UmountCommandLine) -> None:
         resumed.append(target)
         if target in failing:
             raise ScoutfsError(f"{target}: no ScoutFS volume is mounted here")

@@ -10,6 +10,7 @@ import time
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -44,7 +45,9 @@ class Recorder(Connection):
         self.result, self.calls, self.killed, self.polls = result, [], False, 0
         self.errors = RequestErrors(lambda *line: None)
         self.inflight = InflightRequests(lambda *line: None, is_killed=self._is_killed)
-        super().__init__(lambda fd: Dispatcher(fd, 1 << 20, self._both, (CONTROL, b".c"), self.inflight, self.errors))
+        self.direct = mock.Mock(read=lambda uid, read: read())
+        parts = self._both, (CONTROL, b".c"), self.inflight, self.errors, self.direct
+        super().__init__(lambda fd: Dispatcher(fd, 1 << 20, *parts))
 
     def _is_killed(self, pid: int) -> bool:
         self.polls += 1
@@ -283,9 +286,9 @@ async def test_signals_are_looked_at_only_after_an_interrupt(handler, nursery, a
 
 
 def test_the_reply_to_init():
-    # ASYNC_READ, ATOMIC_O_TRUNC, EXPORT_SUPPORT, BIG_WRITES, DONT_MASK, DO_READDIRPLUS, ASYNC_DIO, PARALLEL_DIROPS,
+    # ASYNC_READ, EXPORT_SUPPORT, BIG_WRITES, DONT_MASK, DO_READDIRPLUS, ASYNC_DIO, PARALLEL_DIROPS,
     # MAX_PAGES, HANDLE_KILLPRIV_V2, INIT_EXT
-    always = sum(1 << bit for bit in (0, 3, 4, 5, 6, 13, 15, 18, 22, 28, 30))
+    always = sum(1 << bit for bit in (0, 4, 5, 6, 13, 15, 18, 22, 28, 30))
 
     def reply(flags: int, more: int = 0) -> bytes:
         pages = (1 << 20) // os.sysconf("SC_PAGESIZE")
@@ -296,3 +299,15 @@ def test_the_reply_to_init():
     assert init_reply(7, 1 << 17, 1 << 13, acl=True, keeps_pages=True) == reply(1 << 13)
     with pytest.raises(OSError, match="unknown version"):
         init_reply(8, 0, 2**32 - 1, acl=True, keeps_pages=True)
+
+
+@pytest.mark.parametrize("ino", [7, CONTROL])
+@pytest.mark.parametrize("result", [b"data", fail])
+async def test_replies_that_may_lock_pages_of_the_caller_are_not_written_in_the_event_loop(ino: int, result: Any):
+    recorder = Recorder(result)
+    for uid, flags, mapped, is_direct in ((1000, 2, (), 1), (1000, 0, {7}, 0), (0, 2, (), 0), (0, 2, {7}, 1)):
+        recorder.direct.reset_mock()
+        recorder.dispatcher.mapped, reply = mapped, b""
+        with suppress(Failed):
+            reply = await recorder.send(op.READ, ino, struct.pack("=QQII16x", 1, 0, 4, flags), caller(uid))
+        assert (reply is None, recorder.direct.send.call_count) == (is_direct, is_direct)

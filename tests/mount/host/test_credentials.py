@@ -11,7 +11,8 @@ import pytest
 
 from scoutfs.files.caller import ALL_CAPABILITIES, ROOT, Capability
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.host.credentials import creator, known_caller, may_override, may_write
+from scoutfs.mount.host.credentials import creator, known_caller, may_override
+from scoutfs.mount.host.threads import may_write
 
 root_only = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 

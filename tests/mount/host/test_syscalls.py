@@ -48,10 +48,10 @@ def test_an_invalid_mount_namespace(tmp_path):
 def test_eviction_ignores_a_lack_of_file_descriptors(monkeypatch):
     """The eviction runs in the background: an exception would end the mount."""
     pytest.importorskip("pyfuse3")
-    from scoutfs.mount.session import main_loop
+    from scoutfs.mount.session import attached
 
     def refuse(directory):
         raise OSError(errno.ENFILE, os.strerror(errno.ENFILE))
 
-    monkeypatch.setattr(main_loop, "mounted_at", refuse)
-    main_loop.Attached("/mnt", 3, "0:50").drop_unused()
+    monkeypatch.setattr(attached, "mounted_at", refuse)
+    attached.Attached("/mnt", 3, "0:50").drop_unused()

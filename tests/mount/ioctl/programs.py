@@ -1,69 +1,44 @@
-"""Programs that use the socket of a mount in memory."""
+"""Programs that make requests in envelopes to a mount in memory."""
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import logging
-import socket
-from collections.abc import AsyncIterator, Callable
-from pathlib import Path
+import os
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
 from typing import Any
 
-import trio
-
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.caller import Caller, Capability
+from scoutfs.files.caller import ROOT, Caller, Capability
+from scoutfs.format import ioctl as abi
 from scoutfs.format.net import Command
-from scoutfs.host.sockets import listening_socket
-from scoutfs.ioctl.framing import Decoder, build
+from scoutfs.ioctl.client import ROOM, Reply
+from scoutfs.metadata.free_space import Statfs
 from scoutfs.mount.fuse.notify import Notifications
-from scoutfs.mount.ioctl import listener
-from scoutfs.mount.ioctl.listener import IoctlListener
-from scoutfs.mount.ioctl.table import HANDLERS
+from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.ioctl.call import MountParts
+from scoutfs.mount.ioctl.caller import CallingThread
+from scoutfs.mount.ioctl.requests import handlers
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
+from scoutfs.mount.options import parse_options
 from scoutfs.mount.readwrite.runner import OperationRunner
-from scoutfs.mount.session.dispatch import RequestErrors
-from scoutfs.mount.session.inflight import InflightRequests
-from tests.mount.memory_client import MemoryClient
+from tests.mount.memory_client import BLOCK, MemoryClient
 
-
-class Program:
-    """One connection."""
-
-    def __init__(self, stream: trio.SocketStream) -> None:
-        self.stream, self._decoder, self._id = stream, Decoder(), 0
-
-    async def send(self, op: Any, payload: bytes = b"", **arguments: Any) -> int:
-        """Send a request; return its number."""
-        self._id += 1
-        await self.stream.send_all(build({"id": self._id, "op": op, **arguments}, payload))
-        return self._id
-
-    async def receive(self) -> dict[str, Any]:
-        """Return the next answer."""
-        while (message := self._decoder.next_message()) is None:
-            data = await self.stream.receive_some(100_000)
-            assert data, "the mount has ended the connection"
-            self._decoder.feed(bytes(data))
-        return message.fields
-
-    async def ask(self, op: Any, payload: bytes = b"", **arguments: Any) -> dict[str, Any]:
-        """Return the fields of an answer; `errno` is 0 if nothing was wrong."""
-        id = await self.send(op, payload, **arguments)
-        answer = await self.receive()
-        assert answer.pop("id") == id
-        return answer
+USER = Caller(1000, 1000, {1000}, Capability(0))
+DATA_AT = 1 << 20
+"""Address of the data that a program stages."""
 
 
 class Server:
     """A fake server; `asked` records the requests."""
 
-    fsid, rid = 0x0123456789ABCDEF, 7
-
     def __init__(self, client: MemoryClient) -> None:
-        self.statfs = client.statfs
+        self._client = client
         self.asked: list[tuple[Command, bytes]] = []
+
+    async def statfs(self) -> Statfs:
+        return Statfs(b"", 1, self._client.total_meta_blocks, 2, self._client.total_data_blocks, 3)
 
     async def ask(self, command: Command, payload: bytes = b"") -> bytes:
         """Answer."""
@@ -73,47 +48,49 @@ class Server:
         return (77).to_bytes(8, "little") if command is Command.GET_LAST_SEQ else b""
 
 
+class Thread(CallingThread):
+    """Thread with given credentials and memory; the number of each of its descriptors is that of the inode."""
+
+    def __init__(self, caller: Caller, data: bytes) -> None:
+        self._proven, self._request, self._data = caller, Request(uid=caller.uid, gid=caller.gid), data
+
+    def has(self, capability: Capability) -> bool:
+        return capability in self.caller.capabilities
+
+    async def read(self, address: int, size: int, refused_flags: int = 0) -> bytes:
+        return self._data[address - DATA_AT :][:size]
+
+    async def inode_of(self, fd: int) -> int:
+        return fd
+
+
 class Served:
-    """A mount in memory that listens at `path`."""
+    """A mount in memory, and one program that runs as `caller`."""
 
-    def __init__(self, path: Path, handlers: Any = HANDLERS) -> None:
-        self.client = MemoryClient()
-        self.cache = KernelInodeCache(self.client, Notifications(None))
-        self.logged: list[str] = []
-        self.runner = OperationRunner(self.client, self.cache, self._log)
-        self.requests, self.in_progress = RequestErrors(self._log), InflightRequests(self._log)
-        self.server = Server(self.client)
-        self.listener = IoctlListener(self.runner, self.server, handlers, self.requests, self.in_progress)
-        self.path = path
-        self.socket = listening_socket(path)
-
-    def _log(self, level: int, text: str) -> None:
-        self.logged.append(f"{logging.getLevelName(level)}: {text}")
+    def __init__(self, options: str = "") -> None:
+        self.client, self.caller, self._data = MemoryClient(), ROOT, b""
+        self.world, self.server = self.client.world, Server(self.client)
+        self.runner = OperationRunner(self.client, KernelInodeCache(self.client, Notifications(None)), print)
+        data = SimpleNamespace(size=self.client.total_data_blocks * BLOCK)
+        volume = SimpleNamespace(fsid=0x0123456789ABCDEF, fmt_vers=2, data=data)
+        reader = SimpleNamespace(files=SimpleNamespace(volume=volume))
+        parts = MountParts(self.runner, self.server, reader, 7, True, parse_options(options))
+        self._serve = handlers(parts, self)[abi.ENVELOPE]
 
     @contextlib.asynccontextmanager
-    async def program(self) -> AsyncIterator[Program]:
-        """Connect."""
-        async with await trio.open_unix_socket(str(self.path)) as stream:
-            yield Program(stream)
+    async def calling(self, request: Request) -> AsyncIterator[Thread]:
+        yield Thread(self.caller, self._data)
 
+    async def call(self, ioctl: abi.Ioctl, on: int = 1, /, **fields: Any) -> Reply:
+        """Make a request through a descriptor of an inode for reading and writing; the result may be -errno."""
+        argument = ioctl.build({"rows": abi.BUFFER_AT, "room": ROOM} | fields)
+        envelope = (ioctl.number.to_bytes(8, "little") + argument).ljust(abi.ENVELOPE_SIZE, b"\0")
+        _, output = await self._serve(SimpleNamespace(flags=os.O_RDWR), 0, envelope, SimpleNamespace(ino=on))
+        return Reply(abi.EnvelopeHead.parse(output).result, ioctl.argument.parse(output[8:]), output[abi.BUFFER_AT :])
 
-@contextlib.asynccontextmanager
-async def served(path: Path, handlers: Any = HANDLERS) -> AsyncIterator[Served]:
-    """Serve a mount in memory; fail after unexpected errors."""
-    mount = Served(path, handlers)
-    with trio.fail_after(30):
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(mount.listener.serve, mount.socket)
-            yield mount
-            nursery.cancel_scope.cancel()
-    assert mount.in_progress.text(float("inf")) == ""
+    async def result(self, ioctl: abi.Ioctl, on: int = 1, /, **fields: Any) -> int:
+        return (await self.call(ioctl, on, **fields)).result
 
-
-def connects_as(monkeypatch: Any, uid: int, *groups: int) -> Callable[[], None]:
-    """Treat all new connections as connections of this user, without capabilities."""
-
-    def peer_of(sock: socket.socket) -> tuple[Caller, int]:
-        return Caller(uid, groups[0], frozenset(groups), Capability(0)), 0
-
-    monkeypatch.setattr(listener, "peer_of", peer_of)
-    return monkeypatch.undo
+    async def stage(self, ino: int, data: bytes, **fields: Any) -> int:
+        self._data = data
+        return await self.result(abi.STAGE, ino, **fields | {"data": DATA_AT, "length": len(data)})

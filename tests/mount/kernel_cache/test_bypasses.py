@@ -10,6 +10,7 @@ import trio
 
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.kernel_cache.pages import BYPASSES
+from tests import from_thread
 from tests.mount.mounted_in_memory import CALLER, Mounted
 
 PAGE, SIZE = 4096, 4 * 4096
@@ -80,7 +81,7 @@ async def test_a_page_that_is_read_during_the_drop_is_not_forgotten(kernel: Kern
             dropped.set()
 
     monkeypatch.setattr(pages, "drop", noted_drop)
-    kernel.after_drop = lambda: trio.from_thread.run(kernel.read, 2 * PAGE)
+    kernel.after_drop = lambda: from_thread.run(kernel.read, 2 * PAGE)
     await kernel.write(times=BYPASSES)
     await dropped.wait()
     assert kernel.pages == {2 * PAGE}

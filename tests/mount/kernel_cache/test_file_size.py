@@ -1,501 +1,454 @@
-"""No page and no descriptor reaches a kernel that may have another size than the file."""
+"""Sizes of open files: what costs nothing, and what `test_size_search` cannot show."""
 
 from __future__ import annotations
 
+import ast
 import errno
 import os
-import threading
-from collections.abc import Callable, Collection
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
-import trio.testing
 
+from scoutfs import mount
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
-from scoutfs.files.data.truncate import set_size
-from scoutfs.format.payloads import LockMode
+from scoutfs.files.data.truncate import finish_truncate, set_size
+from scoutfs.files.data.writing import write
 from scoutfs.mount.control.tree import FIRST_INO
-from scoutfs.mount.fuse.notify import Notifications
-from scoutfs.mount.kernel_cache import file_size, page_reads, pages
-from tests.mount.mounted_in_memory import CALLER, Mounted
+from scoutfs.mount.kernel_cache import growth
+from scoutfs.mount.kernel_cache.file_size import GRACE, LATE, OVERDUE, PATIENCE
+from scoutfs.mount.kernel_cache.kernel_size import Action, KernelSize, Need
+from tests.mount.kernel_cache.linux_model import PAGE, Linux, Thread, running
+from tests.mount.memory_client import Held
+from tests.mount.mounted_in_memory import CALLER
 from tests.mount.requests import Failed, caller, refused
 
 
-class Kernel(Notifications):
-    """A kernel with one file of `size` bytes, which ignores the next `ignored` replies to LOOKUP.
+class File:
+    """File of 10,000 bytes that a thread has made, and has open for reading and for appending."""
 
-    Like Linux, it also ignores a reply if the attributes were invalidated after the request.
-    """
+    def __init__(self, linux: Linux) -> None:
+        self.linux, self.thread, self.client = linux, Thread(linux), linux.mounted.client
+        self.reader = self.appender = 0
 
-    def __init__(self) -> None:
-        super().__init__(None, probe_size=self._probe)
-        self.size, self.ignored, self.probes = 10_000, 0, list[bool]()
-        self.mounted = Mounted(self)
-        self.ino = self.handle = self.appender = self.version = self.mode = 0
-        self.on_invalidation: Callable[[], object] = lambda: None
-        self.blocks_next_probe: threading.Event | None = None
-        self.after_probe: Callable[[], None] = lambda: None
-        self.inode_lock = threading.Lock()
+    async def open(self, flags: int = os.O_RDONLY):
+        return await self.thread.request("open", self.linux.ino, flags)
 
-    def _probe(self, name: bytes, locks_inode: bool, end: Callable[[], None]) -> int:
-        self.probes.append(locks_inode)
-        who, operations = caller(pid=threading.get_native_id()), self.mounted.operations
-        try:
-            version = self.version
-            entry = trio.from_thread.run(operations.lookup, FIRST_INO, name, who)
-            if self.ignored:
-                self.ignored -= 1
-            elif version == self.version:
-                self.size, self.mode = entry.st_size, entry.st_mode
-            if locks_inode:
-                with self.inode_lock:
-                    entry = trio.from_thread.run(operations.setattr, self.ino, who)
-                    self.size, self.mode = entry.st_size, entry.st_mode
-        except (Failed, trio.Cancelled, trio.RunFinishedError):
-            pass
-        blocked, self.blocks_next_probe = self.blocks_next_probe, None
-        if blocked is not None:
-            blocked.wait(60)
-        size = self.size
-        self.after_probe()
-        end()
-        return size
+    async def append(self, data: bytes = b"log") -> None:
+        await self.linux.write_directly(self.thread, self.appender, data)
 
-    def invalidate_attributes(self, ino: int) -> bool:
-        self.version += 1
-        return True
+    async def read(self) -> bytes:
+        return await self.linux.read(self.thread, self.reader, 0, 10 * PAGE)
 
-    async def fstat(self, pid: int = 0) -> int:
-        version = self.version
-        size = int((await self.mounted.operations.getattr(self.ino, caller(pid=pid))).st_size)
-        if version == self.version:
-            self.size = size
-        return size
+    def contents(self) -> bytes:
+        return bytes(self.linux.mounted.world.contents(self.linux.ino))
 
-    def invalidate_pages(self, ino: int, start: int, length: int) -> None:
-        self.on_invalidation()
+    async def elsewhere(self, operation: Any, *arguments: Any) -> None:
+        await self.client.lose(self.linux.ino)
+        self.linux.mounted.other_mount(operation, self.linux.ino, *arguments, ROOT)
+        self.linux.mounted.world.steps(finish_truncate, self.linux.ino)
+        self.client.grant(self.linux.ino)
 
-    async def change_elsewhere(self, size: int) -> None:
-        await self.mounted.client.lose(self.ino, LockMode.NULL)
-        self.mounted.other_mount(set_size, self.ino, size, ROOT)
-        self.mounted.client.grant(self.ino)
+    async def resize_elsewhere(self, size: int) -> None:
+        await self.elsewhere(set_size, size)
 
-    async def read(self, offset: int = 0, size: int = 4096, pid: int = 0) -> int:
-        return len(await self.mounted.operations.read_pages(self.handle, offset, size, caller(pid=pid)))
+    async def extend_elsewhere(self, size: int) -> None:
+        await self.resize_elsewhere(size)
+        await self.linux.mounted.cache.files_grown({self.linux.ino: size})
 
-    async def append(self, offset: int, pid: int = 0) -> None:
-        """Append three bytes; `offset` is the size that the kernel had."""
-        flags, operations = os.O_WRONLY | os.O_APPEND, self.mounted.operations
-        self.appender = self.appender or (await operations.open(self.ino, flags, CALLER)).fh
-        await operations.write(self.appender, offset, b"log", flags, caller(pid=pid))
+    @asynccontextmanager
+    async def during(
+        self, stop: trio.Event, call: Callable[..., Awaitable[Any]], *arguments: Any
+    ) -> AsyncIterator[None]:
+        """Run the body once a concurrent call has led to a `Linux.stop`; then wait until all threads have ended."""
+        with trio.fail_after(3):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(call, *arguments)
+                await stop.wait()
+                yield
+        await trio.sleep(0.5)
 
 
 @pytest.fixture
-async def kernel(nursery: trio.Nursery) -> Kernel:
-    """Return a kernel whose file was written and closed, and is open for reading."""
-    kernel = Kernel()
-    nursery.start_soon(kernel.mounted.cache.pages.run)
-    operations = kernel.mounted.operations
-    kernel.ino, handle = await kernel.mounted.new(flags=os.O_WRONLY)
-    await operations.write(handle, 0, b"x" * kernel.size)
-    await operations.release(handle)
-    kernel.handle = (await operations.open(kernel.ino, os.O_RDONLY, CALLER)).fh
-    return kernel
+async def file() -> AsyncIterator[File]:
+    async with running(random.Random(1)) as linux:
+        linux.stalls, found = 0, File(linux)
+        linux.ino, found.appender = await linux.mounted.new(flags=os.O_WRONLY | os.O_APPEND)
+        await found.append(b"x" * 10_000)
+        found.reader = (await found.open()).fh
+        yield found
 
 
-async def test_a_file_whose_size_is_unchanged_needs_no_probe(kernel: Kernel):
-    await kernel.change_elsewhere(10_000)
-    await kernel.mounted.operations.getattr(kernel.ino, CALLER)
-    await kernel.mounted.operations.open(kernel.ino, os.O_RDONLY, CALLER)
-    assert (await kernel.read(8192), kernel.probes) == (1808, [])
+async def test_a_file_that_one_thread_uses_needs_no_step_and_no_announcement(file: File, autojump_clock):
+    linux = file.linux
+    with mock.patch.object(linux, "grow", None), mock.patch.object(linux, "probe", None):
+        await file.append()
+        assert len(await file.read()) == 10_003
+        await linux.setattr(file.thread, mode=0o600)
+        await linux.setattr(file.thread, size=5)
+        assert await file.read() == b"xxxxx"
+        await file.resize_elsewhere(5)
+        assert await file.read() == b"xxxxx"
+    assert (linux.has_attributes, file.client.announced) == (True, [])
 
 
-@pytest.mark.parametrize("size", [10, 20_000])
-@pytest.mark.parametrize("request_", ["read", "getattr", "open", "lookup, then read"])
-async def test_the_kernel_has_a_new_size_before_the_reply(kernel: Kernel, request_: str, size: int):
-    operations = kernel.mounted.operations
-    await kernel.change_elsewhere(size)
-    kernel.ignored = 2
-    if request_ == "getattr":
-        assert (await operations.getattr(kernel.ino, CALLER)).st_size == size
-    elif request_ == "open":
-        await operations.open(kernel.ino, os.O_RDONLY, CALLER)
+async def test_growth_is_announced_until_no_other_mount_has_the_file_open(file: File, autojump_clock):
+    ino, announced = file.linux.ino, file.client.announced
+    await file.resize_elsewhere(10_000)
+    await file.linux.setattr(file.thread, size=11_000)
+    await file.linux.fallocate(file.thread, 12_000)
+    assert announced == [{ino: 11_000}]
+    await file.resize_elsewhere(12_000)
+    for _ in range(3):
+        await file.append()
+    await trio.sleep(2 * growth.INTERVAL)
+    assert announced[1:] == [{ino: 12_009}]
+
+
+async def test_fallocate_announces_a_size_that_a_write_has_yet_to_announce(file: File, autojump_clock):
+    await file.resize_elsewhere(10_000)
+    await file.append()
+    await file.linux.fallocate(file.thread, 10_002)
+    assert file.client.announced == [{file.linux.ino: 10_003}]
+
+
+async def test_an_announcement_needs_no_lock(file: File, autojump_clock):
+    await file.client.lose(file.linux.ino)
+    assert await file.linux.mounted.cache.files_grown({file.linux.ino: 20_000, 77: 1}) == [file.linux.ino]
+    assert file.linux.size == 20_000
+
+
+@pytest.mark.parametrize("waits_for", ["announcement", "lock"])
+@pytest.mark.parametrize("call", ["fallocate", "ftruncate"])
+async def test_two_mounts_extend_a_file_at_once(file: File, call: str, waits_for: str, autojump_clock):
+    """The call keeps the inode lock, and the other mount may let it go on only after the response."""
+    linux, responded = file.linux, trio.Event()
+    await file.open(os.O_RDWR)
+    await file.resize_elsewhere(10_000)
+
+    async def announce(sizes: object) -> set[int]:
+        await responded.wait()
+        return set()
+
+    async def extend() -> None:
+        await (linux.fallocate(file.thread, 11_000) if call == "fallocate" else linux.setattr(file.thread, size=11_000))
+
+    file.client.announce_growth = announce
+    if waits_for == "lock":
+        await file.client.lose(linux.ino)
+    async with file.during(linux.stop("program", "request", 0), extend):
+        await trio.sleep(0.1)
+        await file.client.lose(linux.ino)
+        linux.mounted.other_mount(set_size, linux.ino, 12_000, ROOT)
+        begun = trio.current_time()
+        await linux.mounted.cache.files_grown({linux.ino: 12_000})
+        assert (linux.size, trio.current_time() - begun < LATE) == (12_000, True)
+        responded.set()
+        file.client.grant(linux.ino)
+    assert linux.size == len(file.contents())
+
+
+async def test_a_fallocate_that_fails_keeps_the_inode_lock_until_growth_has_ended(file: File, autojump_clock):
+    linux = file.linux
+    await file.open(os.O_RDWR)
+    await file.client.lose(linux.ino)
+
+    async def allocate() -> None:
+        await refused(errno.EFBIG, linux.fallocate(file.thread, 2**63 + 1))
+        assert linux.size == 12_000
+
+    async with file.during(linux.stop("program", "request", 0), allocate):
+        await trio.sleep(0.1)
+        async with file.during(linux.stop("grow", "start", 0.1), linux.mounted.cache.files_grown, {linux.ino: 12_000}):
+            file.client.grant(linux.ino)
+
+
+@pytest.mark.parametrize(
+    ("call", "seconds", "size"), [("write", 60, 12_000), ("chmod", 2, 12_000), ("chmod", 60, 10_000)]
+)
+async def test_the_response_to_an_announcement_waits_for_a_thread_that_does_not_run_but_not_for_ever(
+    file: File, call: str, seconds: float, size: int, nursery, autojump_clock
+):
+    linux, writer = file.linux, (await file.open(os.O_RDWR)).fh
+    if call == "write":
+        linux.stop("program", "lock", 0)
+        stopped = linux.stop("program", "lock", seconds)  # that of the page, under the inode lock
+        nursery.start_soon(linux.write, file.thread, writer, 0, b"w")
     else:
-        if request_ != "read":
-            # the kernel ignores this reply
-            await operations.lookup(1, b"file", CALLER)
-        assert await kernel.read() == min(size, 4096)
-    assert kernel.size == size
-    probes = len(kernel.probes)
-    await kernel.read()
-    assert len(kernel.probes) == probes
+        stopped = linux.stop("program", "reply", seconds)
+        nursery.start_soon(lambda: linux.setattr(file.thread, mode=0o600))
+    await stopped.wait()
+    begun = trio.current_time()
+    await file.extend_elsewhere(12_000)
+    assert (linux.size, trio.current_time() - begun < PATIENCE + 0.1) == (size, True)
 
 
-async def _chmod_or_link(kernel: Kernel, request: str, pid: int = 0) -> Any:
-    operations, who = kernel.mounted.operations, caller(pid=pid)
-    if request == "link":
-        return await operations.link(kernel.ino, 1, b"link", who)
-    return await operations.setattr(kernel.ino, who, mode=0o600)
+async def test_a_reader_that_does_not_run_delays_one_append_for_a_moment(file: File, autojump_clock):
+    slow = Thread(file.linux)
+    slow.who = caller(1000, pid=slow.tid)
+    for limits in ((GRACE, 2 * GRACE), (0, GRACE / 10)):
+        await file.linux.read(slow, file.reader, 0, 10 * PAGE)
+        begun = trio.current_time()
+        await file.append()
+        assert limits[0] <= trio.current_time() - begun < limits[1]
 
 
-@pytest.mark.parametrize("request_", ["chmod", "link"])
-async def test_a_reply_that_the_kernel_cannot_ignore_brings_no_new_size(kernel: Kernel, request_: str):
-    await kernel.change_elsewhere(20_000)
-    entry = await _chmod_or_link(kernel, request_)
-    assert (entry.st_size, kernel.size) == (20_000, 20_000)
-    # this kernel has no epochs, so it would keep the attributes after an invalidation
-    assert entry.attr_timeout == 0
-
-
-@pytest.mark.parametrize("request_", ["chmod", "link"])
-async def test_a_reply_that_the_kernel_processes_late_does_not_undo_a_confirmed_size(
-    kernel: Kernel, monkeypatch: pytest.MonkeyPatch, request_: str
+async def test_without_a_path_to_the_mount_a_file_can_grow_but_one_that_has_shrunk_is_not_cached(
+    file: File, autojump_clock
 ):
-    late = [(await _chmod_or_link(kernel, request_, pid=7)).st_size]
-
-    async def wait_for_progress(pids: Collection[int]) -> None:
-        if 7 in pids:
-            kernel.size = late.pop()
-
-    monkeypatch.setattr(file_size, "wait_for_progress", wait_for_progress, raising=False)
-    await kernel.change_elsewhere(20_000)
-    await kernel.read()
-    assert (kernel.size, late) == (20_000, [])
+    with mock.patch.object(file.linux, "probe", mock.AsyncMock(return_value=None)):
+        await file.resize_elsewhere(20_000)
+        assert len(await file.read()) == 20_000
+        assert not (await file.open()).direct_io
+        await file.resize_elsewhere(10)
+        await refused(errno.EAGAIN, file.thread.request("read_pages", file.reader, 0, PAGE))
+        assert (await file.open()).direct_io
 
 
-@pytest.mark.parametrize("change", ["append", "another mount"])
-async def test_a_probe_does_not_undo_a_chmod_that_precedes_its_request(kernel: Kernel, change: str):
-    await (kernel.append(10_000) if change == "append" else kernel.change_elsewhere(20_000))
-
-    def chmod_first(name: bytes, locks_inode: bool, end: Callable[[], None]) -> int:
-        trio.from_thread.run(kernel.mounted.client.run, set_attributes, kernel.ino, NewAttributes(mode=0o600), ROOT)
-        return kernel._probe(name, locks_inode, end)
-
-    kernel.probe_size = chmod_first
-    await kernel.fstat()
-    assert kernel.mode & 0o777 == 0o600
+async def test_only_a_probe_resolves_its_name(file: File, autojump_clock):
+    await refused(errno.ENOENT, file.linux.mounted.operations.lookup(FIRST_INO, b"size-1", CALLER))
 
 
-async def test_a_caller_that_holds_the_inode_lock_gets_attributes_after_an_append(
-    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
+def test_no_other_package_assigns_a_field_of_the_cache():
+    """The compiled classes refuse it for the size and the pages, but not for those of an inode."""
+    fields = {"lookups", "listed_in", "unlinked", "kept", "proved", "set_ids", "shared", "moves", "latest"}
+    paths = [path for path in Path(mount.__file__).parent.rglob("*.py") if path.parent.name != "kernel_cache"]
+    assigned = [
+        f"{path.name}:{node.lineno}"
+        for path in paths
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and node.attr in fields
+        if ast.unparse(node.value) != "self"
+    ]
+    assert paths
+    assert not assigned
+
+
+@pytest.mark.parametrize("request_", ["fstat", "lookup"])
+async def test_the_kernel_gets_the_mode_of_a_file_that_has_grown(file: File, request_: str, autojump_clock):
+    await file.resize_elsewhere(20_000)
+    file.linux.mounted.other_mount(set_attributes, file.linux.ino, NewAttributes(mode=0o600), ROOT)
+    await getattr(file.linux, request_)(file.thread)
+    assert (file.linux.size, file.linux.access[0] & 0o777) == (20_000, 0o600)
+
+
+# -- orders that are too rare for the search: one for each rule (docs/decisions/file-sizes.md) ------------------------
+
+
+async def test_an_append_from_a_stale_size_exposes_no_page_past_eof(file: File, autojump_clock):
+    linux = file.linux
+    await file.resize_elsewhere(100)
+    async with (
+        file.during(linux.stop("program", "request", 0.3), file.append),
+        file.during(linux.stop("program", "readahead", 0.2), linux.fault, Thread(linux), file.reader, PAGE),
+    ):
+        assert await linux.fstat(Thread(linux)) == 100
+    assert await linux.read(file.thread, file.reader, PAGE, 10) == b""
+
+
+async def test_an_earlier_probe_does_not_undo_growth(file: File, autojump_clock):
+    linux = file.linux
+    await file.resize_elsewhere(100)
+    async with file.during(linux.stop("probe", "reply", 0.1), linux.fstat, Thread(linux)):
+        linux.stop("grow", "lock", 0.2)
+        await file.extend_elsewhere(5000)
+    assert linux.size == 5000
+
+
+async def test_a_probe_clears_no_store_into_the_gap_of_a_direct_write(file: File, autojump_clock):
+    linux = file.linux
+    mapped, writer = (await file.open(os.O_RDWR | os.O_APPEND)).fh, (await file.open(os.O_WRONLY)).fh
+    await file.resize_elsewhere(100)
+    async with file.during(linux.stop("probe", "woken", 0.3), linux.fault, Thread(linux), mapped, 0):
+        await linux.write_directly(file.thread, writer, b"far", 5000)
+        await linux.fault(file.thread, mapped, 200, True, ord("m"))
+    await linux.unmap(file.thread)
+    assert file.contents()[200:201] == b"m"
+
+
+async def test_the_size_shrinks_to_more_than_an_ignored_probe_has_brought(file: File, autojump_clock):
+    linux = file.linux
+    await file.resize_elsewhere(100)
+    async with file.during(linux.stop("probe", "reply", 0.01), linux.fault, Thread(linux), file.reader, 0):
+        await file.resize_elsewhere(200)
+        linux.invalidate_attributes(linux.ino)
+    assert linux.size == 200
+
+
+@pytest.mark.parametrize("closes", [False, True], ids=["open", "closed"])
+async def test_earlier_growth_does_not_undo_a_truncate(file: File, closes: bool, autojump_clock):
+    linux = file.linux
+    async with file.during(linux.stop("grow", "start", 0.1), file.extend_elsewhere, 20_000):
+        for handle in (file.reader, file.appender) if closes else ():
+            await linux.mounted.operations.release(handle)
+        await linux.setattr(file.thread, size=50)
+    assert linux.size == 50
+
+
+async def test_a_late_chmod_clears_no_data_past_the_size_of_a_probe(file: File, autojump_clock):
+    linux, mapped = file.linux, (await file.open(os.O_RDWR | os.O_APPEND)).fh
+    async with file.during(linux.stop("program", "reply", 0.3), lambda: linux.setattr(Thread(linux), mode=0o600)):
+        await file.resize_elsewhere(50)
+        assert await linux.fstat(file.thread) == 50
+        await file.elsewhere(write, 0, b"y" * 10_000)
+        linux.stop("invalidate", "start", 0.4)
+        with suppress(Failed):  # EINTR, if the chmod blocks on this page
+            await linux.fault(file.thread, mapped, 0, True)
+    assert file.contents() == b"y" * 10_000
+
+
+async def test_fallocate_exposes_no_padding_if_another_mount_truncates_before_the_reply(file: File, autojump_clock):
+    async def announce(sizes: object) -> set[int]:
+        del file.client.announce_growth
+        await file.resize_elsewhere(11_000)
+        assert len(await file.read()) == 11_000
+        return set()
+
+    await file.resize_elsewhere(10_000)
+    file.client.announce_growth = announce
+    await file.linux.fallocate(Thread(file.linux), 12_000)
+    assert await file.linux.read(file.thread, file.reader, 0, 12_000) == file.contents()
+
+
+async def test_growth_exposes_no_gap_that_a_writer_has_cleared(file: File, autojump_clock):
+    linux, writer = file.linux, (await file.open(os.O_RDWR)).fh
+    await file.elsewhere(write, 10_000, b"y" * 1000)
+    async with file.during(
+        linux.stop("program", "truncate_pages", 0.1), linux.write, Thread(linux), writer, 10_500, b"w"
+    ):
+        linux.stop("invalidate", "start", 0.4)  # for the READ
+        arrived = linux.stop("invalidate", "start", 0.4)  # for the WRITE
+        await linux.fault(file.thread, file.reader, 9000)
+        await arrived.wait()
+        assert await linux.read(file.thread, file.reader, 10_000, 500) == b"y" * 500
+
+
+@pytest.mark.parametrize("asker", ["fstat", "announcement"])
+@pytest.mark.parametrize("slow", ["lock", "device", "writer"])
+async def test_the_size_does_not_grow_past_a_writer_that_waits_for_the_last_page(
+    file: File, slow: str, asker: str, autojump_clock
 ):
-    """setxattr(2) checks the permissions under that lock."""
-    monkeypatch.setattr(file_size, "PROBE_TIMEOUT", 600)
-    await kernel.append(10_000)
-    kernel.size = 10_003
-    with kernel.inode_lock, trio.fail_after(10):
-        assert await kernel.fstat() == 10_003
-    assert kernel.mode
+    """The writer clears its gap when it gets the page, and a mapping would write those zeros back."""
+    linux, writer, read_blocks = file.linux, (await file.open(os.O_RDWR)).fh, Held.read_blocks
+    await file.elsewhere(write, 10_000, b"y" * 1000)
+    await file.client.lose(linux.ino)
 
+    async def read_slowly(*arguments: Any) -> bool:
+        await trio.sleep({"device": 1, "writer": 0.2}.get(slow, 0))
+        return await read_blocks(*arguments)
 
-@pytest.mark.parametrize("request_", ["truncate", "fallocate"])
-async def test_a_read_is_answered_if_an_own_extension_is_blocked_on_its_page(kernel: Kernel, request_: str):
-    operations = kernel.mounted.operations
-    if request_ == "truncate":
-        await operations.setattr(kernel.ino, CALLER, size=11_000)
-    else:
-        await kernel.mounted.operations.fallocate(kernel.ino, 0, 10_000, 1000, CALLER)
-    kernel.ignored = 1000
-    assert (await kernel.read(8192), kernel.size) == (2808, 10_000)
-
-
-async def test_a_read_is_interrupted_if_a_blocked_truncate_would_clear_data_of_another_mount(
-    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
-):
-    for module in (file_size, page_reads):
-        monkeypatch.setattr(module, "is_blocked", lambda pid: pid == 7, raising=False)
-    monkeypatch.setattr(file_size, "wait_for_progress", lambda pids: trio.lowlevel.checkpoint())
-    await kernel.change_elsewhere(10_500)
-    await kernel.mounted.operations.setattr(kernel.ino, caller(pid=7), size=11_000)
-    kernel.ignored = 1000
-    await refused(errno.EINTR, kernel.read(8192))
-
-
-async def test_a_read_after_a_truncate_waits_until_the_kernel_has_processed_it(kernel: Kernel):
-    await kernel.mounted.operations.setattr(kernel.ino, CALLER, size=10)
-    assert (await kernel.read(), kernel.size) == (10, 10)
-
-
-@pytest.mark.parametrize("change", ["truncate", "write"])
-@pytest.mark.parametrize("size_before", [5_000, 10_000, 20_000])
-async def test_fstat_during_an_own_change_has_no_older_size_than_the_one_before_it(
-    kernel: Kernel, change: str, size_before: int
-):
-    operations = kernel.mounted.operations
-    handle = (await operations.open(kernel.ino, os.O_WRONLY, CALLER)).fh
-    await kernel.change_elsewhere(size_before)
-    # the kernel has not processed the reply, and reports its own size until then
-    if change == "truncate":
-        await operations.setattr(kernel.ino, CALLER, size=30_000)
-    else:
-        await operations.write(handle, 29_999, b"x")
-    await operations.getattr(kernel.ino, CALLER)
-    assert kernel.size in (size_before, 30_000)
-    assert bool(kernel.probes) == (size_before != 10_000 or change == "write")
-
-
-async def test_a_read_fails_if_the_kernel_keeps_its_old_size(kernel: Kernel, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(file_size, "PROBE_TIMEOUT", 0.01)
-    await kernel.change_elsewhere(10)
-    kernel.ignored = 1000
-    await refused(errno.EAGAIN, kernel.read())
-    operations = kernel.mounted.operations
-    assert (await operations.getattr(kernel.ino, CALLER)).st_size == 10
-    assert await operations.read_direct(kernel.handle, 0, 4096, CALLER) == b"x" * 10
-
-
-async def test_an_append_behind_the_end_is_finished_before_the_size_counts(kernel: Kernel):
-    """The kernel extends its size from its own offset when the writer runs again, at any time after the reply."""
-    operations = kernel.mounted.operations
-    handle = (await operations.open(kernel.ino, os.O_WRONLY | os.O_APPEND, CALLER)).fh
-    await kernel.change_elsewhere(0)
-    await operations.write(handle, 10_000, b"log")
-    assert (await kernel.read(), kernel.size, any(kernel.probes)) == (3, 3, True)
-
-
-@pytest.mark.parametrize("shown", [10_003, 12_000])
-async def test_a_read_in_the_range_of_an_append_is_answered_once_the_kernel_shows_its_end(
-    kernel: Kernel, monkeypatch: pytest.MonkeyPatch, shown: int
-):
-    """The writer still holds the inode lock: it invalidates the pages of its range, and is blocked on this one."""
-    monkeypatch.setattr(file_size, "is_asleep", lambda pid: True)
-    await kernel.change_elsewhere(0)
-    await kernel.append(10_000)
-    kernel.size = shown
-    with kernel.inode_lock:
-        assert (await kernel.read(8192), kernel.size) == (0, 3)
-
-
-async def test_a_probe_that_an_append_has_overtaken_does_not_hide_its_end(kernel: Kernel):
-    kernel.appender = (await kernel.mounted.operations.open(kernel.ino, os.O_WRONLY | os.O_APPEND, CALLER)).fh
-    await kernel.change_elsewhere(0)
-    sizes: list[int] = []
-
-    def append_first(name: bytes, locks_inode: bool, end: Callable[[], None]) -> int:
-        kernel.probe_size = kernel._probe
-        trio.from_thread.run(kernel.append, 10_000)
-        kernel.size = 10_003
-        sizes.append(kernel._probe(name, locks_inode, end))
-        return sizes[0]
-
-    kernel.probe_size = append_first
-    assert (await kernel.fstat(), kernel.size, sizes) == (3, 3, [10_003])
-
-
-async def test_an_open_with_o_trunc_does_not_count_as_the_end_of_an_append(kernel: Kernel):
-    await kernel.append(10_000)
-    await kernel.mounted.operations.open(kernel.ino, os.O_WRONLY | os.O_TRUNC, CALLER)
-    assert (await kernel.read(), kernel.size, any(kernel.probes)) == (0, 0, True)
-
-
-async def test_no_reply_changes_the_size_before_the_end_of_an_append(kernel: Kernel, monkeypatch: pytest.MonkeyPatch):
-    """The caller would clear the last page behind that size, at any later time."""
-    monkeypatch.setattr(file_size, "PROBE_TIMEOUT", 0.01)
-    await kernel.append(10_000, pid=7)
-    with kernel.inode_lock:
-        assert (await kernel.fstat(), kernel.size) == (10_003, 10_000)
-        version = kernel.version
-        await kernel.mounted.operations.lookup(1, b"file", CALLER)
-        assert kernel.version > version
-
-
-@pytest.mark.parametrize(("pid", "is_probed"), [(7, False), (8, True)])
-async def test_attributes_are_cached_again_after_the_end_of_an_append(kernel: Kernel, pid: int, is_probed: bool):
-    await kernel.append(10_000, pid=7)
-    await kernel.fstat(pid)
-    # each probe has a thread, so they arrive in any order
-    assert bool(kernel.probes) == any(kernel.probes) == is_probed
-    version = kernel.version
-    assert (await kernel.fstat(), kernel.size, kernel.version) == (10_003, 10_003, version)
-
-
-@pytest.mark.parametrize("change", ["append", "another mount", "write after open", "write after downgrade"])
-async def test_the_size_does_not_grow_while_a_reader_may_hold_the_old_last_page(
-    kernel: Kernel, monkeypatch: pytest.MonkeyPatch, change: str
-):
-    """A reader takes the page first and the size afterwards, and can be preempted in between."""
-    waited, progress, events = trio.Event(), trio.Event(), []
-
-    async def wait_for_progress(pids: Collection[int]) -> None:
-        if 7 in pids:
-            waited.set()
-            await progress.wait()
-
-    async def grow() -> None:
-        if change == "append":
-            await kernel.append(10_000)
-        elif change == "another mount":
-            await kernel.change_elsewhere(20_000)
-            await kernel.fstat()
-        else:
-            if change == "write after downgrade":
-                await kernel.mounted.client.lose(kernel.ino, LockMode.READ)
-                kernel.mounted.client.grant(kernel.ino)
-            await operations.write(handle or (await operations.open(kernel.ino, os.O_RDWR, CALLER)).fh, 10_000, b"log")
-        events.append("grown")
-        waited.set()
-
-    monkeypatch.setattr(pages, "wait_for_progress", wait_for_progress)
-    monkeypatch.setattr("scoutfs.mount.readwrite.write.wait_for_progress", wait_for_progress)
-    operations = kernel.mounted.operations
-    handle = (await operations.open(kernel.ino, os.O_RDWR, CALLER)).fh if change == "write after downgrade" else 0
-    await kernel.read(8192, pid=7)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(grow)
-        await waited.wait()
-        await trio.testing.wait_all_tasks_blocked(0.002)
-        events.append(f"progress at {kernel.size}")
-        progress.set()
-    assert events == ["progress at 10000", "grown"]
-
-
-async def test_a_probe_that_is_blocked_on_a_page_keeps_its_size_until_the_read_is_answered(kernel: Kernel):
-    """It clears the page behind its size afterwards.  An fstat that waits does not starve the read."""
-    released = threading.Event()
-    await kernel.change_elsewhere(10_100)
-    kernel.blocks_next_probe = released
-    try:
-        await kernel.fstat()
-        await kernel.change_elsewhere(11_000)
-        async with trio.open_nursery() as nursery:
-
-            async def read() -> None:
-                assert (await kernel.read(8192), kernel.size) == (2808, 10_100)
-                released.set()
-
-            nursery.start_soon(read)
-            while not kernel.mounted.cache.known(kernel.ino).contents().page_reads:
-                await trio.lowlevel.checkpoint()
-            assert (await kernel.fstat(), kernel.size) == (11_000, 11_000)
-    finally:
-        released.set()
-
-
-async def test_an_old_blocked_probe_does_not_vouch_for_a_size_that_was_confirmed_later(kernel: Kernel):
-    operations, released = kernel.mounted.operations, threading.Event()
-    handle = (await operations.open(kernel.ino, os.O_RDWR, CALLER)).fh
-    await kernel.change_elsewhere(100)
-    kernel.blocks_next_probe = released
-    try:
-        await operations.getattr(kernel.ino, CALLER)
-        await operations.write(handle, 19_999, b"x")
-        await kernel.change_elsewhere(21_000)
-        await operations.getattr(kernel.ino, CALLER)
-        await kernel.change_elsewhere(7000)
-        assert (await kernel.read(4096), kernel.size) == (2904, 7000)
-    finally:
-        released.set()
-
-
-async def test_a_size_that_was_read_before_the_end_of_a_write_does_not_count_after_it(kernel: Kernel):
-    await kernel.append(10_000)
-    await kernel.change_elsewhere(0)
-    await kernel.append(10_003)
-
-    def end_the_write() -> None:
-        kernel.after_probe, kernel.size = lambda: None, 10_006
-        # as the next write does
-        trio.from_thread.run_sync(kernel.mounted.cache.sizes.earlier_writes_ended, kernel.ino)
-
-    kernel.after_probe = end_the_write
-    with kernel.inode_lock:
-        assert (await kernel.read(), kernel.size) == (3, 3)
-
-
-@pytest.mark.parametrize("is_asleep", [False, True])
-async def test_a_read_passes_an_unfinished_append_only_if_the_writer_is_blocked(
-    kernel: Kernel, monkeypatch: pytest.MonkeyPatch, is_asleep: bool
-):
-    """A runnable writer may have passed the page, and extends the kernel's size next."""
-    monkeypatch.setattr(file_size, "PROBE_TIMEOUT", 60 if is_asleep else 0.01)
-    monkeypatch.setattr(file_size, "is_asleep", lambda pid: pid == 7 and is_asleep)
-    await kernel.append(10_000)
-    await kernel.change_elsewhere(9000)
-    await kernel.append(10_003, pid=7)
-    with kernel.inode_lock:
-        if is_asleep:
-            assert (await kernel.read(8192), kernel.size) == (811, 9003)
-        else:
-            await refused(errno.EAGAIN, kernel.read(8192))
-
-
-async def test_no_reader_holds_zeros_from_behind_the_end_while_the_size_grows(
-    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
-):
-    invalidated, waited, progress, events = threading.Event(), trio.Event(), trio.Event(), []
-
-    async def wait_for_progress(pids: Collection[int]) -> None:
-        if 7 in pids:
-            waited.set()
-            await progress.wait()
-
-    async def append() -> None:
-        await kernel.append(5000)
-        events.append("append")
-
-    monkeypatch.setattr(pages, "wait_for_progress", wait_for_progress)
-    await kernel.append(10_000)
-    await kernel.change_elsewhere(5000)
-    kernel.on_invalidation = lambda: invalidated.wait(60)
-    async with trio.open_nursery() as nursery:
-        # a reader could block on the third page with the second one in its hands
-        await refused(errno.EAGAIN, kernel.read(0, 3 * 4096))
-        nursery.start_soon(kernel.read, 4096, 4096, 7)
-        await trio.testing.wait_all_tasks_blocked()
-        invalidated.set()
-        await waited.wait()
-        nursery.start_soon(append)
-        await trio.testing.wait_all_tasks_blocked(0.002)
-        events.append("progress")
-        progress.set()
-    assert events == ["progress", "append"]
-
-
-async def test_no_greater_size_is_given_while_a_slow_probe_may_clear_the_last_page(
-    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setattr(file_size, "PROBE_TIMEOUT", 0.01)
-    monkeypatch.setattr(file_size, "is_asleep", lambda pid: False)
-    operations, released = kernel.mounted.operations, threading.Event()
-    handle = (await operations.open(kernel.ino, os.O_RDWR, CALLER)).fh
-    await kernel.change_elsewhere(5000)
-    kernel.blocks_next_probe = released
-    try:
-        while kernel.mounted.cache.known(kernel.ino).doubts or kernel.size != 5000:
-            await operations.getattr(kernel.ino, CALLER)
-        await operations.write(handle, 5000, b"x")
-        await kernel.change_elsewhere(8000)
-        await kernel.fstat()
-        assert kernel.size == 5000
-    finally:
-        released.set()
-
-
-async def test_without_a_path_to_the_mount_a_resized_file_is_not_cached(kernel: Kernel):
-    kernel.has_kernel, kernel.probe_size = True, lambda name, locks_inode, end: None
-    assert not (await kernel.mounted.operations.open(kernel.ino, os.O_RDONLY, CALLER)).direct_io
-    await kernel.change_elsewhere(10)
-    await refused(errno.EAGAIN, kernel.read())
-    assert (await kernel.mounted.operations.open(kernel.ino, os.O_RDONLY, CALLER)).direct_io
-
-
-async def test_no_reply_has_the_size_of_an_append_while_the_old_last_page_is_cached(kernel: Kernel):
-    operations, sizes = kernel.mounted.operations, []
-    handle = (await operations.open(kernel.ino, os.O_WRONLY | os.O_APPEND, CALLER)).fh
-    await kernel.read(8192)
+    async def store() -> None:
+        for _ in range(2):
+            await linux.fault(file.thread, writer, 9000, True)
+            await trio.sleep(0.005)
 
     async def ask() -> None:
-        sizes.append((await operations.getattr(kernel.ino, CALLER)).st_size)
-        sizes.append((await operations.lookup(1, b"file", CALLER)).st_size)
+        await (linux.fstat(Thread(linux)) if asker == "fstat" else linux.mounted.cache.files_grown({linux.ino: 11_000}))
 
-    kernel.on_invalidation = lambda: trio.from_thread.run(ask)
-    await operations.write(handle, 10_000, b"log")
-    await ask()
-    assert sizes == [10_000, 10_000, 10_003, 10_003]
+    with mock.patch.object(Held, "read_blocks", read_slowly):
+        async with trio.open_nursery() as nursery:
+            linux.stop("program", "woken", 0.015 if slow == "writer" else 0.003)
+            for call in store, lambda: linux.write(Thread(linux), writer, 10_500, b"w"), ask:
+                nursery.start_soon(call)
+                await trio.sleep(0.01)
+            await trio.sleep(slow == "lock")
+            file.client.grant(linux.ino)
+            await linux.stop("program", "reply", 0).wait()
+            if slow != "writer":
+                linux.stop("invalidate", "start", 0.1)
+    await linux.unmap(file.thread)
+    assert file.contents()[10_000:10_500] == b"y" * 500
 
 
-async def test_only_a_probe_resolves_its_name(kernel: Kernel):
-    name = b"size-%d" % threading.get_native_id()
-    await refused(errno.ENOENT, kernel.mounted.operations.lookup(FIRST_INO, name, CALLER))
+async def test_readers_of_the_last_page_do_not_keep_the_size_from_lseek(file: File, nursery, autojump_clock):
+    linux = file.linux
+    await file.open(os.O_RDWR)
+    await file.resize_elsewhere(11_000)
+
+    async def load(thread: Thread) -> None:
+        while linux.size < 11_000:
+            await linux.fault(thread, file.reader, 9000)
+        thread.state = b"S"
+
+    async def grant() -> None:
+        await trio.sleep(0.01)
+        nursery.start_soon(load, Thread(linux))
+        await trio.sleep(0.01)
+        file.client.grant(linux.ino)
+
+    await file.client.lose(linux.ino)
+    nursery.start_soon(grant)
+    with trio.move_on_after(OVERDUE):
+        await linux.seek_end(file.thread)
+    assert linux.size == 11_000
+
+
+def test_a_probe_does_without_the_inode_lock_if_that_goes_from_a_chmod_to_lseek():
+    size = KernelSize(10_000, (0o644, 0, 0, 1))
+    size.handles_counted(1, 1)
+    size.probe_blocked(size.probe_begun(True))
+    size.inode_locked()
+    size.inode_unlocked(None)
+    size.seen(100)
+    assert size.action(Need.SIZE, 100) is Action.PROBE
+
+
+async def test_a_late_chmod_does_not_cut_a_read_short(file: File, autojump_clock):
+    linux = file.linux
+    await file.resize_elsewhere(50)
+    async with file.during(linux.stop("program", "reply", 0.1), lambda: linux.setattr(Thread(linux), mode=0o600)):
+        await file.elsewhere(write, 0, b"y" * 10_000)
+        linux.stop("program", "woken", 0.2)
+        assert await linux.read(file.thread, file.reader, 0, 100) == b"y" * 100
+
+
+async def test_a_chmod_that_waits_for_the_size_hides_no_later_mode(file: File, autojump_clock):
+    linux = file.linux
+    await file.resize_elsewhere(50)
+    async with file.during(linux.stop("probe", "start", 0.1), lambda: linux.setattr(Thread(linux), mode=0o666)):
+        await file.elsewhere(set_attributes, NewAttributes(mode=0o600))
+    await file.resize_elsewhere(20_000)
+    await linux.fstat(file.thread)
+    assert linux.access[0] & 0o777 == 0o600
+
+
+async def test_growth_does_not_count_if_a_later_probe_has_undone_it(file: File, autojump_clock):
+    linux = file.linux
+    await file.elsewhere(set_attributes, NewAttributes(mode=0o600))
+    async with (
+        file.during(linux.stop("probe", "start", 0.1), linux.fstat, Thread(linux)),
+        file.during(linux.stop("grow", "lock", 0.3), file.extend_elsewhere, 20_000),
+    ):
+        await file.resize_elsewhere(100)
+        await linux.stop("probe", "return", 0).wait()
+        await file.extend_elsewhere(20_000)
+    assert linux.size == 20_000
+
+
+async def test_a_probe_does_not_undo_an_append(file: File, autojump_clock):
+    linux = file.linux
+    await file.elsewhere(set_attributes, NewAttributes(mode=0o600))
+    async with file.during(linux.stop("probe", "start", 0.3), linux.fstat, Thread(linux)):
+        linux.stop("probe", "start", 0.4)  # for the inode lock
+        await file.append(b"a" * PAGE)
+        await linux.stop("probe", "return", 0).wait()
+        assert await linux.fault(file.thread, file.reader, 3 * PAGE) == b"a"
+
+
+async def test_the_size_that_a_probe_has_read_before_an_append_does_not_count(file: File, autojump_clock):
+    linux = file.linux
+    await file.elsewhere(set_attributes, NewAttributes(mode=0o600))
+    async with file.during(linux.stop("probe", "start", 0.1), linux.fstat, Thread(linux)):
+        linux.stop("probe", "start", 0.4)  # for the inode lock
+        await file.append()
+        await linux.stop("probe", "return", 0.1).wait()
+        await file.append()
+        await file.open()  # shows that the append has returned
+    await file.resize_elsewhere(10_003)
+    assert await linux.seek_end(file.thread) == 10_003

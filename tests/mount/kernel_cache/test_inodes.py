@@ -10,7 +10,9 @@ from scoutfs.files.store import index_request, inode_request
 from scoutfs.format.keys import InodeIndexType
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
-from scoutfs.mount.kernel_cache.inodes import CONSUMED, CONTENDED, FOLLOW_UPS, KEPT, LISTING_SIZE
+from scoutfs.mount.fuse.notify import LISTING_SIZE
+from scoutfs.mount.kernel_cache.inode_state import MAPS
+from scoutfs.mount.kernel_cache.inodes import CONSUMED, CONTENDED, FOLLOW_UPS, KEPT
 from tests.mount.kernel_world import DIRECTORY, INO, World
 
 
@@ -43,8 +45,8 @@ async def test_a_reply_from_before_the_revocation_has_no_timeout(world):
 async def test_a_downgrade_to_reading_invalidates_nothing(world):
     world.cache.remember(INO)
     assert world.attributes() == KEPT
-    world.cache.opened(INO, writes=False)
-    world.cache.known(INO).add_pages(0, 8192)
+    world.cache.opened(INO)
+    world.cache.known(INO).pages().add(0, 8192)
     assert await world.lose(INO, LockMode.READ) == []
     assert world.attributes() == KEPT
     assert await world.lose(INO) == [("pages", INO, 0, 8192), ("attributes", INO)]
@@ -52,9 +54,9 @@ async def test_a_downgrade_to_reading_invalidates_nothing(world):
 
 async def test_a_downgrade_to_reading_invalidates_pages_of_writable_mappings(world):
     world.cache.remember(INO)
-    world.cache.opened(INO, writes=True)
-    world.cache.known(INO).add_pages(4096, 8192)
-    world.cache.known(INO).add_pages(12288, 16384)
+    world.cache.opened(INO, MAPS)
+    world.cache.known(INO).pages().add(4096, 8192)
+    world.cache.known(INO).pages().add(12288, 16384)
     assert await world.lose(INO, LockMode.READ) == [("pages", INO, 4096, 12288)]
     world.client.grant(INO)
     assert await world.lose(INO, LockMode.READ) == []
@@ -205,11 +207,11 @@ async def test_inodes_are_kept_while_they_are_cached_or_open(world):
     assert world.client.kept == {1}
     world.cache.remember(INO)
     world.cache.remember(INO)
-    world.cache.opened(INO, writes=True)
+    world.cache.opened(INO, MAPS)
     world.cache.forget(INO, 1)
     world.cache.forget(INO, 1)
     assert world.client.kept == {1, INO}
-    world.cache.closed(INO, writes=True)
+    world.cache.closed(INO, MAPS)
     assert world.client.kept == {1}
     world.cache.forget(1, 5)
     assert world.client.kept == {1}
@@ -220,7 +222,7 @@ async def test_the_oldest_inodes_are_evicted_first(world, nursery, monkeypatch):
     monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.DROPPED_AT_ONCE", 20)
     world = World()
     nursery.start_soon(world.cache.run)
-    world.cache.opened(INO, writes=False)
+    world.cache.opened(INO)
     for ino in range(2000, 2100):
         world.cache.remember(ino)
     with trio.fail_after(20):

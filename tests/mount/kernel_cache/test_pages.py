@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
+import os
+import random
+
 import pytest
 import trio
 import trio.testing
@@ -10,7 +14,10 @@ from hypothesis import strategies as st
 
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
-from scoutfs.mount.kernel_cache.inode_state import FileState
+from scoutfs.mount.kernel_cache.inode_state import MAPS, Locked, Pages
+from scoutfs.mount.kernel_cache.pages import LONGEST_RESERVE
+from tests import from_thread
+from tests.mount.kernel_cache.linux_model import PAGE, Page, Thread, running
 from tests.mount.kernel_world import INO, World
 
 
@@ -21,20 +28,20 @@ def world() -> World:
 
 async def test_pages_of_requests_that_wait_for_the_lock_are_excluded(world):
     world.cache.remember(INO)
-    known = world.cache.known(INO).contents()
-    known.add_pages(0, 40960)
-    known.reading += ((8192, 12288), (36864, 45056))
-    known.writing += ((0, 4096),)
+    known = world.cache.known(INO).pages()
+    known.add(0, 40960)
+    for request in ((Locked.READ, 8192, 12288), (Locked.READ, 36864, 45056), (Locked.WRITE, 0, 4096)):
+        known.request_arrived(*request)
     # writes can run under the old mode
     assert await world.lose(INO) == [("pages", INO, 0, 8192), ("pages", INO, 12288, 24576)]
-    known.add_pages(0, 40960)
+    known.add(0, 40960)
     world.client.grant(INO, LockMode.READ)
     assert await world.lose(INO) == [("pages", INO, 4096, 4096), ("pages", INO, 12288, 24576)]
 
 
 async def test_pages_of_a_pending_write_are_invalidated_after_it(world, nursery, autojump_clock):
     nursery.start_soon(world.cache.run)
-    world.cache.opened(INO, writes=True)
+    world.cache.opened(INO, MAPS)
     world.client.grant(INO, LockMode.READ)
 
     async def write(through):
@@ -55,7 +62,7 @@ async def test_pages_of_a_pending_write_are_invalidated_after_it(world, nursery,
 
 
 async def test_a_read_waits_for_a_pending_write_of_its_bytes(world, nursery, autojump_clock):
-    world.cache.opened(INO, writes=True)
+    world.cache.opened(INO, MAPS)
     done, may_write = [], trio.Event()
 
     async def write(through):
@@ -74,7 +81,7 @@ async def test_a_read_waits_for_a_pending_write_of_its_bytes(world, nursery, aut
         requests.start_soon(read, 8192, 12288)
         await trio.sleep(1)
         # the revocation does not wait for the page of the read
-        world.cache.known(INO).add_pages(0, 4096)
+        world.cache.known(INO).pages().add(0, 4096)
         assert await world.lose(INO, LockMode.READ) == []
         may_write.set()
     assert done == [(8192, 12288), "written", (0, 40960)]
@@ -84,21 +91,22 @@ async def test_a_read_waits_for_a_pending_write_of_its_bytes(world, nursery, aut
 def test_exactly_the_pages_without_pending_requests_are_invalidated(
     pages: tuple[int, int], waiting: list[tuple[int, int]]
 ):
-    known = FileState()
-    known.add_pages(pages[0], pages[0] + pages[1])
-    known.reading = tuple((start, start + length) for start, length in waiting)
+    known = Pages()
+    known.add(pages[0], pages[0] + pages[1])
+    for start, length in waiting:
+        known.request_arrived(Locked.READ, start, start + length)
     locked = {page for start, length in waiting for page in range(start, start + length)}
-    dropped = [page for start, length in known.take_pages(written=True) for page in range(start, start + length)]
+    dropped = [page for start, length in known.take(Locked.READ) for page in range(start, start + length)]
     assert sorted(dropped) == [page for page in range(pages[0], pages[0] + pages[1]) if page not in locked]
-    assert known.take_pages(written=True) == []
+    assert known.take(Locked.READ) == []
 
 
 @pytest.mark.parametrize("writes", [False, True])
 async def test_a_request_that_keeps_a_page_locked_is_admitted(writes):
     world = World()
     world.cache.remember(INO)
-    world.cache.opened(INO, writes=writes)
-    world.cache.known(INO).add_pages(0, 8192)
+    world.cache.opened(INO, MAPS * writes)
+    world.cache.known(INO).pages().add(0, 8192)
     world.kernel.locked.add(INO)
     done = []
 
@@ -128,8 +136,8 @@ async def test_a_request_that_keeps_a_page_locked_is_admitted(writes):
 async def test_a_write_that_started_with_a_free_lock_is_admitted(world):
     """The request blocks on something else first, and the lock is revoked meanwhile."""
     world.cache.remember(INO)
-    world.cache.opened(INO, writes=True)
-    world.cache.known(INO).add_pages(0, 8192)
+    world.cache.opened(INO, MAPS)
+    world.cache.known(INO).pages().add(0, 8192)
     world.kernel.locked.add(INO)
     assert world.client.is_free(inode_request(INO // 1024))
     done = []
@@ -153,10 +161,10 @@ async def test_a_write_that_started_with_a_free_lock_is_admitted(world):
 
 async def test_a_request_that_needs_a_higher_mode_does_not_block_the_revocation(world):
     world.cache.remember(INO)
-    world.cache.known(INO).add_pages(0, 16384)
+    world.cache.known(INO).pages().add(0, 16384)
     world.client.grant(INO, LockMode.READ)
     # pages that are read may be stored to through a mapping: that takes the lock for writing
-    world.cache.opened(INO, writes=True)
+    world.cache.opened(INO, MAPS)
     world.kernel.locked.add(INO)
     world.kernel.locked_from = 12288
     got = []
@@ -179,7 +187,7 @@ async def test_a_request_that_needs_a_higher_mode_does_not_block_the_revocation(
 async def test_a_read_of_offline_data_does_not_block_staging_by_another_mount(world):
     """The request arrives while pages are invalidated, is admitted, and finds its data offline."""
     world.cache.remember(INO)
-    world.cache.known(INO).add_pages(0, 16384)
+    world.cache.known(INO).pages().add(0, 16384)
     world.kernel.locked.add(INO)
     world.kernel.locked_from = 12288
     staged = trio.Event()
@@ -211,9 +219,9 @@ async def test_a_request_with_a_locked_page_gets_the_next_grant(world, autojump_
     async with trio.open_nursery() as nursery:
         nursery.start_soon(request)
         await trio.sleep(1)
-        assert (got, world.cache.known(INO).contents().reading) == ([], ((0, 4096),))
+        assert (got, world.cache.known(INO).pages().ranges(Locked.READ)) == ([], [(0, 4096)])
         world.client.grant(INO)
-    assert (got, world.client.users[INO // 1024], world.cache.known(INO).contents().reading) == ([1], 0, ())
+    assert (got, world.client.users[INO // 1024], world.cache.known(INO).has_pages) == ([1], 0, False)
 
 
 async def test_a_cancelled_request_leaves_no_state(world, autojump_clock):
@@ -223,7 +231,7 @@ async def test_a_cancelled_request_leaves_no_state(world, autojump_clock):
         async with world.cache.pages.locked(INO, 0, 4096):
             pass
     assert scope.cancelled_caught
-    assert world.cache.known(INO).contents().reading == ()
+    assert not world.cache.known(INO).has_pages
     world.client.grant(INO)
     assert world.client.users.get(INO // 1024, 0) == 0
 
@@ -232,18 +240,18 @@ async def test_a_file_opened_during_a_downgrade_keeps_no_writable_pages(world):
     other = INO + 1
     for ino in (INO, other):
         world.cache.remember(ino)
-    world.cache.opened(INO, writes=True)
-    world.cache.known(INO).add_pages(0, 4096)
+    world.cache.opened(INO, MAPS)
+    world.cache.known(INO).pages().add(0, 4096)
     world.kernel.locked.add(INO)
     was_read = False
 
     async def open_and_read() -> None:
         nonlocal was_read
         await world.kernel.waits.wait()
-        world.cache.opened(other, writes=True)
+        world.cache.opened(other, MAPS)
         with trio.move_on_after(0.1):
             async with world.cache.pages.locked(other, 0, 4096):
-                world.cache.known(other).add_pages(0, 4096)
+                world.cache.known(other).pages().add(0, 4096)
                 was_read = True
         world.kernel.locked.clear()
 
@@ -255,12 +263,12 @@ async def test_a_file_opened_during_a_downgrade_keeps_no_writable_pages(world):
 
 async def test_continuous_reads_do_not_block_a_revocation(world):
     world.cache.remember(INO)
-    world.cache.opened(INO, writes=True)
-    world.cache.known(INO).add_pages(0, 4096)
+    world.cache.opened(INO, MAPS)
+    world.cache.known(INO).pages().add(0, 4096)
     forget = world.kernel.invalidate_pages
 
     def forget_slowly(ino: int, start: int, length: int) -> None:
-        trio.from_thread.run(trio.sleep, 0.002)
+        from_thread.run(trio.sleep, 0.002)
         forget(ino, start, length)
 
     world.kernel.invalidate_pages = forget_slowly
@@ -268,7 +276,7 @@ async def test_continuous_reads_do_not_block_a_revocation(world):
     async def read(at: int) -> None:
         while True:
             async with world.cache.pages.locked(INO, at, at + 4096):
-                world.cache.known(INO).add_pages(at, at + 4096)
+                world.cache.known(INO).pages().add(at, at + 4096)
             await trio.sleep(0.0005)
 
     async with trio.open_nursery() as nursery:
@@ -277,3 +285,29 @@ async def test_continuous_reads_do_not_block_a_revocation(world):
         with trio.fail_after(20):
             await world.lose(INO)
         nursery.cancel_scope.cancel()
+
+
+async def test_a_program_that_keeps_storing_to_a_mapping_does_not_block_a_revocation(autojump_clock):
+    """One pass over the dirty pages takes longer than programs ever wait for an invalidation that is blocked."""
+    async with running(random.Random(1)) as linux:
+        linux.stalls, size = 0, 16 * PAGE
+        linux.ino, handle = await linux.mounted.new(flags=os.O_RDWR)
+        await linux.setattr(thread := Thread(linux), size=size)
+        launder = linux.launder
+
+        async def launder_slowly(thread: Thread, index: int, page: Page) -> None:
+            await trio.sleep(page.is_dirty * LONGEST_RESERVE / 8)
+            await launder(thread, index, page)
+
+        async def store() -> None:
+            for offset in itertools.cycle(range(0, size, PAGE)):
+                if (page := linux.pages.get(offset // PAGE)) is None or not page.is_dirty:
+                    await linux.fault(thread, handle, offset, True)
+                await trio.sleep(0.001)
+
+        linux.launder = launder_slowly
+        linux.nursery.start_soon(store)
+        await trio.sleep(1)
+        with trio.fail_after(2 * 16 * LONGEST_RESERVE / 8):  # two passes
+            await linux.mounted.client.lose(linux.ino)
+        assert not any(page.is_uptodate for page in linux.pages.values())

@@ -57,7 +57,7 @@ async def test_cached_data_is_returned_without_a_thread(monkeypatch):
     async def no_thread(*_, **__):
         raise AssertionError("a thread")
 
-    monkeypatch.setattr(trio.to_thread, "run_sync", no_thread)
+    monkeypatch.setattr("scoutfs.mount.readonly.volume_reader.offload", no_thread)
     assert (await world.root()).ino == 1
 
 

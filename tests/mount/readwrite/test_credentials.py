@@ -40,7 +40,7 @@ def proc(monkeypatch: pytest.MonkeyPatch) -> Proc:
         def call(path: Any, *arguments: Any, **keywords: Any) -> Any:
             if isinstance(path, str | Path) and str(path).startswith("/proc"):
                 found.read.append(str(path))
-            if path == f"/proc/{PID}/status":
+            if path == f"/proc/{PID}/task/{PID}/status":
                 return io.BytesIO(b"Uid: 0 0 0 %d\nGroups: 5\nCapEff: %x\n" % (found.uid, found.capabilities))
             return function(path, *arguments, **keywords)
 
@@ -78,7 +78,7 @@ async def test_requests_that_need_no_capability_do_not_read_proc(proc, uid):
     await send.open(ino, os.O_WRONLY | os.O_TRUNC, who)
     new, handle = await mounted.new(who=who)
     await send.write(handle, 0, b"data")
-    await send.read_direct(handle, 0, 4, who)
+    await send.read_pages(handle, 0, 4096, who)
     await send.fallocate(new, 0, 0, 9000, who)
     await send.fsync(handle)
     await send.release(handle)

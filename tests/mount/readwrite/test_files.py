@@ -64,7 +64,10 @@ async def test_create_opens_a_file_that_another_mount_has_just_created(mounted):
     ino, handle = await mounted.new(flags=os.O_RDWR)
     assert ino == inode.ino
     assert bytes(await mounted.operations.read(handle, 0, 100)) == b"theirs"
-    ino, handle = await mounted.new(flags=os.O_RDWR | os.O_TRUNC)
+    # the kernel repeats the call as an open, which is ordered with the other users of the file
+    await refused(errno.ESTALE, mounted.new())
+    await mounted.operations.release(handle)
+    ino, handle = await mounted.new(flags=os.O_WRONLY | os.O_TRUNC)
     assert (ino, bytes(await mounted.operations.read(handle, 0, 100))) == (inode.ino, b"")
 
 
@@ -386,6 +389,7 @@ async def test_a_failed_truncation_invalidates_the_cached_size(mounted):
         return await run(operation, *arguments, **keywords)
 
     mounted.client.run = fails
+    await mounted.operations.getattr(ino, CALLER)
     assert (await mounted.operations.getattr(ino, CALLER)).attr_timeout == KEPT
     assert mounted.cache.known(ino).kept
     await refused(errno.EINTR, mounted.operations.open(ino, os.O_WRONLY | os.O_TRUNC, CALLER))

@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from scoutfs.files.errors import OfflineError
-from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waiting, Waits
+from scoutfs.mount.readwrite.staging_waiters import AwaitedBlock, DataWaiters, KernelLocks, Waits
 
 
 def missing(ino: int, block: int) -> OfflineError:
@@ -18,7 +18,11 @@ def test_waiters_are_listed_in_order_and_without_duplicates():
     waiters = DataWaiters()
     for ino, block, op in ((9, 3, Waits.READ), (9, 3, Waits.WRITE), (2, 2**52, Waits.CHANGE_SIZE), (9, 1, Waits.READ)):
         last = waiters.add(missing(ino, block), op, KernelLocks())
-    found = [Waiting(2, 2**52, Waits.CHANGE_SIZE), Waiting(9, 1, Waits.READ), Waiting(9, 3, Waits.READ | Waits.WRITE)]
+    found = [
+        AwaitedBlock(2, 2**52, Waits.CHANGE_SIZE),
+        AwaitedBlock(9, 1, Waits.READ),
+        AwaitedBlock(9, 3, Waits.READ | Waits.WRITE),
+    ]
     assert list(waiters.behind(0, 0)) == found
     assert list(waiters.behind(9, 1)) == found[2:]
     assert list(waiters.behind(9, 3)) == []

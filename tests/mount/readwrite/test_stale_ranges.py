@@ -10,6 +10,7 @@ import trio
 
 from scoutfs.files.errors import NoSpace
 from scoutfs.mount.fuse.notify import Notifications
+from tests import from_thread
 from tests.files.world import BLOCK
 from tests.mount.kernel_world import Kernel
 from tests.mount.mounted_in_memory import CALLER, Mounted
@@ -36,8 +37,8 @@ class MappedPage(Notifications):
     def invalidate_pages(self, ino: int, start: int, length: int) -> None:
         """Write back the dirty page, and read it again immediately."""
         if self.contents:
-            trio.from_thread.run(self.mounted.operations.write_pages, self.handle, 0, bytes(self.contents))
-            trio.from_thread.run(self.map, self.handle)
+            from_thread.run(self.mounted.operations.write_pages, self.handle, 0, bytes(self.contents))
+            from_thread.run(self.map, self.handle)
 
 
 @pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_WRONLY | os.O_APPEND])
@@ -89,7 +90,7 @@ async def test_an_interrupted_direct_write_does_not_block_later_stores(step):
             return done
 
         def interrupt_and_forget(*pages: int) -> None:
-            trio.from_thread.run_sync(scope.cancel)
+            from_thread.run_sync(scope.cancel)
             invalidate_pages(*pages)
 
         if step == "written":

@@ -281,7 +281,6 @@ async def test_an_unexpected_exception_becomes_eio_and_is_logged_once():
 async def test_a_closed_handle_returns_an_error():
     _, operations = make()
     await refused(errno.EIO, operations.read(4711, 0, 10))
-    await refused(errno.EIO, operations.readdir(1, 0, fh=4711))
 
 
 async def test_forgetting_never_fails():

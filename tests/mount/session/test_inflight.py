@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 import trio
@@ -29,8 +31,22 @@ class Callers:
         )
 
 
+@contextmanager
+def in_flight(progress: InflightRequests, name: str, arguments: tuple, pid: int) -> Iterator[None]:
+    """Register a request as the dispatcher does."""
+    request = Request(name, arguments, pid=pid)
+    progress.add(request)
+    try:
+        with trio.CancelScope() as request.scope:
+            yield
+            return
+    finally:
+        progress.remove(request)
+    raise InterruptedError
+
+
 async def wait(progress: InflightRequests, pid: int, ended: list[int], name: str = "mkdir") -> None:
-    with pytest.raises(InterruptedError), progress.request(name, (7, b"name", object()), pid):
+    with pytest.raises(InterruptedError), in_flight(progress, name, (7, b"name", object()), pid):
         await trio.sleep_forever()
     ended.append(pid)
 
@@ -91,9 +107,9 @@ async def test_completed_requests_are_neither_listed_nor_cancelled(nursery, auto
     progress = callers.progress()
     callers.killed.add(1)
     nursery.start_soon(progress.watch)
-    with progress.request("getattr", (1,), 1):
+    with in_flight(progress, "getattr", (1,), 1):
         pass
-    with pytest.raises(ZeroDivisionError), progress.request("getattr", (1,), 1):
+    with pytest.raises(ZeroDivisionError), in_flight(progress, "getattr", (1,), 1):
         raise ZeroDivisionError
     await trio.sleep(1)
     assert progress.text(trio.current_time()) == ""

@@ -18,6 +18,7 @@ from scoutfs.mount.host import syscalls
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.session.preflight import MountRequest, check_directory, prepare
 from scoutfs.storage.device import Device
+from scoutfs.storage.system import SystemIO
 from scoutfs.storage.volume import Volume
 from tests.faults import KINDS, NthFails
 from tests.images import unpack_volume
@@ -75,6 +76,21 @@ def test_a_copy_of_a_mounted_volume_is_refused(images, tmp_path, copied):
     prepare(request(mixed, tmp_path, "quorum_slot_nr=1"), silent).volume.close()
 
 
+def test_an_image_without_direct_io_is_refused_for_several_hosts(images, tmp_path, monkeypatch):
+    class Cached(SystemIO):
+        def open(self, path: str, flags: int) -> int:
+            if flags & os.O_DIRECT and path == str(images[1]):
+                raise OSError(errno.EINVAL, "no O_DIRECT")
+            return super().open(path, flags)
+
+    member = request(images, tmp_path, "quorum_slot_nr=1")
+    prepare(member, silent, io=Cached()).volume.close()
+    monkeypatch.setattr("scoutfs.mount.session.preflight.is_local", lambda address: False)
+    with pytest.raises(ScoutfsError, match=f"{images[1]}: its filesystem has no O_DIRECT"):
+        prepare(member, silent, io=Cached())
+    prepare(request(images, tmp_path, "ro,norecovery"), silent, io=Cached()).volume.close()
+
+
 @needs_loop_devices
 def test_a_loop_device_is_not_a_copy_of_its_file(images):
     with loop_device(images[1], "--offset=65536") as path, Device.open(path) as loop, Device.open(images[1]) as file:
@@ -113,7 +129,7 @@ def test_a_member_warns_if_another_host_has_a_slot_and_no_fence_daemon_runs(imag
 def test_a_member_finds_its_slot_by_its_address(images, tmp_path, monkeypatch):
     def slot(*is_local: bool) -> int:
         answers = iter(is_local)
-        monkeypatch.setattr("scoutfs.mount.session.preflight.is_local", lambda address: next(answers, False))
+        monkeypatch.setattr("scoutfs.mount.cluster.slots.is_local", lambda address: next(answers, False))
         prepared = prepare(request(images, tmp_path, "quorum_slot_nr=auto"), lambda text: None)
         prepared.volume.close()
         return prepared.request.options.slot

@@ -7,13 +7,14 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from typing import TextIO
 
 from scoutfs.tools.cluster.storage import can_hang
-from tests.mounted.hosts import hosts_in
-from tests.mounted.nemesis.plan import HOSTS, MEMBERS, Kind, Round, rounds
+from tests.mounted.hosts import Hosts, hosts_in
+from tests.mounted.nemesis.load import Files, Load
+from tests.mounted.nemesis.plan import HOSTS, MEMBERS, REJOINS, Kind, Round, rounds
 from tests.mounted.nemesis.run import OPTIONS, Nemesis, Summary
 
 _EPILOG = """\
@@ -40,11 +41,13 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=0, metavar="S", help="least duration (0)")
     parser.add_argument("--round", type=int, default=1, metavar="N", help="number of the first round (1)")
     parser.add_argument("--kinds", type=_kinds, default=possible_kinds(), help=f"some of {','.join(Kind)}")
+    text = f"share of the rounds with a second fault at a step of rejoining ({REJOINS})"
+    parser.add_argument("--rejoins", type=float, default=REJOINS, metavar="SHARE", help=text)
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     directory = Path(tempfile.mkdtemp(prefix="scoutfs-nemesis.")).resolve()
     print(f"logs: {directory}", flush=True)
-    plan = rounds(args.seed, args.kinds, args.round)
+    plan = rounds(args.seed, args.kinds, args.round, args.rejoins)
     summary = run_in(directory, args.seed, plan, [sys.stdout], faults=args.faults, seconds=args.seconds)
     print(f"\n{summary}")
     if not summary.violations:
@@ -58,14 +61,21 @@ def possible_kinds() -> Collection[Kind]:
 
 
 def run_in(
-    directory: Path, seed: int, plan: Iterable[Round], outputs: Sequence[TextIO], *, faults: int, seconds: float = 0.0
+    directory: Path,
+    seed: int,
+    plan: Iterable[Round],
+    outputs: Sequence[TextIO],
+    *,
+    faults: int,
+    seconds: float = 0.0,
+    load: Callable[[Hosts], Load] = Files,
 ) -> Summary:
     """Make hosts in a directory, and run the nemesis on them; the arguments are those of `Nemesis`."""
     with (
         hosts_in(directory, MEMBERS, HOSTS - MEMBERS, options=OPTIONS) as hosts,
         (directory / "timeline").open("w") as timeline,
     ):
-        return Nemesis(hosts, seed, [timeline, *outputs]).run(plan, faults=faults, seconds=seconds)
+        return Nemesis(hosts, load(hosts), seed, [timeline, *outputs]).run(plan, faults=faults, seconds=seconds)
 
 
 def _kinds(text: str) -> list[Kind]:

@@ -1,7 +1,8 @@
 """A run of the nemesis: rounds of faults, each followed by the recovery and the checks.
 
 The nemesis does only what power switches and administrators do.  It mounts a host again after a fault has ended its
-mount, and reboots a host that was fenced or whose mount has ended itself.  Everything else has to recover by itself.
+mount.  In every third round it does so with `on_fence=stay`, and reboots that host when it is fenced.  Everything else
+has to recover by itself.
 """
 
 from __future__ import annotations
@@ -11,36 +12,38 @@ import json
 import signal
 import statistics
 import subprocess
-import sys
-import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TextIO
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import Event, QuorumBlock
-from scoutfs.host.waiting import within
 from scoutfs.tools.cluster.hosts import mount_processes
 from scoutfs.tools.cluster.storage import StorageFault
+from tests.mounted import breakpoints
 from tests.mounted.cluster import at_once, wait_until
 from tests.mounted.hosts import AUTO, Hosts
 from tests.mounted.members import remount
-from tests.mounted.nemesis import reports, worker
+from tests.mounted.nemesis import reports
 from tests.mounted.nemesis.blame import Excuses
 from tests.mounted.nemesis.changes import Changes
-from tests.mounted.nemesis.ledger import Complaint, Journal, Ledger
+from tests.mounted.nemesis.ledger import Complaint
+from tests.mounted.nemesis.load import Load, Worker
 from tests.mounted.nemesis.plan import (
     ALL,
     CHANGES,
     ENDING,
+    FENCED,
+    HOLDER,
     HOSTS,
     LEADER,
     MEMBERS,
     NETWORK,
+    STEPS,
     STORAGE,
     Fault,
     Kind,
@@ -49,9 +52,10 @@ from tests.mounted.nemesis.plan import (
 
 OPTIONS = ("quorum_heartbeat_timeout_ms=3000", "tcp_keepalive_timeout_ms=4000", "evict_timeout_ms=5000", AUTO)
 CONSTANTS = {
-    "scoutfs.server.client_recovery.RECONNECT_TIMEOUT": 8.0,
-    "scoutfs.server.client_recovery.RECOVERY_TIME": 12.0,
+    "scoutfs.server.fencing.client_recovery.RECONNECT_TIMEOUT": 8.0,
+    "scoutfs.server.fencing.client_recovery.RECOVERY_TIME": 12.0,
     "scoutfs.server.clients.RECOVERY_TIME": 12.0,
+    "scoutfs.fencing.rejoining.PAUSE_MAX": 4.0,
 }
 """Short timeouts, which a busy machine still keeps."""
 RECOVERY_TIMEOUT = 60.0
@@ -59,11 +63,14 @@ RECOVERY_TIMEOUT = 60.0
 
 _UNMOUNT_TIMEOUT = 30.0
 _STATUS_TIMEOUT = 15.0
+_STEP_TIMEOUT = 20.0
+"""Seconds that a round with a step waits for the fence, and then for the step."""
 _NOTICED = 8.0
 """Seconds after which the status must show that a member is silent."""
 _UNFENCED = 3.0
 """Seconds that a fenced mount gets to do damage."""
 _ENDED = "all requests fail"
+_REJOINED = "rejoining the cluster with"
 _TICK = 0.05
 
 
@@ -81,18 +88,21 @@ class Summary:
     counts: Counter[str] = field(default_factory=Counter)
     recoveries: list[float] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
+    load: dict[str, str] = field(default_factory=dict)
 
     def __str__(self) -> str:
         kinds = ", ".join(f"{count} {kind}" for kind, count in sorted(self.faults.items()))
         times, counts = self.recoveries or [0.0], self.counts
+        steps = ", ".join(f"{counts[step]} {step}" for step in STEPS)
         rows = {
             "run": f"seed {self.seed}, {self.seconds / 60:.0f} min, {HOSTS} hosts, at first {MEMBERS} of them members",
             "faults": f"{self.faults.total():,} in {counts['rounds']:,} rounds: {kinds}",
             "of these": f"{counts['for all']:,} on all hosts, {counts['overlapping']:,} during a fault or its recovery",
             "changes of members": f"{counts['changed']:,} done, {counts['unchanged']:,} refused or ended by a fault",
-            "load": f"{counts['written']:,} files written, {counts['synced'] + counts['appended']:,} syncs",
-            "under file locks": f"{counts['counted']:,} increments of counters and commits of SQLite",
+            **self.load,
             "hosts fenced": f"{counts['fences']:,} times; {counts['unfenced']:,} got their write access back too early",
+            "hosts rejoined": f"{counts['rejoined']:,} times",
+            "faults at a step of that": f"{steps}; {counts['missed']} did not meet their step",
             "all hosts wrote again": f"after {statistics.median(times):.1f} s (median), at most {max(times):.1f} s",
             "status and metrics": f"compared {counts['reports']:,} times",
             "fsck": "clean" if counts["fsck"] else "not reached, or not clean",
@@ -115,26 +125,26 @@ class _Active:
 class _Life:
     """A mount with its worker; `log_start` is the size of the log of its host before it."""
 
-    worker: subprocess.Popen[str]
-    journal: Journal
+    worker: Worker
     log_start: int
+    rejoins: bool
 
 
 class Nemesis:
     """The nemesis of booted hosts; it writes its timeline to each of `outputs`."""
 
-    def __init__(self, hosts: Hosts, seed: int, outputs: Sequence[TextIO]) -> None:
+    def __init__(self, hosts: Hosts, load: Load, seed: int, outputs: Sequence[TextIO]) -> None:
         self.summary = Summary(seed)
-        self._hosts, self._outputs = hosts, outputs
-        self._ledger = Ledger(hosts.directory / "journals")
+        self._hosts, self._load, self._outputs = hosts, load, outputs
         self._lives: dict[int, _Life] = {}
+        self._rejoining: dict[int, int] = {}
+        """Hosts whose mount is between two lives, with the size of their log before the end of the last one."""
         self._active: list[_Active] = []
         self._own_faults, self._storage_faults, self._lonely_leaders = Excuses(), Excuses(), Excuses()
         self._buried: list[_Life] = []
         self._errors: list[Complaint] = []
-        self._lock = threading.Lock()
         self._fences_seen = self._round = 0
-        self._keeps_fenced = False
+        self._keeps_fenced = self._mounts_stay = False
         self._changes = Changes(hosts, self._say)
         self._fewest_members = MEMBERS
         """Lower bound of the running members in this round, apart from faults."""
@@ -147,9 +157,9 @@ class Nemesis:
             for each in rounds:
                 if self.summary.faults.total() >= faults and time.monotonic() - started >= seconds:
                     break
-                self._round = each.number
+                self._round, self._mounts_stay = each.number, each.number % 3 == 0 and not each.step
                 self.summary.counts["rounds"] += 1
-                self._inject(each)
+                (self._inject_at_step if each.step else self._inject)(each)
                 self._recover(unfences=each.unfences)
                 self._complete_changes(each)
                 self._check_reports()
@@ -160,15 +170,18 @@ class Nemesis:
             self._save_states()
         finally:
             self.summary.seconds = time.monotonic() - started
-            self.summary.counts += self._ledger.counts
+            self.summary.load = self._load.summary()
         return self.summary
 
     def _start(self) -> None:
         self._hosts.set_constants(CONSTANTS)
+        for cluster in self._hosts.clusters:
+            cluster.mount_command = "breakpoints"
+            cluster.environment[breakpoints.VARIABLE] = str(cluster.directory)
         self._hosts.start()
-        within(RECOVERY_TIMEOUT, partial(Ledger.prepare, self._hosts.mounts[0].directory))
+        self._load.prepare()
         for nr in range(HOSTS):
-            self._start_worker(nr, 0)
+            self._lives[nr] = _Life(self._load.start(nr), 0, self._load.lets_hosts_rejoin)
         self._await_writes(range(HOSTS), time.time())
 
     # -- faults ------------------------------------------------------------------------------------------------------
@@ -192,8 +205,38 @@ class Nemesis:
                 # a fault that begins late lasts no shorter
                 origin = max(origin, time.monotonic() - at)
 
+    def _inject_at_step(self, plan: Round) -> None:
+        """Fence a host, and hold its mount at a step until the second fault has begun."""
+        first, second = plan.faults
+        self._fewest_members = len(self._hosts.slots())
+        while not self._lives[nr := self._find_leader() if first.target == LEADER else int(first.target)].rejoins:
+            self._unmount(nr)
+            self._await_writes(range(HOSTS), time.time())
+        active = self._begin(replace(first, target=nr))
+        armed, reached = (self._hosts.clusters[nr].directory / name for name in (plan.step, breakpoints.REACHED))
+        armed.touch()
+        seen = self._fences_seen
+        is_fenced = self._attend_until(lambda: nr in [each.host for each in self._hosts.separate.fences()[seen:]])
+        self._end(active, is_alone=False)
+        is_reached = is_fenced and self._attend_until(reached.exists)
+        armed.unlink(missing_ok=True)
+        self._say(f"host {nr} is {'' if is_reached else 'not '}at the step '{plan.step}'")
+        self.summary.counts[plan.step if is_reached else "missed"] += 1
+        self.summary.counts["overlapping"] += 1
+        active = self._begin(replace(second, target=nr) if second.target == FENCED else second)
+        reached.unlink(missing_ok=True)
+        self._attend_until(lambda: False, second.end)
+        self._end(active, is_alone=False)
+
+    def _attend_until(self, condition: Callable[[], bool], seconds: float = _STEP_TIMEOUT) -> bool:
+        deadline = time.monotonic() + seconds
+        while not (holds := condition()) and time.monotonic() < deadline:
+            self._attend()
+        return holds
+
     def _begin(self, fault: Fault) -> _Active:
-        target = self._find_leader() if fault.target == LEADER else fault.target
+        finders = {LEADER: self._find_leader, HOLDER: self._load.holder}
+        target = finders[fault.target]() if fault.target in finders else fault.target
         numbers = [(self._round + nr) % HOSTS for nr in range(HOSTS)] if target == ALL else [int(target)]
         self._say(f"begin: {fault}, hosts {numbers}")
         self.summary.faults[fault.kind] += 1
@@ -205,16 +248,16 @@ class Nemesis:
         self._active.append(active)
         for nr, life in self._lives.items():
             # the fault may keep a new mount from proving the death of the one before it
-            if not life.journal.appended_at and self._own_faults.covers(nr, active.since):
+            if not life.worker.synced_at and self._own_faults.covers(nr, active.since):
                 self._own_faults.begin(nr, active.since)
         for nr in numbers:
             if self._is_own(active):
                 self._own_faults.begin(nr, active.since)
             if fault.kind in STORAGE:
                 self._storage_faults.begin(nr, active.since)
-        if fault.kind in NETWORK and self._fewest_members <= 2 and target != ALL:
-            # a leader of one or two members stays, also if its own network is the broken one
-            self._lonely_leaders.begin(numbers[0], active.since)
+            if fault.kind in NETWORK and self._fewest_members <= 2:
+                # a leader of one or two members stays, even if its own network is the broken one
+                self._lonely_leaders.begin(nr, active.since)
         if fault.kind is Kind.UNMOUNT:
             for nr in numbers:
                 self._unmount(nr)
@@ -223,6 +266,7 @@ class Nemesis:
         if fault.kind in ENDING:
             for nr in numbers:
                 self._bury(nr)
+                self._rejoining.pop(nr, None)
         return active
 
     @staticmethod
@@ -238,6 +282,9 @@ class Nemesis:
             if nr in self._lives:
                 for _, process in mount_processes(self._hosts[nr].state_directory):
                     process.send_signal(signal.SIGKILL)
+            if nr in self._rejoining or nr in self._lives:
+                # between two lives it has no record
+                self._hosts.mounts[nr].kill(signal.SIGKILL, "mount")
         else:
             self._apply(kind, nr)
 
@@ -248,6 +295,8 @@ class Nemesis:
             return
         if is_alone:
             self._check_reports_during(active)
+        if is_alone and active.fault.target == HOLDER:
+            self._await_failover(active)
         self._say(f"end: {active.fault}")
         self._active.remove(active)
         if active.fault.kind not in ENDING:
@@ -298,7 +347,8 @@ class Nemesis:
                 if not self._lonely_leaders.covers(fence.by, fence.time):
                     self._violation(f"{text}, but that host had no fault of its own")
                 self._own_faults.begin(fence.host, fence.time - 1.0)
-        able = [nr for nr in range(HOSTS) if set(self._kinds(nr)) <= set(NETWORK)]
+        self._follow_rejoins()
+        able = [nr for nr in range(HOSTS) if set(self._kinds(nr)) <= set(NETWORK) and nr not in self._rejoining]
         for nr in able:
             if nr in self._lives and self._needs_reboot(nr):
                 self._say(f"host {nr} is rebooted: its mount is fenced, or has ended")
@@ -307,16 +357,41 @@ class Nemesis:
         if down := [nr for nr in able if nr not in self._lives]:
             at_once(*(partial(self._mount, nr) for nr in down))
 
+    def _follow_rejoins(self) -> None:
+        """Kill the worker of a life that has ended, and start one for the next life."""
+        for nr, life in list(self._lives.items()):
+            if life.rejoins and _ENDED.encode() in self._log_from(nr, life.log_start):
+                self._check_end(nr)
+                self._bury(nr)
+                self._rejoining[nr] = life.log_start
+        for nr, start in list(self._rejoining.items()):
+            if (at := self._log_from(nr, start).find(_REJOINED.encode())) >= 0 and self._is_running(nr):
+                self._say(f"host {nr} has rejoined")
+                self.summary.counts["rejoined"] += 1
+                del self._rejoining[nr]
+                self._lives[nr] = _Life(self._load.start(nr), start + at + 1, True)
+
+    def _is_running(self, nr: int) -> bool:
+        return not {Kind.PAUSE, Kind.FREEZE} & set(self._kinds(nr))
+
+    def _log_from(self, nr: int, start: int) -> bytes:
+        with self._hosts.log_file(nr).open("rb") as log:
+            log.seek(start)
+            return log.read()
+
     def _needs_reboot(self, nr: int) -> bool:
-        if self._hosts[nr].storage.is_fenced:
+        life = self._lives[nr]
+        if self._hosts[nr].storage.is_fenced and not life.rejoins:
             return not self._keeps_fenced
-        with self._hosts.log_file(nr).open(errors="replace") as log:
-            log.seek(self._lives[nr].log_start)
-            has_ended = _ENDED in log.read() or self._hosts.mounts[nr].processes_gone()
-        if has_ended and not self._own_faults.covers(nr, time.time()):
+        stays = not life.rejoins and _ENDED.encode() in self._log_from(nr, life.log_start)
+        if has_ended := stays or self._hosts.mounts[nr].processes_gone():
+            self._check_end(nr)
+        return has_ended
+
+    def _check_end(self, nr: int) -> None:
+        if not self._own_faults.covers(nr, time.time()):
             self._violation(f"the mount of host {nr} has ended, but that host had no fault of its own")
             self._own_faults.begin(nr, time.time() - 1.0)
-        return has_ended
 
     def _mount(self, nr: int) -> None:
         host = self._hosts[nr]
@@ -329,8 +404,9 @@ class Nemesis:
         else:
             host.boot()
         log_start = self._hosts.log_file(nr).stat().st_size
+        stays = self._mounts_stay
         try:
-            mount = self._hosts.mount(nr)
+            mount = self._hosts.mount(nr, *["on_fence=stay"] * stays)
         except AssertionError:
             if host.storage.is_fenced:
                 return
@@ -339,14 +415,7 @@ class Nemesis:
         if not self._active:
             # from now on nothing keeps it from proving the death of its earlier mount
             self._own_faults.end(nr, time.time())
-        self._start_worker(nr, log_start)
-
-    def _start_worker(self, nr: int, log_start: int) -> None:
-        with self._lock:
-            journal = self._ledger.new_journal(nr)
-        words = (self._hosts.mounts[nr].directory, self._ledger.directory, journal.path.name)
-        process = self._hosts.clusters[nr].start(sys.executable, "-ISB", worker.__file__, *map(str, words))
-        self._lives[nr] = _Life(process, journal, log_start)
+        self._lives[nr] = _Life(self._load.start(nr), log_start, self._load.lets_hosts_rejoin and not stays)
 
     def _bury(self, nr: int) -> None:
         """Kill the worker of a host; its journal is read until it has ended."""
@@ -357,10 +426,10 @@ class Nemesis:
     def _unmount(self, nr: int) -> None:
         life = self._lives[nr]
         self._bury(nr)
-        life.worker.wait(_UNMOUNT_TIMEOUT)
+        life.worker.process.wait(_UNMOUNT_TIMEOUT)
         self._read_journals()
         self._hosts.mounts[nr].umount(timeout=_UNMOUNT_TIMEOUT)
-        self._ledger.cover(life.journal)
+        life.worker.note_unmount()
 
     # -- checks ------------------------------------------------------------------------------------------------------
 
@@ -394,7 +463,7 @@ class Nemesis:
 
     def _unfence_too_early(self, ended: float) -> None:
         """Let a fenced mount reach its devices again, after the others have gone on without it."""
-        fenced = [nr for nr in self._lives if self._hosts[nr].storage.is_fenced]
+        fenced = [nr for nr, life in self._lives.items() if self._hosts[nr].storage.is_fenced and not life.rejoins]
         if len(fenced) != 1:
             return
         (nr,) = fenced
@@ -410,6 +479,15 @@ class Nemesis:
             self._hosts[nr].power_off()
             self._bury(nr)
 
+    def _await_failover(self, active: _Active) -> None:
+        """Let a fault of the holder last until another host has taken its place."""
+        deadline = active.since + self._load.failover_timeout
+        while self._load.holder() in active.hosts:
+            if time.time() > deadline:
+                raise Failure(f"no host has taken over {self._load.failover_timeout:.0f} s after the {active.fault}")
+            self._attend()
+        self._say(f"host {self._load.holder()} has taken over within {time.time() - active.since:.1f} s")
+
     def _await_writes(self, numbers: Sequence[int], since: float, unless: Callable[[], bool] = lambda: False) -> None:
         deadline = time.monotonic() + RECOVERY_TIMEOUT
         self._attend()
@@ -419,38 +497,31 @@ class Nemesis:
             self._attend()
 
     def _idle(self, numbers: Iterable[int], since: float) -> list[int]:
-        """Return the hosts that have not appended to the shared log since a time."""
+        """Return the hosts that have not completed any work since a time."""
         return [
             nr
             for nr in numbers
-            if nr not in self._lives or self._lives[nr].journal.appended_at < since or self._hosts[nr].storage.is_fenced
+            if nr not in self._lives or self._lives[nr].worker.worked_at < since or self._hosts[nr].storage.is_fenced
         ]
 
     def _read_journals(self) -> None:
-        ended = [life for life in self._buried if life.worker.poll() is not None]
+        ended = [life for life in self._buried if life.worker.process.poll() is not None]
         for life in (*self._lives.values(), *self._buried):
-            for complaint in self._ledger.update(life.journal):
+            for complaint in life.worker.complaints():
                 if complaint.is_wrong_data:
                     raise Failure(f"host {complaint.host} has read wrong data: {complaint.text}")
                 if not self._storage_faults.covers(complaint.host, complaint.time):
                     self._errors.append(complaint)
         for life in ended:
             self._buried.remove(life)
-            life.worker.communicate()
+            life.worker.process.communicate()
 
     def _check_files(self, nr: int, *, everything: bool) -> None:
         unexcused = (each for each in reversed(self._errors) if not self._own_faults.covers(each.host, each.time))
         for host, text in {each.host: each.text for each in unexcused}.items():
             self._violation(f"host {host} had no fault of its own or of its storage, but an error: {text}")
         self._errors.clear()
-        compare = partial(self._ledger.compare, self._hosts.mounts[nr].directory, everything=everything)
-        try:
-            missing, wrong = within(10 * RECOVERY_TIMEOUT if everything else RECOVERY_TIMEOUT, compare)
-        except OSError as error:
-            raise Failure(f"host {nr} cannot read the files: {error!r}") from error
-        self._read_journals()
-        wrong += [f"{path} was synced, and is lost" for path in sorted(self._ledger.required() & set(missing))]
-        if wrong:
+        if wrong := self._load.check(nr, self._read_journals, everything=everything):
             raise Failure(f"host {nr} shows {len(wrong)} differences: {'; '.join(wrong[:5])}")
 
     def _check_reports(self) -> None:
@@ -481,6 +552,8 @@ class Nemesis:
             self._bury(nr)
         wait_until(lambda: self._read_journals() or not self._buried, "the end of the workers")
         self._check_files(0, everything=True)
+        if wrong := self._load.check_at_rest():
+            raise Failure("; ".join(wrong[:5]))
         self._hosts.clusters[0].umount_all(list(self._hosts.mounts.values()))
         self._hosts.clusters[0].assert_all_have_left(self._hosts.volume)
         done = self._hosts.clusters[0].run("fsck.scoutfs", *map(str, self._hosts.images), timeout=600, check=False)

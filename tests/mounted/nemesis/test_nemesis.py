@@ -13,7 +13,7 @@ from tests.budget import SEED, budget, soak
 from tests.mounted.nemesis.__main__ import possible_kinds, run_in
 from tests.mounted.nemesis.blame import GRACE, Excuses
 from tests.mounted.nemesis.ledger import Ledger
-from tests.mounted.nemesis.plan import LEADER, Fault, Kind, Round, rounds
+from tests.mounted.nemesis.plan import LEADER, REJOINS, Fault, Kind, Round, rounds
 from tests.mounted.nemesis.worker import BYSTANDERS, LOG, contents, record
 
 SHORT = Round(1, (Fault(Kind.REBOOT, LEADER, 0.0, 0.0),), unfences=False)
@@ -23,7 +23,7 @@ SHORT = Round(1, (Fault(Kind.REBOOT, LEADER, 0.0, 0.0),), unfences=False)
 @pytest.mark.timeout(budget(300, 8 * 3600))
 @soak
 def test_a_cluster_survives_the_nemesis(tmp_path: Path):
-    plan = budget([SHORT], rounds(SEED, possible_kinds()))
+    plan = budget([SHORT], rounds(SEED, possible_kinds(), rejoins=REJOINS))
     summary = run_in(tmp_path, SEED, plan, [], faults=budget(len(SHORT.faults), 1000))
     print(summary)
     assert not summary.violations, f"{summary}\nlogs: {tmp_path}"

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from scoutfs import cli
+from scoutfs.format import ioctl as abi
 from scoutfs.tools.mounted.arguments import time
 
 
@@ -16,7 +17,7 @@ class Mount:
     """Fake mount that records the requests and their data."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[str, bytes, dict[str, Any]]] = []
+        self.asked: list[tuple[Any, ...]] = []
 
     def __enter__(self) -> Mount:
         return self
@@ -24,20 +25,22 @@ class Mount:
     def __exit__(self, *exception: object) -> None:
         pass
 
-    def ask(self, request: str, payload: bytes = b"", **arguments: Any) -> dict[str, Any]:
-        self.asked.append((request, payload, arguments))
-        return {}
+    def call(self, ioctl: abi.Ioctl, **fields: Any) -> None:
+        self.asked.append((ioctl, fields))
+
+    def stage(self, *arguments: Any) -> None:
+        self.asked.append(arguments)
 
 
 def test_staging_from_a_pipe_reads_to_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     mount: Any = Mount()
-    monkeypatch.setattr("scoutfs.tools.mounted.stage.Mount", lambda path: mount)
+    monkeypatch.setattr("scoutfs.tools.mounted.stage.MountedPath", lambda path: mount)
     reading, writing = os.pipe()
     os.write(writing, b"from a tape")
     os.close(writing)
     assert cli.main(["stage", "-V", "3", "-o", "4K", f"/dev/fd/{reading}", "file"]) == 0
     os.close(reading)
-    assert mount.asked == [("stage", b"from a tape", {"offset": 4096, "data_version": 3})]
+    assert mount.asked == [(4096, b"from a tape", 3)]
 
 
 @pytest.mark.parametrize(
@@ -70,7 +73,7 @@ def test_a_size_of_less_than_a_block_is_refused(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     mount = Mount()
-    monkeypatch.setattr("scoutfs.tools.mounted.resize_devices.Mount", lambda path: mount)
+    monkeypatch.setattr("scoutfs.tools.mounted.resize_devices.MountedPath", lambda path: mount)
     assert cli.main(["resize-devices", "-m", "80"]) == 1
     assert "80 bytes for metadata are less than one block of 65536\n" in capsys.readouterr().err
     assert mount.asked == []
@@ -79,9 +82,9 @@ def test_a_size_of_less_than_a_block_is_refused(
 @pytest.mark.parametrize("sizes", [["-m", "0", "-d", "0"], ["-m", "0"], ["-d", "0"]])
 def test_a_size_of_zero_keeps_the_size(monkeypatch: pytest.MonkeyPatch, sizes: list[str]) -> None:
     mount = Mount()
-    monkeypatch.setattr("scoutfs.tools.mounted.resize_devices.Mount", lambda path: mount)
+    monkeypatch.setattr("scoutfs.tools.mounted.resize_devices.MountedPath", lambda path: mount)
     assert cli.main(["resize-devices", *sizes]) == 0
-    assert mount.asked == [("resize", b"", {"meta_blocks": 0, "data_blocks": 0})]
+    assert mount.asked == [(abi.RESIZE_DEVICES, {"meta_blocks": 0, "data_blocks": 0})]
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs import cli
+from scoutfs.format.superblock import Generation
 from scoutfs.storage import Volume, VolumeError
 from tests.memory import Image
 from tests.tools.recorded import sparse
@@ -31,6 +32,7 @@ COMMANDS = {
     "undo": ["undo", "../undo"],
     "change-format-version": ["change-format-version", "--offline"],
     "change-quorum-config": ["change-quorum-config", "--offline", "-Q0,127.0.0.1,6001"],
+    "change-kernel-hosts": ["change-kernel-hosts", "yes"],
     "prepare-empty-data-device": ["prepare-empty-data-device"],
     "prepare-empty-data-device -f": ["prepare-empty-data-device", "-f"],
 }
@@ -101,10 +103,10 @@ def _may_write(command: str, paths: tuple[str, ...]) -> set[str]:
             # New volumes have nothing but zeros to discard.
             return set()
         case "undo":
-            return metas if sorted(names) in (["A.meta"], ["A.data", "A.meta"]) else set()
+            return metas if sorted(names) == ["A.data", "A.meta"] else set()
         case "change-format-version":
             return set(paths) if names in VOLUMES else set()
-        case "change-quorum-config":
+        case "change-quorum-config" | "change-kernel-hosts":
             return metas if len(paths) == 1 else set()
         case _:
             return {paths[1]} if is_pair and command.endswith("-f") else set()
@@ -121,7 +123,7 @@ def test_every_writing_command_on_every_pairing(devices, command, capsys):
         before = {path: Image.of_file(Path(path)) for path in DEVICES}
     # The first device stands for its kind: volume B and the copies are only second ones.
     firsts = [path for path in DEVICES if not path.startswith("B") and path not in COPIES]
-    pairs = [] if command == "change-quorum-config" else itertools.product(firsts, DEVICES)
+    pairs = [] if command in ("change-quorum-config", "change-kernel-hosts") else itertools.product(firsts, DEVICES)
     for paths in (*((path,) for path in DEVICES), *pairs):
         status = cli.main([*COMMANDS[command], *paths])
         said = capsys.readouterr()
@@ -183,6 +185,6 @@ def test_earlier_metadata_does_not_prepare_the_present_data_device(tmp_path, cap
     sparse(data, 256 * MIB)
     assert cli.main(["mkfs", "-A", SLOT, meta, data]) == 0
     with Volume.open(data, meta) as volume:
-        assert volume.raise_generation(2)
+        assert volume.raise_generation(Generation(2))
     assert cli.main(["prepare-empty-data-device", "-f", meta, data]) != 0
     assert "earlier copy of the metadata device" in capsys.readouterr().err

@@ -11,8 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs import cli
+from scoutfs.fencing.registration import Registration
 from scoutfs.format.quorum import Event, QuorumBlock
 from scoutfs.storage import Device, Sharing, Volume
+from tests import kernel_images
 from tests.images import load, unpack_volume
 from tests.loops import loop_device, needs_loop_devices
 from tests.memory import Image
@@ -93,17 +96,34 @@ def test_a_volume_that_may_be_mounted_elsewhere(capsys):
         "m: a mount in quorum slot 1 could still be running\n"
         "scoutfs: mkfs failed: Invalid argument (22)\n"
     )
-    _, err = mkfs_runs(capsys, "-A", "-f", *SLOT, "m", "d")
+    os.truncate("d", os.path.getsize("m"))
+    for devices in (("m", "d"), ("d", "m")):
+        _, err = mkfs_runs(capsys, "-A", "-f", *SLOT, *devices, status=1)
+        assert "may be mounted on other hosts (0000000000001122 at " in err
+    _, err = mkfs_runs(capsys, "-A", "-ff", *SLOT, "m", "d")
     assert "warning: m: a mount in quorum slot 1 could still be running\n" in err
     _, err = mkfs_runs(capsys, "-A", "-f", *SLOT, "m", "d")
     assert "could still be running" not in err
+
+
+def test_force_needs_each_recorded_mount_to_be_dead(capsys, monkeypatch, tmp_path):
+    monkeypatch.setenv("SCOUTFS_STATE_DIR", str(tmp_path / "state"))
+    for role in ("meta", "data"):
+        kernel_images.unpack("multi3-M1_busy3", role, tmp_path / role)
+    arguments = ("-A", "-f", *SLOT, "meta", "data")
+    crashed, *others = re.findall(r"(\w{16}) at ", mkfs_runs(capsys, *arguments, status=1)[1])
+    assert cli.main(["confirm-dead", "-m", "meta", *others]) == 0
+    assert re.findall(r"(\w{16}) at ", mkfs_runs(capsys, *arguments, status=1)[1]) == [crashed]
+    with Volume.open("data", "meta") as volume:
+        Registration.create(fsid=volume.fsid, rid=int(crashed, 16)).release(clean=False)
+    mkfs_runs(capsys, *arguments)
 
 
 def test_force_overwrites_an_old_volume_completely(capsys):
     """All blocks of the new volume equal those on empty devices."""
     meta, data = unpack_volume("v2-15slot", Path())
     _run_slot(1)
-    mkfs_runs(capsys, "-A", "-f", *SLOT, "m", "d")
+    mkfs_runs(capsys, "-A", "-ff", *SLOT, "m", "d")
     assert Image.of_file(meta) == load("v2-1slot", "meta")
     assert Image.of_file(data) == load("v2-1slot", "data")
 

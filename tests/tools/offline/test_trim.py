@@ -211,3 +211,15 @@ def test_a_repair_cannot_be_undone_after_its_old_trees_were_discarded(capsys):
     assert cli.main(["trim", "meta", "data"]) == 0
     assert cli.main(["undo", "undo", "meta", "data"]) == 1
     assert "cannot be taken back" in capsys.readouterr().err
+
+
+def test_metadata_that_is_one_mount_old_is_refused():
+    """The first mount after the copy has raised the generation of the data device, and may still run."""
+    make("meta", "data")
+    with Device.open("data") as data:
+        found = SuperBlock.parse(data.read(SUPER, 4096))
+    found.raw.id += 1
+    write("data", SUPER, found.build())
+    with pytest.raises(ScoutfsError, match="may be an earlier copy"):
+        run(io := Discards(), "meta", "data")
+    assert io.ranges == []

@@ -19,7 +19,7 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.namespace.directory import Listed
 from scoutfs.format.xattr import Xattr
 from scoutfs.tools.reading.cp.copier import Copier, Settings
-from scoutfs.tools.reading.cp.report import Report
+from scoutfs.tools.reading.cp.report import CopyReport
 from tests.files.manifests import LARGE_FILE, OFFLINE, manifest
 from tests.sparse import data_segments
 from tests.tools.reading.conftest import Commands
@@ -399,7 +399,7 @@ def test_attributes_of_files_that_their_owner_cannot_write(rich: Commands, targe
         os.seteuid(65534)
         try:
             for _ in range(2):
-                report = Report(io.StringIO())
+                report = CopyReport(io.StringIO())
                 copier = Copier(files, Settings(with_owner=False), report, lambda count, size: None)
                 for name, inode in zip(names, changed):
                     copier.copy(inode, name, bytes(target), name.rpartition(b"/")[2])

@@ -18,7 +18,7 @@ from scoutfs.tools.json_output import json_line
 from scoutfs.tools.progress import shown_progress
 from scoutfs.tools.reading.arguments import Parser, add_device, open_location, operand, operands_on_mount
 from scoutfs.tools.reading.cp.copier import Copier, Settings, TargetError
-from scoutfs.tools.reading.cp.report import Report
+from scoutfs.tools.reading.cp.report import CopyReport
 from scoutfs.tools.reading.mounts import on_mount
 from scoutfs.tools.reading.problems import Problems
 
@@ -55,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     args = _parse(argv)
     files, args.paths = open_location(args, Problems("cp").damaged)
     with files, _error_list(args.errors) as stream:
-        report = Report(stream)
+        report = CopyReport(stream)
         status = _copy_all(files, args.paths, args, report)
     if args.json:
         print(json_line(report.to_dict()), end="")
@@ -64,7 +64,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     return status
 
 
-def _copy_all(files: Filesystem, sources: Sequence[bytes], args: argparse.Namespace, report: Report) -> int:
+def _copy_all(files: Filesystem, sources: Sequence[bytes], args: argparse.Namespace, report: CopyReport) -> int:
     with shown_progress(lambda: _expected(files, sources)) as progress:
         copier = Copier(files, Settings.of(args), report, progress)
         try:
@@ -137,7 +137,7 @@ def _error_list(path: str | None) -> Iterator[TextIO | None]:
         raise ScoutfsError(f"{path}: {error.strerror}", error.errno or 0) from error
 
 
-def _copy(files: Filesystem, source: bytes, args: argparse.Namespace, copier: Copier, report: Report) -> None:
+def _copy(files: Filesystem, source: bytes, args: argparse.Namespace, copier: Copier, report: CopyReport) -> None:
     try:
         inode = files.resolve(source, follow=not args.recursive)
     except ScoutfsError as error:

@@ -8,7 +8,7 @@ import stat
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
-from scoutfs.tools.reading.cp.report import Report
+from scoutfs.tools.reading.cp.report import CopyReport
 
 _PRIVILEGES = stat.S_ISUID | stat.S_ISGID
 _USED = stat.S_IRUSR | stat.S_IWUSR
@@ -16,7 +16,7 @@ _USED = stat.S_IRUSR | stat.S_IWUSR
 
 
 def apply(
-    files: Filesystem, inode: Inode, source: bytes, target: bytes, report: Report, *, with_owner: bool = True
+    files: Filesystem, inode: Inode, source: bytes, target: bytes, report: CopyReport, *, with_owner: bool = True
 ) -> None:
     """Set all attributes of a copy except its times; attributes that are already right are not touched.
 
@@ -49,7 +49,7 @@ def apply(
         report.add(source, "project", "not supported by the target", value=str(inode.proj).encode())
 
 
-def apply_times(inode: Inode, source: bytes, target: bytes, report: Report) -> None:
+def apply_times(inode: Inode, source: bytes, target: bytes, report: CopyReport) -> None:
     """Set atime and mtime of the copy at `target`. Call this last: every other change modifies the times."""
     times = (inode.atime, inode.mtime)
     if _times(target) == times:
@@ -73,7 +73,7 @@ def _chmod(target: bytes, mode: int) -> None:
         os.chmod(target, mode)
 
 
-def _apply_xattrs(files: Filesystem, inode: Inode, source: bytes, target: bytes, report: Report) -> None:
+def _apply_xattrs(files: Filesystem, inode: Inode, source: bytes, target: bytes, report: CopyReport) -> None:
     try:
         xattrs = files.xattrs(inode.ino)
     except ScoutfsError as error:

@@ -20,7 +20,7 @@ from scoutfs.files.walk import Visited, join, walk
 from scoutfs.format.dirent import is_possible_name
 from scoutfs.tools.progress import Advance
 from scoutfs.tools.reading.cp import attributes
-from scoutfs.tools.reading.cp.report import Report
+from scoutfs.tools.reading.cp.report import CopyReport
 from scoutfs.tools.reading.describe import type_name
 from scoutfs.tools.reading.names import shown
 from scoutfs.tools.reading.problems import MAY_BE_OLDER, OVERWRITTEN, UNPROVEN
@@ -73,7 +73,7 @@ class _Directory:
 class Copier:
     """Copier of files and trees from `files`; it reports problems to `report` and continues."""
 
-    def __init__(self, files: Filesystem, settings: Settings, report: Report, advance: Advance) -> None:
+    def __init__(self, files: Filesystem, settings: Settings, report: CopyReport, advance: Advance) -> None:
         self._files, self._settings, self._report, self._advance = files, settings, report, advance
         self._links: OrderedDict[int, bytes] = OrderedDict()
         """Paths of the copies of files with several links, by inode number."""
@@ -247,7 +247,7 @@ class Copier:
         return True
 
     def _earlier_copy(self, visited: Visited) -> bytes | None:
-        """Return the path of an earlier copy of the inode, by a previous run or evicted from `_links`."""
+        """Return the path of an earlier copy of the inode, by a previous run or dropped from `_links`."""
         # Ignore damage in other paths of the inode.
         with contextlib.suppress(ScoutfsError):
             for path, _ in self._files.paths(visited.inode.ino):

@@ -19,7 +19,7 @@ _SHOWN = 10
 """Number of errors printed on standard error if --errors is not given."""
 
 
-class Report:
+class CopyReport:
     """Errors of a copy; each is written to `stream` as one line of JSON."""
 
     def __init__(self, stream: TextIO | None) -> None:

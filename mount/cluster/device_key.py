@@ -1,0 +1,111 @@
+"""Key of a mount on devices with persistent reservations: checks, registration, and the regular check."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import time
+from collections.abc import Callable
+
+import trio
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.registration import Host, LocalFencer, live_mounts
+from scoutfs.fencing.reservation_rules import KeyRemoved, ReservationError, Unit
+from scoutfs.host.paths import mounts_directory
+from scoutfs.host.workers import offload
+from scoutfs.log import Log
+from scoutfs.mount.cluster.twins import check_initiators, check_replaced_keys
+from scoutfs.mount.options import MountOptions
+from scoutfs.storage.reservations import MountKey, distinct, is_image, require_reservations
+from scoutfs.storage.volume import Volume
+
+CHECK_INTERVAL = 2.0
+"""Seconds between two checks of the key and the reservation."""
+
+_CLOSING_TIMEOUT = 1.0
+"""Seconds for a mount that has no record any more to close its devices."""
+
+_POLL = 0.02
+
+_REMEDY = (
+    "mount the whole SCSI or NVMe devices; ro,norecovery reads a copy of the volume, and"
+    " 'scoutfs change-fencing daemon' leaves fencing to scoutfs-fenced(8)"
+)
+
+
+def needs_key(volume: Volume, options: MountOptions) -> bool:
+    """Return True if the mount writes to a volume that uses reservations.  An image file is a copy, and has none."""
+    if not volume.super.uses_reservations or (options.read_only and not options.is_member):
+        return False
+    try:
+        _units(volume)
+    except ScoutfsError:
+        if is_image(volume.meta) and is_image(volume.data):
+            return False
+        raise
+    return True
+
+
+def check_key(volume: Volume, ending_timeout: float) -> None:
+    """Check that the devices answer, and that all earlier mounts that write are dead.  Raises ScoutfsError.
+
+    ending_timeout: seconds to wait for the last writes of a killed mount
+    """
+    for unit in _units(volume):
+        try:
+            unit.read()
+        except ReservationError as error:
+            remedy = _REMEDY if os.geteuid() == 0 else "only root can use them"
+            raise ScoutfsError(
+                f"the volume is fenced by persistent reservations: {error}: {remedy}", errno.EIO
+            ) from error
+    start = time.monotonic()
+    while not MountKey.claim_host(volume.meta, volume.data):
+        records = live_mounts(mounts_directory(), Host.current().boot_id)
+        others = [record for record in records if record.fsid == volume.fsid]
+        is_ending = any(process.is_ending for record in others for process in record.processes[:1])
+        if time.monotonic() - start > (ending_timeout if is_ending else _CLOSING_TIMEOUT):
+            where = " and ".join(record.mount_point for record in others) or "another directory"
+            text = f"this host has mounted the volume at {where}, and has only one key on its devices"
+            remedy = "use 'mount --bind', or ro without a quorum slot"
+            raise ScoutfsError(f"{volume.data_path}: {text}: {remedy}", errno.EBUSY)
+        time.sleep(_POLL)
+
+
+def register_key(volume: Volume, rid: int, address: str) -> None:
+    """Register `rid` after `check_key`, and set `volume.key`.  Raises ScoutfsError and FormatError.
+
+    address: IP address that servers know the mount by, empty if it is unknown
+    """
+    volume.key = MountKey(volume.meta, volume.data, _units(volume), fsid=volume.fsid, rid=rid, address=address)
+    # before any registration: on Linux's target, a key admits all sessions with the initiator name
+    named = check_initiators(volume, volume.key)
+    dead = LocalFencer(fsid=volume.fsid, own_rid=rid).dead_mounts()
+    volume.key.join(dead, lambda keys: check_replaced_keys(volume, keys, named | dead))
+
+
+async def keep_key(key: MountKey, log: Log, ended: trio.Event, end: Callable[[str], None]) -> None:
+    """Check and mend the key until the mount has ended for good, then remove it.  Call `end` if it was fenced."""
+    failure, was_mended = "", False
+    while not ended.is_set():
+        try:
+            is_mended = await offload(key.keep)
+            # a path that refuses the key is tried at each check
+            if is_mended and not was_mended:
+                log(logging.INFO, "registered the key again: a path is new, or a device has lost the key")
+            failure, was_mended = "", is_mended
+        except KeyRemoved as error:
+            end(str(error))
+        except ScoutfsError as error:
+            if not failure:
+                log(logging.WARNING, f"cannot check the key of this mount, retrying: {error}")
+            failure = str(error)
+        with trio.move_on_after(CHECK_INTERVAL):
+            await ended.wait()
+    await offload(key.leave)
+
+
+def _units(volume: Volume) -> list[Unit]:
+    return require_reservations(distinct(volume.meta, volume.data), _REMEDY)

@@ -1,0 +1,72 @@
+"""Quorum slot of a mount: checks before the mount takes it, and the change of the address of the only one."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.registration import LocalFencer
+from scoutfs.format.quorum import QuorumBlock, QuorumConfig, config_to_struct
+from scoutfs.format.superblock import SuperBlock
+from scoutfs.host.addresses import is_local
+from scoutfs.mount.options import NOT_A_MEMBER, MountOptions
+from scoutfs.quorum.leaders import previous_leaders, with_mounts_ended
+from scoutfs.quorum.roster import running_rids
+from scoutfs.storage.confirmations import confirmed
+from scoutfs.storage.volume import SUPER_OFFSET, Volume
+
+
+def find_slot(config: QuorumConfig, say: Callable[[str], None]) -> int:
+    """Return the slot with an address of this host, or `NOT_A_MEMBER`.  Raises ScoutfsError if there are several."""
+    own = [slot for slot, address in sorted(config.slots.items()) if is_local(address.address)]
+    if len(own) > 1:
+        text = f"the slots {', '.join(map(str, own))} have addresses of this host: give the number of one"
+        raise ScoutfsError(f"quorum_slot_nr=auto: {text}", errno.EINVAL)
+    if not own:
+        say("quorum_slot_nr=auto: no slot has an address of this host, so the mount is only a client until one has")
+    return own[0] if own else NOT_A_MEMBER
+
+
+def check_writable(volume: Volume, options: MountOptions) -> None:
+    """Check that the devices which the mount has to write are writable.  Raises ScoutfsError (EROFS).
+
+    A member writes its quorum block even if it is mounted read-only.
+    """
+    written = [volume.meta] if options.is_member or not options.read_only else []
+    written += [] if options.read_only else [volume.data]
+    for device in written:
+        if device.is_read_only:
+            remedy = f"'blockdev --setrw {device.path}' may change that, and ro,norecovery reads the volume as it is"
+            fence = "if a fence command has done this, it can be undone once no earlier mount runs on this host"
+            raise ScoutfsError(f"{device.path}: the device is read-only: {remedy}; {fence}", errno.EROFS)
+
+
+def check_no_other_member(volume: Volume, slot: int, rid: int) -> QuorumBlock:
+    """Return the block of a slot if no mount but `rid` may run or lead in it.  Raises ScoutfsError or BlockError."""
+    block = volume.read_quorum_block(slot)
+    named = running_rids({slot: block}) | {
+        each.rid for each in previous_leaders({slot: block}, rid, block.greatest_term)
+    }
+    for other in sorted(named - {rid, *confirmed(volume.meta, volume.fsid, volume.quorum_config)}):
+        if not LocalFencer(fsid=volume.fsid, own_rid=rid).look(other).dead:
+            text = f"mount {other:016x} of slot {slot} at {volume.quorum_config.slots[slot]} may still run"
+            remedy = f"make sure that it is dead, run 'scoutfs confirm-dead {other:016x}', and repeat the command"
+            raise ScoutfsError(f"{text}: {remedy}", errno.EBUSY)
+    return block
+
+
+def move_only_slot(volume: Volume, wanted: QuorumConfig, rid: int) -> None:
+    """Write the new address of the only slot, after the member of the mount `rid` has ended (spec 07 §4.4).
+
+    Only a server writes the super block, and none can run without a member.  Raises ScoutfsError or BlockError.
+    """
+    [slot] = wanted.slots
+    raw = volume.read_super().raw.copy()
+    if raw.qconf.version != wanted.version:
+        raise ScoutfsError("the slots have changed meanwhile: see 'scoutfs member list'", errno.EBUSY)
+    # a request to fence an earlier mount of the slot would name the new address
+    volume.write_quorum_block(with_mounts_ended(check_no_other_member(volume, slot, rid)))
+    raw.hdr = {**raw.hdr, "seq": raw.hdr.seq + 1}
+    raw.qconf = config_to_struct(QuorumConfig(wanted.version + 1, wanted.slots))
+    volume.meta.write(SUPER_OFFSET, SuperBlock(raw).build(), durable=True)

@@ -1,0 +1,130 @@
+"""Checks for a twin: another host with the initiator name or the address of this one (docs/decisions/twins.md)."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import time
+from collections.abc import Collection
+
+import trio
+
+from scoutfs.client.connection.discovery import has_left, read_quorum
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.registration import LocalFencer
+from scoutfs.format.block import SMALL_BLOCK_SIZE
+from scoutfs.format.quorum import Event
+from scoutfs.format.twins import build_question, question_offset
+from scoutfs.host.addresses import is_local
+from scoutfs.host.workers import offload
+from scoutfs.metadata.btree import tree_of
+from scoutfs.metadata.mounts import NO_ADDRESS, mount_addresses
+from scoutfs.quorum.leaders import fenced_rids
+from scoutfs.quorum.roster import Roster
+from scoutfs.storage.confirmations import is_confirmed
+from scoutfs.storage.reservations import MountKey
+from scoutfs.storage.volume import Volume
+
+ANSWER_INTERVAL = 1.0
+"""Seconds between two looks of a mount for the question whether it is alive."""
+
+ANSWER_TIMEOUT = 5.0
+"""Seconds for the answer.  A mount that gives none is treated as any lost one: it is fenced."""
+
+_POLL = 0.1
+
+
+def check_initiators(volume: Volume, key: MountKey) -> set[int]:
+    """Return the mounts that have used the initiator names of this host last.  Writes nothing.
+
+    Raises ScoutfsError (EBUSY) if one of them has another address, and may still write.
+    """
+    uses = key.initiator_uses()
+    for name, (rid, address) in uses.items():
+        if _may_be_elsewhere(volume, rid, address) and (key.may_have_writes(rid) or not has_left(volume, rid)):
+            remedy = "give this host its own in /etc/iscsi/initiatorname.iscsi"
+            raise _shared_initiator(volume, rid, address, f"the initiator name {name}", remedy)
+    return {use.rid for use in uses.values()}
+
+
+def check_replaced_keys(volume: Volume, on_own_paths: Collection[int], others: Collection[int]) -> None:
+    """Raise ScoutfsError (EBUSY) if a key that this host would remove is of a mount that may be alive.
+
+    on_own_paths: keys that the paths of this host have
+    others: further keys that seem to be of earlier mounts of this host
+    """
+    fencer = LocalFencer(fsid=volume.fsid, own_rid=0)
+    if unknown := [rid for rid in on_own_paths if not fencer.look(rid).dead]:
+        addresses = _addresses(volume)
+        for rid in unknown:
+            if _may_be_elsewhere(volume, rid, address := addresses.get(rid, "")):
+                raise _shared_initiator(volume, rid, address, "the initiator", "give this host its own")
+    # a clone with the address of its original takes a copied record for the proof of a reboot
+    unproved = {rid for rid in {*on_own_paths, *others} if not fencer.look(rid).is_first_hand}
+    members = _running_members(volume) if unproved else {}
+    _refuse_living(volume, [rid for rid in unproved if rid in members.values() or not has_left(volume, rid)])
+
+
+def check_slot_is_free(volume: Volume, slot: int, own_rid: int) -> None:
+    """Raise ScoutfsError (EBUSY) if the member in a slot is alive on another host.  A key must be registered first."""
+    rid = _running_members(volume).get(slot, own_rid)
+    if rid != own_rid and not LocalFencer(fsid=volume.fsid, own_rid=0).look(rid).dead:
+        _refuse_living(volume, [rid])
+
+
+async def answer_questions(volume: Volume, rid: int, ended: trio.Event) -> None:
+    """Tell new mounts that the mount `rid` is alive, until it has ended for good."""
+    while not ended.is_set():
+        with contextlib.suppress(ScoutfsError):
+            if await offload(_read_question, volume, rid) == build_question(rid) and not ended.is_set():
+                await offload(volume.meta.write, question_offset(rid), build_question(rid, is_answered=True))
+        await trio.sleep(ANSWER_INTERVAL)
+
+
+def _refuse_living(volume: Volume, rids: Collection[int]) -> None:
+    asked: set[int] = set()
+    deadline = time.monotonic() + ANSWER_TIMEOUT
+    while rids and time.monotonic() < deadline:
+        for rid in rids:
+            found = _read_question(volume, rid)
+            if rid in asked and found == build_question(rid, is_answered=True):
+                text = f"mount {rid:016x} is alive on another host that has the address of this one"
+                remedy = "give this host an address of its own, or unmount the volume on the other one"
+                raise ScoutfsError(f"{volume.data_path}: {text}: {remedy}", errno.EBUSY)
+            # again if another question has taken the block
+            if found != build_question(rid):
+                with contextlib.suppress(ScoutfsError):  # a refused path: `MountKey.join` mends or reports that
+                    volume.meta.write(question_offset(rid), build_question(rid))
+                    asked.add(rid)
+        time.sleep(_POLL)
+
+
+def _read_question(volume: Volume, rid: int) -> bytes:
+    return volume.meta.read(question_offset(rid), SMALL_BLOCK_SIZE)
+
+
+def _running_members(volume: Volume) -> dict[int, int]:
+    """Return the rids by slot of the members that have not ended, and would answer: those of the original do not."""
+    blocks = read_quorum(volume).blocks
+    running = Roster.of(blocks).rids - fenced_rids(blocks)
+    begun = {slot: block.event(Event.BEGIN).rid for slot, block in blocks.items() if block and block.own_mark.features}
+    return {slot: rid for slot, rid in begun.items() if rid in running}
+
+
+def _addresses(volume: Volume) -> dict[int, str]:
+    """Return the addresses of all mounts that the volume records, by rid."""
+    members = {rid: volume.quorum_config.slots[slot].address for slot, rid in _running_members(volume).items()}
+    clients = mount_addresses(tree_of(volume, volume.read_super().raw.mounted_clients))
+    return {rid: address for rid, address in clients.items() if address != NO_ADDRESS} | members
+
+
+def _may_be_elsewhere(volume: Volume, rid: int, address: str) -> bool:
+    if not address or is_local(address) or LocalFencer(fsid=volume.fsid, own_rid=0).look(rid).dead:
+        return False
+    return not is_confirmed(volume.meta, volume.fsid, volume.quorum_config, rid)
+
+
+def _shared_initiator(volume: Volume, rid: int, address: str, what: str, remedy: str) -> ScoutfsError:
+    text = f"this host has {what} of mount {rid:016x} at {address}, and the devices cannot tell the two apart"
+    confirm = f"only if that host is off, or is this one: scoutfs confirm-dead -f -m {volume.metadata_path} {rid:016x}"
+    return ScoutfsError(f"{volume.data_path}: {text}: {remedy}; {confirm}", errno.EBUSY)

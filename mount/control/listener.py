@@ -1,0 +1,117 @@
+"""Control socket of a mount, for root and the owner.  Unlike an ioctl, it works after the directory is detached.
+
+A command sends one entry (`scoutfs.host.lines`):
+
+| kind | the mount answers |
+|---|---|
+| `order` | `say` with each reason for waiting, then `done`, or `refused` with an errno and a text |
+| `follow` | `say` with each reason why it cannot leave; the connection ends with the mount process |
+| `abandon` | nothing: it ends without further writes |
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import socket
+import struct
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+import trio
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.format.block import FormatError
+from scoutfs.host.lines import LinkDecoder, LinkError, encode, receive, send
+from scoutfs.member.orders import Obey, Order
+
+_PEER = struct.Struct("3i")
+"""Process, user and group in SO_PEERCRED."""
+
+
+class ControlListener:
+    """Server for the connections of commands.
+
+    obey: carries out an order; None for a mount without a cluster
+    ending: set when the mount begins to leave, which ends all orders
+    abandon: called when a command requests it
+    followed: runs for each command that follows, until that has gone
+    """
+
+    def __init__(
+        self,
+        obey: Obey | None,
+        ending: trio.Event,
+        abandon: Callable[[], None],
+        followed: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._obey, self._ending, self._abandon, self._followed = obey, ending, abandon, followed
+        self._followers: set[trio.MemorySendChannel[str]] = set()
+        self._last = ""
+        self.has_followers = trio.Event()
+        """Set while a command follows; replaced when the last one has gone."""
+
+    def say(self, text: str) -> None:
+        """Send a text to all commands that follow, and to new ones until there is another text."""
+        self._last = text
+        for follower in self._followers:
+            # a peer that does not read misses lines, but blocks nothing
+            with contextlib.suppress(trio.WouldBlock):
+                follower.send_nowait(text)
+
+    async def serve(self, sock: socket.socket) -> None:
+        """Accept on a listening socket until cancelled."""
+        await trio.serve_listeners(self._accepted, [trio.SocketListener(trio.socket.from_stdlib_socket(sock))])
+
+    async def _accepted(self, stream: trio.SocketStream) -> None:
+        async with stream, trio.open_nursery() as nursery:
+            _, uid, _ = _PEER.unpack(stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
+            if uid not in (0, os.geteuid()):
+                return
+            with contextlib.suppress(LinkError):
+                (kind, payload), *_ = await receive(stream, LinkDecoder())
+                if kind == "abandon":
+                    self._abandon()
+                elif kind == "follow":
+                    nursery.start_soon(self._followed)
+                    nursery.start_soon(self._tell, stream)
+                    await receive(stream, LinkDecoder())
+                elif kind == "order" and not self._ending.is_set():
+                    nursery.start_soon(self._cancel_at_end, nursery.cancel_scope)
+                    await send(stream, await self._result(payload, partial(_say, stream)))
+            nursery.cancel_scope.cancel()
+
+    async def _result(self, payload: Any, say: Callable[[str], Awaitable[None]]) -> bytes:
+        """Carry out an order; return the last line for the command."""
+        try:
+            if self._obey is None:
+                raise ScoutfsError("a mount with norecovery takes no orders", errno.EOPNOTSUPP)
+            await self._obey(Order.parse(payload), say)
+        except (ScoutfsError, FormatError) as error:
+            return encode("refused", [getattr(error, "errno", errno.EINVAL), str(error)])
+        return encode("done")
+
+    async def _cancel_at_end(self, scope: trio.CancelScope) -> None:
+        await self._ending.wait()
+        scope.cancel()
+
+    async def _tell(self, stream: trio.SocketStream) -> None:
+        follower, texts = trio.open_memory_channel[str](100)
+        if self._last:
+            follower.send_nowait(self._last)
+        self._followers.add(follower)
+        self.has_followers.set()
+        try:
+            with contextlib.suppress(LinkError):
+                async for text in texts:
+                    await _say(stream, text)
+        finally:
+            self._followers.remove(follower)
+            if not self._followers:
+                self.has_followers = trio.Event()
+
+
+async def _say(stream: trio.SocketStream, text: str) -> None:
+    await send(stream, encode("say", text))

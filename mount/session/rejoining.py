@@ -1,0 +1,138 @@
+"""Steps of a mount from a fence to its next life (docs/decisions/rejoining.md).
+
+Until they are done, the ended life answers the kernel: with EIO, and with the files of `.scoutfs`.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import trio
+
+from scoutfs.client.connection.discovery import has_left
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.rejoining import VOTE_TIMEOUT, next_pause
+from scoutfs.files.inode import SIZE_MAX
+from scoutfs.format.block import FormatError
+from scoutfs.format.file_locks import Lock
+from scoutfs.host.workers import offload
+from scoutfs.log import RepeatFilter
+from scoutfs.mount.control.state import MountView
+from scoutfs.mount.file_locks.lost import signal_holders
+from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
+from scoutfs.mount.host.threads import all_threads, in_own_thread
+from scoutfs.mount.session.attached import Attached
+from scoutfs.mount.session.dispatch import Operations
+from scoutfs.mount.session.legacy import Legacy, Loss
+from scoutfs.mount.session.life import Life
+from scoutfs.mount.session.retirement import Retirement
+from scoutfs.mount.session.writable import WritableVolume
+
+POLL_INTERVAL = 0.2
+"""Seconds between two checks of a condition."""
+RETRY_INTERVAL = 1.0
+"""Seconds between two attempts to open the devices."""
+PAGES_TIMEOUT = 10.0
+"""Seconds for the kernel to drop the pages of open files: a user can keep a page locked."""
+_DETACHED = "its directory was unmounted: end the programs that still use it"
+
+
+class Rejoining:
+    """The end of one life.
+
+    successor: blocking function that ends the life and returns the next one, see `Life.successor`
+    """
+
+    def __init__(
+        self,
+        view: MountView,
+        operations: Operations,
+        writing: WritableVolume | None,
+        legacy: Legacy,
+        attached: Attached,
+        successor: Callable[[], Life],
+    ) -> None:
+        self._view, self._operations, self._writing, self._legacy = view, operations, writing, legacy
+        self._attached, self._successor, self._options = attached, successor, view.options.given
+        self._begun = trio.current_time()
+        self._locks: list[Lock] = []
+
+    def ended(self, reason: str) -> str:
+        """Record what the life has lost; return the line for the log."""
+        unsynced = set[int]() if self._writing is None else self._writing.unsynced_inodes()
+        if self._writing is not None and self._writing.file_locks is not None:
+            table = self._writing.file_locks.state.table
+            self._locks = [lock for ino in table.held for lock in table.of_file(ino)]
+        loss = Loss(len(unsynced), len(self._operations.open_files()), len(self._locks))
+        self._legacy.ended(reason, loss)
+        self._legacy.lost_changes.fenced(tid for _, tid in all_threads())
+        for ino in unsynced:
+            self._legacy.lost_changes.add(ino)
+        until = "has rejoined the cluster" if self._options.rejoins else "is unmounted and mounted again"
+        return f"{reason}: all requests fail until it {until}; {loss}"
+
+    async def signal_lock_holders(self) -> None:
+        """Send the signal of the option `lost_lock_signal`, after `ended`."""
+        if (number := self._options.lost_lock_signal) is not None and self._locks:
+            pids = await in_own_thread(partial(signal_holders, self._locks, self._attached.device, number))
+            names = ", ".join(map(str, pids)) or "no process that this mount can see"
+            self._view.log(logging.WARNING, f"sent {number.name} for the lost file locks to {names}")
+
+    async def next_life(self, stop_writers: Callable[[], Awaitable[None]], *, is_member: bool) -> Life:
+        """Wait until the mount may join the cluster again, and return its next life.
+
+        stop_writers: returns when the member and the check of the key have ended
+        """
+        volume, legacy = self._view.volume, self._legacy
+        legacy.pause = next_pause(legacy.pause, legacy.fences, trio.current_time() - self._begun)
+        not_before = trio.current_time() + legacy.pause
+
+        self._waits("for the end of its I/O")
+        await stop_writers()
+        while volume.meta.health.pending or volume.data.health.pending:
+            await trio.sleep(POLL_INTERVAL)
+        self._waits("for the kernel to drop its caches")
+        await self._drop_caches()
+        self._waits("for the leader to reclaim it")
+        with trio.move_on_after(VOTE_TIMEOUT if is_member else math.inf):
+            while not await offload(has_left, volume, self._view.rid):
+                await trio.sleep(POLL_INTERVAL)
+        self._waits(f"{legacy.pause:.0f} s, because it was fenced again")
+        await trio.sleep_until(not_before)
+        self._waits("for its devices")
+        failures = RepeatFilter(self._view.log)
+        while True:
+            try:
+                if not self._attached.may_be_shown():
+                    raise ScoutfsError(_DETACHED, errno.ENOENT)
+                return await offload(self._successor)
+            except (ScoutfsError, FormatError) as error:
+                self._waits(f"for its devices: {error}")
+                failures.changed("rejoin", logging.INFO, f"cannot rejoin yet, retrying: {error}")
+            await trio.sleep(RETRY_INTERVAL)
+
+    async def _drop_caches(self) -> None:
+        """Leave the kernel nothing that the next life would take for its own."""
+        cache = None if self._writing is None else self._writing.cache
+        files = self._operations.open_files()
+        with trio.move_on_after(PAGES_TIMEOUT):
+            notifications = BlockingNotifications(Notifications(self._attached.fuse))
+            await notifications.invalidate_pages([(ino, 0, SIZE_MAX) for ino in files])
+        retirement = Retirement(self._attached.probe_size, (lambda ino: None) if cache is None else cache.remember)
+        self._operations.retiring, failures = retirement.entry, RepeatFilter(self._view.log)
+        while True:
+            if cache is not None:
+                await cache.invalidate_all()
+            inos = {*self._operations.open_files(), *(() if cache is None else cache.left_behind().files)}
+            if await offload(retirement.retire, inos):
+                return
+            self._waits(text := "for its open files to be closed, because its directory is covered or unmounted")
+            failures.changed("files", logging.WARNING, f"cannot rejoin yet: waiting {text}")
+            await trio.sleep(RETRY_INTERVAL)
+
+    def _waits(self, text: str) -> None:
+        self._view.rejoining = f"; it is waiting {text}"

@@ -1,0 +1,208 @@
+"""Trial of persistent reservations by two hosts, for `scoutfs check-fencing`.
+
+Both hosts run the same steps, and each fences the other once.  They need no network: the key of a host tells the step
+that it has reached.  The module is pure, like `reservation_rules`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Callable, Sequence
+from enum import IntEnum
+from typing import Protocol
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.reservation_rules import (
+    PLACEHOLDER,
+    ReservationError,
+    Reserved,
+    Unit,
+    UnitState,
+    remove_key,
+    withdraw_key,
+)
+
+_MAGIC = int.from_bytes(b"SCT")
+"""First three bytes of the keys.  One byte for the step and four for the host follow."""
+
+
+class TrialUnit(Unit, Protocol):
+    """Unit with the commands that only a trial needs."""
+
+    def takes_write(self, path: str) -> bool:
+        """Write an unused block with its own contents through a path; return False for a reservation conflict."""
+
+    def promises_to_keep_keys(self) -> bool:
+        """Return True if the device says that its present keys survive a loss of power."""
+
+
+class Undecided(ScoutfsError):
+    """The trial has not shown whether the devices can fence (EAGAIN)."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text, errno.EAGAIN)
+
+
+def is_trial_key(key: int) -> bool:
+    """Return True for the key of a host that runs a trial."""
+    return key >> 40 == _MAGIC
+
+
+class Trial:
+    """Part of one host.  The methods raise ReservationError if the devices cannot fence, and Undecided.
+
+    number: random number of 32 bits that stands for this host
+    pause: called while the other host is awaited; returns False when that has taken too long
+    passed: gets the description of each step that has worked
+    """
+
+    def __init__(
+        self, units: Sequence[TrialUnit], number: int, pause: Callable[[], bool], passed: Callable[[str], None]
+    ) -> None:
+        self._units, self._number, self._pause, self._passed = units, number, pause, passed
+        self._paths = [(unit, path) for unit in units for path in sorted(unit.paths())]
+        self._step = _Step.ARRIVED
+
+    def run(self) -> None:
+        """Run all steps together with the other host.  Afterwards only this one may have a key; `leave` must follow."""
+        self._register("the device has no reservations, two hosts have one initiator, or a check was killed")
+        self._passed(f"this host registers a key through {', '.join(path for _, path in self._paths)}")
+        self._wait("no other host has started the check on these devices", lambda: self._has_reached(_Step.ARRIVED))
+        other = min((key & 0xFFFFFFFF for key in self._others(self._units[0].read())), default=0)
+        self._meet(_Step.MET)
+        for unit in self._units:
+            unit.reserve(self._key)
+        self._meet(_Step.RESERVED)
+        self._check_writes(True, "although it has a key")
+        self._passed("both hosts have reserved the devices, and each path takes a write")
+        first, second = (self._fence, self._be_fenced)[:: 1 if self._number < other else -1]
+        first(_Step.FIRST_FENCE, other)
+        second(_Step.SECOND_FENCE, other)
+        self._meet(_Step.PASSED)
+        self._advance(_Step.LEAVING)
+        # the other host removes its key only after it has seen this step
+        self._wait(_STOPPED, lambda: self._has_reached(_Step.LEAVING) or not any(map(self._others, self._read())))
+
+    def is_reserved(self) -> bool:
+        """Return True if all devices still have the key of this host, and the reservation."""
+        return all(state.admits(self._key) for state in self._read())
+
+    def leave(self) -> None:
+        """Remove the key, as far as the devices answer.  After a failure, the other host is told first."""
+        try:
+            with contextlib.suppress(ScoutfsError):
+                if self._step is not _Step.LEAVING and any(map(self._others, self._read())):
+                    self._step = _Step.FAILED
+                    for unit, path in self._paths:
+                        with contextlib.suppress(ReservationError):
+                            unit.register(path, self._key, replace=True)
+                    while self._is_still_awaited() and self._pause():
+                        pass
+        finally:
+            for unit in self._units:
+                # an interruption may have left paths at different steps
+                for step in _Step:
+                    withdraw_key(unit, _key_of(self._number, step), lambda others: False)
+
+    def _fence(self, step: _Step, other: int) -> None:
+        self._meet(step)
+        for unit in self._units:
+            remove_key(unit, self._key, _key_of(other, step))
+        self._wait(_STOPPED, lambda: self._has_reached(step + 1))
+        self._check_writes(True, "after this host has fenced the other one")
+        self._passed("this host fences the other one, and still writes")
+
+    def _be_fenced(self, step: _Step, other: int) -> None:
+        self._advance(step)
+        self._wait(_STOPPED, lambda: not any(self._key in state.keys for state in self._read()), has_key=False)
+        self._check_writes(False, "although its key was removed: two hosts have one initiator, or the device is faulty")
+        self._passed("the other host fences this one, and each path refuses a write")
+        self._step = _Step(step + 1)
+        self._register("after a fence")
+        self._check_writes(True, "although it has a key again")
+        self._passed("this host registers again, and writes")
+
+    def _register(self, hint: str) -> None:
+        for unit, path in self._paths:
+            try:
+                unit.register(path, self._key, replace=False)
+            except ReservationError as error:
+                raise ReservationError(f"{error} ({hint})") from error
+
+    def _check_writes(self, expected: bool, although: str) -> None:
+        for unit, path in self._paths:
+            if unit.takes_write(path) != expected:
+                raise ReservationError(f"{unit.name}: {path} {'refuses' if expected else 'takes'} a write {although}")
+
+    @property
+    def _key(self) -> int:
+        return _key_of(self._number, self._step)
+
+    def _advance(self, step: _Step) -> None:
+        old, self._step = self._key, step
+        for unit, path in self._paths:
+            unit.change(path, old, self._key)
+
+    def _meet(self, step: _Step) -> None:
+        self._advance(step)
+        self._wait(_STOPPED, lambda: self._has_reached(step))
+
+    def _wait(self, timeout_text: str, condition: Callable[[], bool], *, has_key: bool = True) -> None:
+        while True:
+            for unit, state in zip(self._units, self._read()):
+                others = self._others(state)
+                if any(_step_of(key) == _Step.FAILED for key in others):
+                    raise ReservationError("the check has failed on the other host, or was interrupted: see its output")
+                # a host that leaves has the placeholder for a moment
+                foreign = [key for key in state.keys if not is_trial_key(key) and key != PLACEHOLDER]
+                if foreign or len({key & 0xFFFFFFFF for key in others}) > 1:
+                    raise Undecided(f"{unit.name}: a third host has a key: run the check on two hosts at a time")
+                if has_key and self._key not in state.keys:
+                    raise ReservationError(
+                        f"{unit.name}: the key of this host is gone: two hosts may have one initiator"
+                    )
+                if self._step > _Step.MET and state.reserved is not Reserved.FOR_REGISTRANTS:
+                    raise ReservationError(f"{unit.name}: the device accepts a reservation, but does not keep it")
+            if condition():
+                return
+            if not self._pause():
+                raise Undecided(timeout_text)
+
+    def _has_reached(self, step: int) -> bool:
+        """Return True if all keys of the other host show that step or a later one."""
+        steps = [set(map(_step_of, self._others(state))) for state in self._read()]
+        return all(found and min(found) >= step and _Step.FAILED not in found for found in steps)
+
+    def _is_still_awaited(self) -> bool:
+        return any(_step_of(key) != _Step.FAILED for state in self._read() for key in self._others(state))
+
+    def _others(self, state: UnitState) -> set[int]:
+        return {key for key in state.keys if is_trial_key(key) and key & 0xFFFFFFFF != self._number}
+
+    def _read(self) -> list[UnitState]:
+        return [unit.read() for unit in self._units]
+
+
+_STOPPED = "the other host has stopped answering"
+
+
+class _Step(IntEnum):
+    ARRIVED = 1
+    MET = 2
+    RESERVED = 3
+    FIRST_FENCE = 4
+    FIRST_RETURN = 5
+    SECOND_FENCE = 6
+    SECOND_RETURN = 7
+    PASSED = 8
+    LEAVING = 9
+    FAILED = 255
+
+
+def _key_of(number: int, step: int) -> int:
+    return _MAGIC << 40 | step << 32 | number
+
+
+def _step_of(key: int) -> int:
+    return key >> 32 & 0xFF

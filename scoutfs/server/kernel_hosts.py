@@ -1,0 +1,23 @@
+"""Record in the superblock that hosts with the kernel module belong to the volume (spec 07 §9)."""
+
+from __future__ import annotations
+
+import logging
+
+from scoutfs.format.superblock import SuperFlag
+from scoutfs.log import Log
+from scoutfs.server.trees.group_commit import GroupCommit
+from scoutfs.server.trees.volume import ServerVolume
+
+
+def record_kernel_host(volume: GroupCommit, address: str, log: Log) -> None:
+    """Queue the commit of the flag KERNEL_HOSTS, unless the volume has it, or its reservations exclude the module."""
+    if not (volume.stable.has_kernel_hosts or volume.stable.uses_reservations):
+        text = f"the host at {address} has mounted the volume with the kernel module"
+        effect = "from now on the last member waits for all clients, and key_file is refused"
+        log(logging.INFO, f"{text}: {effect}; 'scoutfs change-kernel-hosts no' takes that back")
+        volume.begin(_set_flag)
+
+
+def _set_flag(volume: ServerVolume) -> None:
+    volume.flags |= SuperFlag.KERNEL_HOSTS.value

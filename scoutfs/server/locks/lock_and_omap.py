@@ -1,0 +1,201 @@
+"""Messages between a server and its mounts that do not concern the volume: locks, open inodes, commit requests.
+
+Thin shell around the pure cores `LockServer`, `ServerLocks` and `OpenInoMaps`: it finds the sessions that their
+messages go to.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Hashable, Iterable
+from functools import partial
+
+from scoutfs.file_locks.server_side import ServerLocks
+from scoutfs.file_locks.stream import Stream
+from scoutfs.format.file_locks import FileLockMessage, parse_messages
+from scoutfs.format.keys import Key
+from scoutfs.format.net import Command
+from scoutfs.locks.messages import LockMessage, parse_recovered
+from scoutfs.network.session import PeerRequest, Response, ServerSession, SessionError
+from scoutfs.server.locks import lock_server
+from scoutfs.server.locks import open_ino_map as omap
+from scoutfs.server.locks.lock_server import LockServer
+from scoutfs.server.locks.open_ino_map import OpenInoMaps
+from scoutfs.server.trees.volume import SequenceNumbers
+
+REVOKE_WARNING = 10.0
+"""Seconds after which a mount that does not release a revoked lock is reported in the log."""
+
+
+class LockAndOmapService:
+    """Locks and open inodes of the mounts of one server.
+
+    After each call the connections of all mounts have to be woken: any of them may have new messages.
+
+    seqs: sequence numbers of the server
+    recovering: mounts that may hold locks of the previous server and have not greeted yet; read again at each
+        OPEN_INO_MAP and GROWTH
+    session: returns the session of a mount, None if the mount has none any more
+    """
+
+    def __init__(
+        self, seqs: SequenceNumbers, recovering: Collection[int], session: Callable[[int], ServerSession | None]
+    ) -> None:
+        self.locks = LockServer(seqs.next, seqs.raise_to, recovering)
+        self.file_locks = ServerLocks(recovering)
+        self._streams: dict[int, Stream] = {}
+        self._recovering = recovering
+        self._maps = {command: OpenInoMaps(command) for command in (Command.OPEN_INO_MAP, Command.GROWTH)}
+        self._session = session
+        self._requests: dict[tuple[int, Command, int], tuple[ServerSession, PeerRequest]] = {}
+        self._revocations: dict[tuple[int, int], LockMessage] = {}
+        """Locks by the rid of the mount and the id of the request that revokes them."""
+        self._revoked_since: dict[tuple[int, int], float] = {}
+        self._late: set[int] = set()
+
+    def greeted(self, rid: int, address: str | None = None, *, offers_growth: bool = False) -> None:
+        """Take note of a mount that has greeted this server for the first time.
+
+        address: its IP address if it has offered FILE_LOCKS
+        """
+        if address is not None and (session := self._session(rid)) is not None:
+            self._streams[rid] = Stream(partial(session.request, Command.FILE_LOCKS))
+        self.file_locks.greeted(rid, address)
+        self._send_file_locks()
+        self._send_locks(self.locks.greeted(rid))
+        for command, maps in self._maps.items():
+            if offers_growth or command is not Command.GROWTH:
+                self._send_maps(command, maps.greeted(rid))
+
+    def lock(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
+        """Handle LOCK.  Raises FormatError: close the connection."""
+        if self._keep(rid, session, request):
+            self._send_locks(self.locks.request(rid, request.id, LockMessage.parse(request.payload)))
+
+    def file_lock_messages(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
+        """Handle FILE_LOCKS; ignored if the mount has left.  Raises FormatError: close the connection."""
+        session.respond(request)
+        for message in parse_messages(request.payload) if rid in self._streams else ():
+            self.file_locks.received(rid, message)
+        self._send_file_locks()
+
+    def open_ino_map(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
+        """Handle OPEN_INO_MAP or GROWTH.  Raises FormatError: close the connection."""
+        if self._keep(rid, session, request):
+            sends = self._maps[request.command].request(rid, request.id, request.payload, defer=bool(self._recovering))
+            self._send_maps(request.command, sends)
+
+    def _keep(self, rid: int, session: ServerSession, request: PeerRequest) -> bool:
+        """Keep a request until it is answered; False if its mount is leaving.
+
+        Processes may still use files of a mount that is leaving, but it could not release a lock granted now.
+        """
+        if self._session(rid) is None:
+            return False
+        self._requests[rid, request.command, request.id] = session, request
+        return True
+
+    def all_greeted(self) -> None:
+        """Continue requests that waited until all recorded mounts have greeted or are gone."""
+        for command, maps in self._maps.items():
+            self._send_maps(command, maps.all_greeted())
+
+    def answered(self, rid: int, response: Response) -> None:
+        """Handle a response; ignored if the mount has left.  Raises FormatError: close the connection."""
+        if response.command is Command.SYNC_LOG_TREES or self._session(rid) is None:
+            return
+        if response.error:
+            raise SessionError(f"{response.command.name} was answered with {response.error.name}")
+        if response.command is Command.LOCK:
+            self._released(rid, response.id, LockMessage.parse(response.payload))
+        elif response.command is Command.FILE_LOCKS:
+            if rid in self._streams:
+                self._streams[rid].acknowledged(response.id)
+        elif response.command is Command.LOCK_RECOVER:
+            self._send_locks(self.locks.recovered(rid, parse_recovered(response.payload)))
+        else:
+            self._send_maps(response.command, self._maps[response.command].answered(rid, response.payload))
+
+    def ask_to_commit(self, rid: int) -> None:
+        """Ask a mount to commit its transaction; ignored if the mount has no session."""
+        self._ask(rid, Command.SYNC_LOG_TREES, b"")
+
+    def leave(self, rid: int) -> None:
+        """Remove a mount from which no message can arrive any more."""
+        self._send_locks(self.locks.leave(rid))
+        self._streams.pop(rid, None)
+        self.file_locks.leave(rid)
+        self._send_file_locks()
+        for command, maps in self._maps.items():
+            self._send_maps(command, maps.leave(rid))
+        for key in [key for key in self._requests if key[0] == rid]:
+            del self._requests[key]
+        for revoked in [revoked for revoked in self._revocations if revoked[0] == rid]:
+            del self._revocations[revoked]
+
+    def waits(self) -> list[tuple[int, Hashable]]:
+        """Return the responses that other mounts wait for, each with the rid of the mount that owes it."""
+        wanted = [(rid, id) for (rid, id), lock in self._revocations.items() if self.locks.is_wanted(lock.key, rid)]
+        maps = [(rid, (command, id)) for command, each in self._maps.items() for rid, id in each.waits()]
+        return [*wanted, *maps, *self.file_locks.waits()]
+
+    def newly_late(self, now: float) -> set[int]:
+        """Return mounts that hold a revoked lock for `REVOKE_WARNING` seconds, and were not returned before.
+
+        Call it regularly: the time of a revocation starts at the first call after it.
+        """
+        self._revoked_since = {key: self._revoked_since.get(key, now) for key in self._revocations}
+        before = self._late
+        self._late = {rid for (rid, _), since in self._revoked_since.items() if now - since >= REVOKE_WARNING}
+        return self._late - before
+
+    def _released(self, rid: int, id: int, lock: LockMessage) -> None:
+        """Handle the response to an invalidation.
+
+        A mount of the original may answer a request of the previous server whose id this server has used again (spec 05
+        §2.10 R8).  The invalidation is repeated then.
+        """
+        revoked = self._revocations.pop((rid, id), None)
+        if revoked is not None and (revoked.key, revoked.new_mode) != (lock.key, lock.new_mode):
+            self._revoke(rid, revoked)
+        else:
+            self._send_locks(self.locks.invalidated(rid, lock))
+
+    def _revoke(self, rid: int, lock: LockMessage) -> None:
+        id = self._ask(rid, Command.LOCK, lock.build())
+        if id is not None:
+            self._revocations[rid, id] = lock
+
+    def _send_locks(self, sends: Iterable[lock_server.Send]) -> None:
+        for send in sends:
+            if isinstance(send, lock_server.Grant):
+                self._answer(send.rid, Command.LOCK, send.id, send.lock.build())
+            elif isinstance(send, lock_server.Invalidate):
+                self._revoke(send.rid, send.lock)
+            else:
+                self._ask(send.rid, Command.LOCK_RECOVER, Key.from_sort_bytes(send.key).build())
+
+    def _send_file_locks(self) -> None:
+        batches: dict[int, list[FileLockMessage]] = {}
+        for rid, message in self.file_locks.outgoing:
+            batches.setdefault(rid, []).append(message)
+        self.file_locks.outgoing.clear()
+        for rid in batches.keys() & self._streams.keys():
+            self._streams[rid].send(batches[rid])
+
+    def _send_maps(self, command: Command, sends: Iterable[omap.Send]) -> None:
+        for send in sends:
+            if isinstance(send, omap.AnswerMap):
+                self._answer(send.rid, command, send.id, send.payload)
+            else:
+                self._ask(send.rid, command, send.payload)
+
+    def _ask(self, rid: int, command: Command, payload: bytes) -> int | None:
+        """Send a request and return its id; None if the mount has no session."""
+        session = self._session(rid)
+        return None if session is None else session.request(command, payload)
+
+    def _answer(self, rid: int, command: Command, id: int, payload: bytes) -> None:
+        found = self._requests.pop((rid, command, id), None)
+        if found is not None:
+            session, request = found
+            session.respond(request, payload)

@@ -1,0 +1,1 @@
+"""Changes of the volume by a server: log trees, merges, free space, the records of mounts, and their commit."""

@@ -1,0 +1,136 @@
+"""Free space that a mount holds, and its way back to the volume (spec 03 §8.2, §8.5; spec 04 §11)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from scoutfs.format.alloc import AllocFlag
+from scoutfs.format.logs import MAX_ZONES
+from scoutfs.metadata.allocator import DATA_COMMIT_LOW
+from scoutfs.metadata.block_lists import BlockList, ListHead
+from scoutfs.metadata.free_extents import NO_ZONES, AllocatorRoot, FreeExtents, Moved, Stop, Zones, move_extents
+from scoutfs.metadata.writer import NoBlocks
+from scoutfs.server.trees.volume import ServerVolume
+
+
+class Lists:
+    """Lists of available and freed metadata blocks of a parsed item, a `LogTrees` or another one that has them."""
+
+    def __init__(self, item: Any) -> None:
+        self.meta_avail = BlockList(ListHead.of(item.meta_avail))
+        self.meta_freed = BlockList(ListHead.of(item.meta_freed))
+
+    def store(self, item: Any) -> None:
+        """Write both list heads into a parsed item."""
+        item.meta_avail = self.meta_avail.head.fields()
+        item.meta_freed = self.meta_freed.head.fields()
+
+    def take_back(self, volume: ServerVolume) -> None:
+        """Return all blocks to the volume; the lists are empty afterwards."""
+        volume.allocator.take_back(self.meta_freed)
+        volume.allocator.take_back(self.meta_avail)
+
+
+def take_back_lists(volume: ServerVolume, item: Any) -> None:
+    """Return the blocks of both lists of a parsed item to the volume, before the item is deleted."""
+    Lists(item).take_back(volume)
+
+
+def give_metadata(volume: ServerVolume, lists: Lists, low: int, target: int) -> None:
+    """Fill the list of a client that has fewer than `low` blocks.  Raises NoBlocks only if the list stays empty."""
+    try:
+        volume.allocator.fill(lists.meta_avail, low, target)
+    except NoBlocks:
+        if not lists.meta_avail.head.first_nr:
+            raise
+
+
+class Space(Lists):
+    """Free metadata and data blocks of a parsed `LogTrees`."""
+
+    def __init__(self, volume: ServerVolume, item: Any) -> None:
+        super().__init__(item)
+        self.data_avail = _extents(volume, item.data_avail)
+        self.data_freed = _extents(volume, item.data_freed)
+
+    def store(self, item: Any) -> None:
+        """Write list heads and tree roots into a parsed item."""
+        super().store(item)
+        item.data_avail = self.data_avail.root.fields()
+        item.data_freed = self.data_freed.root.fields()
+
+    def give_metadata(self, volume: ServerVolume, clients: int) -> None:
+        """Fill the block list for a transaction of one of `clients` mounts, and set the flag for low space."""
+        targets, each = volume.targets, volume.targets.shared_by(clients)
+        if self.meta_avail.head.total_nr > 2 * each.client:
+            volume.allocator.take_back(self.meta_avail)  # it is from a time with fewer mounts
+        give_metadata(volume, self, each.client_low, each.client)
+        # Only a commit swaps the trees, so the larger one counts.
+        most = max(volume.allocator.meta_avail.total_len, volume.allocator.meta_freed.total_len)
+        is_low = most <= targets.reserved(clients) or volume.allocator.free_blocks <= targets.merging(clients)
+        self.meta_avail.head = self.meta_avail.head._replace(flags=_low_flag(is_low))
+
+    def give_data(self, volume: ServerVolume, zones: Zones, others: int) -> None:
+        """Fill the free data for a transaction, and set the flag for low space; see `data_wanted` for `others`."""
+        targets = volume.targets
+        wanted = targets.data_wanted(self.data_avail.total_len, volume.data_alloc.total_len, others)
+        stop = Stop.DONE
+        if wanted:
+            stop = _move(volume, self.data_avail, volume.data_alloc, wanted, zones).stop
+        # Without the flag, a client below `DATA_COMMIT_LOW` commits to get more: it must be able to get some.
+        gets_more = stop in (Stop.BUDGET, Stop.LOW) or targets.data_wanted(
+            self.data_avail.total_len, volume.data_alloc.total_len
+        )
+        is_low = self.data_avail.total_len < DATA_COMMIT_LOW and not gets_more
+        self.data_avail.flags = _low_flag(is_low)
+
+    def recall_data(self, volume: ServerVolume, kept: int) -> None:
+        """Return free data blocks to the volume, as many as one change may, except for `kept` of them."""
+        _move(volume, volume.data_alloc, self.data_avail, self.data_avail.total_len - kept)
+        self.data_avail.flags = 0  # the next transaction can bring more
+
+    def return_freed_data(self, volume: ServerVolume) -> bool:
+        """Return freed data blocks to the volume, as many as one change may; True if none are left."""
+        return _return(volume, self.data_freed)
+
+    def return_all(self, volume: ServerVolume) -> bool:
+        """Return all space to the volume, or as much as one change may; True if nothing is left."""
+        self.take_back(volume)
+        return _return(volume, self.data_avail) and _return(volume, self.data_freed)
+
+
+def zones_of(extents: FreeExtents, zone_blocks: int) -> int:
+    """Return the mask of the data zones that free extents overlap; bit n is zone n."""
+    mask = 0
+    for extent in extents.extents():
+        first = extent.start // zone_blocks
+        last = min((extent.start + extent.length - 1) // zone_blocks, MAX_ZONES - 1)
+        if first <= last:
+            mask |= (2 << last) - (1 << first)
+    return mask
+
+
+def _extents(volume: ServerVolume, root: Any) -> FreeExtents:
+    return FreeExtents(volume.writer, volume.allocator, AllocatorRoot.of(root))
+
+
+def _return(volume: ServerVolume, extents: FreeExtents) -> bool:
+    # an empty tree whose root says otherwise is reported by `move_extents`
+    done = _move(volume, volume.data_alloc, extents, extents.total_len).stop in (Stop.DONE, Stop.EMPTY)
+    if done:
+        extents.flags = 0
+    return done
+
+
+def _move(volume: ServerVolume, to: FreeExtents, source: FreeExtents, total: int, zones: Zones = NO_ZONES) -> Moved:
+    """Move free extents, as many as one change may, but at least one: the caller repeats the call for more."""
+    least = to.blocks_of_change() + source.blocks_of_change() + volume.allocator.few
+    budget = max(volume.targets.move_budget, least)
+    return move_extents(to, source, total, volume.allocator, zones=zones, budget=budget)
+
+
+def _low_flag(is_low: bool) -> int:
+    return int(AllocFlag.LOW) if is_low else 0
+
+
+__all__ = ["NO_ZONES", "Lists", "Space", "give_metadata", "take_back_lists", "zones_of"]

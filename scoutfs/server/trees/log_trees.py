@@ -1,0 +1,175 @@
+"""Log trees of mounts: open and commit transactions, finalize trees (spec 03 §8.2, §8.3, §8.5; spec 04 §11)."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from typing import Any
+
+from scoutfs.format.keys import SrchType
+from scoutfs.format.logs import LogTrees, LogTreesFlag
+from scoutfs.format.srch import LOG_BLOCK_LIMIT, SrchFile
+from scoutfs.server.trees.client_space import Space, zones_of
+from scoutfs.server.trees.data_zones import zone_words, zones_for
+from scoutfs.server.trees.items import KEY_MAX, Declined, log_trees_key, parsed, srch_key
+from scoutfs.server.trees.volume import SEQ_MAX, ServerVolume
+
+_NO_ZONES = zone_words(0)
+
+
+def newest(volume: ServerVolume, rid: int) -> Any | None:
+    """Return the parsed `LogTrees` of a mount with the greatest nr, None if there is none."""
+    items = volume.logs_root.items_reversed(log_trees_key(rid, 0), log_trees_key(rid, KEY_MAX))
+    item = next(items, None)
+    return None if item is None else parsed(LogTrees, item, volume)
+
+
+def all_log_trees(volume: ServerVolume) -> list[Any]:
+    """Return all parsed `LogTrees` in the order of rid and nr."""
+    return [parsed(LogTrees, item, volume) for item in volume.logs_root.items()]
+
+
+def newest_of_each(volume: ServerVolume) -> dict[int, Any]:
+    """Return the parsed `LogTrees` with the greatest nr of each mount, by rid."""
+    return {trees.rid: trees for trees in all_log_trees(volume)}
+
+
+def store(volume: ServerVolume, trees: Any) -> bytes:
+    """Write a `LogTrees` into its item, or into a new one; return the 472 bytes."""
+    value = LogTrees.build(trees)
+    volume.logs_root.force(log_trees_key(trees.rid, trees.nr), value)
+    return value
+
+
+def is_open(trees: Any) -> bool:
+    """Return True if a transaction is open: the mount may write to its free blocks."""
+    return trees.get_trans_seq > trees.commit_trans_seq
+
+
+def is_finalized(trees: Any) -> bool:
+    """Return True if the mount does not use the tree any more, and it only waits to be merged."""
+    return bool(trees.flags & LogTreesFlag.FINALIZED)
+
+
+def next_trees(rid: int, previous: Any | None) -> Any:
+    """Return a new `LogTrees`, not stored yet, for a mount whose `previous` one is finalized or missing."""
+    trees = LogTrees.parse(bytes(LogTrees.sizeof()))
+    trees.rid, trees.nr = rid, 1 if previous is None else previous.nr + 1
+    return trees
+
+
+def open_transaction(
+    volume: ServerVolume, trees: Any, clients: int, kept: int = 0, recalled_to: int | None = None
+) -> bytes:
+    """Open a transaction and fill the free space of the mount; return the stored item.
+
+    trees: parsed `LogTrees` without an open transaction
+    clients: number of mounts that write
+    kept: maximum number of freed metadata blocks that stay in the list of the mount
+    recalled_to: number of free data blocks that the mount keeps, if another mount needs the rest
+    """
+    zone_blocks = volume.volopt.data_alloc_zone_blocks if volume.volopt.set_bits & 1 else 0
+    others = all_log_trees(volume) if zone_blocks else []
+    zones = zones_for(trees.rid, others, zone_blocks, volume.total_data_blocks)
+    space = Space(volume, trees)
+    if space.meta_freed.head.total_nr > kept:
+        volume.allocator.take_back(space.meta_freed)
+    space.return_freed_data(volume)
+    space.give_metadata(volume, clients)
+    if recalled_to is not None and space.data_avail.total_len > recalled_to:
+        space.recall_data(volume, recalled_to)
+    else:
+        # after the start of a merge, all mounts begin new log trees at the same time
+        space.give_data(volume, zones, 1 if trees.get_trans_seq else clients)
+    space.store(trees)
+    trees.data_alloc_zone_blocks = zone_blocks
+    trees.data_alloc_zones = zone_words(zones_of(space.data_avail, zone_blocks)) if zone_blocks else _NO_ZONES
+    trees.get_trans_seq = volume.next_seq()
+    return store(volume, trees)
+
+
+def drain_freed_data(volume: ServerVolume, opened: bytes) -> tuple[bytes, bool]:
+    """Return more of the data blocks that a mount has freed to the volume, before the mount gets its transaction.
+
+    opened: item that `open_transaction` or the last call of this function returned
+
+    Returns the new item, and True if no freed data is left.
+    """
+    wanted = LogTrees.parse(opened)
+    trees = newest(volume, wanted.rid)
+    fields = ("nr", "get_trans_seq", "commit_trans_seq", "flags")
+    if trees is None or any(trees[name] != wanted[name] for name in fields) or not trees.data_freed.total_len:
+        return opened, True
+    space = Space(volume, trees)
+    done = space.return_freed_data(volume)
+    space.store(trees)
+    return store(volume, trees), done
+
+
+def commit_transaction(volume: ServerVolume, rid: int, committed: Any) -> None:
+    """Record the log tree of a mount at the end of a transaction.  A repeated commit changes nothing.
+
+    Raises Declined: EIO if the tree is of another mount or the transaction is not open, ENOENT if the tree does not
+        exist.
+
+    committed: parsed `LogTrees` from the mount
+    """
+    if committed.rid != rid:
+        raise Declined(f"mount {rid:016x} commits the log tree of {committed.rid:016x}", errno.EIO)
+    item = volume.logs_root.lookup(log_trees_key(rid, committed.nr))
+    if item is None:
+        raise Declined(f"mount {rid:016x} commits log tree {committed.nr}, which does not exist", errno.ENOENT)
+    trees = parsed(LogTrees, item, volume)
+    if committed.get_trans_seq not in (trees.get_trans_seq, trees.commit_trans_seq):
+        text = f"transaction {committed.get_trans_seq}, {trees.get_trans_seq} is open"
+        raise Declined(f"mount {rid:016x} commits {text}", errno.EIO)
+    if is_finalized(trees):
+        raise Declined(f"mount {rid:016x} commits log tree {committed.nr}, which is finalized", errno.EIO)
+    if trees.commit_trans_seq == committed.get_trans_seq:
+        return
+    # Lock recovery misses the seq of a lock that the mount had released before, but items may still have it.
+    if committed.max_item_seq > SEQ_MAX:
+        text = f"mount {rid:016x} has items with the sequence number {committed.max_item_seq}"
+        volume.writer.report_damage("log trees", text)
+        committed.max_item_seq = 0
+    volume.seqs.raise_to(committed.max_item_seq)
+    committed.flags, committed.finalize_seq = trees.flags, trees.finalize_seq
+    if committed.srch_file.blocks >= LOG_BLOCK_LIMIT:
+        rotate_srch_log(volume, committed)
+    committed.commit_trans_seq = committed.get_trans_seq
+    store(volume, committed)
+
+
+def rotate_srch_log(volume: ServerVolume, trees: Any) -> None:
+    """Move the search log of a mount, if it has one, to the files to compact.  The mount starts a new log."""
+    blkno = trees.srch_file.ref.blkno
+    if blkno:
+        volume.events["srch_rotate_log"] += 1
+        volume.srch_root.force(srch_key(SrchType.LOG, blkno), SrchFile.build(trees.srch_file))
+        trees.srch_file = SrchFile.parse(bytes(SrchFile.sizeof()))
+
+
+def finalize(volume: ServerVolume, trees: Any, *, reclaim: bool = False) -> bool:
+    """Return the free space of a log tree to the volume, as much as one change may, and finalize the tree.
+
+    False if there is more free space: another change has to go on.
+
+    reclaim: the mount is gone, and its open transaction is void
+    """
+    rotate_srch_log(volume, trees)
+    space = Space(volume, trees)
+    done = space.return_all(volume)
+    space.store(trees)
+    if done:
+        if reclaim:
+            volume.events["reclaimed_open_logs"] += 1
+            trees.commit_trans_seq = trees.get_trans_seq
+            trees.data_alloc_zone_blocks, trees.data_alloc_zones = 0, _NO_ZONES
+        trees.flags |= LogTreesFlag.FINALIZED
+        trees.finalize_seq = volume.next_seq()
+    store(volume, trees)
+    return done
+
+
+Step = Callable[[ServerVolume], bool]
+"""A change that is to be made again, in another commit, until it returns True."""

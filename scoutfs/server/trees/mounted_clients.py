@@ -1,0 +1,69 @@
+"""Mounts that the volume records, from their first greeting until they are reclaimed (spec 03 §3.3, §5.6)."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from scoutfs.format.keys import Key
+from scoutfs.format.quorum import MountedClient, MountedClientFlag, SlotAddress, address_from_struct, address_to_struct
+from scoutfs.server.trees.items import mounted_client_key, parsed
+from scoutfs.server.trees.volume import ServerVolume
+
+
+class RecordedMount(NamedTuple):
+    """Record of a mount; `member` is True if it has a quorum slot, `reports` if it answers PROGRESS."""
+
+    rid: int
+    member: bool
+    address: SlotAddress
+    reports: bool = False
+
+
+def is_recorded(volume: ServerVolume, rid: int) -> bool:
+    """Return True if the volume records the mount."""
+    return volume.mounted_clients.lookup(mounted_client_key(rid)) is not None
+
+
+def is_member(volume: ServerVolume, rid: int) -> bool:
+    """Return True if the volume records the mount as one with a quorum slot."""
+    item = volume.mounted_clients.lookup(mounted_client_key(rid))
+    return item is not None and bool(parsed(MountedClient, item, volume).flags & MountedClientFlag.QUORUM)
+
+
+def record(volume: ServerVolume, mount: RecordedMount) -> None:
+    """Record a mount; an existing record is not changed."""
+    key = mounted_client_key(mount.rid)
+    if volume.mounted_clients.lookup(key) is None:
+        flags = MountedClientFlag.QUORUM * mount.member | MountedClientFlag.PROGRESS * mount.reports
+        fields = {"addr": address_to_struct(mount.address), "flags": flags, "garbage": bytes(7)}
+        volume.mounted_clients.insert(key, MountedClient.build(fields))
+
+
+def set_member(volume: ServerVolume, rid: int, member: bool) -> None:
+    """Change whether the record of a mount, if there is one, shows a quorum slot."""
+    item = volume.mounted_clients.lookup(key := mounted_client_key(rid))
+    if item is not None:
+        fields = parsed(MountedClient, item, volume)
+        fields.flags = fields.flags & ~int(MountedClientFlag.QUORUM) | MountedClientFlag.QUORUM * member
+        volume.mounted_clients.update(key, MountedClient.build(fields))
+
+
+def forget(volume: ServerVolume, rid: int) -> None:
+    """Remove the record of a mount, if there is one.  Reclaim its resources first."""
+    if is_recorded(volume, rid):
+        volume.mounted_clients.delete(mounted_client_key(rid))
+
+
+def recorded_mounts(volume: ServerVolume) -> list[RecordedMount]:
+    """Return all mounts that the volume records; raises DamagedBlock."""
+    mounts = []
+    for item in volume.mounted_clients.items():
+        client = parsed(MountedClient, item, volume)
+        address = address_from_struct(client.addr) or _NO_ADDRESS
+        member = bool(client.flags & MountedClientFlag.QUORUM)
+        reports = bool(client.flags & MountedClientFlag.PROGRESS)
+        mounts.append(RecordedMount(Key.from_sort_bytes(item.key).first, member, address, reports))
+    return mounts
+
+
+_NO_ADDRESS = SlotAddress("0.0.0.0", 0)

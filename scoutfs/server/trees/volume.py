@@ -1,0 +1,169 @@
+"""Volume with the uncommitted changes of the server, and its commit through a new super block (spec 04 §10)."""
+
+from __future__ import annotations
+
+import errno
+import secrets
+import threading
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from construct import Container, ListContainer
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.format.superblock import GENERATION_TAG_BITS, Generation, SuperBlock
+from scoutfs.metadata.blocks import BlockReader
+from scoutfs.metadata.btree import Root
+from scoutfs.metadata.btree_writer import BtreeWriter
+from scoutfs.metadata.free_extents import AllocatorRoot, FreeExtents
+from scoutfs.metadata.writer import BlockWriter
+from scoutfs.server.trees.allocator import ServerAllocator
+from scoutfs.server.trees.watermarks import ORIGINAL_TARGETS, AllocatorWatermarks
+from scoutfs.storage.volume import SUPER_OFFSET
+
+_FIELDS = ("flags", "inode_count", "next_ino", "volopt", "qconf", "total_meta_blocks", "total_data_blocks")
+"""Fields of the super block that are attributes of a `ServerVolume`."""
+
+SEQ_MAX = 2**63 - 1
+"""Greatest sequence number that a volume can have."""
+
+
+class SequenceNumbers:
+    """Thread-safe counter for the sequence numbers of a server."""
+
+    def __init__(self, last: int = 0) -> None:
+        self.last = last
+        """Last allocated sequence number."""
+        self._lock = threading.Lock()
+
+    def next(self) -> int:
+        """Return a number greater than all before."""
+        with self._lock:
+            self.last += 1
+            return self.last
+
+    def raise_to(self, number: int) -> None:
+        """Raise the next sequence numbers above `number`.
+
+        Raises ScoutfsError (EIO) for one that no volume comes to: the super block would have it from then on, and soon
+        there would be none left.
+        """
+        if number > SEQ_MAX:
+            text = f"{number} is said to be a sequence number, which no volume ever comes to: fsck.scoutfs says where"
+            raise ScoutfsError(text, errno.EIO)
+        with self._lock:
+            self.last = max(self.last, number)
+
+
+class ServerVolume:
+    """Trees, free space and counters of a volume with uncommitted changes.
+
+    `stable` is the last committed super block, which clients read.  Changes become visible with `commit`.
+
+    super_block: super block to start from
+    new_seq: returns random numbers of 64 bits for new blocks
+    seqs: sequence numbers, raised above that of the super block
+    """
+
+    def __init__(
+        self,
+        reader: BlockReader,
+        super_block: SuperBlock,
+        new_seq: Callable[[], int],
+        targets: AllocatorWatermarks = ORIGINAL_TARGETS,
+        seqs: SequenceNumbers | None = None,
+    ) -> None:
+        raw = super_block.raw
+        self.stable = super_block
+        self.targets = targets
+        self.seqs = SequenceNumbers() if seqs is None else seqs
+        self.seqs.raise_to(raw.seq)
+        self.flags: int = raw.flags
+        self.inode_count: int = raw.inode_count
+        self.next_ino: int = raw.next_ino
+        self.volopt, self.qconf = raw.volopt, raw.qconf
+        self.total_meta_blocks: int = raw.total_meta_blocks
+        self.total_data_blocks: int = raw.total_data_blocks
+        self.writer = BlockWriter(reader, new_seq)
+        self.failed_flushes: int | None = None
+        """`Health.failed_flushes` before the first change of the next commit, if other threads flush the device."""
+        self.allocator = ServerAllocator(self.writer, raw, targets)
+        self.fs_root = self._tree(raw.fs_root)
+        self.logs_root = self._tree(raw.logs_root)
+        self.log_merge = self._tree(raw.log_merge)
+        self.mounted_clients = self._tree(raw.mounted_clients)
+        self.srch_root = self._tree(raw.srch_root)
+        self.data_alloc = FreeExtents(self.writer, self.allocator, AllocatorRoot.of(raw.data_alloc))
+        self.events = Counter[str]()
+        """Increments of the counters of the mount, which take effect with the commit."""
+        self.raise_generation: Callable[[Generation], bool] = lambda generation: False
+        """`Volume.raise_generation`, which a commit calls if a mount has joined or left."""
+        # One tag for all steps: the retry of a commit that may have reached the disk must write the same generation.
+        self._tag = secrets.randbits(GENERATION_TAG_BITS)
+        self.before_flush: Callable[[], None] = lambda: None
+        """Callback of a commit after the server has written its blocks; an error prevents the commit."""
+
+    @property
+    def is_changed(self) -> bool:
+        """True if there are changes to commit; allocated sequence numbers alone are none."""
+        raw = self.stable.raw
+        return self.writer.dirty_bytes > 0 or any(getattr(self, name) != raw[name] for name in _FIELDS)
+
+    def next_seq(self) -> int:
+        """Return a new sequence number, greater than all before it."""
+        return self.seqs.next()
+
+    def count_inodes(self, change: int) -> None:
+        """Add `change` to the number of inodes.
+
+        The number wraps, like in the original: deleting files has to work even if the count is too low.
+        """
+        self.inode_count = (self.inode_count + change) % 2**64
+
+    def commit(self, clients: int) -> None:
+        """Write all changes, then a super block that refers to them, which becomes `stable`.
+
+        Blocks until everything is on stable storage.  After an error `stable` is as before, and the changes remain for
+        the next commit.  Raises NoBlocks if the volume is full, DeviceError, and errors of reading blocks.
+
+        clients: number of mounts
+        """
+        device = self.writer.reader.device
+        self.allocator.prepare()
+        self.writer.write()
+        super_block = self._next_super()
+        if super_block.raw.mounted_clients != self.stable.raw.mounted_clients:
+            generation = super_block.generation.next(self._tag)
+            if self.raise_generation(generation):
+                super_block.raw.id = generation.id
+        data = super_block.build()
+        self.before_flush()
+        device.flush(since=self.failed_flushes)
+        device.write(SUPER_OFFSET, data, durable=True)
+        self.stable = super_block
+        self.allocator.swap(clients)
+
+    def _next_super(self) -> SuperBlock:
+        """Return a super block that refers to the current trees."""
+        raw = self.stable.raw.copy()
+        raw.hdr = raw.hdr.copy()
+        raw.hdr.seq += 1
+        raw.seq = self.seqs.last
+        raw.update({name: getattr(self, name) for name in _FIELDS})
+        changed: dict[str, Any] = self.allocator.fields()
+        changed["data_alloc"] = self.data_alloc.root.fields()
+        for name in ("fs_root", "logs_root", "log_merge", "mounted_clients", "srch_root"):
+            changed[name] = getattr(self, name).root.fields()
+        raw.update(_as_parsed(changed))
+        return SuperBlock(raw)
+
+    def _tree(self, parsed: Any) -> BtreeWriter:
+        return BtreeWriter(self.writer, self.allocator, Root.of(parsed))
+
+
+def _as_parsed(fields: Any) -> Any:
+    """Convert dicts and lists to the containers that parsing returns."""
+    if isinstance(fields, dict):
+        return Container({name: _as_parsed(value) for name, value in fields.items()})
+    return ListContainer(map(_as_parsed, fields)) if isinstance(fields, list) else fields

@@ -1,0 +1,76 @@
+"""Leases of simulated servers, with the rules of real ones, and their invariant (docs/decisions/leases.md).
+
+L1: when a server may reclaim a mount that has never asked it, the leases of all earlier servers have ended.
+
+The model takes the worst case.  A server goes on reading for a while after its process has ended, like one that is
+fenced and alive.  After each read, a mount with the slowest clock gets all of its authority.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from scoutfs.fencing.leases import DRIFT, GRACE, LENGTH, Grants, lease_end
+from scoutfs.format.quorum import QuorumBlock
+from scoutfs.quorum.doubts import DoubtCheck, lease_length
+from scoutfs.quorum.leaders import Blocks, later_leader
+from scoutfs.server.fencing.authority import CHECKS_PER_LEASE
+from scoutfs.simulation.member_view import MemberView
+from scoutfs.simulation.world import World
+
+AFTERLIFE = 10.0
+"""Maximum seconds for which a server reads on after its end."""
+
+_MOUNT, _LOST_MOUNT = 1, 2
+
+
+class SimulatedAuthority:
+    """Leases of the server of `member`, which has just come up.
+
+    blocks: quorum blocks after all fencing
+    earlier_end: see `Grants`
+    """
+
+    def __init__(self, member: MemberView, cluster: World[Any], blocks: Blocks, earlier_end: float) -> None:
+        self._member, self._cluster, self._term = member, cluster, member.server.term
+        self._grants = Grants(lease_length(blocks[member.slot], self._term), earlier_end)
+        self._doubts = DoubtCheck(member.slot, self._term)
+        self._slots = set(member.config.slots)
+        self._checked, self._ends = member.now, float("inf")
+        if not member.original:
+            wait = max(self._grants.revoke(_LOST_MOUNT) - member.now, 0.0) / member.rate
+            cluster.schedule.at(cluster.now + wait, self._reclaim)
+        self._begin_read(None, None)
+
+    def end(self) -> None:
+        """Note the end of the server."""
+        self._ends = min(self._ends, self._cluster.now + AFTERLIFE * self._cluster.random.random())
+
+    def _reclaim(self, _: None, __: None) -> None:
+        if self._ends == float("inf"):
+            self._cluster.tell(self._member, "server", "may reclaim mounts of earlier servers")
+            self._cluster.invariants.reclaiming(self._member, self._term, GRACE / (1 + DRIFT) - 1e-6)
+
+    def _begin_read(self, _: None, __: None) -> None:
+        member, cluster = self._member, self._cluster
+        if self._ends == float("inf"):
+            self._slots = set(cluster.disk.config.slots)
+        if cluster.now < self._ends:
+            early = {slot: cluster.disk.blocks[slot] for slot in self._slots}
+            done = max(cluster.paths[member.slot].read_time(cluster.now, cluster.random), member.paused_until)
+            cluster.schedule.at(done, self._end_read, early, member.now)
+
+    def _end_read(self, early: dict[int, QuorumBlock], began: float) -> None:
+        member, cluster, grants = self._member, self._cluster, self._grants
+        blocks = cluster.read_blocks(member.slot, early)
+        if None in blocks.values() or later_leader(blocks, self._term) is not None:
+            if member.now >= self._checked + LENGTH:
+                return
+        else:
+            self._checked = began
+            if self._doubts.passes(blocks) or not member.rules.doubt_silent_leader:
+                grants.confirmed(began)
+        if seconds := grants.grant(_MOUNT, member.now):
+            slowest = 1 - cluster.config.clock_drift
+            cluster.invariants.leased(member, self._term, cluster.now + lease_end(0.0, seconds) / slowest)
+        cluster.schedule.at(cluster.now + grants.length / CHECKS_PER_LEASE, self._begin_read)

@@ -1,0 +1,91 @@
+"""`scoutfs change-kernel-hosts`: the flag KERNEL_HOSTS of an unmounted volume (spec 07 §9)."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.format.block import SMALL_BLOCK_SIZE
+from scoutfs.format.quorum import SlotAddress
+from scoutfs.format.superblock import SuperBlock, SuperFlag
+from scoutfs.storage import Device, SystemIO, read_quorum_block
+from scoutfs.storage.confirmations import is_confirmed
+from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
+from scoutfs.tools.offline.contents import identify_for_writing
+from scoutfs.tools.offline.super_blocks import (
+    changed_super,
+    check_unused,
+    end_mounts,
+    is_dead_here,
+    open_device,
+    read_meta_super,
+)
+
+_DESCRIPTION = """\
+Record whether hosts with the kernel module belong to a volume that is not mounted.  If they do, the last member waits
+for all clients to leave, and mounts with key_file are refused.  A leader without a key records it by itself when it
+finds a mount of the module.
+
+A member that has crashed counts as mounted until 'scoutfs confirm-dead' has named it."""
+
+_EXAMPLES = """\
+examples:
+  scoutfs change-kernel-hosts yes /dev/meta
+  scoutfs change-kernel-hosts no /dev/meta"""
+
+
+def add_parser(subparsers: Any) -> None:
+    """Add the parser of the command."""
+    parser: argparse.ArgumentParser = subparsers.add_parser(
+        "change-kernel-hosts",
+        description=_DESCRIPTION,
+        epilog=_EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("answer", choices=("yes", "no"), help="whether such hosts belong to the volume")
+    parser.add_argument("device", metavar="DEVICE", help="metadata device of the volume, or its only device")
+
+
+def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
+    """Run the command and return its exit status; raises ScoutfsError."""
+    belong = args.answer == "yes"
+    with open_device(args.device, "meta", io or SystemIO()) as meta:
+        old = read_meta_super(meta)
+        identify_for_writing([meta])
+        config = old.quorum_config
+        if belong and (obstacle := module_obstacle(config.slots, uses_reservations=old.uses_reservations)):
+            raise ScoutfsError(f"{meta.path}: {obstacle}", errno.EINVAL)
+
+        def is_dead(fsid: int, rid: int) -> bool:
+            return is_dead_here(fsid, rid) or is_confirmed(meta, fsid, config, rid)
+
+        check_unused(meta, old, "change its hosts", is_dead)
+        if not belong:
+            _forget_members(meta, old)
+        flags = old.raw.flags & ~int(SuperFlag.KERNEL_HOSTS) | SuperFlag.KERNEL_HOSTS * belong
+        meta.write(SUPER_OFFSET, changed_super(old, {"flags": flags}), durable=True)
+    print(f"{meta.path}: {'' if belong else 'no '}hosts with the kernel module belong to the volume now")
+    return 0
+
+
+def module_obstacle(slots: Mapping[int, SlotAddress], *, uses_reservations: bool) -> str:
+    """Return why the kernel module cannot mount a volume, empty if it can."""
+    if uses_reservations:
+        return "the kernel module cannot use persistent reservations: choose the fencing method daemon"
+    if any(":" in slot.address for slot in slots.values()):
+        return "the kernel module cannot use IPv6: give the quorum slots IPv4 addresses"
+    return ""
+
+
+def _forget_members(meta: Device, super_block: SuperBlock) -> None:
+    """Give the blocks of the module a mark: otherwise the next server would set the flag again."""
+    end_mounts(meta, super_block)
+    for slot in super_block.quorum_config.slots:
+        block = read_quorum_block(meta, super_block.fsid, slot)
+        if block.is_of_module:
+            marked = replace(block, mark=block.own_mark)
+            meta.write(QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE, marked.build(), durable=True)

@@ -1,0 +1,160 @@
+"""`scoutfs check-fencing`: trial of the persistent reservations of devices, from two hosts."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import errno
+import secrets
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from enum import IntEnum
+from typing import Any, cast
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.reservation_rules import ReservationError, Reserved
+from scoutfs.fencing.trial import Trial, TrialUnit, Undecided, is_trial_key
+from scoutfs.storage import Device, Sharing, SystemIO
+from scoutfs.storage.logical_units import NoReservations
+from scoutfs.tools.json_output import json_line
+from scoutfs.tools.offline.contents import refuse_signatures
+from scoutfs.tools.offline.live_mounts import refuse_mounted
+
+_POLL = 0.1
+
+_STEP_TIMEOUT = 60.0
+"""Seconds for a step of the other host once it has arrived, and for storage that was restarted."""
+
+_DESCRIPTION = """\
+Try whether devices can fence a host by persistent reservations.  Run the command on two hosts at the same time.
+
+Each host registers a key through each path, reserves the devices, removes the key of the other host, and checks that
+the devices refuse its own writes while it has no key.  Devices that are in use are refused.  No contents change, and no
+key stays."""
+
+_EPILOG = """\
+exit status: 0 if the devices can fence, 1 if the check could not be made, 2 if they cannot,
+3 if they can but lose the keys at a restart, 64 for a wrong command line
+
+examples:
+  scoutfs check-fencing /dev/meta /dev/data              # on two hosts
+  scoutfs check-fencing --restart /dev/meta /dev/data    # on one of them, to restart the storage too"""
+
+
+class _Verdict(IntEnum):
+    WORKS = 0
+    UNDECIDED = 1
+    FAILS = 2
+    LOSES_KEYS = 3
+
+
+def add_parser(subparsers: Any) -> None:
+    """Add the parser of the command."""
+    parser: argparse.ArgumentParser = subparsers.add_parser(
+        "check-fencing", description=_DESCRIPTION, epilog=_EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("devices", metavar="DEVICE", nargs="+", help="whole SCSI, NVMe or multipath device")
+    parser.add_argument("--restart", action="store_true", help="ask for a restart of the storage, and check the keys")
+    parser.add_argument(
+        "--timeout", type=float, default=300.0, metavar="SECONDS", help="time to wait for the other host (default 300)"
+    )
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
+
+
+def run(args: argparse.Namespace, io: SystemIO | None = None, sleep: Callable[[float], None] = time.sleep) -> int:
+    """Run the command and return its exit status; raises ScoutfsError if it refuses the devices."""
+    steps: list[str] = []
+    deadline = time.monotonic() + args.timeout
+
+    def passed(text: str) -> None:
+        nonlocal deadline
+        if steps:
+            deadline = time.monotonic() + _STEP_TIMEOUT
+        steps.append(text)
+        if not args.json:
+            print(f"ok: {text}", flush=True)
+            if len(steps) == 1:
+                print("waiting for the same command on a second host", flush=True)
+
+    def pause() -> bool:
+        sleep(_POLL)
+        return time.monotonic() < deadline
+
+    with contextlib.ExitStack() as stack:
+        devices = [
+            stack.enter_context(Device.open(path, writable=True, sharing=Sharing.EXCLUSIVE, io=io))
+            for path in args.devices
+        ]
+        try:
+            units = [cast(TrialUnit, device.logical_unit()) for device in devices]
+            _refuse_used(devices, units)
+            trial = Trial(units, secrets.randbits(32), pause, passed)
+            stack.enter_context(_signals_interrupt())
+            stack.callback(trial.leave)
+            trial.run()
+            verdict, text = _check_persistence(trial, units, sleep, restart=args.restart)
+        except (NoReservations, ReservationError) as error:
+            remedy = "correct that, or use 'mkfs.scoutfs --fencing daemon' and scoutfs-fenced(8)"
+            verdict, text = _Verdict.FAILS, f"Fencing by reservations does NOT work: {error}: {remedy}."
+        except Undecided as error:
+            verdict, text = _Verdict.UNDECIDED, f"No result: {error}."
+            deadline = 0.0
+    if args.json:
+        print(json_line({"verdict": verdict.name.lower(), "text": text, "passed": steps}), end="")
+    else:
+        print(text)
+    return int(verdict)
+
+
+def _refuse_used(devices: Sequence[Device], units: Sequence[TrialUnit]) -> None:
+    for device in devices:
+        refuse_signatures(device)
+    refuse_mounted(devices, "check other devices of the same storage")
+    for device, unit in zip(devices, units):
+        if device.visitor is not None:
+            device.visitor.leave()
+        state = unit.read()
+        if state.reserved is not Reserved.NOT or not all(map(is_trial_key, state.keys)):
+            text = "the device has keys or a reservation, so it may be in use: see 'sg_persist --read-full-status'"
+            remedy = "if no host needs them, remove them with 'sg_persist --out --clear'"
+            raise ScoutfsError(f"{device.path}: {text}; {remedy}", errno.EBUSY)
+
+
+def _check_persistence(
+    trial: Trial, units: Sequence[TrialUnit], sleep: Callable[[float], None], *, restart: bool
+) -> tuple[_Verdict, str]:
+    if restart:
+        print("Restart the storage now, and press Enter when it is back.", file=sys.stderr, flush=True)
+        if not sys.stdin.readline():
+            raise Undecided("--restart needs a line on standard input")
+        keeps, how = _is_reserved_again(trial, sleep), "The keys have survived a restart of the storage"
+    else:
+        keeps = all(unit.promises_to_keep_keys() for unit in units)
+        how = "The storage says that it keeps the keys over a restart; --restart tries that"
+    if keeps:
+        return _Verdict.WORKS, f"Fencing by reservations works: go on with mkfs.scoutfs. {how}."
+    risk = "a fenced host can write from then until a mount notices it: make the storage keep reservations (APTPL)"
+    return _Verdict.LOSES_KEYS, f"Fencing by reservations works, but the storage loses the keys at a restart; {risk}."
+
+
+def _is_reserved_again(trial: Trial, sleep: Callable[[float], None]) -> bool:
+    deadline = time.monotonic() + _STEP_TIMEOUT
+    while True:
+        try:
+            return trial.is_reserved()
+        except ReservationError as error:
+            if time.monotonic() > deadline:
+                raise Undecided(f"the storage is not back, and may still have a key of the check: {error}") from error
+            sleep(_POLL)
+
+
+@contextlib.contextmanager
+def _signals_interrupt() -> Iterator[None]:
+    """Let SIGTERM and SIGHUP act as Ctrl-C, after which the keys are removed."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(ValueError):  # not the main thread
+            for number in (signal.SIGTERM, signal.SIGHUP):
+                stack.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
+        yield

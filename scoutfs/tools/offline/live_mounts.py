@@ -1,0 +1,66 @@
+"""Check of devices for mounts of other hosts, for the commands that need no intact volume."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Sequence
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.registration import LocalFencer
+from scoutfs.fencing.reservation_rules import PLACEHOLDER, ReservationError, Reserved
+from scoutfs.format.block import FormatError
+from scoutfs.format.superblock import SuperBlock
+from scoutfs.metadata.btree import tree_of
+from scoutfs.metadata.mounts import mount_addresses
+from scoutfs.quorum.leaders import fenced_rids
+from scoutfs.quorum.roster import Roster
+from scoutfs.storage import Device, Volume, read_super_block
+from scoutfs.storage.confirmations import confirmed
+
+
+def refuse_mounted(devices: Sequence[Device], override: str) -> None:
+    """Raise ScoutfsError (EBUSY) if keys or records show a mount that is not known to be dead.
+
+    devices: claimed exclusively; what cannot be read shows no mount
+    override: what to do if those mounts have crashed
+    """
+    found: dict[int, str] = {}
+    for device in devices:
+        found = dict.fromkeys(_keys(device), "") | found
+    for device in devices:
+        with contextlib.suppress(ScoutfsError, FormatError):
+            if (super_block := read_super_block(device)).is_meta:
+                _add_records(found, device, super_block)
+    if found:
+        names = ", ".join(f"{rid:016x}{address and f' at {address}'}" for rid, address in sorted(found.items()))
+        text = f"the volume may be mounted on other hosts ({names}): nothing was changed"
+        remedy = f"unmount it there; only if those hosts have crashed, or this is a copy, {override}"
+        paths = " and ".join(device.path for device in devices)
+        raise ScoutfsError(f"{paths}: {text}: {remedy}", errno.EBUSY)
+
+
+def _keys(device: Device) -> set[int]:
+    with contextlib.suppress(ReservationError):
+        if device.visitor and (state := device.visitor.unit.read()).reserved is Reserved.FOR_REGISTRANTS:
+            return set(state.keys) - {device.visitor.key, PLACEHOLDER}
+    return set()
+
+
+def _add_records(found: dict[int, str], meta: Device, super_block: SuperBlock) -> None:
+    """Add the addresses of the mounts that a volume records to `found`, and remove those that are known to be dead."""
+    volume, config = Volume(meta, meta, super_block, single_device=False, is_whole=False), super_block.quorum_config
+    blocks = {
+        slot: None if isinstance(block, Exception) else block
+        for slot, block in volume.read_quorum_blocks(config.slots).items()
+    }
+    running = Roster.of(blocks).rids - fenced_rids(blocks)
+    for slot, block in blocks.items():
+        if block is not None and block.own_mark.rid in running:
+            found[block.own_mark.rid] = config.slots[slot].address
+    with contextlib.suppress(ScoutfsError, FormatError):
+        found |= mount_addresses(tree_of(volume, super_block.raw.mounted_clients))
+    fencer, dead = LocalFencer(fsid=volume.fsid, own_rid=0), confirmed(meta, volume.fsid, config)
+    for rid in list(found):
+        if rid in dead or fencer.look(rid).dead:
+            del found[rid]

@@ -1,0 +1,60 @@
+"""Run applications with their default settings on separate hosts, under the nemesis and on a busy machine (root)."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import signal
+import sys
+import time
+
+from tests.apps.catalog import APPLICATIONS
+from tests.apps.run import busy_machine, plan_of, run
+
+_EPILOG = f"""\
+A name also picks the applications that begin with it and a dash.  After a violation the exit status is 1, and a
+directory keeps the timeline, the logs and the images.  The seed determines the faults, but not the timing.
+
+applications: {" ".join(APPLICATIONS)}
+"""
+
+
+def main() -> int:
+    """Run the command and return its exit status."""
+    parser = argparse.ArgumentParser(prog="python -m tests.apps", description=__doc__, epilog=_EPILOG)
+    parser.add_argument("names", nargs="*", type=_matches, metavar="APPLICATION", help="applications to run (all)")
+    parser.add_argument("--seed", type=int, default=1, help="seed of the faults (1)")
+    parser.add_argument("--faults", type=int, default=5, metavar="N", help="least number of faults in each run (5)")
+    parser.add_argument("--seconds", type=float, default=0, metavar="S", help="least duration of each run (0)")
+    parser.add_argument("--idle", action="store_true", help="do not keep the processors busy")
+    parser.add_argument("--verbose", "-v", action="store_true", help="print the timelines")
+    parser.add_argument("--packages", action="store_true", help="only print the Debian packages that they need")
+    args = parser.parse_args()
+    names = [name for matches in args.names for name in matches] or list(APPLICATIONS)
+    if args.packages:
+        print(*sorted({package for name in names for package in APPLICATIONS[name].packages}))
+        return 0
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    failed = []
+    with contextlib.nullcontext() if args.idle else busy_machine():
+        for name in names:
+            began = time.monotonic()
+            plan, outputs = plan_of(name, args.seed), [sys.stdout] * args.verbose
+            summary = run(name, args.seed, plan, outputs, faults=args.faults, seconds=args.seconds)
+            counts = f"{summary.faults.total()} faults, {summary.counts['fences']} fences"
+            verdict = "FAILED" if summary.violations else "passed"
+            line = f"{verdict}: {summary.load['load']}, {counts}, {time.monotonic() - began:.0f} s"
+            print(line, *summary.violations, sep="\n    ", flush=True)
+            failed += [name] * bool(summary.violations)
+    print(f"seed {args.seed}: {len(names) - len(failed)} passed, {len(failed)} failed", *failed)
+    return int(bool(failed))
+
+
+def _matches(word: str) -> list[str]:
+    if found := [name for name in APPLICATIONS if f"{name}-".startswith(f"{word}-")]:
+        return found
+    raise argparse.ArgumentTypeError(f"{word} is none of {', '.join(APPLICATIONS)}")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

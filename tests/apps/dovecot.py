@@ -1,0 +1,77 @@
+"""Dovecot: two hosts deliver to one mailbox, and each has an IMAP session on it."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections.abc import Iterable
+
+from tests.apps.application import AS_NOBODY, NOBODY, Application, Failed, Site, WrongData, run, started
+
+_BODY = "".join(f"line {number}\n" for number in range(500))
+
+
+class Dovecot(Application):
+    """Deliveries by `doveadm save`, which a session then must find and marks as seen, in one mailbox format."""
+
+    packages = ("dovecot-imapd",)
+    hosts = (0, 3)
+
+    def __init__(self, mailbox_format: str) -> None:
+        super().__init__()
+        self._format = mailbox_format
+
+    def prepare(self, site: Site) -> None:
+        os.chown(site.shared, NOBODY, NOBODY)
+        # no master process runs, which would collect statistics
+        settings = ("ssl=no", "stats_writer_socket_path=", f"mail_location={self._format}:~/mail")
+        (site.common / "dovecot.conf").write_text("\n".join([*settings, f"base_dir={site.common}/run", ""]))
+        run(*_doveadm(site), "mailbox", "status", "messages", "INBOX")
+
+    def work(self, site: Site) -> None:
+        def ask(command: str) -> str:
+            print(f". {command}", file=imap.stdin, flush=True)
+            answer = ""
+            for line in imap.stdout:
+                if line.startswith(". OK"):
+                    return answer
+                answer += line
+                if line.startswith(". "):
+                    break
+            raise Failed(f"{command}: {answer[-500:]}")
+
+        def store(token: str) -> None:
+            mail = f"From: a@example.org\nSubject: <{token}>\n\n{_BODY}"
+            run(*_doveadm(site), "save", input=mail)
+            ask("NOOP")
+            uids = re.findall(r"^\* SEARCH (\d+)$", ask(f'UID SEARCH UNSEEN SUBJECT "<{token}>"'), re.MULTILINE)
+            if len(uids) != 1 or mail not in ask(f"UID FETCH {uids[0]} BODY[]"):
+                raise WrongData(f"the session does not show the mail {token} as it was delivered")
+            if errors := re.findall(r"(?:Error|Fatal|Panic): .*", log.read()):
+                raise Failed(errors[0])
+
+        streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with (site.local / "log").open() as log, started(*_doveadm(site), "exec", "imap", **streams) as imap:
+            log.seek(0, os.SEEK_END)
+            ask("SELECT INBOX")
+            site.repeat(store, pause=0.5)
+
+    def check(self, site: Site) -> Iterable[str]:
+        fetch = (*_doveadm(site), "fetch", "hdr.subject body", "mailbox", "INBOX", "all")
+        # Dovecot would wait two minutes for the lock file of a killed process
+        for lock in (site.shared / "mail").glob("*.lock"):
+            lock.unlink()
+        mails = run(*fetch)
+        tokens = re.findall(rf"^hdr.subject: <(.*)>\nbody:\n{_BODY}", mails, re.MULTILINE)
+        if len(set(tokens)) != mails.count("hdr.subject"):
+            raise WrongData("a mail is damaged, or is there twice")
+        run(*_doveadm(site), "force-resync", "INBOX", quiet=False)
+        # it may find a delivery that was killed
+        if not run(*fetch).startswith(mails):
+            raise WrongData("the index differs from the one that force-resync has built")
+        return tokens
+
+
+def _doveadm(site: Site) -> list[object]:
+    return [*AS_NOBODY, "env", f"HOME={site.shared}", "USER=nobody", "doveadm", "-c", site.common / "dovecot.conf"]

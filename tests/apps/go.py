@@ -1,0 +1,25 @@
+"""A Go program, whose runtime sends signals to threads in system calls."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from tests.apps.application import Application, Site, run
+from tests.apps.programs import SOURCES, dialogue
+
+
+class Go(Application):
+    """`sources/tokens.go` on all hosts: records in one file, under a flock that `close` releases."""
+
+    packages = ("golang-go",)
+
+    def prepare(self, site: Site) -> None:
+        run("env", f"GOCACHE={site.local}/cache", "go", "build", "-o", site.common / "tokens", SOURCES / "tokens.go")
+        (site.shared / "tokens").touch()
+
+    def work(self, site: Site) -> None:
+        with dialogue(site.common / "tokens", site.shared) as ask:
+            site.repeat(ask)
+
+    def check(self, site: Site) -> Iterable[str]:
+        return (site.shared / "tokens").read_text().split()

@@ -1,0 +1,140 @@
+"""Samba with CTDB: all hosts export one directory, and the cluster lock is on the volume."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterable
+from pathlib import Path
+
+from tests.apps.application import Application, Failed, Site, WrongData, await_ready, run, started
+from tests.apps.file_server import exchange_files, make_share, share, stored_files
+
+_CTDB = """\
+[cluster]
+# All nodes must name the same path, but here each has another mount point.
+cluster lock = /proc/self/cwd/shared/cluster.lock
+node address = {address}
+[database]
+volatile database directory = {local}/ctdb/var/volatile
+persistent database directory = {local}/ctdb/var/persistent
+state database directory = {local}/ctdb/var/state
+"""
+_SAMBA = """\
+[global]
+clustering = yes
+netbios name = cluster
+ctdbd socket = {local}/ctdb/run/ctdbd.socket
+{directories}
+# Samba identifies a file by its device number, which differs between hosts.
+vfs objects = fileid
+fileid:algorithm = fsid
+[share]
+path = {share}
+read only = no
+guest ok = yes
+"""
+_SIZE = 200_000
+_DIRECTORIES = ("lock directory", "state directory", "cache directory", "pid directory", "private dir", "ncalrpc dir")
+
+
+class Samba(Application):
+    """Each host runs `ctdbd`, `smbd` and `smbclient`."""
+
+    packages = ("ctdb", "samba", "samba-vfs-modules", "smbclient")
+    hosts = (0, 1, 2)
+
+    def prepare(self, site: Site) -> None:
+        make_share(site)
+
+    def work(self, site: Site) -> None:
+        def put(source: Path, name: str) -> None:
+            run(*_client(site, site.host), "-c", f"put {source} {name}", quiet=False)
+            run("sync", share(site) / name)  # smbclient cannot flush a file
+
+        def get(name: str, target: Path) -> None:
+            run(*_client(site, site.host), "-c", f"get {name} {target}", quiet=False)
+
+        self._configure(site)
+        with started("ctdbd", "--interactive") as ctdbd:
+            await_ready(ctdbd, lambda: _succeeds("ctdb", "runstate", "running"))
+            with started(
+                "smbd", "-F", "-l", site.local, "-s", site.local / "smb.conf", stdin=subprocess.DEVNULL
+            ) as smbd:
+                await_ready(smbd, lambda: _succeeds(*_client(site, site.host), "-c", "exit"))
+                if site.host == 0 and not (site.common / "latest-0").exists():  # before the first fault
+                    _check_share_modes(site, smbd)
+                exchange_files(site, put, get, _SIZE)
+
+    def check(self, site: Site) -> Iterable[str]:
+        return stored_files(site, _SIZE)
+
+    def _configure(self, site: Site) -> None:
+        base = site.local / "ctdb"
+        # only in its test mode does CTDB take its paths from the environment
+        os.environ.update(CTDB_TEST_MODE="yes", CTDB_BASE=str(base), CTDB_SCRIPT_VARDIR=str(base / "scripts"))
+        if base.exists():
+            return
+        (site.local / "shared").symlink_to(site.shared)
+        shutil.copytree("/etc/ctdb", base)
+        for name in ("run", "var/volatile", "var/persistent", "var/state"):
+            (base / name).mkdir(parents=True)
+        (base / "nodes").write_text("".join(f"{site.addresses[nr]}\n" for nr in self.hosts))
+        values = {"local": site.local, "address": site.addresses[site.host]}
+        (base / "ctdb.conf").write_text(_CTDB.format(**values))
+        directories = "\n".join(f"{name} = {site.local / name.split()[0]}" for name in _DIRECTORIES)
+        (site.local / "smb.conf").write_text(_SAMBA.format(directories=directories, share=share(site), **values))
+
+
+class PingPong(Application):
+    """`ping_pong -rw`, the test of CTDB for the locks and the coherence of a cluster filesystem.
+
+    A host acknowledges work only while its data increment equals the number of hosts.
+    """
+
+    packages = ("ctdb",)
+
+    def prepare(self, site: Site) -> None:
+        (site.shared / "tokens").mkdir()
+
+    def work(self, site: Site) -> None:
+        # more locks than processes, including those of failed hosts whose locks are still there
+        command = ("ping_pong", "-rw", site.shared / "file", 2 * len(self.hosts) + 1)
+        increment = 0
+        with started(*command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
+            for line in process.stdout or ():
+                print(line, end="")
+                if found := re.fullmatch(r"data increment = (\d+)\n", line):
+                    increment = int(found[1])
+                elif not line.endswith("locks/sec\n"):
+                    raise Failed(line)
+                elif increment == len(self.hosts):
+                    (site.shared / "tokens" / (token := site.new_token())).touch()
+                    run("sync", site.shared / "tokens")
+                    site.acknowledge(token)
+        raise Failed("ping_pong has ended")
+
+    def check(self, site: Site) -> Iterable[str]:
+        return os.listdir(site.shared / "tokens")
+
+
+def _client(site: Site, host: int) -> tuple[object, ...]:
+    """Return the command of a guest, who waits as long as any fault lasts."""
+    return ("smbclient", "-s", site.local / "smb.conf", "-U%", "-t", 600, f"//{site.addresses[host]}/share")
+
+
+def _succeeds(*command: object) -> bool:
+    return subprocess.run(list(map(str, command)), capture_output=True, check=False).returncode == 0
+
+
+def _check_share_modes(site: Site, smbd: subprocess.Popen[str]) -> None:
+    """Check that a file that is open through this host cannot be deleted through another."""
+    await_ready(smbd, (site.common / "latest-1").exists)
+    (share(site) / "open").touch()
+    (share(site) / "open").chmod(0o666)
+    other = " ".join(map(str, _client(site, 1)))
+    output = run(*_client(site, 0), input=f"open open\n!{other} -c 'del open'\n", quiet=False)
+    if "NT_STATUS_SHARING_VIOLATION" not in output:
+        raise WrongData(f"another host has deleted a file that is open: {output}")

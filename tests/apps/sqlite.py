@@ -1,0 +1,44 @@
+"""SQLite: all hosts commit to one database, with the default rollback journal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from tests.apps.application import Application, Site, WrongData, run
+
+_SCHEMA = """
+CREATE TABLE tokens (token TEXT PRIMARY KEY, data BLOB);
+CREATE TABLE counter (count INTEGER);
+INSERT INTO counter VALUES (0);
+"""
+_DIFFERENCE = "SELECT count - (SELECT count(*) FROM tokens) FROM counter;"
+
+
+class SQLite(Application):
+    """Transactions that add a row and raise a counter; each is a run of the shell `sqlite3`."""
+
+    packages = ("sqlite3",)
+
+    def prepare(self, site: Site) -> None:
+        _sql(site, _SCHEMA)
+
+    def work(self, site: Site) -> None:
+        def store(token: str) -> None:
+            changes = f"INSERT INTO tokens VALUES ('{token}', randomblob(2000)); UPDATE counter SET count = count + 1;"
+            if _sql(site, f"BEGIN IMMEDIATE; {changes} {_DIFFERENCE} COMMIT;") != ["0"]:
+                raise WrongData("the counter differs from the number of rows")
+            # By default SQLite does not sync the removal of the journal, so a crash may undo its last commit on any
+            # filesystem.  `PRAGMA synchronous = EXTRA` does the same as this.
+            run("sync", site.shared)
+
+        site.repeat(store, pause=1.0)
+
+    def check(self, site: Site) -> Iterable[str]:
+        if (verdict := _sql(site, f"PRAGMA integrity_check; {_DIFFERENCE}")) != ["ok", "0"]:
+            raise WrongData(verdict)
+        return _sql(site, "SELECT token FROM tokens")
+
+
+def _sql(site: Site, statements: str) -> list[str]:
+    """Run statements and return the words of their result; wait for locks as long as any fault lasts."""
+    return run("sqlite3", "-bail", "-cmd", ".timeout 600000", site.shared / "database", statements).split()

@@ -1,0 +1,119 @@
+"""Eviction of unused inodes from the kernel (spec 05 §6)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from scoutfs.files.caller import ROOT
+from scoutfs.files.namespace.create import create
+from scoutfs.files.namespace.linking import unlink
+from scoutfs.files.store import inode_request
+from scoutfs.format.payloads import LockMode
+from scoutfs.format.superblock import ROOT_INO
+from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.mount.kernel_cache.inodes import KNOWN_MAX, KernelInodeCache
+from scoutfs.mount.kernel_cache.pruning import PAUSE
+from tests import from_thread
+from tests.client.cluster import DEADLINE, mounted
+from tests.mount.kernel_world import Kernel, World
+
+EVERYTHING = ("all unused",)
+
+
+@pytest.fixture
+def world() -> World:
+    """A kernel without PRUNE."""
+    made = World()
+    made.kernel.supports_prune = False
+    return made
+
+
+def make(world: World, name: bytes) -> int:
+    volume = world.client.world
+    ino = volume.run(create, ROOT_INO, name, volume.new_ino(), 0o100644, ROOT).ino
+    world.cache.remember(ino)
+    return ino
+
+
+async def until_everything_is_forgotten(world: World) -> None:
+    # the notification is sent from a thread, which the test clock does not wait for
+    while EVERYTHING not in world.kernel.told:
+        await trio.sleep(1)
+
+
+async def want_deletion(world: World, ino: int, seconds: float) -> int:
+    """Let another mount request the deletion of an inode repeatedly; return the number of complete evictions."""
+    world.kernel.told.clear()
+    end = trio.current_time() + seconds
+    while trio.current_time() < end:
+        await world.cache.deletion_wanted(ino // LOCK_GROUP)
+        await trio.sleep(10)
+    return world.kernel.told.count(EVERYTHING)
+
+
+async def test_an_older_kernel_evicts_everything_only_after_a_deletion_elsewhere(world, nursery, autojump_clock):
+    nursery.start_soon(world.cache.run)
+    ino, _ = make(world, b"file"), make(world, b"other")
+    assert await want_deletion(world, ino, 3 * PAUSE) == 0
+    world.client.world.run(unlink, ROOT_INO, b"file")
+    await world.cache.deletion_wanted(ino // LOCK_GROUP)
+    await until_everything_is_forgotten(world)
+    # like the working directory of a process
+    assert await want_deletion(world, ino, 100 * PAUSE) < 10
+
+
+async def test_an_older_kernel_evicts_everything_if_there_are_too_many_inodes(world, nursery, autojump_clock):
+    nursery.start_soon(world.cache.run)
+    for ino in range(2, KNOWN_MAX + 3):
+        world.cache.remember(ino)
+    await until_everything_is_forgotten(world)
+
+
+async def test_a_kernel_with_prune_keeps_all_other_inodes(nursery, autojump_clock):
+    world = World()
+    nursery.start_soon(world.cache.run)
+    ino = make(world, b"file")
+    world.client.world.run(unlink, ROOT_INO, b"file")
+    assert await want_deletion(world, ino, 3 * PAUSE) == 0
+
+
+async def test_a_file_is_deleted_that_an_older_kernel_elsewhere_had_cached(tmp_path: Path):
+    async with mounted(tmp_path) as cluster, trio.open_nursery() as nursery:
+        one, other = cluster.mounts
+        ino = await one.make(b"file", b"contents")
+
+        class OlderKernel(Kernel):
+            def prune_all(self) -> None:
+                from_thread.run_sync(cache.forget, ino, 1)
+
+        kernel = OlderKernel()
+        kernel.supports_prune = False
+        cache = KernelInodeCache(other.files, kernel)
+        nursery.start_soon(cache.run)
+        async with other.files.locked(inode_request(ino // LOCK_GROUP, LockMode.READ)):
+            cache.remember(ino)
+        await one.remove(b"file")
+        with trio.fail_after(DEADLINE):
+            while await one.inode(ino) is not None:
+                await trio.sleep(0.05)
+        nursery.cancel_scope.cancel()
+
+
+async def test_eviction_waits_for_a_forget_that_the_kernel_has_queued(nursery):
+    world = World()
+    evicted, used = make(world, b"evicted"), make(world, b"used")
+    for ino in (evicted, used):
+        world.cache.lost_a_name(ino)
+    world.kernel.unknown.add(evicted)
+
+    async def forget_late() -> None:
+        while world.kernel.told.count(("attributes", evicted)) < 3:
+            await trio.lowlevel.checkpoint()
+        world.cache.forget(evicted, 1)
+
+    nursery.start_soon(forget_late)
+    await world.cache.prune_unlinked()
+    assert world.client.kept == {ROOT_INO, used}

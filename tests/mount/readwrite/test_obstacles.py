@@ -1,0 +1,44 @@
+"""Choice of the waiters that give way."""
+
+from __future__ import annotations
+
+from scoutfs.mount.host.threads import Sleep, SystemCall
+from scoutfs.mount.readwrite.obstacles import FrozenDirectories, HostThreads, obstacles
+from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waiter, Waits
+
+FILE, TARGET = frozenset({7}), frozenset({8})
+WRITER = Waiter(7, 0, Waits.WRITE, KernelLocks(1, inode=True))
+READER, FAULT, COPIER = (Waiter(7, 0, Waits.READ, KernelLocks(pid, (0, 4096))) for pid in (2, 3, 4))
+RENAME, PAGE_WRITE = Sleep(10, b"", b"vfs_rename", False), Sleep(11, b"", b"folio_wait_bit_common", False)
+CALLS = {
+    2: SystemCall(b"0", FILE),
+    3: SystemCall(b"-1"),
+    4: SystemCall(b"1", TARGET, TARGET),
+    10: SystemCall(b"82"),
+    11: SystemCall(b"1", FILE, FILE),
+}
+
+
+def test_a_waiter_gives_way_to_a_thread_that_has_looked_its_file_up_in_the_same_call():
+    def found(waiters: list[Waiter], blocked: list[Sleep], looked_up_in: bytes) -> list[Waiter]:
+        return [it.waiter for it in obstacles(waiters, HostThreads(blocked, CALLS, {7: {10: looked_up_in}}))]
+
+    assert found([WRITER, READER], [RENAME, PAGE_WRITE], b"82") == [WRITER]
+    assert found([WRITER], [RENAME], b"4") == []
+    assert found([READER, FAULT], [RENAME], b"82") == []
+    assert found([READER, FAULT], [RENAME, PAGE_WRITE], b"82") == [READER]
+
+
+def test_each_suspect_of_a_frozen_directory_gives_way_once_and_ever_more_rarely():
+    frozen = FrozenDirectories()
+
+    def found(now: float, *waiters: Waiter, blocked: tuple[Sleep, ...] = (RENAME,)) -> list[Waiter]:
+        return [it.waiter for it in frozen.obstacles(waiters, HostThreads(blocked, CALLS, {}), now)]
+
+    assert found(0, COPIER) == found(1.9, COPIER) == []
+    assert found(2, READER, FAULT, COPIER) == [COPIER]
+    assert found(2.5, COPIER, WRITER) == [WRITER]
+    assert found(3, COPIER, WRITER) == []
+    assert found(5.9, FAULT, blocked=(RENAME, PAGE_WRITE)) == []
+    assert found(6, FAULT, blocked=(RENAME, PAGE_WRITE)) == [FAULT]
+    assert found(7, READER, blocked=(PAGE_WRITE,)) == found(99, READER, blocked=(PAGE_WRITE,)) == []

@@ -1,0 +1,266 @@
+"""A fenced mount joins the cluster again in the same FUSE connection (docs/decisions/rejoining.md)."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from scoutfs.format import ioctl as abi
+from scoutfs.ioctl.client import MountedPath
+from scoutfs.tools.cluster.storage import StorageFault
+from tests.budget import only_soak
+from tests.mounted.cluster import Mount, Scenarios, at_once, wait_until
+from tests.mounted.hosts import Hosts
+from tests.mounted.test_file_handles import opened
+from tests.mounted.test_leases import programs_on
+
+QUICK = {"scoutfs.server.fencing.client_recovery.RECONNECT_TIMEOUT": 1}
+NO_COMMITS = {
+    f"scoutfs.{name}.COMMIT_INTERVAL": 600 for name in ("client.volume.transactions", "mount.session.writable")
+}
+PAGE = 4096
+FLOCK = "__import__('fcntl').flock(fd, 6)"
+
+
+def fence(hosts: Hosts, nr: int) -> str:
+    """Freeze a host until it is fenced, and let it continue; return the rid that it had."""
+    rid = hosts.mounts[nr].rid
+    hosts[nr].freeze()
+    wait_until(lambda: rid in [each.rid for each in hosts.separate.fences()], "the fence", 60)
+    hosts[nr].resume()
+    return rid
+
+
+def await_rejoin(mount: Mount, rid: str) -> None:
+    wait_until(lambda: mount.rid != rid and mount.usable, "the next life", 60)
+
+
+def children_of(pid: int) -> set[int]:
+    return {int(child) for path in Path(f"/proc/{pid}/task").glob("*/children") for child in path.read_text().split()}
+
+
+def fenced(mount: Mount) -> dict:
+    return json.loads(mount.read("metrics"))["fenced"]
+
+
+def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
+    hosts.set_constants(QUICK | NO_COMMITS)
+    leader, nr = hosts.start()
+    mount, top, other = hosts.mounts[nr], hosts.mounts[nr].directory / "d", hosts.mounts[leader].directory / "d"
+    top.mkdir()
+    for name in ("read", "mapped", "locked", "appended", "removed"):
+        (top / name).write_bytes(b"a" * PAGE)
+    hosts.clusters[nr].run("sync", *map(str, top.iterdir()))
+    with programs_on(hosts) as start:
+        reader, inside = start(top / "read"), start(top, os.O_RDONLY)
+        mapper, locker = start(top / "mapped", os.O_RDWR), start(top / "locked", os.O_RDWR)
+        neighbor, pool = start(top, os.O_RDONLY), start(top, os.O_RDONLY)
+        assert inside("os.fchdir(fd), os.path.exists('new'), len(os.listdir())") == "(None, False, 5)"
+        assert reader("os.pread(fd, 1, 0)") == "b'a'"
+        assert mapper("globals().update(mapped=mmap.mmap(fd, 0)) or mapped.__setitem__(0, ord('x'))") == "None"
+        assert locker(FLOCK) == "None"
+        with (top / "appended").open("ab") as file:
+            file.write(b"unsynced")
+        (top / "unsynced").touch()
+        pid = mount.note_pids()["mount"]
+        with MountedPath(top) as directory:
+            directory.call(abi.DATA_WAITING, room=1)  # starts a worker
+        helpers = children_of(pid) - set(mount.note_pids().values())
+
+        rid = fence(hosts, nr)
+        (other / "removed").unlink()
+        (other / "new").write_bytes(b"new")
+        (other / "read").write_bytes(b"b" * PAGE)
+        await_rejoin(mount, rid)
+
+        # before any lookup of its name, and while an old descriptor is open
+        assert opened(top, ino := (other / "read").stat().st_ino) == (ino, "b" * 99)
+        expected = {"read": b"b" * PAGE, "mapped": b"a" * PAGE, "locked": b"a" * PAGE, "appended": b"a" * PAGE}
+        for directory in (top, other):
+            assert {path.name: path.read_bytes() for path in directory.iterdir()} == expected | {"new": b"new"}
+        assert not (top / "removed").exists()
+        assert not (top / "unsynced").exists()
+        assert inside("open('new').read(), len(os.listdir()), os.getcwd() == path") == "('new', 5, True)"
+        # although the kernel has pages of these files again
+        for expression in (
+            "os.pread(fd, 1, 0)", "os.fstat(fd)", "os.fsync(fd)", "os.fchmod(fd, 0)", "os.lseek(fd, 0, 3)", FLOCK
+        ):  # fmt: skip
+            assert reader(expression) == "EIO", expression
+        for expression in ("os.pwrite(fd, b'x', 0)", "os.ftruncate(fd, 0)", "os.posix_fallocate(fd, 0, 9999)"):
+            assert locker(expression) == "EIO", expression
+        assert start(other / "locked")(FLOCK) == "None"
+        mapper.begin("mapped.__setitem__(1, ord('x'))")
+        assert mapper.process.wait(30) == -signal.SIGBUS
+        assert (other / "mapped").read_bytes() == b"a" * PAGE
+
+        # as the checkpointer of PostgreSQL does, which opens a file only to sync it
+        syncer = start(top / "appended")
+        assert [syncer("os.fsync(fd)") for _ in range(2)] == ["EIO", "None"]
+        assert [each("os.fsync(fd)") for each in (inside, neighbor) * 2] == ["EIO", "EIO", "None", "None"]
+        in_thread = "(asyncio := __import__('asyncio')).run(asyncio.to_thread(os.fsync, fd))"
+        assert [pool(in_thread) for _ in range(2)] == ["EIO", "None"]
+        assert start(top, os.O_RDONLY)("os.fsync(fd)") == "None"
+        assert start(top / "mapped")("os.fsync(fd)") == "EIO"
+        assert start(top / "read")("os.fsync(fd)") == "None"
+        assert reader("os.close(fd)") == "EIO"
+
+    (top / "read").write_bytes(b"c")
+    assert (other / "read").read_bytes() == b"c"
+    (other / "read").write_bytes(b"d")
+    assert (top / "read").read_bytes() == b"d", "the end of the old inode was taken for that of the new one"
+    assert mount.note_pids()["mount"] == pid
+    wait_until(lambda: len(helpers & children_of(pid)) <= 1, "the end of all old children but the guardian")
+    lost = "it has lost the unsynced changes of 3 files, 3 open files, 1 file lock"
+    assert mount.log().count(f"was fenced: all requests fail until it has rejoined the cluster; {lost}\n") == 1
+    assert (fenced(mount)["count"], fenced(mount)["last"]["loss"], mount.read("errors")) == (1, lost, "")
+    assert f" s ago; {lost}\n" in hosts.scoutfs(nr, "status", "--timeout", "60").stdout
+    assert re.search(r'losses\{.*kind="open_files".*\} 3', hosts.scoutfs(nr, "metrics", "--timeout", "60").stdout)
+    mount.umount()
+    assert mount.processes_gone()
+    assert hosts.clusters[nr].links() == ["fenced.lock"]
+
+
+def a_leader_gets_its_slot_back(hosts: Hosts) -> None:
+    hosts.set_constants(QUICK)
+    nr, *others = hosts.start()
+    mount = hosts.mounts[nr]
+    mount.control("mount_options/lock_idle_count").write_text("77")
+    await_rejoin(mount, fence(hosts, nr))
+    wait_until(lambda: "member" in mount.read("pids"), "the member")
+    assert mount.read("mount_options/lock_idle_count") == "77"
+    # its vote counts
+    leader = hosts.await_leader(nr, *others)
+    hosts[leader].power_off()
+    hosts.await_leader(*{nr, *others} - {leader})
+    (mount.directory / "file").write_bytes(b"data")
+    assert hosts.fenced() == [nr, leader]
+
+
+def it_waits_for_its_devices_and_longer_each_time(hosts: Hosts) -> None:
+    hosts.set_constants(QUICK)
+    leader, nr = 0, 1
+    at_once(lambda: hosts.mount(leader, "wait=60"), lambda: hosts.mount(nr, "wait=60", "lost_lock_signal=USR1"))
+    mount = hosts.mounts[nr]
+    for name in ("locked", "open"):
+        (mount.directory / name).touch()
+    with programs_on(hosts) as start:
+        locker, reader = start(mount.directory / "locked"), start(mount.directory / "open")
+        assert locker(FLOCK) == "None"
+        hosts[nr].storage.set_fault(StorageFault.FAILS_WRITES)
+        rid = fence(hosts, nr)
+        assert locker.process.wait(60) == -signal.SIGUSR1
+        wait_until(lambda: "Input/output error" in mount.read("waiting"), "the refusal of the devices", 60)
+        assert (reader("os.fstat(fd)"), mount.rid) == ("EIO", rid)
+    hosts[nr].storage.set_fault(None)
+    await_rejoin(mount, rid)
+
+    rid = fence(hosts, nr)
+    await_rejoin(mount, rid)
+    assert fenced(mount)["count"] == 2
+    hosts[nr].storage.set_fault(StorageFault.FAILS_WRITES)
+    fence(hosts, nr)
+    wait_until(lambda: "waiting 4 s, because it was fenced again" in mount.read("waiting"), "the pause", 60)
+    mount.umount()
+    assert mount.processes_gone()
+
+
+def a_read_only_mount_rejoins(hosts: Hosts) -> None:
+    hosts.set_constants(QUICK)
+    at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60", "ro"))
+    mount, path = hosts.mounts[1], hosts.mounts[1].directory / "file"
+    (hosts.mounts[0].directory / "file").write_bytes(b"data")
+    hosts.clusters[0].run("sync", str(hosts.mounts[0].directory / "file"))
+    wait_until(path.exists, "the file")
+    with programs_on(hosts) as start:
+        reader = start(path)
+        assert reader("os.pread(fd, 9, 0)") == "b'data'"
+        await_rejoin(mount, fence(hosts, 1))
+        assert (path.read_bytes(), reader("os.pread(fd, 9, 0)")) == (b"data", "EIO")
+
+
+def it_does_not_restart_a_cluster_that_was_shut_down(hosts: Hosts) -> None:
+    hosts.set_constants(QUICK)
+    at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60"))
+    mount, rid = hosts.mounts[1], hosts.mounts[1].rid
+    hosts[1].freeze()
+    wait_until(lambda: rid in [each.rid for each in hosts.separate.fences()], "the fence", 60)
+    hosts.mounts[0].umount()
+    hosts[1].resume()
+    wait_until(lambda: "all other hosts have unmounted the volume" in mount.read("waiting"), "the refusal", 60)
+    hosts.mount(0, "wait=60")
+    await_rejoin(mount, rid)
+
+
+def a_file_that_was_open_is_freed(hosts: Hosts) -> None:
+    hosts.set_constants(QUICK)
+    at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60"))
+    other, top = hosts.mounts[0].directory, hosts.mounts[1].directory
+    (other / "log").write_bytes(bytes(8 << 20))
+    with programs_on(hosts) as start:
+        reader = start(top / "log")
+        assert reader("os.pread(fd, 1, 0)") == "b'\\x00'"
+        await_rejoin(hosts.mounts[1], fence(hosts, 1))
+        (other / "log").rename(other / "rotated")
+        assert (top / "rotated").stat().st_size == 8 << 20
+        free = os.statvfs(other).f_bfree
+        (other / "rotated").unlink()
+    wait_until(lambda: os.statvfs(other).f_bfree >= free + 2000, "the deletion", 60)
+
+
+def a_covered_mount_waits_for_its_files(hosts: Hosts) -> None:
+    hosts.set_constants(QUICK)
+    at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60"))
+    top, view = hosts.mounts[1].directory, hosts.directory / "view"
+    (top / "file").write_bytes(b"data")
+    (top / "d").mkdir()
+    view.mkdir()
+    with programs_on(hosts) as start, contextlib.ExitStack() as stack:
+        writer, rid = start(top / "file", os.O_RDWR), hosts.mounts[1].rid
+        assert writer("os.fsync(fd)") == "None"
+        hosts.clusters[0].run("sync", str(top / "d"))
+        for arguments in (("--bind", top / "d", view), ("-t", "tmpfs", "cover", top)):
+            subprocess.run(["mount", *arguments], check=True)
+            stack.callback(subprocess.run, ["umount", "-i", "-l", arguments[-1]], check=True)
+        (top / ".scoutfs").mkdir()
+        (top / ".scoutfs/retired").touch()
+        hosts[1].freeze()
+        wait_until(lambda: rid in [each.rid for each in hosts.separate.fences()], "the fence", 60)
+        hosts[1].resume()
+        wait_until(lambda: "its directory is covered" in hosts.log_file(1).read_text(), "the wait", 60)
+        assert writer("os.ftruncate(fd, 0)") == "EIO"
+        writer.process.kill()
+        wait_until(lambda: os.listdir(view) == [], "the next life", 60)
+
+
+def test_a_fenced_mount_rejoins(make_hosts: Callable[..., Hosts], scenarios: Scenarios) -> None:
+    """The scenarios mostly wait, so they run concurrently."""
+    client, member = make_hosts("client", 1, 1), make_hosts("member")
+    scenarios(
+        {
+            "client": lambda: the_old_life_fails_and_the_new_one_works(client),
+            "leader": lambda: a_leader_gets_its_slot_back(member),
+        }
+    )
+
+
+@only_soak
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        it_waits_for_its_devices_and_longer_each_time,
+        a_read_only_mount_rejoins,
+        it_does_not_restart_a_cluster_that_was_shut_down,
+        a_file_that_was_open_is_freed,
+        a_covered_mount_waits_for_its_files,
+    ],
+)
+def test_other_ways_to_rejoin(make_hosts: Callable[..., Hosts], scenario: Callable[[Hosts], None]) -> None:
+    scenario(make_hosts("hosts", 1, 1))

@@ -1,0 +1,167 @@
+"""`scoutfs check-fencing` on two hosts, against a model of SCSI's reservations with faults."""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import io
+import itertools
+import json
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.reservation_rules import Reserved
+from scoutfs.storage import Device, Sharing, SystemIO
+from scoutfs.tools.offline import check_fencing
+from tests import reservation_model
+from tests.reservation_model import Disk, Initiator
+from tests.storage.test_reservations import Mount, Storage
+
+
+class SeparateInitiator(Initiator):
+    """Host whose locks on the files mean nothing to the other one."""
+
+    def lock(self, fd: int, *, exclusive: bool) -> None:
+        pass
+
+    def lock_bytes(self, fd: int, offset: int, size: int, *, exclusive: bool) -> None:
+        pass
+
+
+@pytest.fixture
+def storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Storage]:
+    monkeypatch.setenv("SCOUTFS_STATE_DIR", str(tmp_path / "state"))
+    storage = Storage(tmp_path)
+    yield storage
+    storage.reset()
+
+
+def check(storage: Storage, host: SystemIO, sleep: Callable[[float], None], **options: object) -> int:
+    arguments = {"devices": storage.paths, "restart": False, "timeout": 20.0, "json": True} | options
+    return check_fencing.run(argparse.Namespace(**arguments), host, sleep)
+
+
+def on_two_hosts(
+    storage: Storage, second: tuple[str, ...] = ("b1", "b2"), *, seed: int = 0, restart: bool = False
+) -> list[int]:
+    """Return both exit statuses.  One host runs at a time, and the other one may take over before each command."""
+    turn, running, random = threading.Condition(), [0, 1], Random(seed)
+
+    def run(nr: int, paths: tuple[str, ...]) -> int:
+        def switch(seconds: float = 0.0) -> None:
+            running.reverse()
+            turn.notify_all()
+            assert turn.wait_for(lambda: running[0] == nr, 60)
+
+        host = SeparateInitiator(storage.target, *paths)
+        host.before = lambda: switch() if random.random() < 0.3 else None
+        with turn:
+            turn.wait_for(lambda: running[0] == nr)
+            try:
+                return check(storage, host, switch, restart=restart and nr == 0)
+            finally:
+                running.remove(nr)
+                turn.notify_all()
+
+    with ThreadPoolExecutor() as pool:
+        statuses = list(pool.map(run, (0, 1), (("a/1",), second)))
+    assert storage.target.registered() == set()
+    assert {disk.reserved for disk in storage.target.disks.values()} <= {Reserved.NOT}
+    return statuses
+
+
+def start_of(storage: Storage) -> list[bytes]:
+    found = []
+    for path in storage.paths:
+        with Device.open(path, sharing=Sharing.NONE) as device:
+            found.append(hashlib.sha256(device.read(0, 1 << 20)).digest())
+    return found
+
+
+def test_good_devices_pass_in_any_order_of_commands(
+    storage: Storage, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert storage.mkfs("-q") == 0
+    monkeypatch.setattr(check_fencing, "refuse_signatures", lambda device: None)
+    before = start_of(storage)
+    for seed in range(20):
+        assert on_two_hosts(storage, seed=seed) == [0, 0]
+    result = json.loads(capsys.readouterr().out.splitlines()[-1])
+    assert (result["verdict"], len(result["passed"]), start_of(storage)) == ("works", 5, before)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "fault", "text"),
+    [
+        (Disk, "admits", lambda disk, path: path == "b2" or path in disk.keys, "b2 takes a write although its key"),
+        (Disk, "admits", lambda disk, path: path != "b2" and path in disk.keys, "b2 refuses a write although it has"),
+        (reservation_model._Unit, "preempt", lambda *_: None, "cannot remove the key"),
+        (reservation_model._Unit, "reserve", lambda *_: None, "does not keep it"),
+    ],
+)
+def test_both_hosts_report_faulty_devices(
+    storage: Storage,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    owner: type,
+    name: str,
+    fault: object,
+    text: str,
+) -> None:
+    monkeypatch.setattr(owner, name, fault)
+    assert on_two_hosts(storage) == [2, 2]
+    assert text in capsys.readouterr().out
+
+
+def test_two_hosts_with_one_initiator_fail(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
+    assert on_two_hosts(storage, ("a/1",)) == [2, 2]
+    assert "two hosts have one initiator" in capsys.readouterr().out
+
+
+def test_keys_that_a_restart_loses(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Restart(io.StringIO):
+        def readline(self, size: int = -1) -> str:  # type: ignore[override]
+            for disk in storage.target.disks.values():
+                disk.keys.pop("a/1")
+                disk.reserved = disk.reserved if disk.keys else Reserved.NOT
+            return "\n"
+
+    for stdin, status in ((io.StringIO("\n"), 0), (Restart(), 3)):
+        monkeypatch.setattr("sys.stdin", stdin)
+        assert on_two_hosts(storage, restart=True) == [status, 0]
+    for disk in storage.target.disks.values():
+        disk.is_persistent = False
+    assert on_two_hosts(storage) == [3, 3]
+
+
+def test_one_host_alone_leaves_nothing(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
+    assert check(storage, Initiator(storage.target, "a"), lambda seconds: None, timeout=0.0, json=False) == 1
+    assert capsys.readouterr().out.splitlines()[-1].startswith("No result: no other host has started")
+    pauses = itertools.count()
+
+    def interrupt(seconds: float) -> None:
+        if next(pauses) == 0:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        check(storage, Initiator(storage.target, "a"), interrupt)
+    assert storage.target.registered() == set()
+    assert check(storage, SystemIO(), interrupt) == 2
+
+
+def test_devices_in_use_are_refused(storage: Storage) -> None:
+    assert storage.mkfs("-q") == 0
+    Mount(storage, 1, "b")
+    with pytest.raises(ScoutfsError, match="may be mounted on other hosts"):
+        check(storage, Initiator(storage.target, "a"), lambda seconds: None)
+    for disk in storage.target.disks.values():
+        disk.reserved = Reserved.OTHERWISE
+    with pytest.raises(ScoutfsError, match="has keys or a reservation"):
+        check(storage, Initiator(storage.target, "a"), lambda seconds: None)
+    assert storage.target.registered() == {1}
