@@ -115,8 +115,8 @@ class Hosts:
         return self.clusters[nr].run("host_view", str(self[nr].directory), *words, check=False)
 
     def fenced(self) -> list[int]:
-        """Return the host of each run of the fence command so far."""
-        return [fence.host for fence in self.separate.fences()]
+        """Return the host of each mount that was fenced so far; the command may run twice for one."""
+        return list({fence.rid: fence.host for fence in self.separate.fences()}.values())
 
     def close(self) -> None:
         """End all processes and mounts, and remove the hosts.  The images and logs stay."""

@@ -48,13 +48,12 @@ def a_leader_is_fenced_by_an_agent(hosts: Hosts) -> None:
     successor = hosts.clusters[0].await_leader(others)
     wait_until(lambda: f"reclaimed resources for fenced rid {rid}" in successor.log(), "the fence", 60)
     assert all(answers(mount) for mount in others)
-    wait_until(lambda: f"reclaimed resources for fenced rid {rid}" in successor.log(), "the fence")
     assert f"rid {rid} at {hosts[slot].address} is left to the fence daemon: this host has no record of it" in (
         successor.log()
     )
-    # no other fence request was sent, and the host can mount again
-    fences = [(fence.by, fence.host, fence.rid) for fence in hosts.separate.fences()]
-    assert fences == [(members.index(successor), slot, rid)]
+    # Nothing else was fenced.  The old leader is fenced twice if it records its stop during the first command.
+    fences = {(fence.by, fence.host, fence.rid) for fence in hosts.separate.fences()}
+    assert fences == {(members.index(successor), slot, rid)}
     hosts[slot].heal()
     hosts[slot].reboot()
     members[slot] = hosts.mount(slot, "wait=20")
