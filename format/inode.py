@@ -20,6 +20,12 @@ class InodeFlag(IntEnum):  # IntFlag operations are eight times slower
 
     TRUNCATE = 1
     RETENTION = 2
+    OPEN_VERSION = 1 << 30  # spec 07 §2.7
+
+
+def known_flags(fmt_vers: int) -> int:
+    """Return the flags that a regular file may have on a volume with this format version."""
+    return InodeFlag.TRUNCATE | InodeFlag.OPEN_VERSION | (InodeFlag.RETENTION if fmt_vers >= 2 else 0)
 
 
 InodeV1 = Struct(

@@ -44,6 +44,7 @@ cdef enum:
     ROOT = 1
     TMPFILE = 51  # FUSE_TMPFILE, which the headers of Linux before 6.1 lack
     INIT_EXT = 1 << 30  # FUSE_INIT_EXT: 32 more flags follow
+    FSYNC_FDATASYNC = 1
     PAGE = 4096
     ALIGNED_WRITE = 65536  # size from which the data of a write is aligned for direct I/O
     ERRNO_END = 512  # the kernel rejects a reply with a higher error number, and its caller would wait for ever
@@ -301,6 +302,9 @@ cdef class Dispatcher:
             allocate = <fuse_fallocate_in*>self._take(sizeof(fuse_fallocate_in))
             self._check_handle(allocate.fh)
             return ino, allocate.mode, allocate.offset, allocate.length
+        elif opcode == FUSE_FSYNC:
+            self._number()  # the handle
+            return ino, (<uint32_t*>self._take(sizeof(uint32_t)))[0] & FSYNC_FDATASYNC != 0
         elif opcode == FUSE_LSEEK:
             seek = <fuse_lseek_in*>self._take(sizeof(fuse_lseek_in))
             self._check_handle(seek.fh)

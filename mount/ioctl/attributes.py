@@ -19,7 +19,7 @@ TIME_MAX = (1 << 63) - 1
 
 async def stat_more(call: Call) -> int:
     """Return the versions and block counts of a file."""
-    call.output = abi.STAT_MORE.argument.build(abi.attribute_fields(await _attributes(call)))
+    call.output = abi.STAT_MORE.argument.build(abi.attribute_fields(await _attributes(call, tells_version=True)))
     return 0
 
 
@@ -28,7 +28,7 @@ async def get(call: Call, mask: int, flags: int, **values: int) -> int:
     if names := _selected(mask, flags, values):
         if call.volume.fmt_vers < 2 and names.keys() & {"retention", "project_id"}:
             raise Unsupported("volumes of format version 1 have neither retention nor projects")
-        found = await _attributes(call)
+        found = await _attributes(call, tells_version="data_version" in names)
         argument = abi.GET_ATTR_X.build(abi.attribute_fields({name: found[name] for name in names}) | {"flags": flags})
         await call.write(call.address, argument[: max(abi.ATTRIBUTE_ENDS[name] for name in names)])
     return 0
@@ -66,8 +66,8 @@ async def setattr_more(call: Call, flags: int, **values: int) -> int:
     return await change(call, abi.attribute_mask(names), flags, **values)
 
 
-async def _attributes(call: Call) -> dict[str, int]:
-    inode = await call.inode(call.ino)
+async def _attributes(call: Call, *, tells_version: bool) -> dict[str, int]:
+    inode = await (call.inode_with_version if tells_version else call.inode)(call.ino)
     return {name: getattr(inode, "proj" if name == "project_id" else name) for name in abi.ATTRIBUTE_ENDS}
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import secrets
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, NamedTuple, Protocol
 
@@ -13,6 +14,7 @@ from scoutfs.files.errors import NotFound, Refused
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import Items
 from scoutfs.files.store import LockRequest
+from scoutfs.files.versions import is_open
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.net import Command
@@ -104,6 +106,15 @@ class Call:
     async def inode(self, ino: int, want: int = 0) -> InodeItem:
         """Return an inode.  Raises NotFound, and ScoutfsError (EACCES) without the `Access` bits in `want`."""
         return await self.ask(ino, self._permitted, ino, want)
+
+    async def inode_with_version(self, ino: int) -> InodeItem:
+        """Return an inode whose version never stands for other contents (docs/decisions/data-versions.md)."""
+        inode = await self.inode(ino)
+        if inode.is_regular and self.mount.runner is not None:
+            return await self.mount.runner.client.with_lasting_version(inode)
+        if is_open(inode):  # a read-only mount cannot close it: this number matches nothing
+            return InodeItem(inode.frozen()._replace(data_version=1 << 62 | secrets.randbits(62)))
+        return inode
 
     def ask(self, ino: int, question: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:
         """Return `question(items, *arguments)` under the read lock of an inode."""

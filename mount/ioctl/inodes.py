@@ -29,7 +29,7 @@ async def whole_inode(call: Call, ino: int, rows: int) -> int:
     """Return the item of an inode; that of another file than the open one as open_by_handle_at(2) would permit."""
     if ino != call.ino:
         call.thread.need(Capability.DAC_READ_SEARCH)
-    await call.write(rows, item := (await call.inode(ino)).encode(call.volume.fmt_vers))
+    await call.write(rows, item := (await call.inode_with_version(ino)).encode(call.volume.fmt_vers))
     return len(item)
 
 

@@ -60,7 +60,7 @@ class RefusingChanges:
     async def finish_deletions(self) -> None:
         """Return immediately: nothing is deleted."""
 
-    async def sync(self, ino: int | None = None) -> None:
+    async def sync(self, ino: int | None = None, data_only: bool = False) -> None:
         """Do nothing: there are no changes."""
 
     def refuse_writing(self, flags: int) -> None:

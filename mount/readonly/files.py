@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 from itertools import islice
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.files import versions
 from scoutfs.files.errors import DamagedItem, NoAttribute, NotFound
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import BLOCK_SIZE, Inode
@@ -173,7 +174,7 @@ class ReadOnlyFiles(RefusingChanges):
         version = inode.data_version, inode.mtime, inode.size
         known = self._versions.get(inode.ino)
         self._versions[inode.ino] = version
-        return version == known
+        return version == known and not versions.is_open(inode)
 
 
 class _Chunk:

@@ -343,12 +343,13 @@ class ReadWriteFiles(FileLookup):
         """Delete the files that have lost their last link, unless a mount uses them."""
         await self._client.finish_deletions()
 
-    async def sync(self, ino: int | None = None) -> None:
+    async def sync(self, ino: int | None = None, data_only: bool = False) -> None:
         """Commit the changes of an inode, and with them all others made before; they are on stable storage then.
 
         None: commit the changes of all inodes
+        data_only: as for fdatasync(2)
         """
-        await self._client.sync(ino)
+        await (self._client.sync_data(ino) if data_only and ino is not None else self._client.sync(ino))
 
     def _opened(self, inode: InodeItem, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
         file, is_offline = ReadWriteOpenFile(self.runner, inode.ino, flags, request, inode), inode.offline_blocks > 0

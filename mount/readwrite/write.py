@@ -73,8 +73,10 @@ class Write:
             if self._announces:
                 with trio.move_on_after(INTERVAL, shield=True), suppress(ScoutfsError):  # the data is written
                     await self.cache.growth.announce({self.ino: self.found})
-            if request.flags & os.O_DSYNC:
+            if request.flags & os.O_SYNC == os.O_SYNC:
                 await self.runner.client.sync()
+            elif request.flags & os.O_DSYNC:
+                await self.runner.client.sync_data(self.ino)
             return done
         finally:
             if not self.pages:

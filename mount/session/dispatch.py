@@ -228,12 +228,13 @@ class Operations:
                 self.lost_changes.add(ino)
             raise
 
-    async def fsync(self, ino: int, request: Request) -> None:
+    async def fsync(self, ino: int, data_only: bool, request: Request) -> None:
         if ino < control.FIRST_INO:
-            await self.files.sync(ino)
+            await self.files.sync(ino, data_only)
             self._report_loss(ino, request)
 
-    fsyncdir = fsync
+    def fsyncdir(self, ino: int, request: Request) -> Awaitable[None]:
+        return self.fsync(ino, False, request)
 
     def _report_loss(self, ino: int | None, request: Request) -> None:
         if self.lost_changes.tell(ino, request.pid, process_of):

@@ -29,6 +29,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.caller import Caller
 from scoutfs.files.quota_rules import Rule
 from scoutfs.files.xattr.indexes import Total
 from scoutfs.format.checksum import Buffer
@@ -41,6 +42,7 @@ from scoutfs.metadata.snapshot import Batch
 
 if TYPE_CHECKING:
     from scoutfs.files.batch import ItemChange
+    from scoutfs.files.inode_item import InodeItem
 
 
 class LockClass(IntEnum):
@@ -131,10 +133,18 @@ class ItemStore(Protocol):
 
 
 class CommitNeeded(ScoutfsError):
-    """Data blocks will be available after a commit: commit, then retry the operation (ENOBUFS)."""
+    """An operation needs a new transaction, for example for more data blocks: commit, then retry it (ENOBUFS)."""
 
     def __init__(self) -> None:
-        super().__init__("a commit is needed before more data blocks can be allocated", errno.ENOBUFS)
+        super().__init__("a commit is needed before more data blocks can be written", errno.ENOBUFS)
+
+
+class VersionNotOpen(CommitNeeded):
+    """An operation of `caller` would overwrite committed data: open the version of the file, then retry it."""
+
+    def __init__(self, ino: int, caller: Caller | None) -> None:
+        super().__init__()
+        self.ino, self.caller = ino, caller
 
 
 class DataSpace(Protocol):
@@ -166,6 +176,9 @@ class DataSpace(Protocol):
     def is_moved(self, blkno: int, count: int) -> bool:
         """Return True if the open transaction has moved any of these blocks to another file."""
 
+    def is_new(self, blkno: int, count: int) -> bool:
+        """Return True if all these blocks were free at the start of the open transaction."""
+
     def read(self, blkno: int, count: int) -> bytes:
         """Return the latest contents of blocks.  Raises DeviceError."""
 
@@ -186,6 +199,9 @@ class Transaction(Protocol):
 
     inodes: int
     """Number of created inodes minus number of deleted ones."""
+
+    def may_overwrite(self, inode: InodeItem) -> bool:
+        """Return True if this mount has committed an open version of the file.  Raises CommitNeeded if that is due."""
 
     def add_search_entry(self, entry: SearchEntry) -> None:
         """Log an entry for the search of attributes by name (spec 06 §8.1)."""

@@ -12,7 +12,7 @@ from scoutfs.format.btree import BlockItem
 from scoutfs.format.dirent import LINK_MAX, DirentType, is_possible_name, type_of_mode
 from scoutfs.format.extent import Extent, ExtentFlag, data_extent
 from scoutfs.format.hashes import dirent_name_hash
-from scoutfs.format.inode import InodeFlag
+from scoutfs.format.inode import InodeFlag, known_flags
 from scoutfs.format.keys import FsType, Key
 from scoutfs.format.parts import join_target
 from scoutfs.fsck.kinds import Kind
@@ -251,7 +251,7 @@ class InodeItems:
         counts[2] += type_ == DirentType.DIR
 
     def _check_fields(self, inode: Inode) -> None:
-        known = int(InodeFlag.TRUNCATE) | (int(InodeFlag.RETENTION) if self._fmt_vers >= 2 else 0)
+        known = known_flags(self._fmt_vers)
         impossible: list[tuple[str, object]] = []
         try:
             type_of_mode(inode.mode)

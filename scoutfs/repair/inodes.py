@@ -14,7 +14,7 @@ from scoutfs.format.block import SMALL_BLOCK_SIZE, BlockError, FormatError
 from scoutfs.format.btree import BlockItem
 from scoutfs.format.dirent import DirentType, type_of_mode
 from scoutfs.format.extent import data_extent
-from scoutfs.format.inode import FIRST_READDIR_POS, InodeFlag
+from scoutfs.format.inode import FIRST_READDIR_POS, known_flags
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.format.parts import split_target
 from scoutfs.host.sorter import Sorter
@@ -243,8 +243,7 @@ class InodeMender:
             # Without the list, the permissions of the group and of others may allow more than it did.
             mode &= ~_FOR_OTHERS
         if kind is DirentType.REG:
-            known = InodeFlag.TRUNCATE | (InodeFlag.RETENTION if self._fmt_vers >= 2 else 0)
-            flags = inode.flags & known
+            flags = inode.flags & known_flags(self._fmt_vers)
         size = inode.size
         if kind is DirentType.LNK:
             size = len(target) + 1

@@ -75,7 +75,9 @@ class Mount:
         cluster.open(self.rid)
         cluster.commit()
         opened = LogTrees.build(cluster.log_trees(self.rid))
-        self.transaction = MountTransaction(self.server.volume, self.data, self.writer, opened, self.own_log)
+        self.transaction = MountTransaction(
+            self.server.volume, self.data, self.writer, opened, self.own_log, lambda inode: True
+        )
         self.cache.transaction_seq = self.transaction.seq
         if self.renews or self.cache.roots is None:
             self.cache.install(self.server.roots(), 0, self.cache.barrier)

@@ -16,6 +16,7 @@ from scoutfs.files.caller import ROOT, Caller
 from scoutfs.files.data.extents import DataExtent, read_extents
 from scoutfs.files.errors import NoSpace
 from scoutfs.files.inode import Inode, encode_inode, read_inode
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import fs_key, fs_range, key_of
 from scoutfs.files.namespace.create import create
 from scoutfs.files.namespace.directory import find_entry
@@ -162,6 +163,7 @@ class Space:
         self.freed: list[tuple[int, int]] = []
         self.used: set[int] = set()
         self.moved: set[int] = set()
+        self.committed: set[int] = set()
         self.pages: dict[int, bytes] = {}
 
     def allocate(self, count: int) -> tuple[int, int]:
@@ -198,6 +200,10 @@ class Space:
         """Return True if any of the blocks were moved."""
         return not self.moved.isdisjoint(range(blkno, blkno + count))
 
+    def is_new(self, blkno: int, count: int) -> bool:
+        """Return True if none of the blocks was in use at the last commit."""
+        return self.committed.isdisjoint(range(blkno, blkno + count))
+
     def read(self, blkno: int, count: int) -> bytes:
         """Return blocks; blocks that were never written contain garbage."""
         return b"".join(self.pages.get(block, b"\xee" * BLOCK) for block in range(blkno, blkno + count))
@@ -211,6 +217,7 @@ class Space:
 
     def commit(self) -> None:
         """Release freed blocks and overwrite their contents."""
+        self.committed = set(self.used)
         for start, length in self.freed:
             for block in range(start, start + length):
                 self.pages.pop(block, None)
@@ -270,6 +277,10 @@ class World:
     @inodes.setter
     def inodes(self, count: int) -> None:
         self.inode_count = count
+
+    def may_overwrite(self, inode: InodeItem) -> bool:
+        """Allow every overwrite: this volume does not crash."""
+        return True
 
     def add_search_entry(self, entry: SearchEntry) -> None:
         """Log an entry."""

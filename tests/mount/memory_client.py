@@ -13,6 +13,7 @@ import trio
 from scoutfs.files.batch import run_operation
 from scoutfs.files.data.extent_map import Piece, spans_of
 from scoutfs.files.errors import NoSpace
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.links import parent
 from scoutfs.files.namespace.rename import Names, find_kinship, rename
@@ -214,6 +215,15 @@ class MemoryClient:
     async def commit(self) -> None:
         """Commit; no other mounts depend on the open transaction."""
         await self.sync()
+
+    async def with_lasting_version(self, inode: InodeItem) -> InodeItem:
+        """Commit if the inode has changes; versions are never open here."""
+        await self.sync(inode.ino)
+        return inode
+
+    async def sync_data(self, ino: int) -> None:
+        """Commit if the inode has changes."""
+        await self.sync(ino)
 
     async def sync(self, ino: int | None = None) -> None:
         """Commit; with `ino` only if that inode has changes."""

@@ -31,6 +31,10 @@ RETRY_INTERVAL = 1.0
 """Seconds between two checks if the mounts still use unlinked regular files; orphan scans check the rest."""
 RETRY_SHARE = 10
 """These checks take at most this fraction of the time."""
+VERSIONS_INTERVAL = 30.0
+"""Seconds without an overwrite after which the data version of a file is closed; it can take twice as long."""
+LAST_VERSIONS = 2.0
+"""Seconds for which closing the data versions may delay an unmount."""
 LAST_DELETIONS = 5.0
 """Seconds for which the deletion of unlinked inodes may delay an unmount."""
 LAST_DELETIONS_STALL = 2.0
@@ -66,6 +70,9 @@ class Background:
         with trio.move_on_after(LAST_DELETIONS):
             if self._files.client.connected:
                 await self.finish_deletions(LAST_DELETIONS_STALL)
+        with trio.move_on_after(LAST_VERSIONS), suppress(ScoutfsError):  # an open version is safe
+            if self._files.client.connected:
+                await self._files.close_idle_versions(every=True)
         self._scope.cancel()
         if self._ended is not None:
             await self._ended.wait()
@@ -102,6 +109,7 @@ class Background:
             nursery.start_soon(self._repeat, "deleting an inode", self._delete_dropped, lambda: 0.0)
             nursery.start_soon(self._repeat, "retrying a deletion", self._retry, lambda: self._retry_delay)
             nursery.start_soon(self._repeat, "refreshing the roots", self._forget_committed, lambda: ROOTS_INTERVAL)
+            nursery.start_soon(self._repeat, "closing data versions", self._close_versions, lambda: VERSIONS_INTERVAL)
 
     async def _repeat(self, name: str, work: Callable[[], Awaitable[bool]], delay: Callable[[], float]) -> None:
         """Run a task in a loop: immediately if the last run returned True for more work, else after a delay."""
@@ -158,6 +166,10 @@ class Background:
 
     async def _forget_committed(self) -> bool:
         await self._files.forget_committed()
+        return False
+
+    async def _close_versions(self) -> bool:
+        await self._files.close_idle_versions()
         return False
 
     async def _scan(self) -> bool:

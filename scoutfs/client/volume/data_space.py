@@ -39,6 +39,7 @@ class MountSpace:
         self._cached: list[Extent] = []
         self._pending_frees: list[Extent] = []
         self._moved: list[Extent] = []
+        self._taken: list[Extent] = []
         self._total_at_start = self._total
         self._is_full = bool(avail.flags & LOW) and not avail.total_len
         self.wants_commit = False
@@ -105,7 +106,9 @@ class MountSpace:
                 self.total_blocks = max(self.total_blocks, avail.tree.writer.reader.read_data_blocks())
             total = self.total_blocks
             if found.end <= total:
-                return avail.allocate(count)
+                if (taken := avail.allocate(count)) is not None:
+                    self._taken.append(taken)
+                return taken
             start = max(found.start, total)
             avail.remove(Extent(start, found.end - start))
             avail.report_damage(f"blocks {start}+{found.end - start} are beyond the end of the data device")
@@ -131,6 +134,11 @@ class MountSpace:
         """Return True if this transaction has moved any of these blocks to another file."""
         moved = self._moved
         return bool(moved) and any(blkno <= extent.last and extent.start < blkno + count for extent in moved)
+
+    def is_new(self, blkno: int, count: int) -> bool:
+        """Return True if all these blocks were free at the start of this transaction."""
+        last = blkno + count - 1
+        return sum(max(min(last, each.last) - max(blkno, each.start) + 1, 0) for each in self._taken) == count
 
     def read(self, blkno: int, count: int) -> bytes:
         """Return the contents of blocks.  Raises DeviceError."""

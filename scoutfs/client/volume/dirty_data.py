@@ -45,6 +45,7 @@ class DirtyData:
     flushed the device.
 
     Between commits, `write_back` and `settle_early` do the same work in advance, and may run concurrently.
+    `make_stable` does both for fdatasync(2).
     """
 
     def __init__(self, device: Device) -> None:
@@ -152,9 +153,7 @@ class DirtyData:
         """
         try:
             for extents in self._dirty_transfers():
-                failures = self._device.health.failed_flushes
-                self._transfers.write_blocking(_parts(extents))
-                self._written(extents, failures)
+                self._write_blocking(extents)
         finally:
             self._has_rest = False
 
@@ -192,6 +191,33 @@ class DirtyData:
         async with self._flushing:
             if not self._is_committing:
                 await run_in_thread(self._settle)
+
+    async def make_stable(self) -> bool:
+        """Put all blocks that are dirty now on stable storage; return False, with nothing done, during a commit.
+
+        Raises DeviceError.
+        """
+        # no other flush may fail between the write and this one, which would then succeed without the blocks
+        async with self._flushing:
+            if self._is_committing:
+                return False
+            async with self._writing:
+                transfers = self._dirty_transfers()
+                if sum(map(len, transfers)) == 1:  # one wake-up instead of two
+                    await run_in_thread(self._write_and_settle, transfers[0])
+                    return True
+                await self._write_all(transfers)
+            await run_in_thread(self._settle)
+        return True
+
+    def _write_and_settle(self, extents: _Extents) -> None:
+        self._write_blocking(extents)
+        self._settle()
+
+    def _write_blocking(self, extents: _Extents) -> None:
+        failures = self._device.health.failed_flushes
+        self._transfers.write_blocking(_parts(extents))
+        self._written(extents, failures)
 
     def _dirty_transfers(self) -> deque[_Extents]:
         with self._changing:

@@ -332,6 +332,10 @@ class ItemCache:
         """Return True if an inode has uncommitted changes: of its attributes, data, entries, or names."""
         return self._items.is_inode_dirty(key_of(Zone.FS, ino, 0, 0, 0, 0))
 
+    def is_only_inode_item_dirty(self, ino: int) -> bool:
+        """Return True if the inode item has uncommitted changes, and no other item of the inode has any."""
+        return self.is_inode_dirty(ino) and not self._items.is_inode_dirty(key_of(Zone.FS, ino, _INODE + 1, 0, 0, 0))
+
     def is_dirty(self, start: bytes) -> bool:
         """Return True if uncommitted items exist under the lock with the name `start`."""
         return self._items.is_dirty(start)

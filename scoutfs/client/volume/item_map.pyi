@@ -65,7 +65,9 @@ class ChangedItems:
         """Drop an item without a deletion item.  Raises KeyError if there is none."""
 
     def is_dirty(self, lock: bytes) -> bool: ...
-    def is_inode_dirty(self, key: bytes) -> bool: ...
+    def is_inode_dirty(self, key: bytes) -> bool:
+        """Return True if the inode of `key` has a dirty item from that key on."""
+
     def dirty_locks(self) -> list[bytes]: ...
     def dirty_items(self, log: int) -> tuple[Columns, Columns]:
         """Return the dirty items, sorted, for a commit to the mount's log tree with the number `log`.

@@ -119,7 +119,6 @@ cdef class ChangedItems:
     def is_inode_dirty(self, bytes key):
         cdef Key first
         parse_key(key, &first)
-        first = key_of(first.zone, first.first, 0, 0, 0)
         cdef Slot* slot = _first_dirty(self, &first)
         return slot is not NULL and slot.key.zone == first.zone and slot.key.first == first.first
 

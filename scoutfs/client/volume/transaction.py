@@ -7,6 +7,7 @@ server knows refers to the blocks of the transaction.  The functions read the me
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable
 
 from scoutfs.client.volume.data_space import LOW, MountSpace
 from scoutfs.client.volume.dirty_data import DirtyData
@@ -14,6 +15,7 @@ from scoutfs.client.volume.item_cache import DirtyItems, ItemCache
 from scoutfs.client.volume.search_log import SearchLog
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.format.block import Magic, Ref
 from scoutfs.format.btree_build import LEAF_SPACE
 from scoutfs.format.btree_columns import Leaf, Parent
@@ -71,11 +73,20 @@ class MountTransaction:
     writer: block writer without dirty blocks
     opened: response to GET_LOG_TREES, the 472 bytes of a `scoutfs.format.logs.LogTrees`
     own_log: state of the mount's log tree
+    may_overwrite: see `OpenVersions.may_overwrite`
 
     The attribute `space` is the `DataSpace` of the transaction.
     """
 
-    def __init__(self, volume: Volume, data: DirtyData, writer: BlockWriter, opened: bytes, own_log: OwnLog) -> None:
+    def __init__(
+        self,
+        volume: Volume,
+        data: DirtyData,
+        writer: BlockWriter,
+        opened: bytes,
+        own_log: OwnLog,
+        may_overwrite: Callable[[InodeItem], bool],
+    ) -> None:
         parsed = LogTrees.parse(opened)
         own_log.opened(parsed.nr, has_filter=bool(parsed.bloom_ref.blkno))
         self._parsed, self._own_log, self._writer = parsed, own_log, writer
@@ -94,6 +105,7 @@ class MountTransaction:
         """Keys of items that replaced deletion items in the log tree."""
         self.low = bool(parsed.meta_avail.flags & LOW)
         self.inodes = 0
+        self.may_overwrite = may_overwrite
         self._search = SearchLog(writer, self.allocator, parsed.srch_file)
         self._entries: list[SearchEntry] = []
         self._tree_leaves: int | None = None

@@ -14,6 +14,7 @@ from scoutfs.client.volume.data_space import MountSpace
 from scoutfs.client.volume.dirty_data import DirtyData, InflightReads
 from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.client.volume.mutex import MetadataMutex
+from scoutfs.client.volume.open_versions import OpenVersions
 from scoutfs.client.volume.transaction import MountTransaction, OwnLog
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
@@ -91,6 +92,7 @@ class Transactions:
         volume: Volume,
         writer: BlockWriter,
         cache: ItemCache,
+        versions: OpenVersions,
         mutex: MetadataMutex,
         server: ServerLink,
         log: Log,
@@ -117,7 +119,7 @@ class Transactions:
         """Dirty file data; it is on the device before the transaction is committed."""
         self.reads = InflightReads()
         """Pending reads of file data: a commit waits for them, since it gives freed blocks to other mounts."""
-        self._volume, self._writer, self._cache = volume, writer, cache
+        self._volume, self._writer, self._cache, self._versions = volume, writer, cache, versions
         self._mutex, self._server, self._log, self._counters = mutex, server, log, counters
         self._own_log = OwnLog()
         self._scope = trio.CancelScope()
@@ -388,7 +390,9 @@ class Transactions:
             opened = await self._ask_for_transaction()
         async with self._mutex.lock():
             had = 0 if self.current is None else self.current.space.available
-            self.current = MountTransaction(self._volume, self.data, self._writer, opened, self._own_log)
+            self.current = MountTransaction(
+                self._volume, self.data, self._writer, opened, self._own_log, self._versions.may_overwrite
+            )
             self._mutex.space = self._open_space = self.current.space
             self._cache.transaction_seq = self.current.seq
             self.received_data_blocks += max(self.current.space.available - had, 0)

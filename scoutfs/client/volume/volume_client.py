@@ -11,6 +11,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, ParamSpec, Protocol, TypeVar
 
@@ -33,13 +34,14 @@ from scoutfs.client.volume.last_commit import commit_for_the_last_time
 from scoutfs.client.volume.lock_client import Downgrade, Holder
 from scoutfs.client.volume.locking import Locking
 from scoutfs.client.volume.mutex import MetadataMutex
+from scoutfs.client.volume.open_versions import OpenVersions
 from scoutfs.client.volume.quotas import MountQuotas, TotalsNeeded
 from scoutfs.client.volume.roots import RootsRefresher
 from scoutfs.client.volume.transactions import ServerLink, Transactions
 from scoutfs.client.volume.writeback import Writeback
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch, run_operation
-from scoutfs.files.errors import NoSpace
+from scoutfs.files.errors import NoSpace, NotFound
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import key_fields
@@ -52,8 +54,10 @@ from scoutfs.files.store import (
     LockRequest,
     LocksNeeded,
     OperationContext,
+    VersionNotOpen,
     inode_request,
 )
+from scoutfs.files.versions import is_open
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.keys import KEY_SIZE, Key, Zone
 from scoutfs.format.net import Command
@@ -141,7 +145,10 @@ class VolumeClient:
         self._mutex = MetadataMutex(reader)
         self._roots = RootsRefresher(self._cache, self.locks, self._mutex, client.roots)
         server = ServerLink(client.ask, client.wait_usable, lambda: client.abandoned, client)
-        self.transactions = Transactions(volume, writer, self._cache, self._mutex, server, log, client.counters)
+        self._versions = OpenVersions(self._cache, self.locks.write_seq)
+        self.transactions = Transactions(
+            volume, writer, self._cache, self._versions, self._mutex, server, log, client.counters
+        )
         self.dirty_data, self.reads = self.transactions.data, self.transactions.reads
         self._writeback = Writeback(self.dirty_data, log)
         self._quotas = MountQuotas(time.monotonic)
@@ -341,6 +348,28 @@ class VolumeClient:
         if ino is None or self._cache.is_inode_dirty(ino):
             await self.transactions.sync()
 
+    async def sync_data(self, ino: int) -> None:
+        """Make the data of a file durable, as fdatasync(2) does: without a commit if it was only overwritten."""
+        self._locking.check_alive()
+        is_enough = self.transactions.is_open and self._versions.is_only_overwritten(ino, self.fmt_vers)
+        if not (is_enough and (self.dirty_data.is_stable or await self._writeback.sync())):
+            await self.sync(ino)
+
+    async def with_lasting_version(self, inode: InodeItem) -> InodeItem:
+        """Return a file that was just read, with a version that is closed and committed.  Raises NotFound."""
+        if is_open(inode):
+            inode = await self.run(self._versions.close, inode.ino)
+        await self.sync(inode.ino)
+        return inode
+
+    async def close_idle_versions(self, *, every: bool = False) -> None:
+        """Close the versions under which this mount has not overwritten data since the last call, or `every` one."""
+        for ino in self._versions.idle(every=every):
+            with suppress(NotFound):
+                await self.run(self._versions.close, ino)
+            self._versions.forget(ino)
+            await trio.lowlevel.checkpoint()
+
     async def finish_deletions(self, timeout: float = SYNC_DELETION_TIMEOUT) -> None:
         """Delete the inodes that were unlinked so far, unless a mount uses them.  Nothing is committed.
 
@@ -386,6 +415,9 @@ class VolumeClient:
                         now = time.clock_gettime_ns(KERNEL_CLOCK)
                         return await self._mutex.run(partial(run_operation, context, now, operation))
                 await self.transactions.commit()
+            except VersionNotOpen as needed:
+                seq = await self._attempt(locks, partial(self._versions.open, needed=needed))
+                self._versions.opened(needed.ino, seq)
             except CommitNeeded:
                 await self.transactions.commit()
             except NoSpace:

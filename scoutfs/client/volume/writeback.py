@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import trio
 
@@ -24,6 +25,13 @@ RETRY_PAUSE = 2.0
 """Seconds between a failed write or flush and its retry."""
 
 
+class _Sync:
+    """Write and flush that serves all callers of `Writeback.sync` since the start of the last one."""
+
+    def __init__(self) -> None:
+        self.wanted, self.ended, self.has_succeeded = trio.Event(), trio.Event(), False
+
+
 class Writeback:
     """Background tasks that write dirty data to the device, and flush the device meanwhile."""
 
@@ -34,6 +42,7 @@ class Writeback:
         self._flushed = trio.Event()
         """Set while no flush of the device is in progress."""
         self._flushed.set()
+        self._next_sync = _Sync()
         self._stopped: ScoutfsError | None = None
         self._failures = RepeatFilter(log)
 
@@ -54,10 +63,20 @@ class Writeback:
                 raise self._stopped
             await self._progress.wait()
 
+    async def sync(self) -> bool:
+        """Put all dirty data on stable storage; return False if that takes a commit, which also retries failures."""
+        if self._stopped is not None:
+            return False
+        sync = self._next_sync
+        sync.wanted.set()
+        await sync.ended.wait()
+        return sync.has_succeeded
+
     def stop(self, error: ScoutfsError) -> None:
         """Write nothing more; writers that wait for room get `error`."""
         self._scope.cancel()
         self._stopped = error
+        self._next_sync.ended.set()
         self._report_progress()
 
     async def run(self) -> None:
@@ -67,6 +86,7 @@ class Writeback:
 
     async def _run(self) -> None:
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._serve_syncs)
             while True:
                 await self._wanted.wait()
                 self._wanted = trio.Event()
@@ -76,6 +96,18 @@ class Writeback:
                     nursery.start_soon(self._flush)
                 if self._data.unsettled_count >= UNSETTLED_LIMIT:
                     await self._flushed.wait()
+
+    async def _serve_syncs(self) -> None:
+        """Sync in a task of its own: a write cannot be cancelled, but the wait of a caller can."""
+        while True:
+            await self._next_sync.wanted.wait()
+            sync, self._next_sync = self._next_sync, _Sync()
+            try:
+                with suppress(DeviceError):
+                    sync.has_succeeded = await self._data.make_stable()
+            finally:
+                sync.ended.set()
+            self._report_progress()
 
     async def _flush(self) -> None:
         await self._attempt(self._data.settle_early)

@@ -5,6 +5,7 @@ None of these operations changes the contents seen by readers, so the data versi
 
 from __future__ import annotations
 
+from scoutfs.files import versions
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.allocation import DEFAULT_PREALLOCATION, Preallocation
 from scoutfs.files.data.extent_changes import extent_at, remove_extents, set_extent
@@ -143,5 +144,7 @@ def _check_regular(inode: AnyInode) -> None:
 
 
 def _check_version(inode: AnyInode, data_version: int) -> None:
+    if versions.is_open(inode):
+        raise Stale(f"inode {inode.ino} has been overwritten since its version was last read")
     if inode.data_version != data_version:
         raise Stale(f"inode {inode.ino} has contents of version {inode.data_version}, not {data_version}")

@@ -7,7 +7,13 @@ from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
 from scoutfs.files.data.extent_changes import extent_at, remove_extents, set_extent
 from scoutfs.files.data.extents import DataExtent, check_online
-from scoutfs.files.data.writing import check_changeable, clear_behind_end, read_block, set_contents_changed
+from scoutfs.files.data.writing import (
+    check_changeable,
+    check_overwrite,
+    clear_behind_end,
+    read_block,
+    set_contents_changed,
+)
 from scoutfs.files.errors import FileTooLarge, NoSpace, Refused
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
@@ -34,8 +40,9 @@ def set_size(batch: WriteBatch, ino: int, size: int, caller: Caller) -> InodeIte
         check_online(batch, inode, batch.space.total_blocks, size)
     if size > inode.size:
         clear_behind_end(batch, inode)
-    _clear_tail(batch, inode, size)
     written_by(batch, inode, caller)
+    if size < inode.size:
+        _clear_tail(batch, inode, size, caller)
     if size <= inode.size:
         inode.flags |= InodeFlag.TRUNCATE
     data_version, is_same = inode.data_version, size == inode.size
@@ -60,11 +67,11 @@ def finish_truncate(batch: WriteBatch, ino: int) -> bool:
     return done
 
 
-def _clear_tail(batch: WriteBatch, inode: InodeItem, size: int) -> None:
+def _clear_tail(batch: WriteBatch, inode: InodeItem, size: int, caller: Caller) -> None:
     """Zero the rest of the last block after the new end, so that old data does not reappear when the file grows.
 
     The old data may have been synced, and must survive if this transaction is never committed.  Therefore the block is
-    copied to a new one; it is only overwritten if no block is free.
+    copied to a new one, even if it ends in zeros, which an append would overwrite.  It stays only if no block is free.
     """
     block, kept = divmod(size, BLOCK_SIZE)
     found = extent_at(batch, inode.ino, block) if kept else None
@@ -72,12 +79,12 @@ def _clear_tail(batch: WriteBatch, inode: InodeItem, size: int) -> None:
         return
     blkno = found.blkno + block - found.start
     contents = read_block(batch, inode, found, block)
-    if any(contents[kept:]):
+    if not batch.space.is_new(blkno, 1):
         try:
             (copy, _) = batch.allocate(1)
         except NoSpace:
-            copy = blkno
-        if copy != blkno:
+            check_overwrite(batch, inode, caller, blkno, 1)
+        else:
             set_extent(batch, inode, DataExtent(block, 1, copy, 0))
             batch.free(blkno, 1)
             blkno = copy

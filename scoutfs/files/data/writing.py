@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from scoutfs.files.attributes import written_by
@@ -22,7 +24,7 @@ from scoutfs.files.errors import (
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.quota import Attributes, check_quota
-from scoutfs.files.store import CommitNeeded
+from scoutfs.files.store import CommitNeeded, VersionNotOpen
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.inode import InodeFlag
@@ -62,8 +64,8 @@ def write(
         metadata blocks may reject (spec 06 §9.4, §14)
 
     Processes as much as fits in one transaction, at least one byte; call it again for the rest.  Raises IsADirectory,
-    WrongType, NotPermitted for a retained file, FileTooLarge, QuotaExceeded, NoSpace, CommitNeeded and TruncatePending,
-    OfflineError if any data of the file is offline, DeviceError, and as `WriteBatch` does.
+    WrongType, NotPermitted for a retained file, FileTooLarge, QuotaExceeded, NoSpace, CommitNeeded, VersionNotOpen,
+    TruncatePending, OfflineError if any data of the file is offline, DeviceError, and as `WriteBatch` does.
     """
     inode = batch.open(ino)
     check_changeable(inode)
@@ -80,9 +82,10 @@ def write(
         batch.need_space()
     if offset // BLOCK_SIZE > inode.size // BLOCK_SIZE:
         clear_behind_end(batch, inode)
-    count = write_blocks(batch, inode, offset, data, options)
     if caller is not None and not pages:
         written_by(batch, inode, caller)
+    overwrites = partial(check_overwrite, batch, inode, None if pages else caller) if offset < inode.size else None
+    count = write_blocks(batch, inode, offset, data, options, overwrites)
     set_contents_changed(batch, inode, max(inode.size, offset + count))
     return Written(offset, count, inode)
 
@@ -151,6 +154,15 @@ def check_changeable(inode: InodeItem) -> None:
         raise TruncatePending(inode.ino)
 
 
+def check_overwrite(batch: WriteBatch, inode: InodeItem, caller: Caller | None, blkno: int, count: int) -> None:
+    """Raise VersionNotOpen or CommitNeeded unless the data in these blocks may change before the next commit.
+
+    Call this after `written_by`, and before the size changes.
+    """
+    if not (batch.space.is_new(blkno, count) or batch.transaction.may_overwrite(inode)):
+        raise VersionNotOpen(inode.ino, caller)
+
+
 def set_contents_changed(batch: WriteBatch, inode: InodeItem, size: int) -> None:
     """Write an inode after a change of its data, with a size, and with new versions, seqs and times."""
     inode.size, inode.data_seq = size, batch.seq
@@ -159,8 +171,17 @@ def set_contents_changed(batch: WriteBatch, inode: InodeItem, size: int) -> None
     batch.set(inode)
 
 
-def write_blocks(batch: WriteBatch, inode: InodeItem, offset: int, data: Buffer, options: Preallocation) -> int:
+def write_blocks(
+    batch: WriteBatch,
+    inode: InodeItem,
+    offset: int,
+    data: Buffer,
+    options: Preallocation,
+    overwrites: Callable[[int, int], None] | None = None,
+) -> int:
     """Write as many bytes as fit in one transaction; update the block counts, and return the number of bytes.
+
+    overwrites: called with the first and the number of the device blocks that have data already
 
     The caller updates size, versions and times.  Raises NoSpace, CommitNeeded, DeviceError, and as reading items does.
     """
@@ -176,6 +197,8 @@ def write_blocks(batch: WriteBatch, inode: InodeItem, offset: int, data: Buffer,
             blkno = here.blkno + block - here.start
             if written is None:
                 set_extent(batch, inode, DataExtent(block, count, blkno, 0))
+            elif overwrites is not None:
+                overwrites(blkno, count)
         else:
             try:
                 blkno, count = allocate(batch, inode, block, count, found, options)

@@ -123,11 +123,12 @@ def delete_xattr(batch: WriteBatch, ino: int, name: bytes, found: StoredXattr) -
         batch.delete(fs_key(ino, FsType.XATTR, xattr_name_hash(name), found.id, part))
 
 
-def take_capabilities(batch: WriteBatch, inode: InodeItem) -> None:
-    """Remove the file capabilities of an inode, see capabilities(7)."""
+def take_capabilities(batch: WriteBatch, inode: InodeItem) -> bool:
+    """Remove the file capabilities of an inode, see capabilities(7); return True if it had any."""
     found = locate_xattr(batch, inode.ino, CAPABILITIES) if inode.next_xattr_id else None
     if found is not None:
         delete_xattr(batch, inode.ino, CAPABILITIES, found)
+    return found is not None
 
 
 def delete_parts(batch: WriteBatch, ino: int, limit: int) -> bool:

@@ -36,7 +36,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _print(args: argparse.Namespace, entry: ListedFile, mount: MountedPath, advance: Advance) -> dict[str, Any]:
     ino, version = mount.status.st_ino, mount.attributes()["data_version"]
     try:
-        # after a crash, an uncommitted version would be given to other contents
+        # the kernel module tells uncommitted versions, which a crash would give to other contents
         os.fsync(mount.descriptor())
     except OSError as error:
         raise ScoutfsError(error.strerror or str(error), error.errno or errno.EIO) from error

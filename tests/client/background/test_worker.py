@@ -51,6 +51,9 @@ class Mount:
         self.answers: list[bytes] = []
         self._get, self._request = get, request
 
+    async def close_idle_versions(self) -> None:
+        """Do nothing: no file is overwritten."""
+
     async def ask(self, command: Command, payload: bytes = b"") -> bytes:
         if payload:
             self.answers.append(payload)

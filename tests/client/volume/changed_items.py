@@ -65,7 +65,6 @@ class ChangedItems:
         self._keys = _SortedKeys([])
         self._dirty = defaultdict[bytes, set[bytes]](set)
         """Keys of the dirty items by lock."""
-        self._dirty_of_inodes = defaultdict[bytes, int](int)
         """Numbers of dirty items by the first `INODE_END` bytes of their keys."""
 
     def __len__(self) -> int:
@@ -111,7 +110,6 @@ class ChangedItems:
             self.dirty_count += 1
             self.dirty_bytes += ITEM_OVERHEAD + len(value)
             self._dirty[lock].add(key)
-            self._dirty_of_inodes[key[:INODE_END]] += 1
         item.value, item.seq, item.persistent = value, seq, persistent
         item.is_deletion, item.is_delta = is_deletion, is_delta
         item.is_complete |= is_new_inode
@@ -124,15 +122,15 @@ class ChangedItems:
             self.dirty_count -= 1
             self.dirty_bytes -= ITEM_OVERHEAD + len(item.value)
             self._dirty[item.lock].remove(key)
-            self._dirty_of_inodes[key[:INODE_END]] -= 1
 
     def is_dirty(self, lock: bytes) -> bool:
         """Return True if there are dirty items under a lock."""
         return bool(self._dirty.get(lock))
 
     def is_inode_dirty(self, key: bytes) -> bool:
-        """Return True if the inode that a key belongs to has dirty items."""
-        return bool(self._dirty_of_inodes.get(key[:INODE_END]))
+        """Return True if the inode that a key belongs to has dirty items from that key on."""
+        dirty = (each for keys in self._dirty.values() for each in keys)
+        return any(each >= key and each[:INODE_END] == key[:INODE_END] for each in dirty)
 
     def dirty_locks(self) -> list[bytes]:
         """Return the names of the locks with dirty items, sorted."""
@@ -166,7 +164,6 @@ class ChangedItems:
                 if item.is_delta:
                     self.drop(key)
         self._dirty.clear()
-        self._dirty_of_inodes.clear()
         self.dirty_count = self.dirty_bytes = 0
 
     def drop_committed(self) -> None:

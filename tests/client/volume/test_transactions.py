@@ -13,6 +13,7 @@ import trio
 from trio.testing import MockClock
 
 from scoutfs.client.volume.mutex import MetadataMutex
+from scoutfs.client.volume.open_versions import OpenVersions
 from scoutfs.client.volume.transactions import COMMIT_INTERVAL, RETRY_PAUSE, ServerLink, Transactions
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
@@ -71,6 +72,7 @@ class World:
             self.mount.server.volume,
             self.mount.writer,
             self.mount.cache,
+            OpenVersions(self.mount.cache, lambda lock: 0),
             Inline(self.mount.reader),
             ServerLink(self.ask, trio.lowlevel.checkpoint, lambda: self.abandoned),
             self.log,

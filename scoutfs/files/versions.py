@@ -1,0 +1,31 @@
+"""Open and closed data versions (docs/decisions/data-versions.md, spec 07 §2.7).
+
+A closed version stands for one content of a file.  An open one stands for none: blocks may be overwritten under it.
+"""
+
+from __future__ import annotations
+
+from scoutfs.files.inode import AnyInode
+from scoutfs.files.inode_item import InodeItem
+from scoutfs.format.inode import InodeFlag
+
+
+def is_open(inode: AnyInode) -> bool:
+    """Return True if the data version of a file is open.
+
+    The kernel module ignores the flag.  If it has released blocks, the version must stay, or they could not be staged.
+    """
+    return bool(inode.flags & InodeFlag.OPEN_VERSION) and not inode.offline_blocks
+
+
+def begin_open(inode: InodeItem) -> None:
+    """Give a file a new version that is open."""
+    inode.flags |= InodeFlag.OPEN_VERSION
+    inode.next_data_version()
+
+
+def close(inode: InodeItem) -> None:
+    """Give a file a new version that is closed, if its version is open."""
+    if is_open(inode):
+        inode.flags &= ~int(InodeFlag.OPEN_VERSION)
+        inode.next_data_version()
