@@ -125,6 +125,8 @@ class FileSizes:
             with trio.move_on_after(PATIENCE, shield=True):
                 while Action.ANSWER not in action and await self._step(wait, action):
                     action = self._action(wait, need)
+        if need is Need.GROWTH and Action.ANSWER not in action:
+            wait.found.size_state().growth_missed()
         return Action.ANSWER in action
 
     async def read_pages(self, ino: int, start: int, end: int, pid: int, read: Read) -> Buffer:
@@ -269,6 +271,8 @@ class FileSizes:
             size = found.size_state().probe_arrived(prober.probe, found.pages().is_read_at(inode.size))
         if size is None:
             self._notifications.invalidate_attributes(prober.ino)
+        else:
+            found.kept = True  # so a hand-over makes the kernel ignore this reply, if it has yet to process it
         return inode, inode.size if size is None else size
 
     async def use_inode_lock(self, ino: int, pid: int) -> None:

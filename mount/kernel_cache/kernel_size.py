@@ -86,6 +86,7 @@ class KernelSize:
         self.setter, self._set_size, self._set_cut = -1, 0, _NEVER
         self._growing = self._doomed = self._lock_tries = self._drops = self._drops_awaited = 0
         self._growth_kept = 0  # the part of `_growing` that no reply since can have undone
+        self._owed = 0  # a size that programs may rely on, although the kernel has not got it
         self._probes: tuple[Probe, ...] = ()
         self._locker: Probe | None = None
         self._is_inode_locked = self._is_changing = False
@@ -106,7 +107,11 @@ class KernelSize:
                 return Action.ANSWER
             action = self._grow(False)
             if is_late and action is not Action.GROW and (self._cut() < _NEVER or self.may_leave_gap()):
-                return action if self._hiding or self._growing else Action.ANSWER | Action.DROP_PAGES
+                return (
+                    action
+                    if self._hiding or self._growing or self._low < self._owed
+                    else Action.ANSWER | Action.DROP_PAGES
+                )
             return action
         if need is not Need.WRITE and self._low < min(end if need is Need.SIZE else _NEVER, self.shown()):
             return self._grow(need is Need.SET or is_late)
@@ -195,6 +200,7 @@ class KernelSize:
     def seen(self, size: int) -> None:
         """Record the size of the file, which was just read or changed under its lock."""
         self.size, self._has_lock = size, True
+        self._owed = min(self._owed, size) if self._low < self._owed else 0
 
     def access_seen(self, access: Access, is_open: bool) -> None:
         """Record these attributes of the file, for a reply.  Only a probe shows that the kernel has not ignored it."""
@@ -205,6 +211,10 @@ class KernelSize:
         """Record that another mount has extended the file.  What was seen under a later grant of the lock is newer."""
         if not self._has_lock:
             self.size = max(self.size, size)
+
+    def growth_missed(self) -> None:
+        """Record the response to an announcement whose size the kernel lacks.  It would drop stores past its own."""
+        self._owed = self.size
 
     def lock_revoked(self) -> None:
         """Record that the mount has lost the lock, and the kernel all pages."""

@@ -452,3 +452,31 @@ async def test_the_size_that_a_probe_has_read_before_an_append_does_not_count(fi
         await file.open()  # shows that the append has returned
     await file.resize_elsewhere(10_003)
     assert await linux.seek_end(file.thread) == 10_003
+
+
+async def test_no_store_is_lost_after_an_announcement_that_was_given_up(file: File, autojump_clock):
+    """The sender cannot give up the lock before the response, for which a writer here waits behind a READ."""
+
+    async def load() -> None:
+        with suppress(Failed):
+            await linux.fault(Thread(linux), file.reader, 9000)
+
+    async def store() -> None:
+        with suppress(Failed):
+            stored.append(await linux.fault(Thread(linux), handle, 10_500, True, 7))
+
+    linux, ino, stored = file.linux, file.linux.ino, list[bytes]()
+    handle = (await file.open(os.O_RDWR)).fh
+    await file.client.lose(ino)
+    linux.mounted.other_mount(set_size, ino, 11_000, ROOT)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(load)
+        await trio.sleep(0.01)
+        nursery.start_soon(linux.write, Thread(linux), handle, 10_100, b"w")
+        await trio.sleep(0.01)
+        await linux.mounted.cache.files_grown({ino: 11_000})
+        nursery.start_soon(store)
+        linux.stop("program", "woken", 0.01)
+        file.client.grant(ino)
+    await linux.unmap(file.thread)
+    assert (stored, file.contents()[10_500]) in (([b"\7"], 7), ([], 0))

@@ -237,15 +237,24 @@ async def search(seed: int) -> None:
         check()
 
 
+def run_seed(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    # the seed decides the order of trio's tasks too
+    monkeypatch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
+    monkeypatch.setattr("trio._core._run._r", random.Random(seed))
+    try:
+        trio.run(search, seed, clock=trio.testing.MockClock(autojump_threshold=0))
+    except BaseException as error:
+        error.add_note(f"seed {seed}")
+        raise
+
+
+@pytest.mark.parametrize("seed", [7_000_236, 7_001_965])
+def test_a_late_probe_does_not_end_a_read_of_a_file_that_has_grown_again(seed: int, monkeypatch: pytest.MonkeyPatch):
+    run_seed(seed, monkeypatch)
+
+
 @soak
 @pytest.mark.parametrize("first", range(0, budget(400, 100_000), 100))
 def test_every_order_gives_right_results(first: int, monkeypatch: pytest.MonkeyPatch):
-    # the seed decides the order of trio's tasks too
-    monkeypatch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
     for seed in range(SEED * 10**6 + first, SEED * 10**6 + first + 100):
-        monkeypatch.setattr("trio._core._run._r", random.Random(seed))
-        try:
-            trio.run(search, seed, clock=trio.testing.MockClock(autojump_threshold=0))
-        except BaseException as error:
-            error.add_note(f"seed {seed}")
-            raise
+        run_seed(seed, monkeypatch)
