@@ -11,6 +11,8 @@ class Dispatcher:
     mapped: object
     last_handle: int
     last_retired: int
+    turn: float
+    parks_from: float
     def __init__(
         self,
         fd: int,

@@ -4,6 +4,8 @@
 A handler gets the arguments that `_decode` returns, and then the `Request`.  It returns its result, or a coroutine.
 That starts at once in the task that reads requests.  Only if it suspends is the request registered as in flight, and
 another task reads on.  No checkpoint lies between the end of a handler and its reply.
+
+A read that suspends only for a fast device is parked instead, and needs no task (docs/decisions/parked-reads.md).
 """
 
 cimport cython
@@ -16,18 +18,23 @@ from libc.string cimport memchr, memcpy
 from posix.stdlib cimport posix_memalign
 from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec
 from posix.uio cimport iovec, writev
+from posix.unistd cimport read as read_from
 
 from scoutfs.mount.fuse.protocol cimport *
 
 from functools import partial
 
+import outcome
 import trio
 from pyfuse3 import resume
+from trio.lowlevel import current_task
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.attributes import NewAttributes
 from scoutfs.files.errors import FileError
 from scoutfs.files.namespace.rename import Names
+from scoutfs.mount.fuse.buffers import AT_ONCE
+from scoutfs.storage.transfers import Transfer
 
 cdef extern from "Python.h":
     """
@@ -40,6 +47,16 @@ cdef extern from "Python.h":
 cdef extern from "<fcntl.h>":
     int O_DIRECT
 
+cdef extern from "<poll.h>" nogil:
+    struct pollfd:
+        int fd
+        short events, revents
+    short POLLIN
+    int ppoll(pollfd* fds, unsigned long count, timespec* timeout, void* signals)
+
+cdef extern from "<sched.h>" nogil:
+    int sched_yield()
+
 cdef enum:
     ROOT = 1
     TMPFILE = 51  # FUSE_TMPFILE, which the headers of Linux before 6.1 lack
@@ -49,6 +66,12 @@ cdef enum:
     ALIGNED_WRITE = 65536  # size from which the data of a write is aligned for direct I/O
     ERRNO_END = 512  # the kernel rejects a reply with a higher error number, and its caller would wait for ever
     BUCKETS = 18
+    BATCH = 8  # requests whose transfers are submitted together
+
+cdef double TURN = 1e-3  # seconds in which requests are taken beside parked reads; these have as long again to end
+cdef double SPIN = 100e-6  # seconds of polling before a wait sleeps
+cdef double PAUSE = 10e-3  # seconds without parking after a request other than a read has suspended
+cdef double BACKOFF_MAX = 0.1  # the same after turns that leave parked reads behind
 
 cdef enum Result:  # of a handler
     NO_REPLY
@@ -116,6 +139,7 @@ BOUNDS = (
 
 cdef double[BUCKETS - 1] bounds = BOUNDS
 cdef object new_tuple = tuple.__new__, NANOSECONDS = 1_000_000_000
+cdef object WOKEN = outcome.Value
 
 
 @cython.final
@@ -127,6 +151,17 @@ cdef class _Row:
     cdef object for_volume, for_control
     cdef uint64_t[BUCKETS] counts
     cdef double seconds
+
+
+@cython.final
+@cython.freelist(32)
+cdef class _Running:
+    """Request whose handler is a coroutine; `transfer` is the one that it is parked for."""
+
+    cdef _Row row
+    cdef Request request
+    cdef object coroutine, transfer
+    cdef double begun
 
 
 @cython.final
@@ -162,6 +197,8 @@ cdef class Dispatcher:
     mapped: is true while programs may have writable mappings of files, see `_is_direct`
     handles: open files and directories by their handles, which are never 0 and count up from `last_handle`
     last_retired: last handle of the mount's earlier lives
+    turn: see `TURN`
+    parks_from: monotonic time in seconds before which no read is parked
     """
 
     cdef readonly _Memory buffer
@@ -176,12 +213,15 @@ cdef class Dispatcher:
     cdef object _inflight, _errors, _direct
     cdef char* _at  # the part of the request that is not decoded yet
     cdef size_t _left
+    cdef public double turn, parks_from
+    cdef double _backoff
+    cdef list _parked
 
     def __init__(self, int fd, size_t max_write, handlers, control, inflight, errors, direct):
         cdef _Row row
         self._fd, self._max_write, self._inflight, self._errors = fd, max_write, inflight, errors
         self._control_ino, self._control_name = control
-        self._direct = direct
+        self._direct, self._parked, self.turn = direct, [], TURN
         self.buffer, self.handles, self._rows, self._named = _Memory(max_write), {}, {}, {}
         for opcode, (name, result) in TABLE.items():
             row = self._rows[opcode] = self._named.setdefault(name, _Row())
@@ -203,11 +243,22 @@ cdef class Dispatcher:
         return sum([count for count in (<_Row>self._named[name]).counts])
 
     def __call__(self, size_t size, scope):
-        """Start the request of `size` bytes in `buffer`.  Return True if it is answered, otherwise an awaitable."""
+        """Start the request of `size` bytes in `buffer`, and further ones while reads are parked.
+
+        Returns an awaitable if one of them has suspended as the current task, otherwise True.
+        """
+        result = self._start(size, scope)
+        if not self._parked:
+            return result
+        try:
+            return self._run_turn(scope)
+        finally:
+            self._end_turn()
+
+    cdef _start(self, size_t size, scope):
         cdef double begun = _now()
         cdef Request request = Request.__new__(Request)
-        cdef PyObject* value
-        cdef bint has_suspended
+        cdef _Running running
         self._at, self._left = self.buffer.base + self.buffer.start, min(size, self.buffer.end - self.buffer.start)
         cdef fuse_in_header* header = <fuse_in_header*>self._take(sizeof(fuse_in_header))
         cdef _Row row = self._rows.get(header.opcode)
@@ -225,32 +276,139 @@ cdef class Dispatcher:
             else:
                 result = _call(handler, request)
             if is_awaitable(result):
-                coroutine = result
-                has_suspended = PyIter_Send(coroutine, None, &value)
-                result = <object>value
-                Py_DECREF(result)
-                if has_suspended:
-                    self._inflight.add(request)
-                    return self._finish(row, request, resume(coroutine, result), scope, begun)
+                running = _Running.__new__(_Running)
+                running.row, running.request, running.coroutine, running.begun = row, request, result, begun
+                return self._step(running, None)
             self._reply(row.result, request, result)
         except Exception as error:
             self._fail(row, request, error)
         _count(row, begun)
         return True
 
-    async def _finish(self, _Row row, Request request, rest, scope, double begun):
+    cdef _step(self, _Running running, sent):
+        """Run a handler until it ends or suspends.  Return True, or an awaitable if it waits as the current task."""
+        cdef _Row row = running.row
+        cdef Request request = running.request
+        cdef PyObject* value
+        cdef bint has_suspended
+        try:
+            has_suspended = PyIter_Send(running.coroutine, sent, &value)
+            result = <object>value
+            Py_DECREF(result)
+            if has_suspended:
+                if self._park(running):
+                    return True
+                self._inflight.add(request)
+                return self._finish(row, request, resume(running.coroutine, result), running.begun)
+            self._reply(row.result, request, result)
+        except Exception as error:
+            self._fail(row, request, error)
+        _count(row, running.begun)
+        return True
+
+    async def _finish(self, _Row row, Request request, rest, double begun):
         try:
             self._reply(row.result, request, await rest)
         except Exception as error:
             self._fail(row, request, error)
         except BaseException as error:
-            if not scope.cancel_called:
+            if not request.scope.cancel_called:
                 raise
             others = BaseExceptionGroup("", [error]).split(trio.Cancelled)[1]
             self._fail(row, request, others or OSError(errno.EINTR, "interrupted"))
         finally:
             self._inflight.remove(request)
         _count(row, begun)
+
+    # -- parked reads --------------------------------------------------------------------------------------------------
+
+    cdef bint _park(self, _Running running) except -1:
+        """Take over the wait of a handler that has just suspended; return False if it has to keep its task."""
+        if running.row.name != "read":
+            # each of its task switches would wait for a turn
+            self.parks_from = max(self.parks_from, running.begun + PAUSE)
+            return False
+        task = current_task()
+        transfer = task.custom_sleep_data
+        if running.begun < self.parks_from or type(transfer) is not Transfer or transfer.queue is None:
+            return False
+        if not _is_innermost(running.request.scope, task):
+            return False
+        transfer.detach()
+        running.transfer = transfer
+        self._parked.append(running)
+        return True
+
+    cdef _run_turn(self, scope):
+        """Answer parked reads as the device completes them, and take further requests.  No other task runs."""
+        queue = (<_Running>self._parked[0]).transfer.queue
+        cdef pollfd[2] ready = [pollfd(queue.fileno(), POLLIN, 0), pollfd(self._fd, POLLIN, 0)]
+        cdef double begun = _now()
+        result = True
+        while result is True and self._awaits_device():
+            if _now() >= begun + self.turn:
+                ready[1].fd = -1
+            if not _wait(ready, 2 if len(self._parked) < AT_ONCE else 1, begun + 2 * self.turn):
+                break
+            if ready[0].revents:
+                queue.collect()
+                result = self._resume_ended()
+            if result is True and ready[1].revents:
+                queue.plug()
+                try:
+                    result = self._take_requests(&ready[1], scope)
+                finally:
+                    queue.unplug()
+        return result
+
+    cdef bint _awaits_device(self) except -1:
+        """Return True if a parked read is in its first attempt; the second one needs the event loop."""
+        for running in self._parked:
+            if (<_Running>running).transfer.queue is not None:
+                return True
+        return False
+
+    cdef _resume_ended(self):
+        cdef _Running running
+        parked, self._parked, result = self._parked, [], True
+        for running in parked:
+            if result is True and running.transfer.has_ended:
+                result = self._step(running, WOKEN(None))
+            else:
+                self._parked.append(running)
+        return result
+
+    cdef _take_requests(self, pollfd* connection, scope):
+        cdef ssize_t size
+        connection.revents = 0
+        for _ in range(min(BATCH, AT_ONCE - len(self._parked))):
+            size = read_from(self._fd, self.buffer.base + self.buffer.start, self.buffer.end - self.buffer.start)
+            if size <= 0:
+                if size == 0 or errno.errno != errno.EAGAIN:
+                    connection.fd = -1  # the binding gets the error again
+                break
+            if (result := self._start(size, scope)) is not True:
+                return result
+        return True
+
+    cdef int _end_turn(self) except -1:
+        """Give each read that is still parked a task beside the current one, and so all rules of suspended requests."""
+        cdef _Running running
+        if not self._parked:
+            self._backoff = 0
+            return 0
+        self._backoff = min(2 * self._backoff or TURN, BACKOFF_MAX)
+        self.parks_from = max(self.parks_from, _now() + self._backoff)
+        parked, self._parked = self._parked, []
+        for running in parked:
+            running.request.scope = trio.CancelScope()
+            self._inflight.add(running.request)
+            current_task().parent_nursery.start_soon(self._finish_parked, running)
+        return 0
+
+    async def _finish_parked(self, _Running running):
+        with running.request.scope:
+            await self._finish(running.row, running.request, _woken(running.coroutine), running.begun)
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -470,6 +628,37 @@ cdef class Dispatcher:
         return request.name == "read" and not request.pages and (request.uid != 0 or bool(self.mapped))
 
 
+async def _woken(coroutine):
+    """Await a coroutine that was parked."""
+    try:
+        trap = coroutine.send(WOKEN(None))
+    except StopIteration as end:
+        return end.value
+    return await resume(coroutine, trap)
+
+
+cdef bint _is_innermost(scope, task) except -1:
+    """Return True if a task is in no cancel scope or nursery within `scope`: those cannot move to another task."""
+    # trio has no public interface for this; without these attributes, no read is parked
+    return getattr(task, "_cancel_status", False) is getattr(scope, "_cancel_status", True)
+
+
+cdef bint _wait(pollfd* fds, int count, double deadline) noexcept:
+    """Return True if a descriptor becomes ready before `deadline`."""
+    cdef double begun = _now(), now = begun, pause
+    cdef timespec timeout
+    with nogil:
+        while now < deadline:
+            pause = deadline - now if now > begun + SPIN else 0
+            timeout.tv_sec = <long>pause
+            timeout.tv_nsec = <long>((pause - timeout.tv_sec) * 1e9)
+            if ppoll(fds, count, &timeout, NULL) > 0:
+                break
+            sched_yield()  # the driver or the caller may need this processor
+            now = _now()
+    return now < deadline
+
+
 cdef tuple _owner(Request request):
     return request.uid, request.is_control
 
@@ -500,7 +689,7 @@ cdef object _call(handler, Request request):
     return PyObject_Vectorcall(handler, arguments, count + 1, NULL)
 
 
-cdef double _now() noexcept:
+cdef double _now() noexcept nogil:
     cdef timespec now
     clock_gettime(CLOCK_MONOTONIC, &now)
     return now.tv_sec + now.tv_nsec * 1e-9

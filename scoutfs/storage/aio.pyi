@@ -1,14 +1,18 @@
 """Binding of libaio: direct reads and writes that the kernel either starts at once or refuses, see io_submit(2)."""
 
-from collections.abc import Iterable
-from typing import Generic, TypeVar
+from collections.abc import Iterable, Sequence
+from typing import Generic, Protocol, TypeVar
 
 from scoutfs.format.checksum import Buffer
 
-_Tag = TypeVar("_Tag")
+class _Spans(Protocol):
+    spans: Sequence[tuple[int, Buffer]]
+    writes: bool
 
-class Context(Generic[_Tag]):
+_Transfer = TypeVar("_Transfer", bound=_Spans)
+
+class Context(Generic[_Transfer]):
     fd: int
 
-    def submit(self, fd: int, start: int, spans: Iterable[tuple[int, Buffer]], writes: bool, tag: _Tag) -> int: ...
-    def completed(self) -> list[tuple[_Tag, int]]: ...
+    def submit(self, fd: int, start: int, transfers: Iterable[_Transfer]) -> int: ...
+    def completed(self) -> list[tuple[_Transfer, int]]: ...

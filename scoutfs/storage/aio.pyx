@@ -45,12 +45,38 @@ cdef enum:
 
 @cython.final
 cdef class _Submission:
-    """Requests of one call of `submit`.  The kernel has a reference for each of them, which keeps the memory."""
+    """Requests of one transfer.  The kernel has a reference for each of them, which keeps the memory."""
 
-    cdef object tag
+    cdef object transfer
     cdef list memory
     cdef Py_ssize_t pending, missing
     cdef int error
+
+    cdef int prepare(self, int fd, long long start, iocb* requests, int room) except -1:
+        """Fill in the requests; return their number, or 0 if that exceeds `room`."""
+        cdef bint writes = self.transfer.writes
+        cdef Py_buffer view
+        cdef Py_ssize_t at, size
+        cdef long long offset
+        cdef int count = 0
+        for offset, buffer in self.transfer.spans:
+            self.memory.append(memoryview(buffer))
+            PyObject_GetBuffer(buffer, &view, PyBUF_SIMPLE if writes else PyBUF_WRITABLE)
+            self.missing += view.len
+            at = 0
+            while at < view.len and count < room:
+                size = min(view.len - at, REQUEST_MAX)
+                if writes:
+                    io_prep_pwrite(&requests[count], fd, <char*>view.buf + at, size, start + offset + at)
+                else:
+                    io_prep_pread(&requests[count], fd, <char*>view.buf + at, size, start + offset + at)
+                requests[count].data, requests[count].aio_rw_flags = <void*>self, RWF_NOWAIT
+                at, count = at + size, count + 1
+            size = view.len
+            PyBuffer_Release(&view)
+            if at < size:
+                return 0
+        return count
 
 
 @cython.final
@@ -75,46 +101,38 @@ cdef class Context:
         if self.fd >= 0:
             close(self.fd)
 
-    def submit(self, int fd, long long start, spans, bint writes, tag):
-        """Start to transfer each `(offset, buffer)` of `spans` at byte `start + offset` of a device with O_DIRECT.
+    def submit(self, int fd, long long start, transfers):
+        """Start transfers with one system call; their offsets count from byte `start` of a device with O_DIRECT.
 
-        Returns 0 if `completed` will report `tag`; otherwise an error number, and nothing is in flight.
+        Returns how many of them, from the first on, `completed` will report: the last of these with EIO if the kernel
+        has taken only a part of it.  Raises OSError if the first one is refused; nothing is in flight then.
         """
-        cdef _Submission submission = _Submission.__new__(_Submission)
+        cdef _Submission submission
         cdef iocb[BATCH] requests
         cdef iocb* pointers[BATCH]
-        cdef Py_buffer view
-        cdef Py_ssize_t count = 0, at, size
-        cdef long long offset
-        submission.tag, submission.memory = tag, []
-        for offset, buffer in spans:
-            submission.memory.append(memoryview(buffer))
-            PyObject_GetBuffer(buffer, &view, PyBUF_SIMPLE if writes else PyBUF_WRITABLE)
-            submission.missing += view.len
-            at = 0
-            while at < view.len and count < BATCH:
-                size = min(view.len - at, REQUEST_MAX)
-                if writes:
-                    io_prep_pwrite(&requests[count], fd, <char*>view.buf + at, size, start + offset + at)
-                else:
-                    io_prep_pread(&requests[count], fd, <char*>view.buf + at, size, start + offset + at)
-                io_set_eventfd(&requests[count], self.fd)
-                requests[count].data, requests[count].aio_rw_flags = <void*>submission, RWF_NOWAIT
-                pointers[count] = &requests[count]
-                at, count = at + size, count + 1
-            size = view.len
-            PyBuffer_Release(&view)
-            if at < size:
-                return EAGAIN
-        submission.pending = io_submit(self._context, count, pointers)
-        if submission.pending <= 0:
-            return -submission.pending or EAGAIN
-        for at in range(submission.pending):
+        cdef int count = 0, added, at
+        prepared = []
+        for transfer in transfers:
+            submission = _Submission.__new__(_Submission)
+            submission.transfer, submission.memory = transfer, []
+            if not (added := submission.prepare(fd, start, &requests[count], BATCH - count)):
+                break
+            prepared.append(submission)
+            count += added
+        for at in range(count):
+            io_set_eventfd(&requests[at], self.fd)
+            pointers[at] = &requests[at]
+        count = io_submit(self._context, count, pointers)
+        if count <= 0:
+            raise OSError(-count or EAGAIN, os.strerror(-count or EAGAIN))
+        for at in range(count):
+            submission = <_Submission>requests[at].data
+            submission.pending += 1
             Py_INCREF(submission)
-        return 0
+        return prepared.index(submission) + 1
 
     def completed(self):
-        """Return `(tag, error)` for each submission that has ended; `error` is 0 if all bytes were transferred."""
+        """Return `(transfer, error)` for each transfer that has ended; `error` is 0 if all bytes were transferred."""
         cdef io_event[EVENTS] events
         cdef timespec no_wait = timespec(0, 0)
         cdef uint64_t signals
@@ -134,5 +152,5 @@ cdef class Context:
                 else:
                     submission.missing -= result
                 if not submission.pending:
-                    ended.append((submission.tag, submission.error or (EIO if submission.missing else 0)))
+                    ended.append((submission.transfer, submission.error or (EIO if submission.missing else 0)))
         return ended

@@ -29,13 +29,15 @@ class Transfer:
     """Reads or writes that end together.  Their memory must not be used otherwise before `has_ended`.
 
     error: the reason if they have failed
+    queue: ends them in `collect`; None outside of the first attempt
     """
 
-    __slots__ = ("_waiter", "blocking", "cancelled", "error", "has_ended", "spans", "then", "writes")
+    __slots__ = ("_waiter", "blocking", "cancelled", "error", "has_ended", "queue", "spans", "then", "writes")
 
     def __init__(self, spans: Sequence[tuple[int, Buffer]], blocking: Callable[[], None], *, writes: bool) -> None:
         self.spans, self.blocking, self.writes = spans, blocking, writes
         self.has_ended = False
+        self.queue: Transfers | None = None
         self.error: BaseException | None = None
         self.then: Callable[[], None] | None = None
         self.cancelled: list[object] = []
@@ -50,16 +52,26 @@ class Transfer:
 
         A cancelled read is left behind.  A cancelled write is awaited: nothing must reach the device unnoticed.
         """
-        if not self.has_ended:
+        while not self.has_ended:
             self._waiter = trio.lowlevel.current_task()
+            self._waiter.custom_sleep_data = self
             await trio.lowlevel.wait_task_rescheduled(self._abort)
         if self.error is not None:
             await trio.lowlevel.checkpoint_if_cancelled()
             raise self.error
 
+    def detach(self) -> None:
+        """Take over a `wait` that trio has not seen yet; the `custom_sleep_data` of its task is this transfer.
+
+        The caller resumes the coroutine, at any time and in any task (docs/decisions/parked-reads.md).
+        """
+        assert self._waiter is not None
+        self._waiter.custom_sleep_data = None
+        self._waiter = None
+
     def end(self, error: BaseException | None) -> None:
         """Record the result."""
-        self.has_ended, self.error = True, error
+        self.has_ended, self.error, self.queue = True, error, None
         if error is None and self.then is not None:
             self.then()
         if self._waiter is not None:
@@ -86,6 +98,7 @@ class Transfers:
         self._buffers = AlignedBuffers(kept_per_size=2)
         self._reads = 0
         self._queued: list[Transfer] = []
+        self._batch: list[Transfer] | None = None
 
     def read(self, spans: Sequence[tuple[int, memoryview]], then: Callable[[], None] | None = None) -> Transfer:
         """Start to fill each buffer with the bytes at its offset; `then` is called when that has succeeded."""
@@ -144,38 +157,72 @@ class Transfers:
 
     # -- the first attempt ---------------------------------------------------------------------------------------------
 
+    def plug(self) -> None:
+        """Hold new transfers back until `unplug`, which must follow without a checkpoint: the device is woken once."""
+        self._batch = []
+
+    def unplug(self) -> None:
+        """Submit the transfers that were held back."""
+        batch, self._batch = self._batch, None
+        self._submit(batch or [])
+
+    def fileno(self) -> int:
+        """Return the descriptor that is readable when `collect` has work.  Only for the `queue` of a transfer."""
+        assert self._context is not None
+        return self._context.fd
+
+    def collect(self) -> None:
+        """End the transfers that the device has completed.  Only for the `queue` of a transfer."""
+        assert self._context is not None
+        for transfer, error in self._context.completed():
+            del self._pending[id(transfer)]
+            # without a lease, the blocks may have belonged to another file by the time of a read
+            if error or not (transfer.writes or self._is_leased()):
+                self._retry(transfer, error)
+            else:
+                self._end(transfer, None)
+
     def _start(self, transfer: Transfer) -> None:
-        try:
-            error = self._submit(transfer)
-        except (OSError, DeviceError):
-            error = errno.EAGAIN
-        if error:
-            self._retry(transfer, error)
+        if not self._can_submit(transfer):
+            self._retry(transfer, errno.EAGAIN)
+            return
+        transfer.queue = self
+        if self._batch is None:
+            self._submit([transfer])
         else:
-            self._pending[id(transfer)] = time.monotonic()
+            self._batch.append(transfer)
 
-    def _submit(self, transfer: Transfer) -> int:
-        """Return 0 if the transfer is in flight, otherwise an error number."""
-        device = self._device
-        if self._fd is None or not all(device.reaches(at + len(memory)) for at, memory in transfer.spans):
-            return errno.EAGAIN
-        if self._context is None:
-            self._context = Context()
-            trio.lowlevel.spawn_system_task(self._reap, self._context)
-        if not self._is_leased():
-            return errno.EAGAIN
-        return self._context.submit(self._fd, device.start, transfer.spans, transfer.writes, transfer)
+    def _can_submit(self, transfer: Transfer) -> bool:
+        try:
+            if self._fd is None or not all(self._device.reaches(at + len(memory)) for at, memory in transfer.spans):
+                return False
+            if self._context is None:
+                self._context = Context()
+                trio.lowlevel.spawn_system_task(self._reap)
+        except (OSError, DeviceError):
+            return False
+        return True
 
-    async def _reap(self, context: Context[Transfer]) -> None:
+    def _submit(self, transfers: list[Transfer]) -> None:
+        """Pass transfers to the kernel; each one that it refuses gets its second attempt."""
+        while transfers:
+            count, error = 0, errno.EAGAIN
+            if self._fd is not None and self._context is not None and self._is_leased():
+                try:
+                    count = self._context.submit(self._fd, self._device.start, transfers)
+                except OSError as refusal:
+                    error = refusal.errno or error
+            now = time.monotonic()
+            for transfer in transfers[:count]:
+                self._pending[id(transfer)] = now
+            if not count:
+                self._retry(transfers[0], error)
+            del transfers[: count or 1]
+
+    async def _reap(self) -> None:
         while True:
-            await trio.lowlevel.wait_readable(context.fd)
-            for transfer, error in context.completed():
-                del self._pending[id(transfer)]
-                # without a lease, the blocks may have belonged to another file by the time of a read
-                if error or not (transfer.writes or self._is_leased()):
-                    self._retry(transfer, error)
-                else:
-                    self._end(transfer, None)
+            await trio.lowlevel.wait_readable(self.fileno())
+            self.collect()
 
     def _is_leased(self) -> bool:
         return self._lease is None or self._lease.is_valid()
@@ -183,6 +230,7 @@ class Transfers:
     # -- the second attempt --------------------------------------------------------------------------------------------
 
     def _retry(self, transfer: Transfer, error: int) -> None:
+        transfer.queue = None
         if error == errno.EOPNOTSUPP:
             self._fd = None  # the driver may always block
         if transfer.cancelled:

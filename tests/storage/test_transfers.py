@@ -72,6 +72,25 @@ async def test_more_reads_than_fit_into_the_device(disk: Disk, monkeypatch: pyte
     assert disk.device.health.pending == {}
 
 
+async def test_a_batch_that_the_kernel_takes_in_part(disk: Disk) -> None:
+    """io_submit(2) stops at a negative offset, and when its ring is full."""
+    batches = [[-2 * START], [0], [BLOCK, -2 * START], [2 * BLOCK], [-2 * START]]
+    batches += [[number * BLOCK] * 50 for number in range(READS_MAX - len(batches))]
+    disk.transfers.plug()
+    reads = [disk.transfers.read([(at, memory(BLOCK)) for at in offsets]) for offsets in batches]
+    assert disk.device.health.pending == {}
+    disk.transfers.unplug()
+    for transfer, offsets in zip(reads, batches):
+        if min(offsets) < 0:
+            with pytest.raises(DeviceError):
+                await transfer.wait()
+        else:
+            await transfer.wait()
+            assert all(buffer == CONTENTS[START + at : START + at + BLOCK] for at, buffer in transfer.spans)
+    assert disk.threads.call_count < len(reads)
+    assert disk.device.health.pending == {}
+
+
 async def test_writes_of_aligned_and_other_memory(disk: Disk) -> None:
     expected, large = bytearray(CONTENTS), memory(1 << 20)
     large[:] = os.urandom(len(large))
