@@ -59,8 +59,9 @@ def unpack(name: str, role: str, path: Path) -> Path:
     with (_unpacked(name) / role).open("rb") as source, path.open("wb") as target:
         target.truncate(os.fstat(source.fileno()).st_size)
         for offset, size in data_segments(source.fileno()):
+            target.seek(offset)
             while size:
-                done = os.copy_file_range(source.fileno(), target.fileno(), size, offset, offset)
+                done = os.sendfile(target.fileno(), source.fileno(), offset, size)
                 offset, size = offset + done, size - done
     return path
 

@@ -21,7 +21,8 @@ def spawn(module: ModuleType, *descriptors: int) -> int:
     files: list[Any] = [(os.POSIX_SPAWN_DUP2, fd, number) for fd, number in zip(descriptors, (0, 1, 3))]
     files.append((os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0))
     command = [sys.executable, "-I", "-S", str(module.__file__)]
-    _children.add(pid := os.posix_spawn(sys.executable, command, os.environ, file_actions=files, setsid=True))
+    # its own process group keeps signals of a terminal away; some builds of Python lack `setsid` here
+    _children.add(pid := os.posix_spawn(sys.executable, command, os.environ, file_actions=files, setpgroup=0))
     return pid
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import os
 import random
 import struct
 from contextlib import ExitStack
@@ -28,6 +27,7 @@ from scoutfs.format.file_locks import (
     build_messages,
     parse_messages,
 )
+from scoutfs.host import linux
 from tests.budget import SEED, budget, soak
 
 FLOCK = struct.Struct("hhqqi4x")
@@ -61,7 +61,7 @@ def test_random_calls_have_the_results_of_the_kernel_on_tmpfs(seed: int):
     """Owner 0 is this process, with POSIX locks; the others are open files, with OFD locks."""
     chance, mount = random.Random(seed), delegate(7)
     with ExitStack() as stack:
-        first = stack.enter_context(open(os.memfd_create("locks"), "r+b")).fileno()
+        first = stack.enter_context(open(linux.memfd_create("locks"), "r+b")).fileno()
         fds = [first, *(stack.enter_context(open(f"/proc/self/fd/{first}", "r+b")).fileno() for _ in range(3))]
         for _ in range(1000):
             nr, mode, is_flock = chance.randrange(4), chance.randrange(3), chance.random() < 0.2

@@ -14,6 +14,7 @@ from unittest import mock
 import pytest
 import trio
 
+from scoutfs.host import linux
 from scoutfs.mount.session.dispatch import Operations
 
 LOOKUP, FORGET, GETATTR, SETATTR, READLINK, SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR = 1, 2, 3, 4, 5, 6, 8, 9, 10, 11
@@ -59,7 +60,7 @@ class Connection:
     """Connection to the dispatcher that `connect` returns for a descriptor."""
 
     def __init__(self, connect: Callable[[int], Any]) -> None:
-        self.fd = os.memfd_create("replies")
+        self.fd = linux.memfd_create("replies")
         weakref.finalize(self, os.close, self.fd)
         self.dispatcher = connect(self.fd)
         self.unique = 0

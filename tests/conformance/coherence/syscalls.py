@@ -9,7 +9,7 @@ import struct
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_ssize_t
-_MS_SYNC = 4
+_MS_SYNC, _MFD_CLOEXEC = 4, 1
 _IO_URING_SETUP, _IO_URING_ENTER = 425, 426
 _IORING_OP_READ, _IORING_ENTER_GETEVENTS, _IORING_OFF_SQES = 22, 1, 0x10000000
 
@@ -45,6 +45,18 @@ def write_from(fd: int, address: int, length: int) -> int:
 def fallocate(fd: int, mode: int, offset: int, length: int) -> None:
     """Allocate blocks; unlike posix_fallocate(3), this never falls back to writing."""
     _call("fallocate", fd, mode, offset, length)
+
+
+def memory_file() -> int:
+    """Return the descriptor of a new file in memory."""
+    name = ctypes.create_string_buffer(b"copy")
+    return _call("memfd_create", ctypes.addressof(name), _MFD_CLOEXEC)
+
+
+def copy_range(source: int, target: int, length: int, offset: int) -> int:
+    """Copy bytes from an offset of `source` to the position of `target`; return their number."""
+    position = ctypes.c_int64(offset)
+    return _call("copy_file_range", source, ctypes.addressof(position), target, 0, length, 0)
 
 
 def unmount(path: str) -> None:

@@ -197,12 +197,12 @@ def _copied(target: int, request: Request, copy: Callable[[int, int], int]) -> b
 
 
 def _sendfile(handle: Handle, request: Request) -> bytes:
-    target = os.memfd_create("copy")
+    target = syscalls.memory_file()
     return _copied(target, request, lambda offset, length: os.sendfile(target, handle.fd, offset, length))
 
 
 def _splice(handle: Handle, request: Request) -> bytes:
-    target, (source, sink) = os.memfd_create("copy"), os.pipe()
+    target, (source, sink) = syscalls.memory_file(), os.pipe()
 
     def copy(offset: int, length: int) -> int:
         count = os.splice(handle.fd, sink, length, offset_src=offset)
@@ -218,7 +218,7 @@ def _splice(handle: Handle, request: Request) -> bytes:
 def _copy_file_range(handle: Handle, request: Request) -> bytes:
     # Linux copies only within one filesystem.
     target = os.open(f"{SCRATCH}/{os.getpid()}", os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
-    return _copied(target, request, lambda offset, length: os.copy_file_range(handle.fd, target, length, offset))
+    return _copied(target, request, lambda offset, length: syscalls.copy_range(handle.fd, target, length, offset))
 
 
 def _load(handle: Handle, request: Request) -> bytes:
@@ -226,7 +226,7 @@ def _load(handle: Handle, request: Request) -> bytes:
 
 
 def _load_until_fault(handle: Handle, request: Request) -> bytes:
-    target = os.memfd_create("copy")
+    target = syscalls.memory_file()
 
     def copy(offset: int, length: int) -> int:
         try:
