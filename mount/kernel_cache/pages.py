@@ -341,6 +341,24 @@ class PageCacheInvalidator:
         with trio.move_on_after(LONGEST_RESERVE, shield=True):
             await dropped.wait()
 
+    def will_clear(self, ino: int, start: int, end: int, pid: int) -> None:
+        """Record that the thread `pid` clears these bytes in the cache at some time after the reply, which follows now.
+
+        It removes whole pages, but those at the edges stay valid, and may have later data of another mount by then.  So
+        they are dropped when it has returned.
+        """
+        edges, pages = {at - at % PAGESIZE for at in (start, end) if at % PAGESIZE}, self._known(ino).pages()
+
+        async def drop_edges() -> None:
+            caller = ThreadProgress(pid)
+            while not caller.has_returned(pages.is_pending(Locked.UNREAD | Locked.UNWRITTEN, start, end)):
+                await trio.sleep(INVALIDATION_TIMEOUT)
+            for at in edges:
+                await self.drop(ino, at, at + PAGESIZE)
+
+        if edges:
+            self.defer(drop_edges)
+
     def bypassed(self, ino: int) -> None:
         """Record a write with O_DIRECT that had to invalidate pages; drop all pages after `BYPASSES` such writes.
 

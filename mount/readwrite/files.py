@@ -46,11 +46,12 @@ from scoutfs.mount.readwrite.lookup import FileLookup, entry_ino, read_lock
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
+from scoutfs.mount.readwrite.zeroing import Zeroing
 
 Result = TypeVar("Result")
 
-FALLOC_FL_KEEP_SIZE = 1
-"""The only flag of fallocate(2) that the original supports (spec 06 §5.9)."""
+_KEEP_SIZE, _PUNCH_HOLE, _ZERO_RANGE = 0x01, 0x02, 0x10
+"""Flags of fallocate(2) (spec 06 §5.9)."""
 _PERMISSIONS = 0o7777
 _ACCESS = Access.READ, Access.WRITE, Access.READ | Access.WRITE, Access.READ | Access.WRITE
 """Permissions that open(2) needs, by its access mode."""
@@ -327,17 +328,23 @@ class ReadWriteFiles(FileLookup):
         return await self.inode(ino)
 
     async def fallocate(self, ino: int, mode: int, offset: int, length: int, request: Request) -> None:
-        if mode & ~FALLOC_FL_KEEP_SIZE:
+        keep_size, kind, end = mode & _KEEP_SIZE != 0, mode & ~_KEEP_SIZE, offset + length
+        if kind not in (0, _ZERO_RANGE) and mode != _PUNCH_HOLE | _KEEP_SIZE:
             raise Unsupported(f"flags {mode:#x} of fallocate")
         size, is_done = self._cache.known(ino).size_state(), False
         async with self._cache.sizes.changing(ino):
             while not is_done:
-                await self.runner.preallocate(ino, offset, length, changer(request), keep_size=bool(mode))
+                if kind:
+                    await Zeroing(self.runner, ino, offset, end, request, keep_blocks=kind == _ZERO_RANGE).run()
+                if kind != _PUNCH_HOLE:
+                    await self.runner.preallocate(ino, offset, length, changer(request), keep_size=keep_size)
                 # the kernel would clear its pages between its size and the end of the range
-                if not mode and not await self._cache.sizes.prepare(ino, Need.SET):
+                if not keep_size and not await self._cache.sizes.prepare(ino, Need.SET):
                     raise InterruptedError(errno.EINTR, os.strerror(errno.EINTR))
                 # unless another mount has truncated the file meanwhile
-                is_done = mode != 0 or size.size >= offset + length
+                is_done = keep_size or size.size >= end
+        if kind:
+            self._cache.pages.will_clear(ino, offset, end, request.pid)
 
     async def finish_deletions(self) -> None:
         """Delete the files that have lost their last link, unless a mount uses them."""

@@ -168,13 +168,13 @@ class DataSpace(Protocol):
         """Free blocks; they are not overwritten before the open transaction is committed."""
 
     def move(self, blkno: int, count: int) -> None:
-        """Record that blocks now belong to another file.
+        """Record that blocks now belong to another file, or count as unwritten.
 
-        Until the commit, a crash gives them back to the old file; so they must not be overwritten.
+        Until the commit, a crash brings their old contents back; so they must not be overwritten.
         """
 
     def is_moved(self, blkno: int, count: int) -> bool:
-        """Return True if the open transaction has moved any of these blocks to another file."""
+        """Return True if the open transaction has called `move` for any of these blocks."""
 
     def is_new(self, blkno: int, count: int) -> bool:
         """Return True if all these blocks were free at the start of the open transaction."""

@@ -17,6 +17,7 @@ from scoutfs.files.caller import ROOT
 from scoutfs.files.data.extents import DataExtent, read_data, read_extents
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import preallocate, write
+from scoutfs.files.data.zeroing import zero
 from scoutfs.files.errors import TruncatePending
 from scoutfs.files.inode import BLOCK_SIZE, Inode, read_inode
 from scoutfs.files.namespace.create import create, symlink
@@ -128,7 +129,7 @@ class Tree:
         actions: list[Action] = [self.unlink] * (6 if len(self.nodes) > 16 else 1)
         actions += [self.write] * 3 + [self.append] * 2 + [self.rename] * 2
         actions += [self.create, self.mkdir, self.truncate, self.set_xattr, self.link, self.fail]
-        return [*actions, self.symlink, self.chmod, self.remove_xattr, self.rmdir, self.preallocate]
+        return [*actions, self.symlink, self.chmod, self.remove_xattr, self.rmdir, self.preallocate, self.zero]
 
     def left(self, files: VolumeClient) -> None:
         """Handle the unmount of a mount."""
@@ -298,6 +299,16 @@ class Tree:
             assert done >= offset + length
             node = self.nodes[ino]
             node.contents = node.contents.ljust(offset + length, b"\0")
+
+    async def zero(self, files: VolumeClient) -> None:
+        """Punch a hole or zero a range, as far as one step gets."""
+        ino = self._file()
+        if ino is not None:
+            old = self.nodes[ino].contents
+            offset, length = self.random.randrange(len(old) + 100), self.random.choice((700, 9000, 200_000))
+            keep = self.random.random() < 0.5
+            end = await truncated(files, ino, lambda: files.run(zero, ino, offset, length, ROOT, keep_blocks=keep))
+            self.nodes[ino].contents = old[:offset] + bytes(len(old[offset:end])) + old[end:]
 
     async def set_xattr(self, files: VolumeClient) -> None:
         ino = self._pick(lambda node: stat.S_ISREG(node.mode) or stat.S_ISDIR(node.mode))

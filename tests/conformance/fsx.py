@@ -1,6 +1,6 @@
 """Random operations on one file, compared with a copy in memory: the first different byte ends the run.
 
-Like fsx, it reads, writes and truncates at any offset and length, also through mappings, and through several
+Like fsx, it reads, writes, zeroes and truncates at any offset and length, also through mappings, and through several
 descriptors with different flags, for which a filesystem may use different code.  The seed determines the whole run.
 `python -m tests.conformance.fsx --help` shows how to run it on any filesystem.
 """
@@ -16,6 +16,8 @@ import sys
 import time
 from collections import deque
 from pathlib import Path
+
+from tests.conformance.coherence.syscalls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, fallocate
 
 PAGE = mmap.PAGESIZE
 LARGEST = 256 << 10
@@ -69,6 +71,7 @@ class Exerciser:
             self._write: 400,
             self._append: 100 if "append" in ways else 0,
             self._truncate: 200,
+            self._zero: 150,
             self._check_size: 100,
             self._reopen: 50,
             # takes a hundred times as long as any other operation
@@ -154,6 +157,17 @@ class Exerciser:
             os.ftruncate(fd, size)
         del self._contents[size:]
         self._contents.extend(bytes(size - len(self._contents)))
+
+    def _zero(self) -> None:
+        way, fd = self._descriptor(os.O_WRONLY)
+        start, length = self._range(self._largest)
+        mode = self._random.choice([PUNCH_HOLE, PUNCH_HOLE, ZERO_RANGE, ZERO_RANGE | KEEP_SIZE])
+        self._note(f"fallocate {mode:#x}", way, start, length)
+        fallocate(fd, mode, start, length)
+        if mode & KEEP_SIZE:
+            length = min(length, len(self._contents) - start)
+        if length > 0:
+            self._written(start, bytes(length), length)
 
     def _load(self) -> None:
         """Read through a mapping, including the zeros behind the end of the file."""

@@ -25,7 +25,7 @@ def test_a_wrong_byte_ends_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
     def pwrite(fd: int, data: bytes, offset: int) -> int:
         calls.append(offset)
-        if len(calls) % 50 == 0:
+        if len(calls) % 5 == 0:
             data = data[:-1] + bytes([data[-1] ^ 1])
         return REAL_PWRITE(fd, data, offset)
 

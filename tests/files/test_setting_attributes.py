@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import stat
+from functools import partial
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from scoutfs.files.attributes import NewAttributes, prepare_write, set_attribute
 from scoutfs.files.caller import ROOT, Caller, Capability
 from scoutfs.files.data.truncate import set_size
 from scoutfs.files.data.writing import preallocate, write
+from scoutfs.files.data.zeroing import zero
 from scoutfs.files.namespace.create import create, create_unlinked, symlink
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.linking import link, rmdir, unlink
@@ -214,6 +216,7 @@ def test_retention() -> None:
         (prepare_write, (ino, ROOT)),
         (set_size, (ino, 0, ROOT)),
         (preallocate, (ino, 0, 1, ROOT)),
+        (zero, (ino, 0, 1, ROOT)),
         (set_attributes, (ino, NewAttributes(mode=0), ROOT)),
         (unlink, (ROOT_INO, b"f")),
         (rename, (Names(ROOT_INO, b"f", ROOT_INO, b"g"),)),
@@ -295,6 +298,8 @@ def test_quotas() -> None:
         world.run(set_attribute, ino, b"scoutfs.totl.9.5.0", b"%d" % total, ROOT)
         assert refused(world, write, ino, 0, b"x", ROOT) == expected
         assert refused(world, preallocate, ino, 0, 1, ROOT) == expected
+        assert refused(world, partial(zero, keep_blocks=True), ino, 0, 1, ROOT) == expected
+        assert refused(world, zero, ino, 0, 1, ROOT) == 0
     assert refused(world, set_size, ino, 0, ROOT) == 0
     greater = data._replace(prio=1, limit=101)
     world.rule_list = [files, data, greater]

@@ -24,6 +24,7 @@ NAMES = st.sampled_from(["a", "b", "c", "d", "e", "f" * 255])
 PATHS = st.lists(NAMES, min_size=1, max_size=3).map(lambda names: "/".join(names))
 OFFSETS = st.one_of(st.integers(0, 9000), st.sampled_from([0, 4095, 4096, 4097, 8192, 1 << 20, (1 << 33) + 5]))
 DATA = st.one_of(st.binary(min_size=1, max_size=20), st.integers(1, 20_000).map(lambda length: b"x" * length))
+FALLOCATE_MODES = st.sampled_from([0, 1, 2, 3, 0x10, 0x11, 0x13, 1 << 10])
 MODES = st.integers(0, 0o7777)
 LIBC = ctypes.CDLL(None, use_errno=True)
 ATTRIBUTES = st.sampled_from(["user.a", "user.b", "trusted.c"])
@@ -87,9 +88,7 @@ class Machine(RuleBasedStateMachine):
 
         self.both(act)
 
-    @rule(
-        path=PATHS, offset=st.integers(-1, 9000), length=st.integers(0, 50_000), mode=st.sampled_from([0, 1, 1 << 10])
-    )
+    @rule(path=PATHS, offset=st.integers(-1, 9000), length=st.integers(0, 50_000), mode=FALLOCATE_MODES)
     def fallocate(self, path: str, offset: int, length: int, mode: int) -> None:
         def act(top: Path) -> None:
             fd = os.open(top / path, os.O_WRONLY | os.O_NONBLOCK)

@@ -181,8 +181,6 @@ def test_preallocated_blocks_exist_and_holes_stay_holes(cluster: Cluster, volume
         file.write(b"x" * 8192)
     run("fallocate", "-n", "-l", "2G", path)
     assert path.stat().st_size == 1 << 30
-    refused = subprocess.run(["fallocate", "-p", "-l", "4K", path], capture_output=True, text=True, check=False)
-    assert "unsupported" in refused.stderr
     # reading the holes as zeros would take as long as copying 1 GiB
     run("cp", "--sparse=auto", path, copy)
     for each in (path, copy):
@@ -192,7 +190,12 @@ def test_preallocated_blocks_exist_and_holes_stay_holes(cluster: Cluster, volume
         with pytest.raises(OSError, match="No such device or address"):
             os.lseek(fd, 1 << 30, os.SEEK_HOLE)
         os.close(fd)
+    free = os.statvfs(path).f_bfree
+    run("fallocate", "--punch-hole", "-l", "4G", path)
+    assert (path.stat().st_size, path.stat().st_blocks) == (1 << 30, 0)
     mount = remounted(cluster, volume, mount)
+    status = os.statvfs(mount.directory)
+    assert (status.f_bfree - free) * status.f_frsize > 1900 << 20
     assert (mount.directory / "copy").stat().st_blocks == 16
     mount.umount()
 

@@ -126,12 +126,12 @@ class MountSpace:
         self._pending_frees.append(Extent(blkno, count))
 
     def move(self, blkno: int, count: int) -> None:
-        """Record that blocks now belong to another file."""
+        """Record that blocks now belong to another file, or count as unwritten."""
         self._data.moved(blkno, count)
         self._moved.append(Extent(blkno, count))
 
     def is_moved(self, blkno: int, count: int) -> bool:
-        """Return True if this transaction has moved any of these blocks to another file."""
+        """Return True if this transaction has called `move` for any of these blocks."""
         moved = self._moved
         return bool(moved) and any(blkno <= extent.last and extent.start < blkno + count for extent in moved)
 

@@ -1,1 +1,1 @@
-"""File data: extents, reading, writing, truncation, archiving (spec 06 §5)."""
+"""File data: extents, reading, writing, truncation, zeroing, archiving (spec 06 §5)."""

@@ -42,7 +42,8 @@ def set_size(batch: WriteBatch, ino: int, size: int, caller: Caller) -> InodeIte
         clear_behind_end(batch, inode)
     written_by(batch, inode, caller)
     if size < inode.size:
-        _clear_tail(batch, inode, size, caller)
+        # old data must not reappear when the file grows
+        clear_in_block(batch, inode, size, size + -size % BLOCK_SIZE, caller)
     if size <= inode.size:
         inode.flags |= InodeFlag.TRUNCATE
     data_version, is_same = inode.data_version, size == inode.size
@@ -67,17 +68,18 @@ def finish_truncate(batch: WriteBatch, ino: int) -> bool:
     return done
 
 
-def _clear_tail(batch: WriteBatch, inode: InodeItem, size: int, caller: Caller) -> None:
-    """Zero the rest of the last block after the new end, so that old data does not reappear when the file grows.
+def clear_in_block(batch: WriteBatch, inode: InodeItem, start: int, end: int, caller: Caller) -> bool:
+    """Zero the bytes from `start` to `end`, which are in one block; return False if that block has no data.
 
     The old data may have been synced, and must survive if this transaction is never committed.  Therefore the block is
-    copied to a new one, even if it ends in zeros, which an append would overwrite.  It stays only if no block is free.
+    copied to a new one, even if the bytes are zeros, which an append would overwrite.  It stays only if no block is
+    free.  Call this after `written_by`.  Raises as `check_overwrite` and reading items do, and DeviceError.
     """
-    block, kept = divmod(size, BLOCK_SIZE)
-    found = extent_at(batch, inode.ino, block) if kept else None
+    block, first = divmod(start, BLOCK_SIZE)
+    found = extent_at(batch, inode.ino, block) if start < end else None
     if found is None or found.start > block or not found.written:
-        return
-    blkno = found.blkno + block - found.start
+        return False
+    blkno, cleared = found.blkno + block - found.start, slice(first, first + end - start)
     contents = read_block(batch, inode, found, block)
     if not batch.space.is_new(blkno, 1):
         try:
@@ -88,4 +90,6 @@ def _clear_tail(batch: WriteBatch, inode: InodeItem, size: int, caller: Caller) 
             set_extent(batch, inode, DataExtent(block, 1, copy, 0))
             batch.free(blkno, 1)
             blkno = copy
-    batch.write(blkno, bytes(contents[:kept]) + bytes(BLOCK_SIZE - kept))
+    contents[cleared] = bytes(end - start)
+    batch.write(blkno, bytes(contents))
+    return True

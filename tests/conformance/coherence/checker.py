@@ -324,6 +324,8 @@ class Checker:
                 offset, length = 0, size + length
             case Kind.APPEND:
                 offset = size
+            case Kind.ZERO | Kind.ZERO_AND_ALLOCATE:
+                offset = self._random.choice((offset, offset // 2, offset // 2 // PAGE * PAGE))
             case Kind.OVERWRITE:
                 limit = min(size, self._limit(index, request))
                 if not limit:
@@ -512,7 +514,9 @@ class Checker:
         if kind is Kind.RENAME:
             self._names[request.target] = file
         if after is not None:
-            at_once = kind in (Kind.GROW, Kind.ALLOCATE) and len(after) > len(self._contents[file])
+            at_once = kind in (Kind.GROW, Kind.ALLOCATE, Kind.ZERO_AND_ALLOCATE) and len(after) > len(
+                self._contents[file]
+            )
             self._contents[file] = after
             smallest = min(len(state or b"") for state in step.states[request.name])
             self._sizes_due[file] = [(due, min(size, smallest)) for due, size in self._sizes_due[file][-20:]]

@@ -25,6 +25,10 @@ def states_of_change(kind: Kind, request: Request, before: State) -> list[State]
             return [old[: request.length].ljust(request.length, b"\0")]
         case Kind.ALLOCATE:
             return [old.ljust(request.offset + request.length, b"\0")]
+        case Kind.ZERO | Kind.ZERO_AND_ALLOCATE:
+            new = old[: request.offset].ljust(request.offset + request.length, b"\0")
+            new += old[len(new) :]
+            return [new[: len(old)] if kind is Kind.ZERO else new]
         case Kind.REWRITE:
             return [b"", data]
         case Kind.REPLACE:

@@ -7,6 +7,9 @@ import mmap
 import os
 import struct
 
+KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x03, 0x10
+"""Modes of fallocate(2); a punch always keeps the size."""
+
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_ssize_t
 _MS_SYNC, _MFD_CLOEXEC = 4, 1
@@ -43,7 +46,7 @@ def write_from(fd: int, address: int, length: int) -> int:
 
 
 def fallocate(fd: int, mode: int, offset: int, length: int) -> None:
-    """Allocate blocks; unlike posix_fallocate(3), this never falls back to writing."""
+    """Allocate, punch or zero a range; unlike posix_fallocate(3), this never falls back to writing."""
     _call("fallocate", fd, mode, offset, length)
 
 

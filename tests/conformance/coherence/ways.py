@@ -30,7 +30,6 @@ TEMPORARY = "temporary"
 """Name of a new file before it replaces another one."""
 MARK = re.compile(rb"<\d{7}>")
 """Text that tells the versions of a program apart."""
-_KEEP_SIZE = 1
 
 
 class Kind(enum.Enum):
@@ -50,6 +49,8 @@ class Kind(enum.Enum):
     GROW = enum.auto()
     SHRINK = enum.auto()
     ALLOCATE = enum.auto()
+    ZERO = enum.auto()
+    ZERO_AND_ALLOCATE = enum.auto()
     NOTHING = enum.auto()
     REWRITE = enum.auto()
     REPLACE = enum.auto()
@@ -413,6 +414,8 @@ CHANGES = {
             "truncate-up": Way(Kind.GROW, _ftruncate, os.O_RDWR),
             "truncate-down": Way(Kind.SHRINK, _ftruncate, os.O_RDWR),
             "fallocate": Way(Kind.ALLOCATE, _allocate(0), os.O_RDWR),
+            "punch-hole": Way(Kind.ZERO, _allocate(syscalls.PUNCH_HOLE), os.O_RDWR),
+            "zero-range": Way(Kind.ZERO_AND_ALLOCATE, _allocate(syscalls.ZERO_RANGE), os.O_RDWR),
             "store": _STORE,
             "fstat-store": replace(_STORE, call=_after_fstat(_store_and_sync), reach=Reach.PRESENT),
             # Linux shows a store to all readers at once; POSIX requires msync(2).
@@ -421,7 +424,8 @@ CHANGES = {
     ),
     # Linux computes the file position from the size that it knows, so an old descriptor needs fstat(2) first.
     "append-and-tell": Way(Kind.APPEND, _write_and_tell, os.O_RDWR | os.O_APPEND),
-    "fallocate-keep-size": Way(Kind.NOTHING, _allocate(_KEEP_SIZE), os.O_RDWR),
+    "fallocate-keep-size": Way(Kind.NOTHING, _allocate(syscalls.KEEP_SIZE), os.O_RDWR),
+    "zero-range-keep-size": Way(Kind.ZERO, _allocate(syscalls.ZERO_RANGE | syscalls.KEEP_SIZE), os.O_WRONLY),
     "truncate-by-name": Way(Kind.SHRINK, lambda handle, request: os.truncate(request.name, request.length), None),
     "utime": Way(Kind.NOTHING, lambda handle, request: os.utime(request.name), None),
     "open-truncate": Way(Kind.REWRITE, _write, os.O_WRONLY | os.O_TRUNC),

@@ -19,6 +19,7 @@ from scoutfs.files.data.extents import DataExtent
 from scoutfs.files.data.move_blocks import Move, move_blocks
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import RUNS_MAX, SIZE_MAX, preallocate, write
+from scoutfs.files.data.zeroing import zero
 from scoutfs.files.errors import FileError, NoSpace, OfflineError, TruncatePending
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.linking import unlink
@@ -29,6 +30,7 @@ from tests.files.test_operations import damage
 from tests.files.world import BLOCK, ROOT_INO, World
 
 SINGLE = Preallocation(1)
+EDGES = st.integers(0, 12).map(lambda number: number * BLOCK)
 
 
 def block(number: int) -> bytes:
@@ -173,6 +175,7 @@ def test_a_pending_truncation() -> None:
         (write, (0, b"x", ROOT)),
         (set_size, (0, ROOT)),
         (preallocate, (0, 1, ROOT)),
+        (zero, (0, 1, ROOT)),
     ):
         with pytest.raises(TruncatePending):
             world.run(operation, ino, *arguments)
@@ -257,6 +260,50 @@ def test_writes_and_a_model(writes: list[tuple[int, int, int]], data: st.DataObj
         while at < offset + length:
             at += world.run(write, ino, at, bytes([byte]) * (offset + length - at), ROOT, options).length
         assert world.contents(ino) == model
+        if data.draw(st.booleans()):
+            at, end = sorted(data.draw(st.sets(st.integers(0, 12 * BLOCK) | EDGES, min_size=2, max_size=2)))
+            model[at:end] = bytes(len(model[at:end]))
+            keep_blocks = data.draw(st.booleans())
+            while at < end:
+                at = world.run(zero, ino, at, end - at, ROOT, keep_blocks=keep_blocks)
+            assert world.contents(ino) == model
+    world.check()
+
+
+@pytest.mark.parametrize("keep_blocks", [False, True])
+def test_zeroing_is_a_write_that_leaves_the_committed_blocks_alone(keep_blocks: bool) -> None:
+    world = World()
+    ino = world.make(b"f", 0o106777)
+    world.run(write, ino, 0, b"x" * (6 * BLOCK + 5), ROOT, SINGLE)
+    world.commit()
+    before, committed, now = world.inode(ino), dict(world.space.pages), world.tick()
+    user = Caller(5, 5, frozenset(), Capability(0))
+    assert world.run(zero, ino, 100, 3 * BLOCK, user, keep_blocks=keep_blocks) == 3 * BLOCK + 100
+    assert world.run(zero, ino, 6 * BLOCK, 5, user, keep_blocks=keep_blocks) == 6 * BLOCK + 5
+    after = world.inode(ino)
+    assert (after.size, after.online_blocks, after.mode) == (before.size, 4, 0o100777)
+    assert (after.data_seq, after.mtime, after.ctime) == (world.seq, now, now)
+    assert after.data_version > before.data_version
+    assert len(world.space.used) == (7 if keep_blocks else 4)
+    world.run(write, ino, BLOCK, b"y", ROOT)
+    assert world.seq > after.data_seq or committed.items() <= world.space.pages.items()
+    assert world.contents(ino)[: 3 * BLOCK] == (b"x" * 100).ljust(BLOCK, b"\0") + b"y".ljust(2 * BLOCK, b"\0")
+    world.check()
+
+
+def test_holes_are_punched_on_a_full_volume() -> None:
+    world = World()
+    world.space.available = [(64, 8)]
+    ino = world.make(b"f")
+    world.run(write, ino, 0, b"x" * 8 * BLOCK, ROOT)
+    world.run(zero, ino, 1, 2, ROOT)
+    assert world.contents(ino)[:4] == b"x\0\0x"
+    world.low = True
+    for offset, length in ((BLOCK, BLOCK), (BLOCK, 1)):
+        with pytest.raises(NoSpace):
+            world.run(zero, ino, offset, length, ROOT)
+    world.run(zero, ino, BLOCK, SIZE_MAX - BLOCK, ROOT)
+    assert len(world.space.used) == 1
     world.check()
 
 
@@ -270,6 +317,9 @@ def test_transactions_are_bounded() -> None:
     assert world.inode(ino).size == done.length
     assert world.run(preallocate, ino, 0, 100 * BLOCK, ROOT) == (RUNS_MAX + 8) * BLOCK
     assert world.inode(ino).size == (RUNS_MAX + 8) * BLOCK
+    for number in range(1, 20, 2):
+        world.run(zero, ino, number * BLOCK, BLOCK, ROOT)
+    assert world.run(zero, ino, 0, SIZE_MAX, ROOT) == 16 * BLOCK
 
 
 def test_a_full_data_device() -> None:
@@ -299,6 +349,8 @@ def test_sizes_that_are_impossible() -> None:
         (set_size, (-1, ROOT), errno.EINVAL),
         (preallocate, (SIZE_MAX, 1, ROOT), errno.EFBIG),
         (preallocate, (-1, 1, ROOT), errno.EINVAL),
+        (zero, (SIZE_MAX, 1, ROOT), errno.EFBIG),
+        (zero, (-1, 1, ROOT), errno.EINVAL),
     ):
         with pytest.raises(FileError) as refused:
             world.run(operation, ino, *arguments)
@@ -328,6 +380,8 @@ def test_writing_offline_files() -> None:
     assert (refused.value.offset, refused.value.length) == (0, 10 * BLOCK)
     with pytest.raises(OfflineError):
         world.run(set_size, ino, 1, ROOT)
+    with pytest.raises(OfflineError):
+        world.run(zero, ino, 0, BLOCK, ROOT)
     before = world.inode(ino)
     world.run(set_size, ino, 10 * BLOCK, ROOT)
     world.steps(finish_truncate, ino)

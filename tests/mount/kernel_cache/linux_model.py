@@ -330,6 +330,14 @@ class Linux:
             finally:
                 self.is_unstable = False
 
+    async def punch_hole(self, thread: Thread, start: int, end: int) -> None:
+        async with thread.holding(self.inode_lock):
+            await self.unmap(thread)
+            await thread.request("fallocate", self.ino, 3, start, end - start)
+            await self.truncate_pages(thread, start, end)
+            self.write_update_attr(0)
+        thread.state = b"S"
+
     # -- notifications, as `BlockingNotifications` has them ------------------------------------------------------------
 
     def invalidate_attributes(self, ino: int) -> bool:

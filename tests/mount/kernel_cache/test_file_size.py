@@ -316,6 +316,23 @@ async def test_fallocate_exposes_no_padding_if_another_mount_truncates_before_th
     assert await file.linux.read(file.thread, file.reader, 0, 12_000) == file.contents()
 
 
+async def test_a_punch_leaves_no_zeros_over_a_later_write_of_another_mount(file: File, autojump_clock):
+    linux = file.linux
+    async with file.during(linux.stop("program", "truncate_pages", 0.1), linux.punch_hole, Thread(linux), 10, 9000):
+        await file.elsewhere(write, 0, b"y" * 10_000)
+        await file.read()
+    assert await file.read() == file.contents() == b"y" * 10_000
+
+
+async def test_a_page_that_is_dirtied_during_a_punch_does_not_bring_old_bytes_back(file: File, autojump_clock):
+    linux, mapped = file.linux, (await file.open(os.O_RDWR)).fh
+    async with file.during(linux.stop("puncher", "request", 0.1), linux.punch_hole, Thread(linux, "puncher"), 10, 9000):
+        await linux.fault(file.thread, mapped, 0, True, ord("s"))
+        await linux.stop("puncher", "truncate_pages", 0.1).wait()
+        await linux.unmap(file.thread)
+    assert await file.read() == file.contents() == b"s" + b"x" * 9 + bytes(8990) + b"x" * 1000
+
+
 async def test_growth_exposes_no_gap_that_a_writer_has_cleared(file: File, autojump_clock):
     linux, writer = file.linux, (await file.open(os.O_RDWR)).fh
     await file.elsewhere(write, 10_000, b"y" * 1000)

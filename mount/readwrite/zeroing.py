@@ -1,0 +1,53 @@
+"""FALLOCATE requests that punch a hole or zero a range, and what they do to the kernel's pages.
+
+The kernel writes back the dirty pages of the range before the request, and clears the range in its cache after a
+successful reply.  Mappings can dirty these pages again in between, so the change is treated as a direct write.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import trio
+
+from scoutfs.files.batch import WriteBatch
+from scoutfs.files.data.zeroing import zero
+from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.host.credentials import changer
+from scoutfs.mount.readwrite.runner import OperationRunner
+from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
+
+
+class Zeroing:
+    """Zeroing of the bytes from `start` to `end` of a file; see `zero` for `keep_blocks`."""
+
+    def __init__(
+        self, runner: OperationRunner, ino: int, start: int, end: int, request: Request, *, keep_blocks: bool
+    ) -> None:
+        self._runner, self._cache, self._ino, self._at, self._end = runner, runner.cache, ino, start, end
+        self._pid, self._zero = request.pid, partial(zero, caller=changer(request), keep_blocks=keep_blocks)
+
+    async def run(self) -> None:
+        """Zero the bytes once the file is online.  After a failure, some of them may be zeros."""
+        await self._runner.staging.once_staged(Waits.WRITE, KernelLocks(self._pid, inode=True), self._in_steps)
+
+    async def _in_steps(self) -> None:
+        try:
+            while True:
+                await self._runner.client.wait_for_room()
+                self._at = await self._runner.run(self._step)
+                self._cache.written(self._ino)
+                if self._at >= self._end:
+                    break
+                await trio.lowlevel.checkpoint()  # lets other tasks run, and the caller be interrupted
+        except BaseException:
+            # after a failure the kernel keeps its attributes
+            self._cache.changed(self._ino)
+            raise
+        finally:
+            await self._cache.pages.invalidate_older_pages(self._ino, self)
+
+    def _step(self, batch: WriteBatch) -> int:
+        done = self._zero(batch, self._ino, self._at, self._end - self._at)
+        self._cache.pages.stale_ranges.written(self._ino, self, self._at, done)
+        return done

@@ -1,0 +1,77 @@
+"""Punched holes and zeroed ranges (spec 06 §5.9).
+
+Data that may have been synced is not overwritten, so a crash before the commit leaves the old contents.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from scoutfs.files.attributes import written_by
+from scoutfs.files.batch import WriteBatch
+from scoutfs.files.caller import Caller
+from scoutfs.files.data.extent_changes import set_extent
+from scoutfs.files.data.extents import DataExtent, check_online, read_extents
+from scoutfs.files.data.truncate import EXTENTS_MAX, clear_in_block
+from scoutfs.files.data.writing import check_changeable, set_contents_changed
+from scoutfs.files.errors import FileTooLarge, Refused
+from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
+from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.quota import Attributes, check_quota
+from scoutfs.format.extent import ExtentFlag
+from scoutfs.format.quota import QuotaOp
+
+
+def zero(batch: WriteBatch, ino: int, offset: int, length: int, caller: Caller, *, keep_blocks: bool = False) -> int:
+    """Make bytes of a file read as zeros, and free the whole blocks among them.  The size stays.
+
+    keep_blocks: mark these blocks unwritten instead; quotas apply then
+
+    Changes versions, times, set-id bits and capabilities like a write.  Processes as much as fits in one transaction.
+    Returns the offset at which to continue, finally `offset` + `length`.  Raises Refused, and as `write` does: offline
+    data could not be staged under the new version.  NoSpace only if an extent is split while metadata is low.
+    """
+    inode, end = batch.open(ino), offset + length
+    check_changeable(inode)
+    if offset < 0 or length <= 0:
+        raise Refused(f"{length} bytes from {offset} on")
+    if end > SIZE_MAX:
+        raise FileTooLarge(f"inode {ino}: byte {end} exceeds the maximum file size")
+    if keep_blocks:
+        check_quota(batch, QuotaOp.DATA, Attributes(inode.proj, inode.uid, inode.gid))
+    check_online(batch, inode, batch.space.total_blocks)
+    # the rest of the last block is zeros already
+    stop = max(end, inode.size + -inode.size % BLOCK_SIZE) if end >= inode.size else end
+    written_by(batch, inode, caller)
+    at = offset
+    if at % BLOCK_SIZE:
+        at = min(stop, at - at % BLOCK_SIZE + BLOCK_SIZE)
+        _zero_part(batch, inode, offset, at, caller)
+    if stop - at >= BLOCK_SIZE:
+        at = _zero_blocks(batch, inode, at // BLOCK_SIZE, stop // BLOCK_SIZE, keep_blocks) * BLOCK_SIZE
+    if 0 < stop - at < BLOCK_SIZE:
+        _zero_part(batch, inode, at, stop, caller)
+        at = stop
+    set_contents_changed(batch, inode, inode.size)
+    return min(at, end)
+
+
+def _zero_part(batch: WriteBatch, inode: InodeItem, start: int, end: int, caller: Caller) -> None:
+    if clear_in_block(batch, inode, start, end, caller):
+        batch.need_space()
+
+
+def _zero_blocks(batch: WriteBatch, inode: InodeItem, first: int, end: int, keep_blocks: bool) -> int:
+    """Zero the blocks from `first` to before `end`, in at most `EXTENTS_MAX` extents; return the next block."""
+    found = list(islice(read_extents(batch, inode.ino, batch.space.total_blocks, first, end - 1), EXTENTS_MAX + 1))
+    for extent in found[:EXTENTS_MAX]:
+        start, length, blkno, _ = extent.part(max(extent.start, first), min(extent.end, end))
+        is_kept = keep_blocks and blkno
+        if keep_blocks or (extent.start < first and end < extent.end):
+            batch.need_space()
+        set_extent(batch, inode, DataExtent(start, length, *((blkno, ExtentFlag.UNWRITTEN) if is_kept else (0, 0))))
+        if is_kept and extent.written:
+            batch.move(blkno, length)
+        elif blkno and not is_kept:
+            batch.free(blkno, length)
+    return found[-1].start if len(found) > EXTENTS_MAX else end
