@@ -38,6 +38,8 @@ APPEND_TIMEOUT = 1.0
 BYPASSES = 64
 """Number of writes with O_DIRECT, without a new page in between, after which the pages of a file are dropped."""
 
+_DIRTY = Locked.UNWRITTEN | Locked.STALLED
+"""Requests that may carry dirty pages."""
 _Result = TypeVar("_Result")
 _Pieces = Sequence[tuple[CachedInode, int, int, int]]
 """Byte ranges of files: state, inode number, start and length."""
@@ -51,6 +53,7 @@ class _Group:
     admits_programs: False while reads and writes of programs have to wait, so that the invalidation can finish
     admitted: number of requests that run under the revoked lock
     written_back: inode and start of the dirty pages that were written during this invalidation
+    is_giving_up: its pages are being invalidated, and `Pages` has forgotten them already
     revocations: number of times that all pages under the lock were invalidated
     changed: set when offline data may have been staged
     split_appends: by inode, the offset and thread of the request that may continue an append, and the earlier reply
@@ -59,7 +62,7 @@ class _Group:
     def __init__(self) -> None:
         self.revoked: RevokedLock | None = None
         self.invalidating: Sequence[tuple[int, int, int]] = ()
-        self.admits_programs = False
+        self.admits_programs = self.is_giving_up = False
         self.written_back: set[tuple[int, int]] = set()
         self.admitted = self.revocations = 0
         self.changed: trio.Event | None = None
@@ -309,6 +312,21 @@ class PageCacheInvalidator:
                     return
                 nursery.cancel_scope.cancel()
 
+    def may_be_dirty(self, ino: int, start: int, end: int) -> bool:
+        """Return True if a mapping may have stores to these bytes that are not written back."""
+        if not (found := self._known(ino)).writers:
+            return False
+        pages = found.pages()
+        return pages.may_have(start, end) or pages.is_pending(_DIRTY, start, end) or self._group(ino).is_giving_up
+
+    async def write_back(self, ino: int, start: int, end: int) -> bool:
+        """Write back the stores to these bytes by a `drop`; return False if some may still be on their way."""
+        while self._group(ino).is_giving_up:
+            await self._changed.wait()
+        await self.drop(ino, start, end)
+        await self._notifications.read_queue(ino)  # an invalidation need not wait for write-back in the background
+        return not self._known(ino).pages().is_pending(_DIRTY, start, end)
+
     async def invalidate_older_pages(self, ino: int, writer: object) -> None:
         """Invalidate pages that may be older than the direct writes of `writer`.
 
@@ -401,6 +419,14 @@ class PageCacheInvalidator:
         """Invalidate all pages of these inodes, whose lock is revoked; dirty pages are written back first."""
         _, first, *_ = key_fields(lock.start)
         group = self._group(first)
+        group.is_giving_up = True
+        try:
+            await self._give_up(lock, group, inodes)
+        finally:
+            group.is_giving_up = False
+            self._wake()
+
+    async def _give_up(self, lock: RevokedLock, group: _Group, inodes: Sequence[tuple[int, CachedInode]]) -> None:
         # dirty pages of a mapping come back as WRITE requests, which have to be admitted immediately
         timeout = 0.0 if any(found.writers for _, found in inodes) else INVALIDATION_TIMEOUT
         written = lock.old_mode == LockMode.WRITE

@@ -156,10 +156,28 @@ class FileLookup:
         return await self._client.ask(read_lock(ino), _visible_names, ino)
 
     async def find_data(self, ino: int, offset: int, request: Request) -> int | None:
-        return await self._find(find_data, ino, offset, offset)
+        # a mapping may have dirty pages where the volume has holes
+        found, size = await self._find(find_data, ino, offset)
+        end = size if found is None else found
+        if offset >= end or not self._cache.pages.may_be_dirty(ino, offset, end):
+            return found
+        if not await self._cache.pages.write_back(ino, offset, end):
+            return offset
+        return (await self._find(find_data, ino, offset))[0]
 
     async def find_hole(self, ino: int, offset: int, request: Request) -> int | None:
-        return await self._find(find_hole, ino, offset, None)
+        pages = self._cache.pages
+        hole, size = await self._find(find_hole, ino, offset)
+        while hole is not None and hole < size and pages.may_be_dirty(ino, hole, size):
+            end = max((await self._find(find_data, ino, hole))[0] or size, hole + 1)
+            if not await pages.write_back(ino, hole, end):
+                return size
+            hole, size = await self._find(find_hole, ino, hole)
+            if hole is None:  # another mount has truncated the file
+                return size if offset < size else None
+            if hole < end:
+                break
+        return hole
 
     @property
     def keeps_listings(self) -> bool:
@@ -187,15 +205,13 @@ class FileLookup:
         if not self.kernel_has_size(ino):
             await self._cache.sizes.give(await self.inode(ino))
 
-    async def _find(self, find: _Find, ino: int, offset: int, if_all_is_data: int | None) -> int | None:
+    async def _find(self, find: _Find, ino: int, offset: int) -> tuple[int | None, int]:
+        """Return the offset that `find` gives on the volume, None past EOF, and the size of the file."""
         async with self._client.locked(read_lock(ino)) as held:
             inode = existing(await held.ask(read_inode_item, ino, self._client.fmt_vers))
             if offset >= inode.size:
-                return None
-            if self._cache.known(ino).writers:
-                # a mapping may have dirty pages where the file has holes; the kernel writes them back later
-                return inode.size if if_all_is_data is None else if_all_is_data
-            return await held.ask(find, inode, self._client.total_data_blocks, offset)
+                return None, inode.size
+            return await held.ask(find, inode, self._client.total_data_blocks, offset), inode.size
 
     # Replies.  Nothing may be awaited between the end of the lock and the reply: the inode is known to the kernel from
     # then on, and must be registered before another mount can delete it.

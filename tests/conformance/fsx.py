@@ -18,6 +18,7 @@ from collections import deque
 from pathlib import Path
 
 from tests.conformance.coherence.syscalls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, fallocate
+from tests.sparse import data_segments
 
 PAGE = mmap.PAGESIZE
 LARGEST = 256 << 10
@@ -73,6 +74,7 @@ class Exerciser:
             self._truncate: 200,
             self._zero: 150,
             self._check_size: 100,
+            self._check_holes: 30,
             self._reopen: 50,
             # takes a hundred times as long as any other operation
             self._sync: 5,
@@ -219,6 +221,15 @@ class Exerciser:
         self._note("stat", "all", 0, 0)
         for place in (*(fd for (path, _), fd in self._fds.items() if path == self._path), self._path):
             self._compare_size(place)
+
+    def _check_holes(self) -> None:
+        way, fd = self._descriptor(os.O_RDONLY)
+        self._note("lseek", way, 0, 0)
+        rest = bytearray(self._contents)
+        for start, length in data_segments(fd):
+            rest[start : start + length] = bytes(length)
+        if any(rest):
+            raise self._failed(f"byte {len(rest) - len(rest.lstrip(bytes(1))):#x} has data, and is in a hole")
 
     # -- helpers -------------------------------------------------------------------------------------------------------
 

@@ -191,6 +191,9 @@ class Requests(Connection):
     async def write_pages(self, fh, offset, data):
         return await self.write(fh, offset, data, write_flags=WRITE_CACHE)
 
+    async def lseek(self, ino, offset, whence, who):
+        return struct.unpack("=Q", await self.send(LSEEK, ino, struct.pack("=8xQI4x", offset, whence), who))[0]
+
     async def fallocate(self, ino, mode, offset, length, who):
         await self.send(FALLOCATE, ino, struct.pack("=8xQQI4x", offset, length, mode), who)
 

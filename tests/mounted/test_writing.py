@@ -25,6 +25,7 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from tests.budget import budget, soak
 from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
 from tests.mounted.warm import warm_server
+from tests.sparse import data_segments
 
 FAST = ("quorum_heartbeat_timeout_ms=2000", "wait=30")
 PROJECT = Path(__file__).parents[2]
@@ -168,6 +169,24 @@ def test_time_never_goes_back(cluster: Cluster, volume: Volume):
         os.utime(path)
         touched = path.stat()
         assert (touched.st_mtime_ns, touched.st_ctime_ns) >= (written.st_mtime_ns, written.st_ctime_ns)
+
+
+@on_each_type
+def test_lseek_finds_the_holes_and_the_unsynced_stores_of_a_mapped_file(cluster: Cluster, volume: Volume):
+    mount, page = cluster.mount(volume, 0, *FAST), mmap.PAGESIZE
+    with open(mount.directory / "image", "w+b", buffering=0) as file:
+        file.write(b"x" * page)
+        file.truncate(100 * page)
+        os.pwrite(fd := file.fileno(), b"x", 3 * page)
+        with mmap.mmap(fd, 0) as mapped:
+            assert mapped[:].count(b"x") == page + 1
+            assert list(data_segments(fd)) == [(0, page), (3 * page, page)]
+            for number in (1, 2, 4, 50, 99):
+                mapped[number * page] = 1
+            assert list(data_segments(fd)) == [(0, 5 * page), (50 * page, page), (99 * page, page)]
+            mapped[70 * page] = 1
+            assert os.lseek(fd, 60 * page, os.SEEK_DATA) == 70 * page
+    mount.umount()
 
 
 @on_each_type

@@ -44,6 +44,7 @@ SHELL = Path("/bin/sh")
 
 _NAME_CHANGES = {Kind.REPLACE, Kind.RECREATE, Kind.RENAME, Kind.UNLINK}
 _NEW_CONTENTS = {Kind.REWRITE, Kind.REPLACE, Kind.RECREATE}
+_ANNOUNCED = {Kind.GROW, Kind.ALLOCATE, Kind.ZERO_AND_ALLOCATE}
 _NO_ZEROS = b"\1" + bytes(range(1, 256))
 """Translation of random bytes, so that a hole or padding never equals data."""
 
@@ -514,9 +515,7 @@ class Checker:
         if kind is Kind.RENAME:
             self._names[request.target] = file
         if after is not None:
-            at_once = kind in (Kind.GROW, Kind.ALLOCATE, Kind.ZERO_AND_ALLOCATE) and len(after) > len(
-                self._contents[file]
-            )
+            at_once = kind in _ANNOUNCED and len(after) > len(self._contents[file])
             self._contents[file] = after
             smallest = min(len(state or b"") for state in step.states[request.name])
             self._sizes_due[file] = [(due, min(size, smallest)) for due, size in self._sizes_due[file][-20:]]

@@ -394,6 +394,9 @@ class Linux:
         await ended.wait()
         return results[0]
 
+    async def read_queue(self, ino: int) -> None:
+        pass
+
     async def expire_dentries(self, names: object) -> None:
         pass
 

@@ -20,6 +20,7 @@ from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.caller import ROOT
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import write
+from scoutfs.format.payloads import LockMode
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.kernel_cache import growth
 from scoutfs.mount.kernel_cache.file_size import GRACE, LATE, OVERDUE, PATIENCE
@@ -331,6 +332,14 @@ async def test_a_page_that_is_dirtied_during_a_punch_does_not_bring_old_bytes_ba
         await linux.stop("puncher", "truncate_pages", 0.1).wait()
         await linux.unmap(file.thread)
     assert await file.read() == file.contents() == b"s" + b"x" * 9 + bytes(8990) + b"x" * 1000
+
+
+async def test_lseek_finds_a_store_that_a_downgrade_is_about_to_write_back(file: File, autojump_clock):
+    linux, mapped = file.linux, (await file.open(os.O_RDWR)).fh
+    await linux.punch_hole(file.thread, 0, 2 * PAGE)
+    await linux.fault(file.thread, mapped, PAGE, True, ord("s"))
+    async with file.during(linux.stop("invalidate", "start", 0.1), file.client.lose, linux.ino, LockMode.READ):
+        assert await file.thread.request("lseek", linux.ino, 0, os.SEEK_DATA) == PAGE
 
 
 async def test_growth_exposes_no_gap_that_a_writer_has_cleared(file: File, autojump_clock):
