@@ -125,6 +125,9 @@ GET_SPACE = _request(
 GROW = _request(132, 0, _pad(8))
 SYNC = _request(133, 0, _pad(8))
 
+FITRIM = Ioctl(0xC0185879, FixedStruct(*_u64("start length minimum")))
+"""Request of Linux for fstrim(8), in bytes."""
+
 
 def attribute_mask(names: Collection[str]) -> int:
     """Return the `mask` that selects attributes."""

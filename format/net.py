@@ -49,6 +49,7 @@ class Command(IntEnum):
     FILE_LOCKS = 140
     GROWTH = 144
     GET_FAULTS = 152
+    LEND = 156
 
 
 _COMMANDS = frozenset(Command)
@@ -84,6 +85,7 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    TRIM = 1 << 53
     FAULTS = 1 << 54
     GROWTH = 1 << 57
     FILE_LOCKS = 1 << 58
@@ -96,7 +98,7 @@ class GreetingFlag(IntFlag):
 
 EXTENSIONS = (
     GreetingFlag.PROOFS | GreetingFlag.LEASES | GreetingFlag.PROGRESS | GreetingFlag.HAND_OVER | GreetingFlag.MEMBERS
-) | (GreetingFlag.FILE_LOCKS | GreetingFlag.GROWTH | GreetingFlag.FAULTS)
+) | (GreetingFlag.FILE_LOCKS | GreetingFlag.GROWTH | GreetingFlag.FAULTS | GreetingFlag.TRIM)
 """Extensions that a client offers in its greeting; a server answers with those that it shares (spec 07 §3)."""
 
 

@@ -18,6 +18,7 @@ from scoutfs.format.btree import BtreeRoot
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.keys import KeyStruct
+from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import MAX_DATA_LEN, Command
 
 NetCount = FixedStruct("count" / Int64ul)
@@ -46,6 +47,13 @@ NetRoots = FixedStruct("fs_root" / BtreeRoot, "logs_root" / BtreeRoot, "srch_roo
 
 NetResizeDevices = FixedStruct("new_total_meta_blocks" / Int64ul, "new_total_data_blocks" / Int64ul)
 """16 bytes: new sizes in 64 KiB and 4 KiB blocks, 0 to keep the size."""
+
+NetLend = FixedStruct("seq" / Int64ul, "first" / Int64ul, "end" / Int64ul, "least" / Int64ul, "extents" / Int64ul)
+"""40 bytes: request LEND for the transaction `seq`, in blocks of 4 KiB (spec 07 §3.7)."""
+NetLoan = FixedStruct("end" / Int64ul, "trees" / Bytes(LogTrees.sizeof()))
+"""480 bytes: response to LEND, the block at which to continue and the transaction."""
+LENT_EXTENTS_MAX = 256
+"""Maximum number of extents in a loan."""
 
 OpenInoMapArgs = FixedStruct("group_nr" / Int64ul, "req_id" / Int64ul)
 """16 bytes: group of 1024 inodes, and the ID of the request."""

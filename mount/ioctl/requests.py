@@ -86,6 +86,7 @@ _TABLE = (
     _Row(abi.GET_SPACE, _anyone, volume.space),
     _Row(abi.GROW, _administrator, volume.grow),
     _Row(abi.SYNC, _anyone, volume.sync),
+    _Row(abi.FITRIM, _administrator, volume.trim),
 )
 _ROWS = MappingProxyType({row.ioctl.number: row for row in _TABLE})
 

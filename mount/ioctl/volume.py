@@ -1,4 +1,4 @@
-"""Requests for the whole volume: free space, size, sync, quota rules (spec 06 §6.1, §9)."""
+"""Requests for the whole volume: free space, size, sync, trim, quota rules (spec 06 §6.1, §9)."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from itertools import islice
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import BadRange, Refused, Unsupported
+from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.quota import add_rule, delete_rule
 from scoutfs.files.quota_rules import decode_rule, encode_rule, placed_rules
 from scoutfs.files.store import QUOTA_READ_LOCK
@@ -68,6 +69,16 @@ async def sync(call: Call) -> int:
     client = call.writable().client
     await client.finish_deletions()
     await client.commit()
+    return 0
+
+
+async def trim(call: Call, start: int, length: int, minimum: int) -> int:
+    """Discard the free blocks in a range of the data device, in free extents of at least `minimum` bytes."""
+    client = call.writable().client
+    if length < BLOCK_SIZE or start // BLOCK_SIZE >= client.total_data_blocks:
+        raise Refused(f"{length} bytes from {start} on contain no block of the data device")
+    blocks = await client.trim(-(-start // BLOCK_SIZE), (start + length) // BLOCK_SIZE, -(-minimum // BLOCK_SIZE))
+    call.output = abi.FITRIM.build({"start": start, "length": blocks * BLOCK_SIZE, "minimum": minimum})
     return 0
 
 

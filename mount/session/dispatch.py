@@ -36,8 +36,6 @@ from scoutfs.storage.device import DeviceError
 
 _CONTROL_ERRORS = {"readlink": errno.EINVAL, "fallocate": errno.EOPNOTSUPP, "getxattr": errno.ENODATA}
 """Errors other than EPERM for requests that control files have no handler for."""
-_FITRIM = 0xC0185879
-"""Request of fstrim(8), see docs/decisions/no-online-trim.md."""
 
 TEXTS_MAX = 200
 """Number of different damage texts that are logged; further ones are only counted."""
@@ -253,7 +251,7 @@ class Operations:
         self, ino: int, number: int, fh: int, address: int, argument: bytes, request: Request
     ) -> Awaitable[tuple[int, bytes]]:
         if number not in self.ioctls or ino >= control.FIRST_INO:
-            _refuse(errno.EOPNOTSUPP if number == _FITRIM else errno.ENOTTY)
+            _refuse(errno.ENOTTY)
         file = self._open.get(fh)
         return self.ioctls[number](file if hasattr(file, "read") else None, address, argument, request)
 

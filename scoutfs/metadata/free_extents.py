@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
@@ -248,6 +248,7 @@ def move_extents(
     *,
     zones: Zones = NO_ZONES,
     budget: int = 0,
+    parts: Iterable[Extent] = (),
 ) -> Moved:
     """Move up to `total` free blocks from `source` to `target`.
 
@@ -257,12 +258,13 @@ def move_extents(
     allocator: allocator for the blocks of both trees
     zones: preferred zones of the data device
     budget: maximum number of metadata blocks to allocate or free, 0 for no limit
+    parts: blocks of `source` to move first, in this order
     """
     masks = [mask for mask in (zones.exclusive, zones.vacant) if mask] if zones.blocks else []
     avail, freed = allocator.remaining_avail, allocator.remaining_freed
-    moved = 0
+    moved, chosen = 0, iter(parts)
     while moved < total:
-        part = None
+        part = next(chosen, None)
         while masks and part is None:
             part = find_in_zones(source, masks[0], zones.blocks, total - moved)
             if part is None:

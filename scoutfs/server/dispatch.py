@@ -12,7 +12,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.logs import LogMergeComplete, LogTrees
 from scoutfs.format.members import NetMembers
 from scoutfs.format.net import Command, NetError
-from scoutfs.format.payloads import NetCount, NetLock, NetResizeDevices, NetRid, OpenInoMapArgs
+from scoutfs.format.payloads import NetCount, NetLend, NetLock, NetResizeDevices, NetRid, OpenInoMapArgs
 from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import VolumeOptions
 from scoutfs.log import Log, RepeatFilter
@@ -122,6 +122,7 @@ class RequestDispatcher:
             Command.MEMBERS: _Route(task(members), NetMembers),
             Command.FILE_LOCKS: _Route(locks.file_lock_messages, _ANY_SIZE),
             Command.GROWTH: _Route(locks.open_ino_map, _ANY_SIZE),
+            Command.LEND: _Route(task(volume.lend), NetLend),
         }
 
     def dispatch(self, rid: int, session: ServerSession, request: PeerRequest) -> None:

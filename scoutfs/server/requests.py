@@ -13,12 +13,12 @@ import trio
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.logs import LogMergeComplete, LogMergeRequest, LogTrees
-from scoutfs.format.payloads import NetCount, NetInodeAlloc, NetResizeDevices, NetSeq
+from scoutfs.format.payloads import NetCount, NetInodeAlloc, NetLend, NetResizeDevices, NetSeq
 from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import VolumeOptions
 from scoutfs.metadata.stable_seq import stable_seq
 from scoutfs.network.session import PeerRequest, ServerSession
-from scoutfs.server.trees import compaction, log_merge, merge_splicing, mounted_clients, volume_options
+from scoutfs.server.trees import compaction, lending, log_merge, merge_splicing, mounted_clients, volume_options
 from scoutfs.server.trees.data_recall import Recalls
 from scoutfs.server.trees.get_log_trees import Next, Opened, get_log_trees, open_ahead
 from scoutfs.server.trees.group_commit import BlocksOfMount, GroupCommit, Pending
@@ -182,6 +182,13 @@ class VolumeRequests:
         while not done:
             item, done = await self._change(rid, partial(drain_freed_data, opened=item))
         return item
+
+    async def lend(self, rid: int, payload: bytes) -> bytes:
+        """Lend free data blocks to the open transaction of a mount.
+
+        Nothing is awaited before the change is queued: it must precede the GET_LOG_TREES that follows a lost response.
+        """
+        return await self._change(rid, partial(lending.lend, rid=rid, wanted=NetLend.parse(payload)))
 
     def _ask_to_commit(self, opened: Opened) -> None:
         for rid, seq in opened.active:

@@ -53,6 +53,13 @@ class Recorded(MemoryIO):
             self.log.append(Write(self._opened[fd], offset, bytes(buffer), durable))
             return super().pwrite(fd, buffer, offset)
 
+    def discard(self, fd, offset, length):
+        """Write garbage to those of the pages that have had contents."""
+        with self._lock:
+            pages = [page for page in self.images[self._opened[fd]].pages if offset <= page * PAGE < offset + length]
+        for page in sorted(pages):
+            self.pwrite(fd, b"discard!" * (PAGE // 8), page * PAGE)
+
     def flush(self, fd):
         with self._lock:
             self.log.append(Flush(self._opened[fd]))

@@ -37,6 +37,8 @@ from tests.memory import Image, MemoryIO
 
 CUTS = budget(1, 15_000)
 """Minimum number of cuts for each script; one run has more than a thousand."""
+FIRST_BLOCKS = 1 << 18
+"""Data blocks that two mounts get first, and so write to."""
 ROOM_TO_GROW = 1 << 30
 """Bytes of each device that the volume does not use initially."""
 
@@ -168,6 +170,8 @@ async def _work(mount: MemoryMount, own: Worker, shared: Worker, steps: int) -> 
             await mount.files.sync()
             for worker, count in done.items():
                 worker.history.synced.append((len(worker.io.log), count))
+        if rng.random() < 0.08:
+            await mount.files.trim(0, FIRST_BLOCKS, 0)
 
 
 async def recorded(script: Script, seed: int, steps: int, kind: type[Tree]) -> Run:

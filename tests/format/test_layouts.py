@@ -293,6 +293,7 @@ def test_constants_have_the_values_of_the_specification() -> None:
         "FILE_LOCKS": 140,
         "GROWTH": 144,
         "GET_FAULTS": 152,
+        "LEND": 156,
     }
     assert [int(command) for command in net.Command if command < 128] == list(range(20))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import fcntl
 import os
 
@@ -28,8 +27,3 @@ def test_the_limits_are_those_of_the_guide(cluster: Cluster):
             os.close(fd)
     with pytest.raises(FileExistsError):
         (second / "lock").open("x")
-
-    root, fitrim = os.open(first, os.O_RDONLY), 0xC0185879
-    with pytest.raises(OSError, match=os.strerror(errno.EOPNOTSUPP)):
-        fcntl.ioctl(root, fitrim, bytes(24))
-    os.close(root)

@@ -1,10 +1,13 @@
-"""`scoutfs trim` on block devices that mounts have used."""
+"""`fstrim` on mounts, and `scoutfs trim` on block devices that mounts have used."""
 
 from __future__ import annotations
 
 import os
 import random
+import re
+import subprocess
 
+from tests.conformance.coherence.syscalls import PUNCH_HOLE, fallocate
 from tests.mounted.cluster import Cluster
 
 MIB = 1 << 20
@@ -29,3 +32,20 @@ def test_the_files_behind_loop_devices_shrink_after_the_unmount(cluster: Cluster
     mount = cluster.mount(volume, 0, "wait=20")
     (mount.directory / "new").write_bytes(contents)
     assert [(mount.directory / name).read_bytes() for name in os.listdir(mount.directory)] == [contents] * 4
+
+
+def test_fstrim_on_one_mount_shrinks_the_image_by_what_another_has_freed(cluster: Cluster):
+    volume = cluster.volume(1, devices=2)
+    writer, trimmer = (cluster.mount(volume, slot, "wait=20").directory for slot in (0, None))
+    contents, image = random.Random(1).randbytes(12 * MIB), cluster.directory / "v1.img"
+    with open(writer / "disk", "wb", buffering=0) as file:
+        file.write(contents)
+        os.fsync(file)
+        fallocate(file.fileno(), PUNCH_HOLE, MIB, 10 * MIB)
+        os.fsync(file)
+    (writer / "next").touch()  # in the next transaction, which has returned the freed blocks
+    assert image.stat().st_blocks * 512 > 12 * MIB
+    done = subprocess.run(["fstrim", "-v", trimmer], capture_output=True, text=True, check=True, timeout=120)
+    assert int(re.findall(r"(\d+) bytes", done.stdout)[0]) >= 10 * MIB
+    assert image.stat().st_blocks * 512 < 3 * MIB
+    assert (trimmer / "disk").read_bytes() == contents[:MIB] + bytes(10 * MIB) + contents[11 * MIB :]

@@ -73,6 +73,10 @@ class MountSpace:
         """Number of freed extents that are not in the `freed` tree yet."""
         return len(self._pending_frees)
 
+    def lent(self) -> list[Extent]:
+        """Return the extents that the server has put into the `freed` tree, ascending; only valid before `finish`."""
+        return list(self._freed.extents())
+
     def allocate(self, count: int) -> tuple[int, int]:
         """Return the first of at most `count` consecutive free blocks, and their number."""
         found = self._take(count) if count >= CACHED_BLOCKS else None

@@ -16,8 +16,10 @@ from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.open_versions import OpenVersions
 from scoutfs.client.volume.transaction import MountTransaction, OwnLog
+from scoutfs.client.volume.trim import Trim
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
+from scoutfs.format.extent import Extent
 from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command
 from scoutfs.log import Log, RepeatFilter
@@ -131,6 +133,9 @@ class Transactions:
         """True if no transaction could be opened after the last commit; this is not retried."""
         self._next = b""
         """Next transaction, if the server has opened it with the last commit."""
+        self._trim: Trim | None = None
+        """Running trim, which gets a loan with each transaction."""
+        self._trimming = trio.Lock()
         self._opened = trio.Event()
         self._wanted = trio.Event()
         self._done = trio.Event()
@@ -212,6 +217,21 @@ class Transactions:
         if not (self.only_waits or (self.is_open and self._is_unchanged())):
             await self.commit()
 
+    async def trim(self, trim: Trim) -> None:
+        """Commit, and run a trim to its end, after earlier ones.  Raises its error, and as `commit` does."""
+        async with self._trimming:
+            self._trim = trim
+            try:
+                self._wanted.set()
+                while not trim.is_over:
+                    self._check()
+                    await self._done.wait()
+            finally:
+                self._trim = None
+                trim.cancel()
+        if trim.error is not None:
+            raise trim.error
+
     async def end(self) -> None:
         """Commit for the last time; an empty transaction stays open.  Raises as `commit` does.
 
@@ -238,6 +258,10 @@ class Transactions:
                 await self._open()
                 while True:
                     with trio.move_on_after(COMMIT_INTERVAL) as timer:
+                        if self._trim is not None:
+                            # here, so that no commit returns blocks to the server while their discard is in flight
+                            await self._trim.discard(self._lent, self._wanted)
+                            self._wanted.set()
                         await self._wanted.wait()
                     self._counters.add("trans_commit_timer", timer.cancelled_caught)
                     await self._commit()
@@ -388,6 +412,8 @@ class Transactions:
         opened, self._next = self._next, b""
         if not opened:
             opened = await self._ask_for_transaction()
+        if self._trim is not None:
+            opened = await self._trim.borrow(opened)
         async with self._mutex.lock():
             had = 0 if self.current is None else self.current.space.available
             self.current = MountTransaction(
@@ -396,6 +422,11 @@ class Transactions:
             self._mutex.space = self._open_space = self.current.space
             self._cache.transaction_seq = self.current.seq
             self.received_data_blocks += max(self.current.space.available - had, 0)
+
+    async def _lent(self) -> list[Extent]:
+        assert self.current is not None
+        async with self._mutex.lock():
+            return await self._mutex.run(self.current.space.lent)
 
     async def _ask_for_transaction(self) -> bytes:
         try:

@@ -38,10 +38,11 @@ from scoutfs.client.volume.open_versions import OpenVersions
 from scoutfs.client.volume.quotas import MountQuotas, TotalsNeeded
 from scoutfs.client.volume.roots import RootsRefresher
 from scoutfs.client.volume.transactions import ServerLink, Transactions
+from scoutfs.client.volume.trim import Trim
 from scoutfs.client.volume.writeback import Writeback
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch, run_operation
-from scoutfs.files.errors import NoSpace, NotFound
+from scoutfs.files.errors import NoSpace, NotFound, Unsupported
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import key_fields
@@ -386,6 +387,20 @@ class VolumeClient:
     async def commit(self) -> None:
         """Sync, and always begin a new transaction: an old open one delays the index listings of all mounts."""
         await self.transactions.commit()
+
+    async def trim(self, first: int, end: int, least: int) -> int:
+        """Discard free data blocks as `Trim` describes, those of unlinked files too; return their number.
+
+        Raises Unsupported if the server lacks the extension, DeviceError, and ScoutfsError.
+        """
+        await self.finish_deletions()
+        trim = Trim(self.client, self.volume.data, first, end, least)
+        try:
+            await self.transactions.trim(trim)
+        except Unsupported as error:
+            self._log(logging.WARNING, f"fstrim: {error}")  # it shows only the error number
+            raise
+        return trim.blocks
 
     async def _attempt(self, locks: OperationLocks, operation: Callable[[WriteBatch], Result]) -> Result:
         """Run an operation until it succeeds or needs other locks.

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from scoutfs.format.alloc import AllocFlag
+from scoutfs.format.extent import Extent
 from scoutfs.format.logs import MAX_ZONES
 from scoutfs.metadata.allocator import DATA_COMMIT_LOW
 from scoutfs.metadata.block_lists import BlockList, ListHead
@@ -89,6 +91,11 @@ class Space(Lists):
         _move(volume, volume.data_alloc, self.data_avail, self.data_avail.total_len - kept)
         self.data_avail.flags = 0  # the next transaction can bring more
 
+    def lend_data(self, volume: ServerVolume, parts: Sequence[Extent]) -> int:
+        """Move free extents of the volume to the freed data, as many as one change may; return their blocks."""
+        total = sum(part.length for part in parts)
+        return _move(volume, self.data_freed, volume.data_alloc, total, parts=parts).blocks
+
     def return_freed_data(self, volume: ServerVolume) -> bool:
         """Return freed data blocks to the volume, as many as one change may; True if none are left."""
         return _return(volume, self.data_freed)
@@ -122,11 +129,18 @@ def _return(volume: ServerVolume, extents: FreeExtents) -> bool:
     return done
 
 
-def _move(volume: ServerVolume, to: FreeExtents, source: FreeExtents, total: int, zones: Zones = NO_ZONES) -> Moved:
+def _move(
+    volume: ServerVolume,
+    to: FreeExtents,
+    source: FreeExtents,
+    total: int,
+    zones: Zones = NO_ZONES,
+    parts: Sequence[Extent] = (),
+) -> Moved:
     """Move free extents, as many as one change may, but at least one: the caller repeats the call for more."""
     least = to.blocks_of_change() + source.blocks_of_change() + volume.allocator.few
     budget = max(volume.targets.move_budget, least)
-    return move_extents(to, source, total, volume.allocator, zones=zones, budget=budget)
+    return move_extents(to, source, total, volume.allocator, zones=zones, budget=budget, parts=parts)
 
 
 def _low_flag(is_low: bool) -> int:

@@ -85,7 +85,10 @@ async def test_statfs_resize_and_sync():
     assert mount.server.asked[-1][1] == b"".join(blocks.to_bytes(8, "little") for blocks in devices)
     result, _, text = await mount.call(abi.RESIZE_DEVICES, data_blocks=2**64 - 1)
     assert (result, b"cannot shrink" in text) == (-errno.EINVAL, True)
+    for start, length in ((0, BLOCK - 1), (devices[1] * BLOCK, BLOCK)):
+        assert await mount.result(abi.FITRIM, start=start, length=length) == -errno.EINVAL
     mount.caller = USER
+    assert await mount.result(abi.FITRIM, length=BLOCK) == -errno.EPERM
     assert (await mount.call(abi.GET_SPACE)).fields.total_data_blocks == mount.client.total_data_blocks
     assert (await mount.result(abi.SYNC), mount.client.commits) == (0, 1)
     assert await mount.result(abi.RESIZE_DEVICES, data_blocks=9) == await mount.result(abi.GROW) == -errno.EPERM

@@ -105,7 +105,7 @@ class Ledger:
                 self._counted[name].add(int(number))
             elif event in ("error", "wrong"):
                 yield Complaint(float(at), journal.host, event == "wrong", text)
-            else:
+            elif event != "trimmed":
                 self.cover(journal)
                 if event == "appended":
                     journal.appended_at = float(at)

@@ -101,6 +101,7 @@ class Files(Load):
         counts = self._ledger.counts
         return {
             "load": f"{counts['written']:,} files written, {counts['synced'] + counts['appended']:,} syncs",
+            "trims": f"{counts['trimmed']:,}",
             "under file locks": f"{counts['counted']:,} increments of counters and commits of SQLite",
         }
 

@@ -1,4 +1,4 @@
-"""The load of one mount: `worker.py MOUNT JOURNALS NAME` writes, syncs, removes and reads files until it is killed.
+"""The load of one mount: `worker.py MOUNT JOURNALS NAME` writes, syncs, removes, reads and trims until it is killed.
 
 The contents of a file follow from its name.  The worker reports to the file JOURNALS/NAME, outside of the volume, in
 lines of the time and one of these:
@@ -9,6 +9,7 @@ lines of the time and one of these:
     synced
     appended NUMBER     its record of that number is in the shared log, and is synced
     counted FILE NUMBER it has raised a counter to that number under a lock, and synced it
+    trimmed BYTES       it has discarded free blocks
     error TEXT          a system call has failed
     wrong TEXT          a read has returned wrong or stale data
 
@@ -24,6 +25,7 @@ import itertools
 import os
 import random
 import sqlite3
+import struct
 import sys
 import time
 from collections import deque
@@ -43,6 +45,7 @@ _SIZES = (1, 700, 4096, 20_000, 70_000, 300_000)
 _KEPT = 12
 _PAUSE = 0.1
 _TAIL = 4096
+_FITRIM, _TRIM_RANGE = 0xC0185879, struct.Struct("=QQQ")
 
 
 def contents(path: str) -> bytes:
@@ -92,7 +95,7 @@ class Worker:
     def run(self) -> None:
         """Work without end."""
         steps = self._append, self._create, self._remove, self._count, self._append, self._read, self._insert
-        for step in itertools.cycle(steps):
+        for step in itertools.cycle((*steps, self._trim, *steps)):
             try:
                 step()
             except (OSError, sqlite3.Error) as error:
@@ -149,6 +152,11 @@ class Worker:
             self._report(f"removing {path}")
             os.unlink(path)
             self._report(f"removed {path}")
+
+    def _trim(self) -> None:
+        with opened(".", os.O_RDONLY) as fd:
+            _, length, _ = _TRIM_RANGE.unpack(fcntl.ioctl(fd, _FITRIM, _TRIM_RANGE.pack(0, 2**64 - 1, 0)))
+        self._report(f"trimmed {length}")
 
     def _read(self) -> None:
         """Read what another worker has reported, and a bystander."""
