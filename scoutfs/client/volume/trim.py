@@ -7,6 +7,7 @@ them back only after the commit or a fence.  So `Transactions` runs the discards
 from __future__ import annotations
 
 import errno
+import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 import trio
@@ -25,6 +26,9 @@ from scoutfs.storage.device import Device
 
 DISCARD_MAX = 32_768
 """Blocks of 4 KiB in one discard, for which a commit may have to wait: 128 MiB."""
+
+TURN = 0.01
+"""Seconds in which discards begin although a commit is wanted: frequent commits must not starve the trim."""
 
 NO_EXTENSION = (
     "the leader runs the kernel module or an older version, which cannot trim a mounted volume:"
@@ -91,7 +95,7 @@ class Trim:
         return await self._client.ask(Command.GET_LOG_TREES, b"")
 
     async def discard(self, lent: Callable[[], Awaitable[Sequence[Extent]]], commit_wanted: trio.Event) -> None:
-        """Discard the lent extents, at least a part of one, until a commit is wanted.
+        """Discard the lent extents until a commit is wanted, but for a `TURN` at least.
 
         Returns only when no discard is in flight, even if it is cancelled.
         """
@@ -103,9 +107,9 @@ class Trim:
                     self.error = error
 
     def _discard(self, extents: Sequence[Extent], must_stop: Callable[[], bool]) -> None:
-        count, end = 0, self._lent_end
+        count, end, turn_end = 0, self._lent_end, time.monotonic() + TURN
         for start, length in _pieces(extents, self._next, end):
-            if is_cancelled() or (count and must_stop()):
+            if is_cancelled() or (count and must_stop() and time.monotonic() > turn_end):
                 end = start
                 break
             self._device.discard(start * BLOCK_SIZE, length * BLOCK_SIZE)

@@ -124,6 +124,19 @@ async def test_no_mount_gets_blocks_until_their_discard_has_ended(rid: int, monk
         await assert_nothing_is_lost(cluster, writer, used)
 
 
+async def test_a_commit_interrupts_a_trim_which_then_continues(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trim, "DISCARD_MAX", 1000)
+    monkeypatch.setattr(trim, "TURN", -1.0)
+    async with cluster_on(io := Discards()) as cluster:
+        mount = await cluster.mount(0xB000)
+        transactions, discard, commits = mount.files.transactions, io.discard, list[int]()
+        monkeypatch.setattr(io, "discard", lambda *given: (commits.append(transactions.commits), discard(*given)))
+        async with io.in_flight(mount):
+            transactions.want_commit()
+        assert commits[0] < commits[1] == commits[2]
+        assert io.blocks == list(range(DATA_START_BLKNO + await held_by(mount), DATA))
+
+
 async def test_a_cancelled_trim_returns_at_once_and_begins_no_further_discard(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trim, "DISCARD_MAX", 10)
     async with cluster_on(io := Discards()) as cluster:
