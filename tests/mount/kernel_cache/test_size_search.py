@@ -43,6 +43,9 @@ class Run:
         self.changes: list[list[float]] = []
         self.checks: list[Callable[[], None]] = []
         self.shrinks_here = self.may_interrupt = False
+        self.punched = range(0)
+        self.cleared = frozenset[int]()
+        """Bytes that another mount has written during their punch: the cache may show zeros for a moment."""
         self.handles: dict[int, int] = {}
         self.remote_lock = trio.Lock()
 
@@ -53,7 +56,7 @@ class Run:
         await operations.write(handle, 0, b"x" * linux.size)
         await operations.release(handle)
         needed = {os.O_RDONLY: True, os.O_WRONLY | os.O_APPEND: "append" in programs}
-        needed[os.O_RDWR] = not {"write", "store", "allocate"}.isdisjoint(programs)
+        needed[os.O_RDWR] = not {"write", "store", "allocate", "punch"}.isdisjoint(programs)
         for flags in filter(needed.get, needed):
             self.handles[flags] = (await operations.open(linux.ino, flags, CALLER)).fh
         attempt = client._attempt
@@ -61,7 +64,10 @@ class Run:
         def recorded(*arguments: Any) -> Any:
             result = attempt(*arguments)
             before = self.versions[-1][1]
-            assert all(new or not old for old, new in zip(before, self.record())), "zeros have replaced data"
+            pairs = enumerate(zip(before, self.record()))
+            assert all(new or not old or at in self.punched or at in self.cleared for at, (old, new) in pairs), (
+                "zeros have replaced data"
+            )
             return result
 
         client._attempt = recorded
@@ -100,12 +106,15 @@ class Run:
         self.checks.append(run)
 
     def expect_bytes(self, begun: float, offset: int, length: int, data: bytes) -> None:
+        cleared = self.cleared
+
         def has_bytes(versions: list[bytes]) -> bool:
             parts = [version[offset:] for version in versions]
             # as on ext4, a truncate on this mount clears the page that a reader is copying
             may_be_cleared = min(map(len, parts)) if self.shrinks_here else len(data)
             return all(
-                any(part[at : at + 1] == data[at : at + 1] for part in parts) or (at >= may_be_cleared and not data[at])
+                any(part[at : at + 1] == data[at : at + 1] for part in parts)
+                or (not data[at] and (at >= may_be_cleared or offset + at in cleared))
                 for at in range(0 if all(not part.startswith(data) for part in parts) else len(data), len(data))
             )
 
@@ -149,6 +158,8 @@ class Run:
         self.expect_size(begun, size)
         if size:
             byte = await self.linux.fault(thread, self.handles[flags], size - 1, flags == os.O_RDWR)
+            if byte == b"\0" and size - 1 in self.cleared:
+                return
             self.expect(
                 begun,
                 lambda versions: any(len(one) < size or one[size - 1 : size] == byte for one in versions),
@@ -191,6 +202,13 @@ class Run:
         with self.change():
             await self.linux.fallocate(thread, self.linux.size + self.length())
 
+    async def punch(self, thread: Thread) -> None:
+        start = max(self.linux.size - self.length() - self.random.choice([0, PAGE]), 0)
+        self.punched = range(start, start + self.length() + self.random.choice([0, PAGE]))
+        with self.change():
+            await self.linux.punch_hole(thread, start, self.punched.stop)
+        self.punched = range(0)
+
     async def chmod(self, thread: Thread) -> None:
         await self.linux.setattr(thread, mode=0o600)
 
@@ -204,7 +222,8 @@ class Run:
                     self.world.run(set_size, ino, size, ROOT)
                     self.world.steps(finish_truncate, ino)
                 if size is None or self.random.random() < 0.5:
-                    self.world.run(write, ino, len(self.record()), self.data(), ROOT)
+                    done = self.world.run(write, ino, len(self.record()), self.data(), ROOT)
+                    self.cleared |= {at for at in self.punched if done.offset <= at < done.offset + done.length}
                 size, times = len(self.record()), len(self.versions)
                 await thread.preempt()
                 client.grant(ino)
@@ -222,7 +241,7 @@ async def search(seed: int) -> None:
     """Run the programs of one seed; raise AssertionError for a wrong result, and TooSlowError for a deadlock."""
     choices = random.Random(seed)
     programs = choices.choices(READERS, [3, 3, 2, 1, 1], k=2) + choices.sample(WRITERS, choices.randint(0, 2))
-    programs += choices.sample(REMOTE, choices.randint(0, 2))
+    programs += choices.sample(REMOTE, choices.randint(0, 2)) + ["punch"] * (seed % 4 == 3)
     async with running(choices) as linux:
         # a reader of the model can be preempted for longer than the mount would wait
         with mock.patch.object(file_size, "GRACE", 9), trio.fail_after(300):
@@ -230,6 +249,9 @@ async def search(seed: int) -> None:
             async with trio.open_nursery() as nursery:
                 for name in programs:
                     nursery.start_soon(run.program, getattr(run, name))
+            if run.cleared:
+                await trio.sleep(1)
+                run.cleared = frozenset()
             await run.follow(thread := Thread(linux))
             await run.read(thread)
             await linux.invalidate(thread)
