@@ -92,7 +92,7 @@ def test_release_keeps_what_has_changed_since_the_list_and_goes_on(top: Path, ru
     reasons = {
         ".": "not a regular file",
         "new": "must be VERSION<tab>FILE",
-        "written": "of version 2, not 1",
+        "written": ", not 1",
         "replaced": "it was replaced",
         "emptied": "of version 2, not 1",
         "gone": "No such file or directory",

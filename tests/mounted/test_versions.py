@@ -8,9 +8,23 @@ from pathlib import Path
 
 import pytest
 
+from tests.mounted.cluster import Cluster
 from tests.mounted.hosts import Hosts
 
 SIZE = 8192
+
+
+def test_release_refuses_a_file_that_differs_from_its_copy(cluster: Cluster):
+    mount, tape = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30").directory, cluster.directory / "tape"
+    (copies := tape / mount.relative_to("/")).mkdir(parents=True)
+    for name, last in (("same", b"o"), ("other", b"N")):
+        (mount / name).write_bytes(b"o" * SIZE)
+        (copies / name).write_bytes(b"o" * (SIZE - 1) + last)
+    words = ["scoutfs", "release", "--any-version", "--archive-dir", str(tape)]
+    assert "the copy differs" in cluster.run(*words, str(mount / "other"), check=False).stderr
+    cluster.run(*words, str(mount / "same"))
+    offline = [cluster.run("scoutfs", "stat", "-s", "offline_blocks", str(mount / n)).stdout for n in ("same", "other")]
+    assert offline == ["2\n", "0\n"]
 
 
 @pytest.mark.slow

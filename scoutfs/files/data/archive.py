@@ -144,7 +144,7 @@ def _check_regular(inode: AnyInode) -> None:
 
 
 def _check_version(inode: AnyInode, data_version: int) -> None:
-    if versions.is_open(inode):
-        raise Stale(f"inode {inode.ino} has been overwritten since its version was last read")
     if inode.data_version != data_version:
         raise Stale(f"inode {inode.ino} has contents of version {inode.data_version}, not {data_version}")
+    if versions.is_open(inode):
+        raise Stale(f"inode {inode.ino} has been overwritten since its version was last read")

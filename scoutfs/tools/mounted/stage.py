@@ -59,7 +59,7 @@ def _run(parser: Parser, args: argparse.Namespace) -> int:
         names = [*["VERSION"] * (not args.any_version), *["ARCHIVE"] * (not args.archive_dir), "FILE"]
         return for_each_file(parser, args, names, partial(_stage_whole, args.archive_dir))
     path, file = args.operands
-    with _errors_of(path), open(path, "rb") as archive, MountedPath(file) as mount:
+    with errors_of(path), open(path, "rb") as archive, MountedPath(file) as mount:
         length, status = args.length, os.fstat(archive.fileno())
         if length is None and stat.S_ISREG(status.st_mode):
             length = status.st_size
@@ -73,23 +73,34 @@ def _stage_whole(directory: str | None, entry: ListedFile, mount: MountedPath, a
     # a request would overwrite online contents, such as those of an archive that was given in place of the file
     if not found["offline_blocks"]:
         return {"data_version": found["data_version"], "size": size, "staged": False}
-    path = f"{directory.rstrip('/')}/{entry.file.lstrip('/')}" if directory else entry.archive
-    with _errors_of(path):
-        # the owner of the file may have got a link to a secret into the archive
-        if directory and os.path.realpath(path) != os.path.normpath(f"{os.path.realpath(directory)}/{entry.file}"):
-            raise OSError(errno.ELOOP, "the path in the archive has a symbolic link")
-        status = os.lstat(path)
-        if not stat.S_ISREG(status.st_mode):
-            raise OSError(errno.EINVAL, "the archive is not a regular file")
-        if os.path.samestat(status, mount.status):
-            raise OSError(errno.EINVAL, "the archive is the file itself")
-        if status.st_size != size:
-            raise OSError(errno.EINVAL, f"the archive has {status.st_size} bytes, but the file has {size}")
-        with open(path, "rb") as archive:
-            for start, end in _data_ranges(mount.descriptor(), size):
-                archive.seek(start)
-                _copy(archive, mount, start, end - start, version, advance)
+    path = copy_in(directory, entry.file) if directory else entry.archive
+    with errors_of(path), open_copy(path, mount, size) as archive:
+        for start, end in _data_ranges(mount.descriptor(), size):
+            archive.seek(start)
+            _copy(archive, mount, start, end - start, version, advance)
     return {"data_version": version, "size": size, "staged": True}
+
+
+def copy_in(directory: str, file: str) -> str:
+    """Return the path of the copy of a file in a directory.  Raises ScoutfsError."""
+    path = f"{directory.rstrip('/')}/{file.lstrip('/')}"
+    with errors_of(path):
+        # the owner of the file may have got a link to a secret into the archive
+        if os.path.realpath(path) != os.path.normpath(f"{os.path.realpath(directory)}/{file}"):
+            raise OSError(errno.ELOOP, "the path in the archive has a symbolic link")
+    return path
+
+
+def open_copy(path: str, mount: MountedPath, size: int) -> BinaryIO:
+    """Open the copy of a file with `size` bytes.  Raises OSError."""
+    status = os.lstat(path)
+    if not stat.S_ISREG(status.st_mode):
+        raise OSError(errno.EINVAL, "the archive is not a regular file")
+    if os.path.samestat(status, mount.status):
+        raise OSError(errno.EINVAL, "the archive is the file itself")
+    if status.st_size != size:
+        raise OSError(errno.EINVAL, f"the archive has {status.st_size} bytes, but the file has {size}")
+    return open(path, "rb")
 
 
 def _data_ranges(fd: int, size: int) -> Iterator[tuple[int, int]]:
@@ -124,7 +135,7 @@ def _copy(
 
 
 @contextmanager
-def _errors_of(path: str) -> Iterator[None]:
+def errors_of(path: str) -> Iterator[None]:
     """Raise an OSError as a ScoutfsError that names the archive."""
     try:
         yield
