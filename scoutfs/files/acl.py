@@ -7,6 +7,7 @@ from collections.abc import Container, Sequence
 from enum import IntFlag
 from typing import NamedTuple
 
+from scoutfs.files import versions
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller, Capability
 from scoutfs.files.errors import DamagedItem, Exists, NoAttribute, NotPermitted, Refused, Unsupported
@@ -182,7 +183,7 @@ def set_acl(batch: WriteBatch, ino: int, name: bytes, value: bytes | None, calle
         mode = inode.mode & ~0o777 | permissions(acl)
         if mode & stat.S_ISGID and not caller.may_set_group_id(inode.gid):
             mode &= ~stat.S_ISGID
-        inode.mode = mode
+        versions.set_mode(inode, mode)
         acl = acl if len(acl) > BASE_ENTRIES else None
     _store(batch, inode, name, acl)
     set_changed(batch, inode)
@@ -193,7 +194,7 @@ def change_mode(batch: WriteBatch, inode: InodeItem, mode: int) -> None:
     acl = read_acl(batch, inode.ino, ACCESS_NAME) if inode.next_xattr_id else None
     if acl is not None:
         _store(batch, inode, ACCESS_NAME, with_permissions(acl, mode))
-    inode.mode = stat.S_IFMT(inode.mode) | stat.S_IMODE(mode)
+    versions.set_mode(inode, stat.S_IFMT(inode.mode) | stat.S_IMODE(mode))
 
 
 def read_acl(items: Items, ino: int, name: bytes) -> Acl | None:

@@ -94,16 +94,11 @@ def has_privileges(items: Items, ino: int, fmt_vers: int) -> bool:
 
 
 def written_by(batch: WriteBatch, inode: InodeItem, caller: Caller) -> None:
-    """Remove the capabilities of a file that the caller writes to, and its set-id bits unless it has CAP_FSETID.
-
-    That closes the data version, so that no overwrite reaches the device while the committed inode has privileges.
-    """
-    mode = inode.mode
-    had_capabilities = inode.next_xattr_id and take_capabilities(batch, inode)
+    """Remove the capabilities of a file that the caller writes to, and its set-id bits unless it has CAP_FSETID."""
+    if inode.next_xattr_id:
+        take_capabilities(batch, inode)
     if inode.mode & (stat.S_ISUID | stat.S_ISGID) and Capability.FSETID not in caller.capabilities:
-        inode.mode = without_privileges(inode, caller)
-    if had_capabilities or inode.mode != mode:
-        versions.close(inode)
+        versions.set_mode(inode, without_privileges(inode, caller))
 
 
 def prepare_write(batch: WriteBatch, ino: int, caller: Caller) -> InodeItem:

@@ -5,6 +5,8 @@ A closed version stands for one content of a file.  An open one stands for none:
 
 from __future__ import annotations
 
+import stat
+
 from scoutfs.files.inode import AnyInode
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.format.inode import InodeFlag
@@ -22,6 +24,13 @@ def begin_open(inode: InodeItem) -> None:
     """Give a file a new version that is open."""
     inode.flags |= InodeFlag.OPEN_VERSION
     inode.next_data_version()
+
+
+def set_mode(inode: InodeItem, mode: int) -> None:
+    """Change the mode.  No overwrite may reach the device while the committed inode has other set-id bits."""
+    if inode.mode & ~mode & (stat.S_ISUID | stat.S_ISGID):
+        close(inode)
+    inode.mode = mode
 
 
 def close(inode: InodeItem) -> None:

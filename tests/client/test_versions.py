@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from scoutfs.client.volume.volume_client import VolumeClient
-from scoutfs.files.attributes import NewAttributes, set_attributes
+from scoutfs.files.attributes import NewAttributes, has_privileges, set_attributes
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT, Caller, Capability
 from scoutfs.files.data.archive import release, stage
@@ -22,6 +22,7 @@ from scoutfs.files.errors import Stale
 from scoutfs.files.inode import BLOCK_SIZE, Inode, read_inode
 from scoutfs.files.namespace.create import create
 from scoutfs.files.versions import is_open
+from scoutfs.files.xattr.writing import CAPABILITIES, remove_xattr, set_xattr
 from scoutfs.format.inode import InodeFlag
 from tests.budget import SEED, budget, soak
 from tests.client.cut_checks import SUPER_PAGE
@@ -224,18 +225,32 @@ async def test_each_grant_of_the_lock_needs_another_version() -> None:
         assert (found.data_version > seen.data_version, found.data_seq > seen.data_seq) == (True, True)
 
 
-@pytest.mark.parametrize("truncates", [False, True])
-async def test_set_id_bits_are_gone_from_the_disk_before_a_user_overwrites(truncates: bool) -> None:
+@pytest.mark.parametrize("by", ["write", "truncate", "chmod", "chown"])
+async def test_set_id_bits_are_gone_from_the_disk_before_a_user_overwrites(by: str) -> None:
     async with cluster_on(MemoryIO(new_images())) as cluster:
         mount = await cluster.mount(0xA000)
         ino = await new_file(files := mount.files)
         await files.run(write, ino, 0, OLD, ROOT)
         await files.run(set_attributes, ino, NewAttributes(mode=0o4777), ROOT)
         await files.sync()
-        if truncates:
+        if by == "truncate":
             await files.run(set_size, ino, 2 * BLOCK_SIZE, USER)
+        elif by != "write":
+            await files.run(set_attributes, ino, NewAttributes(0o777) if by == "chmod" else NewAttributes(uid=1), ROOT)
         await files.run(write, ino, 0, NEW, USER)
         assert stat.S_IMODE(committed(mount, ino).mode) == 0o777
+
+
+async def test_capabilities_that_the_kernel_removes_are_gone_from_the_disk_before_an_overwrite() -> None:
+    async with cluster_on(MemoryIO(new_images())) as cluster:
+        mount = await cluster.mount(0xA000)
+        ino = await new_file(files := mount.files)
+        await files.run(write, ino, 0, OLD, ROOT)
+        await files.run(set_xattr, ino, CAPABILITIES, b"all", ROOT)
+        await files.sync()
+        await files.run(remove_xattr, ino, CAPABILITIES, ROOT)
+        await files.run(write, ino, 0, NEW, USER)
+        assert not has_privileges(snapshot(Server(cluster.io.images).device_volume), ino, 2)
 
 
 async def test_versions_are_closed_when_idle_and_at_unmount() -> None:

@@ -77,6 +77,7 @@ class OpenVersions:
                 if len(opened.spared_in) <= 2:
                     raise CommitNeeded
             versions.close(inode)
+            inode.data_seq = batch.seq  # a crash may have lost the one of the last overwrite
             batch.set(inode)
         return inode
 

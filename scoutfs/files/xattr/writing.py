@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import islice
 
+from scoutfs.files import versions
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller, Capability
 from scoutfs.files.errors import (
@@ -85,13 +86,8 @@ def remove_xattr(batch: WriteBatch, ino: int, name: bytes, caller: Caller) -> No
     tags, inode = _opened(batch, ino, name)
     _check_name(name)
     _check_rights(batch, inode, name, tags, caller)
-    found = locate_xattr(batch, ino, name)
-    if found is None:
+    if not _remove(batch, inode, name, tags):
         raise NoAttribute(f"inode {ino} has no attribute {name!r}")
-    _index(batch, ino, found.id, name, tags, created=False)
-    if tags.totl:
-        batch.add_total(totl_name(name), -parse_number(stored_value(batch, ino, name, found)), -1)
-    delete_xattr(batch, ino, name, found)
     set_changed(batch, inode)
 
 
@@ -125,10 +121,7 @@ def delete_xattr(batch: WriteBatch, ino: int, name: bytes, found: StoredXattr) -
 
 def take_capabilities(batch: WriteBatch, inode: InodeItem) -> bool:
     """Remove the file capabilities of an inode, see capabilities(7); return True if it had any."""
-    found = locate_xattr(batch, inode.ino, CAPABILITIES) if inode.next_xattr_id else None
-    if found is not None:
-        delete_xattr(batch, inode.ino, CAPABILITIES, found)
-    return found is not None
+    return inode.next_xattr_id != 0 and _remove(batch, inode, CAPABILITIES, NO_TAGS)
 
 
 def delete_parts(batch: WriteBatch, ino: int, limit: int) -> bool:
@@ -143,6 +136,19 @@ def delete_parts(batch: WriteBatch, ino: int, limit: int) -> bool:
             _remove_from_indexes(batch, ino, id, key, value)
         batch.delete(key)
     return len(found) <= limit
+
+
+def _remove(batch: WriteBatch, inode: InodeItem, name: bytes, tags: Tags) -> bool:
+    """Remove an attribute; return False if there is none."""
+    if (found := locate_xattr(batch, inode.ino, name)) is None:
+        return False
+    _index(batch, inode.ino, found.id, name, tags, created=False)
+    if tags.totl:
+        batch.add_total(totl_name(name), -parse_number(stored_value(batch, inode.ino, name, found)), -1)
+    delete_xattr(batch, inode.ino, name, found)
+    if name == CAPABILITIES:
+        versions.close(inode)  # no overwrite may reach the device while the committed inode has them
+    return True
 
 
 def _remove_from_indexes(batch: WriteBatch, ino: int, id: int, key: bytes, first: bytes) -> None:
