@@ -16,6 +16,7 @@ from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
+from scoutfs.host.wakeups import wakes_here
 from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
 
 _DATA, _PIECE = 4 << 30, 1 << 20
@@ -70,6 +71,16 @@ class Figure:
         if self.target is not None:
             text += f" <= {self.target:>5g}  {'ok' if self.ok else 'MISS':4}"
         return f"{text}  {self.remark}".rstrip()
+
+
+def placement() -> str:
+    """Return a line that says where callers and mounts run, which can change a rate by a factor of 2.
+
+    Mounts inherit the CPU affinity of this process.
+    """
+    allowed = ",".join(map(str, sorted(os.sched_getaffinity(0))))
+    setting = {True: "wake_here=Y", False: "wake_here=N", None: "no wake_here"}[wakes_here()]
+    return f"Linux {os.uname().release}, {os.cpu_count()} CPUs; callers and mounts on CPU {allowed}; fuse has {setting}"
 
 
 def rate(count: int, work: Callable[[int], object]) -> float:
