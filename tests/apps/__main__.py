@@ -8,14 +8,18 @@ import signal
 import sys
 import time
 
+from tests.apps import virtual_machines
+from tests.apps.application import Failed
 from tests.apps.catalog import APPLICATIONS
 from tests.apps.run import busy_machine, plan_of, run
 
+_PACKAGES = {name: each.packages for name, each in APPLICATIONS.items()}
+_PACKAGES[virtual_machines.NAME] = virtual_machines.PACKAGES
 _EPILOG = f"""\
 A name also picks the applications that begin with it and a dash.  After a violation the exit status is 1, and a
 directory keeps the timeline, the logs and the images.  The seed determines the faults, but not the timing.
 
-applications: {" ".join(APPLICATIONS)}
+applications: {" ".join(_PACKAGES)}
 """
 
 
@@ -30,30 +34,41 @@ def main() -> int:
     parser.add_argument("--verbose", "-v", action="store_true", help="print the timelines")
     parser.add_argument("--packages", action="store_true", help="only print the Debian packages that they need")
     args = parser.parse_args()
-    names = [name for matches in args.names for name in matches] or list(APPLICATIONS)
+    names = [name for matches in args.names for name in matches] or list(_PACKAGES)
     if args.packages:
-        print(*sorted({package for name in names for package in APPLICATIONS[name].packages}))
+        print(*sorted({package for name in names for package in _PACKAGES[name]}))
         return 0
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     failed = []
     with contextlib.nullcontext() if args.idle else busy_machine():
         for name in names:
             began = time.monotonic()
-            plan, outputs = plan_of(name, args.seed), [sys.stdout] * args.verbose
-            summary = run(name, args.seed, plan, outputs, faults=args.faults, seconds=args.seconds)
-            counts = f"{summary.faults.total()} faults, {summary.counts['fences']} fences"
-            verdict = "FAILED" if summary.violations else "passed"
-            line = f"{verdict}: {summary.load['load']}, {counts}, {time.monotonic() - began:.0f} s"
-            print(line, *summary.violations, sep="\n    ", flush=True)
-            failed += [name] * bool(summary.violations)
+            counts, violations = _follow_the_page() if name == virtual_machines.NAME else _under_faults(name, args)
+            line = f"{'FAILED' if violations else 'passed'}: {counts}, {time.monotonic() - began:.0f} s"
+            print(line, *violations, sep="\n    ", flush=True)
+            failed += [name] * bool(violations)
     print(f"seed {args.seed}: {len(names) - len(failed)} passed, {len(failed)} failed", *failed)
     return int(bool(failed))
 
 
+def _under_faults(name: str, args: argparse.Namespace) -> tuple[str, list[str]]:
+    plan, outputs = plan_of(name, args.seed), [sys.stdout] * args.verbose
+    summary = run(name, args.seed, plan, outputs, faults=args.faults, seconds=args.seconds)
+    counts = f"{summary.faults.total()} faults, {summary.counts['fences']} fences"
+    return f"{summary.load['load']}, {counts}", summary.violations
+
+
+def _follow_the_page() -> tuple[str, list[str]]:
+    try:
+        return f"{virtual_machines.NAME}, {virtual_machines.follow_the_page()} steps", []
+    except Failed as error:
+        return virtual_machines.NAME, [str(error)]
+
+
 def _matches(word: str) -> list[str]:
-    if found := [name for name in APPLICATIONS if f"{name}-".startswith(f"{word}-")]:
+    if found := [name for name in _PACKAGES if f"{name}-".startswith(f"{word}-")]:
         return found
-    raise argparse.ArgumentTypeError(f"{word} is none of {', '.join(APPLICATIONS)}")
+    raise argparse.ArgumentTypeError(f"{word} is none of {', '.join(_PACKAGES)}")
 
 
 if __name__ == "__main__":
