@@ -21,7 +21,7 @@ from scoutfs.files.caller import ROOT, Capability
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extents import check_online
 from scoutfs.files.errors import DamagedItem, Exists, IsADirectory, NotPermitted, Stale, Unsupported, WrongType
-from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.namespace.create import create, create_unlinked, symlink
 from scoutfs.files.namespace.linking import link, rmdir, unlink
 from scoutfs.files.namespace.rename import Names
@@ -356,6 +356,9 @@ class ReadWriteFiles(FileLookup):
         None: commit the changes of all inodes
         data_only: as for fdatasync(2)
         """
+        if ino is not None:
+            # another mount commits its changes of the inode before it gives up the lock
+            await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers)
         await (self._client.sync_data(ino) if data_only and ino is not None else self._client.sync(ino))
 
     def _opened(self, inode: InodeItem, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -47,7 +48,12 @@ def test_synced_overwrites_survive_under_a_version_that_nobody_knows(make_hosts:
         for byte in b"1N":  # the first one commits
             command = ["dd", f"of={there / name}", f"bs={SIZE}", "iflag=fullblock", "conv=notrunc", *options]
             subprocess.run(command, input=bytes([byte]) * SIZE, check=True, timeout=60)
-    hosts[writer].power_off()
+    # a sync counts for the writes of all nodes
+    with (here / "log").open("wb") as log:
+        (there / "log").write_bytes(b"entry")
+        os.fdatasync(log.fileno())
+        hosts[writer].power_off()
+    assert (here / "log").read_bytes() == b"entry"
     for name in ways:
         assert (here / name).read_bytes() == b"N" * SIZE
         assert release(here / name, told[name]).returncode == 1
