@@ -16,8 +16,10 @@ from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
-from scoutfs.host.wakeups import wakes_here
 from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
+
+WAKE_HERE = Path("/sys/module/fuse/parameters/wake_here")
+"""Host-wide parameter that wakes a mount on the processor of its caller; not every kernel has it."""
 
 _DATA, _PIECE = 4 << 30, 1 << 20
 """Sizes in bytes of an allocated data device, and of the writes that fill it."""
@@ -79,7 +81,7 @@ def placement() -> str:
     Mounts inherit the CPU affinity of this process.
     """
     allowed = ",".join(map(str, sorted(os.sched_getaffinity(0))))
-    setting = {True: "wake_here=Y", False: "wake_here=N", None: "no wake_here"}[wakes_here()]
+    setting = f"wake_here={WAKE_HERE.read_text().strip()}" if WAKE_HERE.exists() else "no wake_here"
     return f"Linux {os.uname().release}, {os.cpu_count()} CPUs; callers and mounts on CPU {allowed}; fuse has {setting}"
 
 
