@@ -15,6 +15,7 @@ from cpython.ref cimport Py_DECREF, PyObject
 from libc cimport errno
 from libc.stdlib cimport free
 from libc.string cimport memchr, memcpy
+from posix.fcntl cimport O_DSYNC
 from posix.stdlib cimport posix_memalign
 from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec
 from posix.uio cimport iovec, writev
@@ -33,6 +34,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.attributes import NewAttributes
 from scoutfs.files.errors import FileError
 from scoutfs.files.namespace.rename import Names
+from scoutfs.host.waiting import interpreted
 from scoutfs.mount.fuse.buffers import AT_ONCE
 from scoutfs.storage.transfers import Transfer
 
@@ -403,7 +405,7 @@ cdef class Dispatcher:
         for running in parked:
             running.request.scope = trio.CancelScope()
             self._inflight.add(running.request)
-            current_task().parent_nursery.start_soon(self._finish_parked, running)
+            current_task().parent_nursery.start_soon(interpreted, self._finish_parked, running)
         return 0
 
     async def _finish_parked(self, _Running running):
@@ -459,6 +461,7 @@ cdef class Dispatcher:
         elif opcode == FUSE_FALLOCATE:
             allocate = <fuse_fallocate_in*>self._take(sizeof(fuse_fallocate_in))
             self._check_handle(allocate.fh)
+            request.flags = getattr(self.handles.get(allocate.fh), "flags", 0) & O_DSYNC
             return ino, allocate.mode, allocate.offset, allocate.length
         elif opcode == FUSE_FSYNC:
             self._number()  # the handle

@@ -338,6 +338,8 @@ class ReadWriteFiles(FileLookup):
                     await Zeroing(self.runner, ino, offset, end, request, keep_blocks=kind == _ZERO_RANGE).run()
                 if kind != _PUNCH_HOLE:
                     await self.runner.preallocate(ino, offset, length, changer(request), keep_size=keep_size)
+                if request.flags & os.O_DSYNC:
+                    await self._client.sync(ino)
                 # the kernel would clear its pages between its size and the end of the range
                 if not keep_size and not await self._cache.sizes.prepare(ino, Need.SET):
                     raise InterruptedError(errno.EINTR, os.strerror(errno.EINTR))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import select
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import trio
@@ -70,3 +70,8 @@ class Promptly:
 
     async def __aexit__(self, *exception: object) -> None:
         self._lock.release()
+
+
+async def interpreted(function: Callable[..., Awaitable[object]], *arguments: object) -> None:
+    """Run a compiled coroutine as a task: `trio.Lock` inspects the coroutine of a waiter, which fails for Cython's."""
+    await function(*arguments)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import subprocess
 from collections.abc import Callable
@@ -9,6 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs.api import Filesystem
+from scoutfs.host.linux import punch_hole
+from scoutfs.ioctl.client import MountedPath
 from tests.mounted.cluster import Cluster
 from tests.mounted.hosts import Hosts
 
@@ -26,6 +30,32 @@ def test_release_refuses_a_file_that_differs_from_its_copy(cluster: Cluster):
     cluster.run(*words, str(mount / "same"))
     offline = [cluster.run("scoutfs", "stat", "-s", "offline_blocks", str(mount / n)).stdout for n in ("same", "other")]
     assert offline == ["2\n", "0\n"]
+
+
+def test_stores_to_a_mapping_change_the_version(cluster: Cluster):
+    path = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30").directory / "file"
+    path.write_bytes(bytes(SIZE))
+    with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapping, MountedPath(path) as asked:
+        versions = set()
+        for mapping[0] in b"123":
+            versions.add(asked.attributes()["data_version"])
+    assert len(versions) == 3
+
+
+def test_syncs_that_need_a_commit(cluster: Cluster):
+    def on_disk(field: str) -> object:
+        with Filesystem.open(volume.device) as files:
+            return getattr(files.resolve("/file"), field)
+
+    path = cluster.mount(volume := cluster.volume(1, loop=False), 0, "wait=30").directory / "file"
+    with open(fd := os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC, 0o644), "wb"):
+        for _ in range(3):
+            os.pwrite(fd, bytes(SIZE), 0)
+        os.fchmod(fd, 0o600)
+        os.pwrite(fd, b"secret", 0)
+        assert on_disk("mode") == 0o100600
+        punch_hole(fd, 0, SIZE)
+        assert on_disk("online_blocks") == 0
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.files import versions
@@ -12,6 +13,9 @@ from scoutfs.files.batch import WriteBatch
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.store import CommitNeeded, VersionNotOpen, inode_request
 from scoutfs.locks.ranges import LOCK_GROUP
+
+_DURABLE = attrgetter("size", "mode", "uid", "gid", "flags")
+"""Fields whose change makes fdatasync commit: they decide which bytes can be read, and by whom."""
 
 
 @dataclass
@@ -22,8 +26,8 @@ class _Opened:
     """Transaction that has opened the version."""
     used_in: int = 0
     """Last transaction with an overwrite."""
-    committed_size: int | None = None
-    """Size of the file at the start of that transaction, None if it is not known."""
+    committed: tuple[int, ...] | None = None
+    """`_DURABLE` fields of the file at the start of that transaction, None if they are not known."""
     is_idle: bool = False
     spared_in: set[int] = field(default_factory=set)
 
@@ -47,7 +51,7 @@ class OpenVersions:
             raise CommitNeeded
         if opened.used_in != seq:
             opened.used_in = seq
-            opened.committed_size = None if self._cache.is_inode_dirty(inode.ino) else inode.size
+            opened.committed = None if self._cache.is_inode_dirty(inode.ino) else _DURABLE(inode)
         opened.is_idle = False
         return True
 
@@ -87,7 +91,7 @@ class OpenVersions:
         if opened is None or opened.used_in != cache.transaction_seq or not cache.is_only_inode_item_dirty(ino):
             return False
         inode = read_inode_item(cache, ino, fmt_vers)
-        return inode is not None and inode.size == opened.committed_size
+        return inode is not None and _DURABLE(inode) == opened.committed
 
     def idle(self, *, every: bool = False) -> list[int]:
         """Return the files that were not overwritten since the last call, or `every` file."""

@@ -338,3 +338,23 @@ async def test_reads_are_not_parked_soon_after_a_slow_one_or_another_request(mou
     with assert_checkpoints():
         await mount.serve()
     assert mount.replies() == {1: b""} | data(2, 3)
+
+
+async def test_a_read_that_has_got_a_task_can_wait_for_a_lock(mount: Mount) -> None:
+    """It needs the mutex again if its blocks were freed meanwhile."""
+
+    async def read_twice(number: int) -> memoryview:
+        await mount.read(number)
+        async with lock:
+            return await mount.read(number)
+
+    lock, mount.handle, mount.queue.hangs, mount.dispatcher.turn = trio.Lock(), read_twice, True, 0
+    mount.send(1)
+    async with trio.open_nursery() as nursery, lock:
+        nursery.start_soon(mount.serve)
+        await wait_all_tasks_blocked()
+        mount.queue.hangs = False
+        mount.queue.respond()
+        await wait_all_tasks_blocked()
+        assert lock.statistics().tasks_waiting == 1
+    assert mount.replies() == data(1)
