@@ -8,5 +8,6 @@ cdef class CachedDentries:
     cdef bint _is_expiring
 
     cpdef bint hand_out(self, dir_ino, bytes name, double now, bint is_directory=*) except -1
+    cpdef add(self, dir_ino, bytes name)
     cpdef bint has_room(self, double now) except -1
     cpdef bint has(self, dir_ino) except -1

@@ -49,11 +49,15 @@ class CachedDentries:
         """
         if not self.has_room(now) and not (is_directory and self._count + self._older_count < 2 * NAMES_MAX):
             return False
+        self.add(dir_ino, name)
+        return True
+
+    def add(self, dir_ino: int, name: bytes) -> None:
+        """Record a dentry, even if there are too many."""
         names, added = self._recent[dir_ino], name + b"\0"
         if names.rfind(b"\0" + added, -_LATEST) < 0:
             names += added
             self._count += 1
-        return True
 
     def has_room(self, now: float) -> bool:
         """Return True if the kernel may cache one more dentry."""
@@ -70,6 +74,11 @@ class CachedDentries:
     def has(self, dir_ino: int) -> bool:
         """Return True if the kernel may have dentries in a directory."""
         return dir_ino in self._recent or dir_ino in self._older or dir_ino in self._surplus
+
+    def has_name(self, dir_ino: int, name: bytes) -> bool:
+        """Return True if the kernel may have a dentry; searches all names of the directory."""
+        wanted = b"\0" + name + b"\0"
+        return any(wanted in names.get(dir_ino, b"") for names in (self._recent, self._older, self._surplus))
 
     def has_any(self, dir_inos: Sequence[int]) -> bool:
         """Return True if the kernel may have dentries in any of these directories."""

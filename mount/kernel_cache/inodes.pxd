@@ -14,6 +14,7 @@ cdef double NEVER
 @cython.final
 cdef class _Group:
     cdef public double lost_at, named_at, names_lost_at, taken_at
+    cdef public dict expiring
 
 
 @cython.final

@@ -7,7 +7,8 @@ The package's docstring explains the order of steps when a lock is revoked (spec
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import islice
 from typing import NamedTuple
 
@@ -64,10 +65,12 @@ class _Group:
     taken_at: last grant for which another mount had to release the lock
     named_at: last reply with a cacheable dentry
     names_lost_at: last request to expire the dentries
+    expiring: dentries whose notifications are being sent, as an ordered set; replaced, never changed
     """
 
     def __init__(self) -> None:
         self.lost_at = self.names_lost_at = self.named_at = self.taken_at = NEVER
+        self.expiring: dict[tuple[int, bytes], None] = {}
 
 
 class _Repeated(NamedTuple):
@@ -97,6 +100,8 @@ class KernelInodeCache:
         self._groups = defaultdict[int, _Group](_Group)
         self._follow_ups: list[tuple[float, _Repeated]] = []
         self._surplus_found = trio.Event()
+        self._renamed_in: set[int] = set()
+        self._rename_found = trio.Event()
         self._listings = ReaddirCache(KEPT)
         self._names = CachedDentries(KEPT, lambda: self._surplus_found.set())
         self.directories = DirectoryCache(self._inodes)
@@ -295,6 +300,19 @@ class KernelInodeCache:
             return 0.0
         return KEPT if self._names.hand_out(dir_ino, name, now, is_directory) else 0.0
 
+    def renamed(self, old_dir: int, old_name: bytes, new_dir: int, new_name: bytes) -> None:
+        """Record that the kernel will move a dentry, which keeps its timeout.  Await nothing before the reply."""
+        if self.name_timeout(new_dir, new_name):
+            return
+        old, new = self._group(old_dir), self._group(new_dir)
+        # the next ones should have no timeout: renames that wait for the contended lock would block their expiry
+        old.names_lost_at = max(old.names_lost_at, new.names_lost_at, new.lost_at)
+        if (old_dir, old_name) in old.expiring or self._names.has_name(old_dir, old_name):
+            self._names.add(new_dir, new_name)
+            new.named_at = max(new.named_at, old.named_at)
+            self._renamed_in |= {old_dir, new_dir}
+            self._rename_found.set()
+
     def _may_cache_dentries(self, dir_ino: int, generation: int | None, now: float) -> bool:
         current = self._client.generation(dir_ino)
         if not current or generation not in (None, current) or not self._notifications.supports_epochs:
@@ -363,7 +381,8 @@ class KernelInodeCache:
 
     def has_names(self, start: bytes) -> bool:
         """Return True if the kernel may have dentries of directories under the lock that begins at `start`."""
-        return self._names.has_any(_inos_under(start))
+        inos = _inos_under(start)
+        return bool(inos) and (bool(self._group(inos.start).expiring) or self._names.has_any(inos))
 
     async def forget_names(self, start: bytes) -> None:
         """Expire the dentries under a lock that is about to be revoked, and let the kernel cache no further ones.
@@ -378,27 +397,35 @@ class KernelInodeCache:
         group.names_lost_at = trio.current_time()
         if not self.has_names(start):
             return
-        names = self._names.take(inos)
-        if group.names_lost_at - group.named_at < CONSUMED:
-            # a LOOKUP that revalidates a dentry does not hold the inode lock, so its reply may come later
-            self._repeat_later(_Repeated(names=names))
-        with trio.move_on_after(NAMES_TIMEOUT):
+        with self._expiring(inos) as names:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._end_deadlock, start, nursery.cancel_scope)
-                await self._blocking_notifications.expire_dentries(names)
+                await self.expire_dentries(names)
                 nursery.cancel_scope.cancel()
-                return
-        self._notifications.forget_names()
+
+    @contextmanager
+    def _expiring(self, dir_inos: Sequence[int]) -> Iterator[list[tuple[int, bytes]]]:
+        """Yield the dentries to expire for directories under one lock; they count as cached until the block is done."""
+        group, taken = self._group(dir_inos[0]), self._names.take(dir_inos)
+        if taken and trio.current_time() - group.named_at < CONSUMED:
+            # a LOOKUP that revalidates a dentry does not hold the inode lock, so its reply may come later
+            self._repeat_later(_Repeated(names=taken))
+        names = group.expiring = group.expiring | dict.fromkeys(taken)
+        yield list(names)
+        if group.expiring is names:
+            group.expiring = {}
 
     async def _end_deadlock(self, start: bytes, expiring: trio.CancelScope) -> None:
-        """Cancel `expiring` when a request has waited for a lock that this mount has to release first.
+        """Do without `expiring` if it takes long, or a request waits for the lock that this mount has to release first.
 
         An example is a CREATE that needs the lock for writing while the mount holds it for reading.
         """
         waited = 0.0
-        while waited < DEADLOCK_TIMEOUT:
-            await trio.sleep(DEADLOCK_TIMEOUT / 10)
-            waited = waited + DEADLOCK_TIMEOUT / 10 if self._client.is_wanted(start) else 0.0
+        with trio.move_on_after(NAMES_TIMEOUT):
+            while waited < DEADLOCK_TIMEOUT:
+                await trio.sleep(DEADLOCK_TIMEOUT / 10)
+                waited = waited + DEADLOCK_TIMEOUT / 10 if self._client.is_wanted(start) else 0.0
+        self._notifications.forget_names()
         expiring.cancel()
 
     def contended(self, start: bytes) -> None:
@@ -454,7 +481,8 @@ class KernelInodeCache:
 
     def dentries_in(self, dir_ino: int) -> list[tuple[int, bytes]]:
         """Return the dentries that the kernel may have cached in a directory."""
-        return [(dir_ino, name) for name in self._names.names(dir_ino)]
+        pending = [dentry for dentry in self._group(dir_ino).expiring if dentry[0] == dir_ino]
+        return pending + [(dir_ino, name) for name in self._names.names(dir_ino)]
 
     async def invalidate_inodes(self) -> None:
         """Invalidate all attributes and listings, although their locks are held."""
@@ -470,7 +498,8 @@ class KernelInodeCache:
         await trio.sleep(CONSUMED)
         await self.invalidate_inodes()
         with trio.move_on_after(CONTENDED) as blocked:
-            await self.expire_dentries(self._names.take(list(self._inodes)))
+            pending = [name for group in self._groups.values() for name in group.expiring]
+            await self.expire_dentries(pending + self._names.take(list(self._inodes)))
         if blocked.cancelled_caught:
             self._notifications.forget_names()
         with trio.move_on_after(CONTENDED):
@@ -496,6 +525,17 @@ class KernelInodeCache:
             nursery.start_soon(self.growth.run)
             nursery.start_soon(self._send_deferred)
             nursery.start_soon(self._expire_surplus)
+            nursery.start_soon(self._expire_renamed)
+
+    async def _expire_renamed(self) -> None:
+        """Expire the dentries of directories with `renamed` ones, so that no revocation has to wait for that."""
+        while True:
+            await self._rename_found.wait()
+            self._rename_found = trio.Event()
+            dir_inos, self._renamed_in = self._renamed_in, set()
+            for ino in dir_inos:
+                with self._expiring([ino]) as names:
+                    await self.expire_dentries(names)
 
     async def _expire_surplus(self) -> None:
         """Expire the oldest dentries whenever there are too many."""

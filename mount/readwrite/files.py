@@ -24,7 +24,7 @@ from scoutfs.files.errors import DamagedItem, Exists, IsADirectory, NotPermitted
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.namespace.create import create, create_unlinked, symlink
 from scoutfs.files.namespace.linking import link, rmdir, unlink
-from scoutfs.files.namespace.rename import Names
+from scoutfs.files.namespace.rename import Names, RenameFlag
 from scoutfs.log import Log
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, attributes_of
@@ -207,6 +207,9 @@ class ReadWriteFiles(FileLookup):
 
     async def rename(self, names: Names, flags: int, request: Request) -> None:
         self._unlinked(await _as_owner(request, _FOWNER, self._client.rename, names, flags))
+        self._cache.renamed(*names)
+        if flags and flags & RenameFlag.EXCHANGE:
+            self._cache.renamed(names.new_dir, names.new_name, names.old_dir, names.old_name)
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, request: Request) -> None:
         self._check_attribute(name)

@@ -118,6 +118,8 @@ async def do(client: MemoryClient, cache: KernelInodeCache, name: str, *argument
         client.release_all()
     elif name == "want deletion":
         await cache.deletion_wanted(arguments[0] // LOCK_GROUP)
+    elif name == "skip group":
+        world.next_ino += LOCK_GROUP
     elif name == "write":
         world.tick()
         world.run(write, arguments[0], arguments[1], arguments[2].encode(), ROOT)

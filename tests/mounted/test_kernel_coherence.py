@@ -164,6 +164,19 @@ def test_names_created_and_removed_by_another_mount(mount: MemoryMount):
         other_mount(mount, root, "unlink", root, "new")
 
 
+def test_a_name_that_was_moved_into_a_contended_directory_is_removed_by_another_mount(mount: MemoryMount):
+    """The dentry keeps the timeout that it had in its old directory."""
+    path, _ = make(mount, "file", "contents")
+    os.link(path, path.with_name("link"))
+    mount.tell("skip group")
+    (spool := mount.directory / "spool").mkdir()
+    ino = spool.stat().st_ino
+    other_mount(mount, ino, "create", ino, "other")
+    path = path.rename(spool / "file")
+    other_mount(mount, ino, "unlink", ino, "file")
+    assert not path.exists()
+
+
 def test_a_mapping_is_written_back_and_sees_writes_of_another_mount(mount: MemoryMount):
     path, ino = make(mount, "mapped", "0" * 10_000)
     with open(path, "r+b") as file, mmap.mmap(file.fileno(), 10_000) as mapped:

@@ -142,6 +142,33 @@ async def test_all_dentries_expire_at_once_if_a_request_locks_their_directory_an
     world.kernel.locked.clear()
 
 
+@pytest.mark.parametrize("name", [b"a", b"uncached"])
+async def test_a_dentry_that_is_renamed_during_its_expiry_expires_under_its_new_name(world, monkeypatch, name):
+    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_TIMEOUT", float("inf"))
+    assert world.names() == KEPT
+    world.kernel.locked.add(DIRECTORY)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(world.lose, DIRECTORY)
+        await world.kernel.waits.wait()
+        # the next server may request the lock again meanwhile
+        assert world.cache.has_names(inode_request(DIRECTORY // LOCK_GROUP).start)
+        world.cache.renamed(DIRECTORY, name, DIRECTORY, b"b")
+        world.kernel.locked.clear()
+    assert (("name", DIRECTORY, b"b") in world.kernel.told) == (name == b"a")
+
+
+async def test_a_rename_into_a_contended_directory_ends_the_caching_in_its_source(world, nursery):
+    nursery.start_soon(world.cache.run)
+    await world.lose(DIRECTORY)
+    world.client.grant(DIRECTORY)
+    assert world.names(INO, b"a") == world.names(INO, b"next") == KEPT
+    world.cache.renamed(INO, b"a", DIRECTORY, b"b")
+    assert world.names(INO) == 0
+    with trio.fail_after(30):
+        while not {("name", INO, b"next"), ("name", DIRECTORY, b"b")} <= set(world.kernel.told):
+            await trio.sleep(0.01)
+
+
 async def test_a_listing_is_invalidated_with_its_lock_and_again_if_it_was_recent(world, nursery, autojump_clock):
     # a thread sends it: without a pause of the clock the listing would have expired meanwhile
     autojump_clock.autojump_threshold = 0.05
