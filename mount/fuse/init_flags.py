@@ -35,6 +35,8 @@ Otherwise the kernel requests the capabilities before each write into its pages.
 """
 INIT_EXT = 1 << 30
 """The flags have 64 bits."""
+HAS_EXPIRE_ONLY = 1 << 35
+"""The kernel can expire a dentry.  Otherwise it removes it, which detaches mounts on it and makes getcwd(2) fail."""
 DIRECT_IO_ALLOW_MMAP = 1 << 36
 """Files that are opened for direct I/O can be mapped with MAP_SHARED; Linux offers it from 6.6 on."""
 

@@ -72,6 +72,8 @@ class Notifications:
         self._fd, self._drop_unused, self.probe_size = fd, drop_unused, probe_size
         self.maps_direct_io = False
         """True if the kernel can map a file that is opened for direct I/O; set by FUSE_INIT."""
+        self.supports_expiry = False
+        """True if `expire_dentries` does not harm dentries that are in use; set by FUSE_INIT."""
         self._markers: dict[int, trio.Event] = {}
         self._uniques, self._unread = count(2, 2), select.poll()  # odd numbers stand for interrupts
         if fd is not None:

@@ -39,7 +39,8 @@ notification, and the notification waits for the request.
 
 * Dentries: step 1 runs before the mode is lowered, so that pending requests can finish.  After a timeout, INC_EPOCH
   expires all dentries of the mount without blocking.  The timeout is short if a request waits for the revoked lock: a
-  CREATE may need it for writing while the mount holds it for reading.
+  CREATE may need it for writing while the mount holds it for reading.  Without INC_EPOCH (before Linux 6.16)
+  dentries have a short timeout, `inodes.DENTRY_LEASE`, and the mount waits until the last one has ended.
 * Pages: byte ranges of pending READs are left out, since these pages hold no data yet.  A request whose pages block an
   invalidation runs under the old mode: this is legal until the server has our answer.
 

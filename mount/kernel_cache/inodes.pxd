@@ -47,8 +47,9 @@ cdef class KernelInodeCache:
     @cython.locals(found=CachedInode)
     cpdef introduced(self, dir_ino, ino, bint keeps, bint is_directory=*)
 
-    @cython.locals(now=double)
+    @cython.locals(now=double, timeout=double)
     cpdef double name_timeout(self, dir_ino, bytes name, generation=*, bint is_directory=*) except -1
-    cdef bint _may_cache_dentries(self, dir_ino, generation, double now) except -1
+    cdef double _dentry_timeout(self, dir_ino, generation, double now) except -1
+    cdef double _dentry_lifetime(self) except -1
     cdef _Group _group(self, uint64_t ino)
     cdef bint _is_contended(self, double lost_at) except -1

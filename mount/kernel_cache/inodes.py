@@ -37,6 +37,9 @@ from scoutfs.mount.kernel_cache.pruning import InodePruning
 
 KEPT = 300.0
 """Timeout in seconds of cacheable replies.  A notification ends their validity earlier if the lock is revoked."""
+DENTRY_LEASE = 2.0
+"""The same for dentries on kernels without INC_EPOCH.  A revocation may have to wait for this and for `CONSUMED`, which
+together must stay below the smallest `evict_timeout_ms`."""
 CONTENDED = 10.0
 """Seconds after a revocation during which a lock counts as contended: rules are stricter, and cost requests."""
 CONSUMED = 1.0
@@ -296,9 +299,8 @@ class KernelInodeCache:
         is_directory: the dentry is that of a directory
         """
         now = trio.current_time()
-        if not self._may_cache_dentries(dir_ino, generation, now):
-            return 0.0
-        return KEPT if self._names.hand_out(dir_ino, name, now, is_directory) else 0.0
+        timeout = self._dentry_timeout(dir_ino, generation, now)
+        return timeout if timeout and self._names.hand_out(dir_ino, name, now, is_directory) else 0.0
 
     def renamed(self, old_dir: int, old_name: bytes, new_dir: int, new_name: bytes) -> None:
         """Record that the kernel will move a dentry, which keeps its timeout.  Await nothing before the reply."""
@@ -313,20 +315,30 @@ class KernelInodeCache:
             self._renamed_in |= {old_dir, new_dir}
             self._rename_found.set()
 
-    def _may_cache_dentries(self, dir_ino: int, generation: int | None, now: float) -> bool:
+    def _dentry_timeout(self, dir_ino: int, generation: int | None, now: float) -> float:
         current = self._client.generation(dir_ino)
-        if not current or generation not in (None, current) or not self._notifications.supports_epochs:
-            return False
+        if not current or generation not in (None, current):
+            return 0.0
         group = self._group(dir_ino)
         if self._is_contended(max(group.lost_at, group.names_lost_at)):
-            return False
+            return 0.0
         group.named_at = now
-        return True
+        return self._dentry_lifetime()
+
+    def _dentry_lifetime(self) -> float:
+        if self._notifications.supports_epochs:
+            return KEPT
+        return DENTRY_LEASE if self._notifications.supports_expiry else 0.0
 
     @property
     def may_keep_listings(self) -> bool:
         """True if the kernel may open directories without a request, and cache their listings."""
-        return self._notifications.supports_epochs
+        return self._dentry_lifetime() > 0
+
+    @property
+    def flush_blocks(self) -> bool:
+        """True if the kernel waits for writes in progress before it sends a FLUSH: before 6.16, which has epochs."""
+        return not self._notifications.supports_epochs
 
     @property
     def maps_direct_io(self) -> bool:
@@ -339,7 +351,7 @@ class KernelInodeCache:
         Otherwise it requests each name again when the name is used, so attributes in the listing are of no use.
         """
         now = trio.current_time()
-        return self._may_cache_dentries(dir_ino, generation, now) and self._names.has_room(now)
+        return self._dentry_timeout(dir_ino, generation, now) > 0 and self._names.has_room(now)
 
     def was_taken(self, ino: int) -> bool:
         """Return True if another mount has just had to release the lock of an inode for this one."""
@@ -362,8 +374,8 @@ class KernelInodeCache:
             # `run` sleeps without a deadline
             self._woken.set()
         self._listings.hand_out(dir_ino, trio.current_time())
-        if self._may_cache_dentries(dir_ino, generation, trio.current_time()):
-            return KEPT
+        if timeout := self._dentry_timeout(dir_ino, generation, trio.current_time()):
+            return timeout
         self._repeat_later(_Repeated(listings=[dir_ino]))
         return 0.0
 
@@ -388,7 +400,8 @@ class KernelInodeCache:
         """Expire the dentries under a lock that is about to be revoked, and let the kernel cache no further ones.
 
         Blocks on requests that hold the inode lock of a directory, so call it while the lock still serves requests.
-        After a timeout all dentries of the mount are expired instead, which also detaches mounts below it.
+        After a timeout all dentries of the mount are expired instead, which also detaches mounts below it.  If the
+        kernel cannot do that, the call returns when their leases have ended.
         """
         inos = _inos_under(start)
         if not inos:
@@ -399,7 +412,7 @@ class KernelInodeCache:
             return
         with self._expiring(inos) as names:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._end_deadlock, start, nursery.cancel_scope)
+                nursery.start_soon(self._end_deadlock, start, group.named_at, nursery.cancel_scope)
                 await self.expire_dentries(names)
                 nursery.cancel_scope.cancel()
 
@@ -415,17 +428,23 @@ class KernelInodeCache:
         if group.expiring is names:
             group.expiring = {}
 
-    async def _end_deadlock(self, start: bytes, expiring: trio.CancelScope) -> None:
+    async def _end_deadlock(self, start: bytes, named_at: float, expiring: trio.CancelScope) -> None:
         """Do without `expiring` if it takes long, or a request waits for the lock that this mount has to release first.
 
         An example is a CREATE that needs the lock for writing while the mount holds it for reading.
+
+        named_at: time of the last reply with one of the dentries
         """
         waited = 0.0
         with trio.move_on_after(NAMES_TIMEOUT):
             while waited < DEADLOCK_TIMEOUT:
                 await trio.sleep(DEADLOCK_TIMEOUT / 10)
                 waited = waited + DEADLOCK_TIMEOUT / 10 if self._client.is_wanted(start) else 0.0
-        self._notifications.forget_names()
+        if self._notifications.supports_epochs:
+            self._notifications.forget_names()
+        else:
+            # a lease begins when the kernel processes the reply
+            await trio.sleep_until(named_at + CONSUMED + DENTRY_LEASE)
         expiring.cancel()
 
     def contended(self, start: bytes) -> None:
@@ -500,7 +519,7 @@ class KernelInodeCache:
         with trio.move_on_after(CONTENDED) as blocked:
             pending = [name for group in self._groups.values() for name in group.expiring]
             await self.expire_dentries(pending + self._names.take(list(self._inodes)))
-        if blocked.cancelled_caught:
+        if blocked.cancelled_caught:  # without epochs, the leases have ended by now
             self._notifications.forget_names()
         with trio.move_on_after(CONTENDED):
             await self._unused.evict_all()

@@ -194,7 +194,7 @@ class ReadWriteFiles(FileLookup):
 
     async def _of_old_inode(self, entry: Entry, inode: InodeItem, request: Request) -> None:
         """Complete the reply to a LINK or CREATE whose inode is not new.  No earlier notification affects it."""
-        entry.attr_timeout = 0
+        entry.attr_timeout = entry.entry_timeout = 0
         if inode.is_regular:
             entry.st_size = await self._cache.sizes.set(inode.ino, request.pid, False)
         self._cache.directories.outdate(inode.ino)
@@ -369,9 +369,9 @@ class ReadWriteFiles(FileLookup):
     def _opened(self, inode: InodeItem, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
         file, is_offline = ReadWriteOpenFile(self.runner, inode.ino, flags, request, inode), inode.offline_blocks > 0
         # keep_cache: the kernel's own invalidation would block on the pages of requests that wait for staging
-        # noflush: before Linux 6.16, which lacks epochs, close(2) and the end of the process would block on writes in
-        # progress, which for an offline file may wait for the very process that closes it
-        flushes = file.may_be_mapped or (self._needs_flush and (not is_offline or self._cache.may_keep_listings))
+        # noflush: close(2) and the end of the process would block on writes in progress, which for an offline file
+        # may wait for the very process that closes it
+        flushes = file.may_be_mapped or (self._needs_flush and not (is_offline and self._cache.flush_blocks))
         return file, OpenReply(file.direct_io, True, not flushes)
 
     def _created(self, dir_ino: int, name: bytes, inode: InodeItem) -> Entry:

@@ -29,7 +29,7 @@ class Kernel:
         self.locked: set[int] = set()
         self.locked_from = 0
         self.waits = trio.Event()
-        self.supports_epochs = self.supports_prune = self.maps_direct_io = True
+        self.supports_epochs = self.supports_expiry = self.supports_prune = self.maps_direct_io = True
         self.has_kernel = False
 
     def forget_names(self) -> None:

@@ -1,6 +1,6 @@
 """`python -m tests.mount.memory_mount DIRECTORY BLOCKS`: a mounted filesystem in memory, until it is unmounted.
 
-With the argument `older-kernel`, the kernel does not support PRUNE, as before Linux 6.18.
+With the argument `older-kernel`, the kernel supports neither PRUNE nor INC_EPOCH, as before Linux 6.16.
 
 Standard input has commands, one JSON list a line, that simulate other mounts; each is answered by one line.
 At the end, the rules of `fsck.scoutfs` check the whole volume, and "clean" is the last line.
@@ -41,9 +41,12 @@ from tests.mount.memory_client import MemoryClient
 
 
 class OlderKernel(Notifications):
-    """Notifications of a kernel without PRUNE."""
+    """Notifications of a kernel without PRUNE and INC_EPOCH."""
 
-    supports_prune = False
+    supports_prune = supports_epochs = False
+
+    def forget_names(self) -> None:
+        """Do nothing."""
 
     def prune_inodes(self, inos: Iterable[int]) -> None:
         """Return False."""
@@ -62,7 +65,8 @@ async def serve(fuse: int) -> None:
     view = FakeMount()
     kind = OlderKernel if "older-kernel" in sys.argv else Notifications
     attached = Attached(sys.argv[1], fuse, mounted_at(sys.argv[1]).device)
-    cache = KernelInodeCache(client, kind(fuse, attached.drop_unused, attached.probe_size))
+    notifications = kind(fuse, attached.drop_unused, attached.probe_size)
+    cache = KernelInodeCache(client, notifications)
     root = RootDirectory(client.world.inode(1))
 
     def log(level: int, text: str) -> None:
@@ -77,6 +81,7 @@ async def serve(fuse: int) -> None:
         errors,
         log,
         root_ctime=root.inode.ctime,
+        notifications=notifications,
     )
     view.errors_text = errors.text
     view.requests_text = lambda: operations.inflight.text(trio.current_time())

@@ -22,10 +22,10 @@ from tests.mounted.memory import MemoryMount, memory_mount
 
 NULL, READ = 0, 1
 
-# without INC_EPOCH each name is looked up again, and these tests would block forever
+# without INC_EPOCH names time out soon, and these tests might block forever
 needs_kept_names = pytest.mark.skipif(
     [int(part) for part in re.findall(r"\d+", platform.release())[:2]] < [6, 16],
-    reason="only kernels from 6.16 on keep names",
+    reason="only kernels from 6.16 on keep names for long",
 )
 
 
@@ -361,6 +361,45 @@ def test_an_older_kernel_evicts_deleted_inodes_and_keeps_those_in_use(tmp_path: 
             assert os.listdir(directory) == ["inside"]
         finally:
             subprocess.run(["umount", "-l", directory], check=True, timeout=30)
+
+
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_an_older_kernel_caches_dentries_until_their_lock_is_revoked(tmp_path: Path, is_locked: bool):
+    with memory_mount(tmp_path / "mnt", 1 << 20, "older-kernel") as mount, contextlib.ExitStack() as stack:
+        top, root = mount.directory, mount.directory.stat().st_ino
+        (top / "below").mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "none", top / "below"], check=True, timeout=30)
+        stack.callback(subprocess.run, ["umount", "-l", top / "below"], timeout=30)
+        mount.tell("skip group")
+        _, slow = make(mount, "slow", "")
+        if is_locked:
+            mount.tell("create", root, "unseen")
+            mount.tell("lose", slow, NULL)
+            # this lookup holds the inode lock of the directory
+            looker = stack.enter_context(subprocess.Popen(["test", "-e", top / "unseen"]))
+            stack.callback(mount.tell, "grant", slow)
+            wait_until(lambda: f"of thread {looker.pid}" in mount.control("requests"), "a blocked lookup")
+
+        names: list[Path] = []
+
+        def misses_a_name() -> bool:
+            names.append(path := top / f"new{len(names)}")
+            assert not path.exists()
+            mount.tell("create", root, path.name)  # without a revocation
+            return not path.exists()
+
+        wait_until(misses_a_name, "a cached dentry")
+        mount.tell("lose", root, NULL)
+        mount.tell("grant", root)
+        if is_locked:
+            # while the notification is still blocked, only a valid dentry would give an answer
+            finder = subprocess.Popen(["test", "-e", names[-1]])
+            status = Path(f"/proc/{finder.pid}/status")
+            wait_until(lambda: re.search(r"State:\t[DZ]", status.read_text()), "a blocked or finished lookup")
+            mount.tell("grant", slow)
+            assert finder.wait(30) == 0
+        assert names[-1].exists()
+        assert os.path.ismount(top / "below")
 
 
 def test_a_file_replaced_by_a_rename_is_deleted(mount: MemoryMount):

@@ -12,7 +12,7 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import LISTING_SIZE
 from scoutfs.mount.kernel_cache.inode_state import MAPS
-from scoutfs.mount.kernel_cache.inodes import CONSUMED, CONTENDED, FOLLOW_UPS, KEPT
+from scoutfs.mount.kernel_cache.inodes import CONSUMED, CONTENDED, DENTRY_LEASE, FOLLOW_UPS, KEPT
 from tests.mount.kernel_world import DIRECTORY, INO, World
 
 
@@ -225,9 +225,36 @@ async def test_a_listing_from_before_the_revocation_is_invalidated_soon(world, n
         await trio.sleep(FOLLOW_UPS[-1])
 
 
-async def test_without_inc_epoch_no_dentries_are_cached(world):
-    world.kernel.supports_epochs = False
+async def test_a_kernel_that_cannot_expire_dentries_caches_none(world):
+    world.kernel.supports_epochs = world.kernel.supports_expiry = False
     assert world.names() == 0
+    assert not world.cache.may_keep_listings
+
+
+async def test_without_inc_epoch_dentries_have_a_lease_that_a_notification_ends(world, mock_clock):
+    world.kernel.supports_epochs = False
+    assert world.names() == world.cache.listed(DIRECTORY, world.client.generation(DIRECTORY)) == DENTRY_LEASE
+    # the clock stands still
+    assert await world.lose(DIRECTORY) == [("name", DIRECTORY, b"a")]
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+async def test_without_inc_epoch_a_blocked_expiry_waits_for_the_last_lease(world, autojump_clock, is_renamed):
+    world.kernel.supports_epochs = False
+    world.names()
+    if is_renamed:
+        await world.lose(DIRECTORY)
+        world.client.grant(DIRECTORY)
+    await trio.sleep(1)
+    named_at = trio.current_time()
+    assert world.names(INO if is_renamed else DIRECTORY) == DENTRY_LEASE
+    await trio.sleep(0.5)
+    if is_renamed:
+        world.cache.renamed(INO, b"a", DIRECTORY, b"b")
+    world.kernel.locked.add(DIRECTORY)
+    assert ("all names",) not in await world.lose(DIRECTORY)
+    world.kernel.locked.clear()
+    assert trio.current_time() - named_at == pytest.approx(CONSUMED + DENTRY_LEASE)
 
 
 async def test_inodes_are_kept_while_they_are_cached_or_open(world):
