@@ -5,8 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import secrets
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from scoutfs.errors import ScoutfsError
@@ -23,7 +22,6 @@ from scoutfs.format.payloads import NetSeq, parse_payload
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.stable_seq import read_stable_seq
 from scoutfs.mount.ioctl.caller import CallingThread
-from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.options import MountOptions
 from scoutfs.mount.readonly.volume_reader import VolumeReader
 from scoutfs.mount.readwrite.lookup import read_lock
@@ -82,15 +80,6 @@ class Call:
             raise ScoutfsError("the volume is mounted read-only", errno.EROFS)
         return self.mount.runner
 
-    @contextmanager
-    def in_use(self, ino: int) -> Iterator[CachedInode]:
-        """Yield the state of an inode, which no node deletes meanwhile.  Raises as `writable` does."""
-        cache = self.writable().cache
-        try:
-            yield cache.remember(ino)
-        finally:
-            cache.forget(ino, 1)
-
     # -- memory of the caller; these raise as `CallingThread` does -----------------------------------------------------
 
     async def read(self, address: int, size: int, refused_flags: int = 0) -> Buffer:
@@ -122,10 +111,6 @@ class Call:
         """Return an inode whose version never stands for other contents (docs/decisions/data-versions.md)."""
         inode = await self.inode(ino)
         if inode.is_regular and self.mount.runner is not None:
-            with self.in_use(ino) as cached:
-                if cached.writers:  # stores to mappings change the version when they are written back
-                    await self.mount.runner.cache.pages.drop(ino)
-                    inode = await self.inode(ino)
             return await self.mount.runner.client.with_lasting_version(inode)
         if is_open(inode):  # a read-only mount cannot close it: this number matches nothing
             return InodeItem(inode.frozen()._replace(data_version=1 << 62 | secrets.randbits(62)))

@@ -32,12 +32,13 @@ def test_release_refuses_a_file_that_differs_from_its_copy(cluster: Cluster):
     assert offline == ["2\n", "0\n"]
 
 
-def test_stores_to_a_mapping_change_the_version(cluster: Cluster):
+def test_stores_to_a_mapping_change_the_version_once_they_are_written_back(cluster: Cluster):
     path = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30").directory / "file"
     path.write_bytes(bytes(SIZE))
     with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapping, MountedPath(path) as asked:
         versions = set()
         for mapping[0] in b"123":
+            mapping.flush()
             versions.add(asked.attributes()["data_version"])
     assert len(versions) == 3
 
