@@ -9,7 +9,7 @@ PREFIX ?= /usr/local
 DESTDIR ?=
 PYTHON ?=
 ARGS ?=
-BENCH ?= quorum failover walk operations read write archive growth keys locks
+BENCH ?= quorum failover walk operations read write archive archiver growth keys locks
 
 # Tests start hundreds of commands, and each would compile all that it imports.
 export PYTHONDONTWRITEBYTECODE :=

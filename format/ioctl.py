@@ -5,12 +5,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from functools import cache
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from construct import Array, Bytes, Int8ul, Int16ul, Int32sl, Int32ul, Int64sl, Int64ul, Padding
 
+from scoutfs.format.block import FormatError
 from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.quota import QuotaRule
 
@@ -31,7 +33,12 @@ class Ioctl(NamedTuple):
 
     def build(self, fields: Mapping[str, Any]) -> bytes:
         """Encode an argument; missing fields are 0, unknown ones are ignored.  Raises ConstructError."""
-        return self.argument.build({**self.argument.parse(bytes(self.argument.sizeof())), **fields})
+        return self.argument.build({**_zeros(self.argument), **fields})
+
+
+@cache
+def _zeros(argument: FixedStruct) -> dict[str, Any]:
+    return dict(argument.parse(bytes(argument.sizeof())))
 
 
 def _request(nr: int, direction: int, *fields: Any) -> Ioctl:
@@ -125,8 +132,53 @@ GET_SPACE = _request(
 GROW = _request(132, 0, _pad(8))
 SYNC = _request(133, 0, _pad(8))
 
+POLICY_XATTR = b"scoutfs.hide.archive.policy"
+"""Attribute of the root directory that says that the volume has an archiver."""
+PairHead = FixedStruct("name_bytes" / Int32ul, "value_bytes" / Int32sl)
+"""Start of a name or key with its value, which follow; `value_bytes` is -1 if there is no value."""
+ListenEntry = FixedStruct(*_u64("ino block"), "uid" / Int32ul, "op" / Int32ul)
+WAITS_FOR_SPACE, WAITS_REMOTELY = 8, 16
+"""`op` of a `ListenEntry`, besides those of a `WaitingEntry`."""
+ITEMS_COMMITTED, ITEMS_LASTING = 1, 2
+"""`flags` of GET_ITEMS."""
+
+GET_ITEMS = _request(134, IN, *_u64("ino flags rows room"), "after" / Bytes(27), "last_type" / Int8ul, _pad(4))
+"""`room` is in bytes."""
+SET_HIDDEN = _request(135, IN, *_u64("ino data_version rows room"))
+"""`room` is in bytes."""
+RELEASE_INODE = _request(136, IN, "ino" / Int64ul, *RELEASE.argument.subcons)
+STAGE_INODE = _request(137, IN, "ino" / Int64ul, *STAGE.argument.subcons)
+PUNCH_INODE = _request(138, IN, "ino" / Int64ul, *PUNCH_OFFLINE.argument.subcons)
+WALK_CHANGES = _request(139, IN | OUT, *_u64("seq ino rows room"))
+LISTEN = _request(140, IN | OUT, *_u64("serial rows room"))
+FAIL_WAITERS = _request(141, IN, *_u64("ino ops"), "error" / Int8ul, _pad(7))
+SET_INODE_ATTR_X = _request(142, IN, *_ATTR_X[:2], "ino" / Int64ul, *_ATTR_X[3:])
+"""`ino` takes the place of `meta_seq`, which cannot be set."""
+
 FITRIM = Ioctl(0xC0185879, FixedStruct(*_u64("start length minimum")))
 """Request of Linux for fstrim(8), in bytes."""
+
+
+def build_pairs(pairs: Iterable[tuple[bytes, bytes | None]]) -> bytes:
+    """Encode names or keys with their values."""
+    parts = []
+    for name, value in pairs:
+        head = {"name_bytes": len(name), "value_bytes": -1 if value is None else len(value)}
+        parts += [PairHead.build(head), name, value or b""]
+    return b"".join(parts)
+
+
+def parse_pairs(data: bytes) -> list[tuple[bytes, bytes | None]]:
+    """Decode the result of `build_pairs`.  Raises FormatError."""
+    pairs, at = [], 0
+    while (name_at := at + PairHead.sizeof()) <= len(data):
+        head = PairHead.parse(data[at:name_at])
+        value_at = name_at + head["name_bytes"]
+        at = value_at + max(head["value_bytes"], 0)
+        pairs.append((data[name_at:value_at], None if head["value_bytes"] < 0 else data[value_at:at]))
+    if at != len(data):
+        raise FormatError("the last name or value is incomplete")
+    return pairs
 
 
 def attribute_mask(names: Collection[str]) -> int:
@@ -148,4 +200,4 @@ def masked_attributes(fields: Mapping[str, int]) -> dict[str, Any]:
     found: dict[str, Any] = {**fields, "retention": bool(fields.get("retention", 0) & 1)}
     for name in ("ctime", "crtime"):
         found[name] = fields[f"{name}_sec"] * _NANOSECONDS + fields[f"{name}_nsec"]
-    return {name: found[name] for bit, name in enumerate(ATTRIBUTE_ENDS) if fields["mask"] >> bit & 1}
+    return {name: found.get(name) for bit, name in enumerate(ATTRIBUTE_ENDS) if fields["mask"] >> bit & 1}

@@ -50,6 +50,8 @@ class Command(IntEnum):
     GROWTH = 144
     GET_FAULTS = 152
     LEND = 156
+    POST_RECALLS = 160
+    TAKE_RECALLS = 161
 
 
 _COMMANDS = frozenset(Command)
@@ -85,6 +87,7 @@ class GreetingFlag(IntFlag):
     NONE = 0
     FAREWELL = 1
     QUORUM = 2
+    RECALLS = 1 << 52
     TRIM = 1 << 53
     FAULTS = 1 << 54
     GROWTH = 1 << 57
@@ -98,7 +101,7 @@ class GreetingFlag(IntFlag):
 
 EXTENSIONS = (
     GreetingFlag.PROOFS | GreetingFlag.LEASES | GreetingFlag.PROGRESS | GreetingFlag.HAND_OVER | GreetingFlag.MEMBERS
-) | (GreetingFlag.FILE_LOCKS | GreetingFlag.GROWTH | GreetingFlag.FAULTS | GreetingFlag.TRIM)
+) | (GreetingFlag.FILE_LOCKS | GreetingFlag.GROWTH | GreetingFlag.FAULTS | GreetingFlag.TRIM | GreetingFlag.RECALLS)
 """Extensions that a client offers in its greeting; a server answers with those that it shares (spec 07 §3)."""
 
 

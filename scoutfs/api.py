@@ -1,7 +1,7 @@
-"""Public Python API for reading volumes; `docs/api.md` describes it with examples.
+"""Public Python API for reading volumes and for archivers; `docs/api.md` describes it with examples.
 
-These names, and the methods of `Filesystem` that the document lists, stay compatible within a major version.  All other
-modules may change in any release.
+These names, and the methods that the document lists, stay compatible within a major version.  All other modules
+may change in any release.
 """
 
 from __future__ import annotations
@@ -24,14 +24,16 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
 from scoutfs.files.namespace.directory import DirectoryEntry
 from scoutfs.files.namespace.links import Link
-from scoutfs.files.quota_rules import Rule
+from scoutfs.files.quota_rules import Rule, RuleName, parse_rule, rule_text
 from scoutfs.files.walk import Visited, walk
 from scoutfs.files.xattr.indexes import IndexedInode, Total
 from scoutfs.files.xattr.reading import XattrName
 from scoutfs.files.xattr.tags import BadTag
 from scoutfs.format.acl import AclEntry, AclTag
 from scoutfs.format.keys import InodeIndexType
+from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 from scoutfs.format.xattr import IndxEntry, Xattr
+from scoutfs.ioctl.mounted_volume import BlockedCall, Description, MountedVolume
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.storage.device import DeviceError
@@ -41,9 +43,11 @@ __all__ = [
     "AclEntry",
     "AclTag",
     "BadTag",
+    "BlockedCall",
     "DamagedBlock",
     "DamagedItem",
     "DataExtent",
+    "Description",
     "DeviceError",
     "DirectoryEntry",
     "FileError",
@@ -54,12 +58,17 @@ __all__ = [
     "InodeIndexType",
     "IsADirectory",
     "Link",
+    "MountedVolume",
     "NameTooLong",
     "NoAttribute",
     "NotADirectory",
     "NotFound",
     "OfflineError",
+    "QuotaOp",
+    "QuotaRuleFlag",
+    "QuotaSource",
     "Rule",
+    "RuleName",
     "ScoutfsError",
     "Statfs",
     "TooManyLinks",
@@ -69,5 +78,7 @@ __all__ = [
     "WrongType",
     "Xattr",
     "XattrName",
+    "parse_rule",
+    "rule_text",
     "walk",
 ]

@@ -78,6 +78,7 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
             "list-hidden-xattrs": "print the hidden extended attributes of a mounted file",
         },
         "Archive": {
+            "archive": "set up the archiver, show its state; copy, release, recall, verify, undelete and restore files",
             "data-versions": "list mounted files with the versions of their data",
             "release": "free the blocks of mounted files whose data is archived",
             "stage": "write archived data back to mounted files",
@@ -87,6 +88,7 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
             "data-wait-err": "fail tasks that wait for offline data with an error",
         },
         "Quotas": {
+            "quota": "set limits for users, groups and projects, and report their use",
             "quota-add": "add a quota rule",
             "quota-del": "delete a quota rule",
             "quota-list": "list all quota rules",
@@ -180,7 +182,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def load(command: str) -> Callable[[list[str]], int]:
     """Import the module of one of `COMMANDS`; return the function that takes its arguments and returns its status."""
     name = command.replace("-", "_")
-    if command in GROUPS["Quotas"]:
+    if command.startswith("quota-"):
         return getattr(importlib.import_module("scoutfs.tools.mounted.quotas"), name)
     places = (f"scoutfs.{package}.{name}" for package in _PACKAGES)
     module = importlib.import_module(next(place for place in places if place in sys.modules or find_spec(place)))

@@ -246,6 +246,25 @@ def test_the_manual_describes_every_option_of_a_command(command: str, capsys: py
     _assert_described(capsys.readouterr().out, common + "".join(entries))
 
 
+def test_the_manual_describes_every_option_of_the_archiver(capsys: pytest.CaptureFixture[str]) -> None:
+    def help(*words: str) -> str:
+        with contextlib.suppress(SystemExit):
+            cli.main([*words, "--help"])
+        return capsys.readouterr().out
+
+    page = (ROOT / "docs/man/scoutfs-archive.8").read_text()
+    actions = re.findall(r"^  scoutfs (\w+ \w+)", help("archive") + help("quota"), re.MULTILINE)
+    assert len(actions) > 12
+    for action in actions:
+        assert f".It Cm {action} " in page
+        _assert_described(help(*action.split()), page)
+
+
+def test_the_archiver_reaches_a_volume_only_through_the_api() -> None:
+    imports = {name for path in _python_files("scoutfs/archive") for name in _imports(path)}
+    assert {name.split(".")[1] for name in imports if name.startswith("scoutfs.")} == {"api", "archive", "host"}
+
+
 def _assert_described(help: str, manual: str) -> None:
     """Assert that the manual has each option of the help under one of its names."""
     described: set[str] = set()

@@ -121,3 +121,48 @@ groups:
         annotations:
           summary: "The leader of ScoutFS volume {{ $labels.fsid }} has changed {{ $value }} times within an hour"
           description: "Hosts or the network between them are overloaded. scoutfs quorum watch shows late heartbeats."
+
+      - alert: ScoutfsArchiveCopiesLate
+        expr: max by (fsid) (scoutfs_archive_oldest_uncopied_seconds - 2 * scoutfs_archive_copy_after_seconds) > 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Data on ScoutFS volume {{ $labels.fsid }} has been without a copy for too long"
+          description: "scoutfs archive status names the oldest file."
+
+      - alert: ScoutfsArchiveCatalogLate
+        expr: min by (fsid) (scoutfs_archive_catalog_age_seconds) > 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The catalog of ScoutFS volume {{ $labels.fsid }} is {{ $value | humanizeDuration }} old"
+          description: "A restore would miss the changes since then."
+
+      - alert: ScoutfsArchiveServiceDown
+        expr: scoutfs_archive_worker_up == 0 or scoutfs_archive_recaller_up == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The archive service does not work on {{ $labels.instance }}"
+          description: "See systemctl status scoutfs-archive."
+
+      - alert: ScoutfsArchiveFailing
+        expr: scoutfs_archive_faults > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The archiver of ScoutFS volume {{ $labels.fsid }} fails"
+          description: "scoutfs archive status on {{ $labels.instance }} has the reason."
+
+      - alert: ScoutfsArchiveFilesWithoutCopy
+        expr: max by (fsid, state) (scoutfs_archive_files{state=~"lost|failed"}) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} files of ScoutFS volume {{ $labels.fsid }} have no usable copy"
+          description: "scoutfs archive status names them."

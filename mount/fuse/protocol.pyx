@@ -36,6 +36,8 @@ cdef class Request:
             number, where, contents = self.arguments[:3]
             return f"{self.name}{'_pages' if self.pages else ''}({number}, {where!r}, {len(contents)} bytes)"
         values = (*self.arguments[0], self.arguments[1]) if self.name == "rename" and self.arguments else self.arguments
+        if self.name == "ioctl":
+            values = values[:2]  # not its buffer
         return f"{self.name}({', '.join([repr(value) for value in values if isinstance(value, (int, bytes))])})"
 
 

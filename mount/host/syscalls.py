@@ -15,7 +15,7 @@ import struct
 from collections.abc import Callable
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.host.linux import mount
+from scoutfs.host.linux import clone_mount, mount
 from scoutfs.mount.fuse.notify import Probed
 from scoutfs.mount.options import MountFlag, MountOptions
 
@@ -26,9 +26,9 @@ FILESYSTEM_TYPE = f"fuse.{SUBTYPE}"
 _DEVICE = "/dev/fuse"
 _CLONE_FS, _CLONE_NEWNS = 0x00000200, 0x00020000
 _MNT_FORCE, _MNT_DETACH, _UMOUNT_NOFOLLOW = 1, 2, 8
-_SYS_OPEN_TREE, _SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT, _SYS_FSPICK = 428, 430, 431, 432, 433
+_SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT, _SYS_FSPICK = 430, 431, 432, 433
 """Numbers of system calls, the same on all architectures except alpha."""
-_AT_FDCWD, _OPEN_TREE_CLONE, _FSPICK_CLOEXEC, _FSCONFIG_CMD_RECONFIGURE = -100, 1, 1, 7
+_AT_FDCWD, _FSPICK_CLOEXEC, _FSCONFIG_CMD_RECONFIGURE = -100, 1, 7
 _FSOPEN_CLOEXEC, _FSMOUNT_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 1, 6
 _HELPER_SECONDS = 30
 _AT_STATX_DONT_SYNC = 0x4000
@@ -208,8 +208,10 @@ def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[],
 
 
 def _clone(directory: str) -> int:
-    """Return a descriptor of a detached clone of a mount, -1 without the rights: its use makes no umount(2) fail."""
-    return int(_libc().syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC))
+    """Return the result of `clone_mount`, -1 without the rights."""
+    with contextlib.suppress(OSError):
+        return clone_mount(directory)
+    return -1
 
 
 def detach(directory: str, *, lazy: bool = False, force: bool = False) -> None:

@@ -18,6 +18,7 @@ from scoutfs.files.errors import BadRange, NotFound, Refused, Stale, WrongType
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.format import ioctl as abi
+from scoutfs.format.recalls import WantedBlock
 from scoutfs.mount.host.callers import SHARED_SIZE
 from scoutfs.mount.ioctl.call import ROWS_MAX, Call, check_flags
 from scoutfs.mount.readwrite.runner import OperationRunner
@@ -73,7 +74,9 @@ async def stage(call: Call, data_version: int, data: int, offset: int, length: i
     return length
 
 
-async def punch_offline(call: Call, offset: int, length: int, data_version: int, flags: int) -> int:
+async def punch_offline(
+    call: Call, offset: int, length: int, data_version: int, flags: int, even_if_retained: bool = False
+) -> int:
     """Turn offline extents into holes."""
     if not length:
         return 0
@@ -83,7 +86,7 @@ async def punch_offline(call: Call, offset: int, length: int, data_version: int,
     await _check_privileges(call, ino)
     async with _changing(runner, ino, start=offset, end=end):
         while offset < end:
-            offset = await runner.run(archive.punch_offline, ino, offset, end - offset, data_version)
+            offset = await runner.run(archive.punch_offline, ino, offset, end - offset, data_version, even_if_retained)
             runner.cache.pages.wake_waiters(ino)
             await trio.lowlevel.checkpoint()
     return 0
@@ -125,7 +128,7 @@ async def move(
 async def data_waiting(call: Call, flags: int, ino: int, block: int, rows: int, room: int) -> int:
     """List the requests that wait for staging, after a block of an inode."""
     check_flags(flags, 0)
-    found = islice(call.writable().staging.waiters.behind(ino, block), min(room, ROWS_MAX))
+    found = islice(call.mount.relay.waiters.behind(ino, block), min(room, ROWS_MAX))
     return await call.put(rows, abi.WaitingEntry, (waiting._asdict() for waiting in found))
 
 
@@ -133,7 +136,7 @@ async def data_wait_err(call: Call, ino: int, data_version: int, offset: int, co
     """Fail requests that wait for data which will not be staged.  The original ignores the version too."""
     if not count:
         return 0
-    check_flags(ops, sum(Waits))
+    check_flags(ops, Waits.OFFLINE.value)
     if not -_ERRNO_MAX <= err < 0:
         raise Refused(f"{err} is not a negative error number")
     if offset + count - 1 > NUMBER_MAX:
@@ -146,6 +149,24 @@ async def data_wait_err(call: Call, ino: int, data_version: int, offset: int, co
         raise WrongType(f"inode {ino} is not a regular file")
     first, last = offset // BLOCK_SIZE, (offset + count - 1) // BLOCK_SIZE
     return await call.writable().staging.fail(ino, first, last, Waits(ops), -err)
+
+
+async def listen(call: Call, serial: int, rows: int, room: int) -> int:
+    """List the requests that wait for an archiver, as soon as there is a new one."""
+    call.writable()
+    found: list[tuple[WantedBlock, Waits]] = []
+    with call.thread.waits_by_choice():
+        serial, found = await call.mount.relay.listen(serial)
+    call.output = abi.LISTEN.build({"serial": serial})
+    return await call.put(rows, abi.ListenEntry, (entry._asdict() | {"op": op} for entry, op in found[:room]))
+
+
+async def fail_waiters(call: Call, ino: int, ops: int, error: int) -> int:
+    """Fail the requests for a file that `listen` has listed."""
+    check_flags(ops, sum(Waits))
+    if ops & Waits.REMOTE:
+        call.mount.relay.fail_remote(ino, error)
+    return await call.writable().staging.fail(ino, 0, NUMBER_MAX, Waits(ops), error)
 
 
 @asynccontextmanager
@@ -184,10 +205,12 @@ async def _open_for_writing(call: Call) -> OperationRunner:
 
 
 async def _check_file(call: Call, want: int = 0) -> None:
-    """Raise as `Call.inode` does for the file to change, and NotPermitted for users if it is under retention.
+    """Raise as `Call.inode` does for the file to change, and NotPermitted for users if it is retained or archived.
 
-    They could release its data and stage other data.
+    They could release data that has no copy, or stage other data.
     """
+    if not call.thread.has(Capability.SYS_ADMIN) and await call.writable().staging.has_archiver():
+        call.thread.need(Capability.SYS_ADMIN, " on a volume with an archive: use scoutfs archive release")
     if (await call.inode(call.ino, want)).retention:
         call.thread.need(Capability.SYS_ADMIN, " for a retained file")
 

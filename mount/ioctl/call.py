@@ -5,7 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import secrets
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, NamedTuple, Protocol
 
 from scoutfs.errors import ScoutfsError
@@ -22,6 +23,8 @@ from scoutfs.format.payloads import NetSeq, parse_payload
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.stable_seq import read_stable_seq
 from scoutfs.mount.ioctl.caller import CallingThread
+from scoutfs.mount.ioctl.recalls import ExtendedServer, RecallRelay
+from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.options import MountOptions
 from scoutfs.mount.readonly.volume_reader import VolumeReader
 from scoutfs.mount.readwrite.lookup import read_lock
@@ -31,7 +34,7 @@ ROWS_MAX = 1000
 """Maximum number of rows in one result of a query under a lock; programs go on until there is none."""
 
 
-class Cluster(Protocol):
+class Cluster(ExtendedServer, Protocol):
     """Requests of a mount to the server."""
 
     async def ask(self, command: Command, payload: bytes = b"") -> bytes:
@@ -55,6 +58,7 @@ class MountParts(NamedTuple):
     rid: int
     is_synced: bool
     options: MountOptions
+    relay: RecallRelay
 
 
 class Call:
@@ -79,6 +83,15 @@ class Call:
         if self.mount.runner is None:
             raise ScoutfsError("the volume is mounted read-only", errno.EROFS)
         return self.mount.runner
+
+    @contextmanager
+    def in_use(self, ino: int) -> Iterator[CachedInode]:
+        """Yield the state of an inode, which no node deletes meanwhile.  Raises as `writable` does."""
+        cache = self.writable().cache
+        try:
+            yield cache.remember(ino)
+        finally:
+            cache.forget(ino, 1)
 
     # -- memory of the caller; these raise as `CallingThread` does -----------------------------------------------------
 
@@ -124,6 +137,10 @@ class Call:
         """Return `question(items, *arguments)` under a lock; a read-only mount takes none."""
         if self.mount.runner is not None:
             return self.mount.runner.client.ask(lock, question, *arguments)
+        return self.ask_committed(question, *arguments)
+
+    def ask_committed(self, question: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:
+        """Return `question(items, *arguments)` for the committed items, up to a second old; takes no lock."""
         return self.mount.reader.ask(self.mount.reader.files.forest.run, lambda items: question(items, *arguments))
 
     async def last_seq(self) -> int:

@@ -104,6 +104,11 @@ class CallingThread:
         request = self._request
         return self._proven or Caller(request.uid, request.gid, {request.gid}, NO_CAPABILITIES)
 
+    def waits_by_choice(self) -> trio.CancelScope:
+        """Return a scope for a wait that is no sign of a fault, and that any signal ends."""
+        self._request.interruptible = scope = trio.CancelScope()
+        return scope
+
     def is_in_group(self, gid: int | None) -> bool:
         """Return True if it is a member of a group."""
         return gid is not None and (gid == self._request.gid or gid in self.caller.groups)

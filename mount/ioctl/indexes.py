@@ -39,6 +39,14 @@ async def walk(call: Call, first: Mapping[str, int], last: Mapping[str, int], ro
     return await call.put(rows, abi.WalkEntry, (entry._asdict() for entry in found))
 
 
+async def changes(call: Call, seq: int, ino: int, rows: int, room: int) -> int:
+    """List inodes by meta_seq as `walk` does, but also past the first open transaction; return the seq before that."""
+    call.output = abi.WALK_CHANGES.build({"seq": await call.last_seq()})
+    query = partial(walk_inodes, index=InodeIndexType.META_SEQ, first=IndexedInode(seq, ino))
+    found = await _committed(call, query, min(room, ENTRIES_MAX))
+    return await call.put(rows, abi.WalkEntry, (entry._asdict() for entry in found))
+
+
 async def search(
     call: Call, first: int, last: int, name: int, rows: int, is_end: int, room: int, name_bytes: int
 ) -> int:

@@ -14,7 +14,7 @@ from scoutfs.files.caller import Capability
 from scoutfs.format import ioctl as abi
 from scoutfs.mount.fuse.handlers import Ioctl, OpenedFile
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.ioctl import archive, attributes, indexes, inodes, volume
+from scoutfs.mount.ioctl import archive, attributes, by_number, indexes, inodes, volume
 from scoutfs.mount.ioctl.call import Call, MountParts
 from scoutfs.mount.ioctl.caller import Callers
 
@@ -86,6 +86,15 @@ _TABLE = (
     _Row(abi.GET_SPACE, _anyone, volume.space),
     _Row(abi.GROW, _administrator, volume.grow),
     _Row(abi.SYNC, _anyone, volume.sync),
+    _Row(abi.GET_ITEMS, _administrator, by_number.get_items),
+    _Row(abi.SET_HIDDEN, _administrator, by_number.for_inode(by_number.set_hidden)),
+    _Row(abi.RELEASE_INODE, _administrator, by_number.for_inode(archive.release)),
+    _Row(abi.STAGE_INODE, _administrator, by_number.for_inode(archive.stage)),
+    _Row(abi.PUNCH_INODE, _administrator, by_number.for_inode(partial(archive.punch_offline, even_if_retained=True))),
+    _Row(abi.SET_INODE_ATTR_X, _administrator, by_number.for_inode(attributes.change)),
+    _Row(abi.WALK_CHANGES, _administrator, indexes.changes),
+    _Row(abi.LISTEN, _administrator, archive.listen),
+    _Row(abi.FAIL_WAITERS, _administrator, archive.fail_waiters),
     _Row(abi.FITRIM, _administrator, volume.trim),
 )
 _ROWS = MappingProxyType({row.ioctl.number: row for row in _TABLE})

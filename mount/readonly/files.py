@@ -30,6 +30,7 @@ from scoutfs.mount.readonly.erofs import RefusingChanges
 from scoutfs.mount.readonly.file_size import KernelFileSize
 from scoutfs.mount.readonly.open_file import OpenFile
 from scoutfs.mount.readonly.volume_reader import VolumeReader
+from scoutfs.mount.readwrite.staging_waiters import DataWaiters
 from scoutfs.storage.device import DeviceError
 
 FIRST_LISTED, MOST_LISTED = 32, 512
@@ -62,6 +63,7 @@ class ReadOnlyFiles(RefusingChanges):
         self._reader, self._root, self._log, self._report, self._acl = reader, root, log, report, acl
         self._notifications, self._buffers = notifications, ReplyBuffers()
         self._prefetcher = Prefetcher(self._buffers, reader.read)
+        self.waiters = DataWaiters()
         self._versions: dict[int, tuple[int, int, int]] = {}
         self._sizes: dict[int, KernelFileSize] = {}
 
@@ -116,7 +118,7 @@ class ReadOnlyFiles(RefusingChanges):
             raise OSError(errno.EISDIR if inode.is_directory else errno.ENXIO, "not a regular file")
         if (kernel_size := self._sizes.get(ino)) is not None:
             await kernel_size.drop_padding(inode.size)
-        file = OpenFile(self._reader, self._buffers, self._prefetcher, ino, kernel_size, self._log)
+        file = OpenFile(self._reader, self._buffers, self._prefetcher, ino, kernel_size, self.waiters)
         return file, OpenReply(keep_cache=self._is_unchanged(inode))
 
     async def find_data(self, ino: int, offset: int, request: Request) -> int | None:
@@ -160,7 +162,7 @@ class ReadOnlyFiles(RefusingChanges):
             self._sizes[inode.ino] = KernelFileSize(inode.ino, inode.size, self._last_byte, self._notifications)
 
     async def _last_byte(self, ino: int, size: int) -> bytes | None:
-        file = OpenFile(self._reader, self._buffers, self._prefetcher, ino, None, self._log)
+        file = OpenFile(self._reader, self._buffers, self._prefetcher, ino, None, self.waiters)
         with closing(file), suppress(ScoutfsError, OSError):
             # as readahead, which does not wait for offline data
             rest = bytes(await file.read(size - 1, 2 * BLOCK_SIZE, pages=True))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import errno
-import logging
 import os
-from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple
+
+import trio
 
 from scoutfs.files.data.extent_map import ExtentMap, KnownExtents, Piece, read_map
 from scoutfs.files.errors import NotFound, OfflineError
@@ -17,7 +18,11 @@ from scoutfs.mount.fuse.buffers import ZEROS, ReplyBuffers
 from scoutfs.mount.fuse.prefetch import FileView, Prefetcher
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.readonly.file_size import KernelFileSize
-from scoutfs.mount.readonly.volume_reader import VolumeReader
+from scoutfs.mount.readonly.volume_reader import LOOK_INTERVAL, VolumeReader
+from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waits
+
+FIRST_PAUSE = 0.02
+"""Seconds after which a reader of offline data looks again for the first time."""
 
 
 class _Version(NamedTuple):
@@ -41,9 +46,9 @@ class OpenFile:
         prefetcher: Prefetcher,
         ino: int,
         kernel_size: KernelFileSize | None,
-        log: Callable[[int, str], None],
+        waiters: DataWaiters,
     ) -> None:
-        self._reader, self._buffers, self._log = reader, buffers, log
+        self._reader, self._buffers, self._waiters = reader, buffers, waiters
         self.ino, self._prefetcher, self._kernel_size = ino, prefetcher, kernel_size
         self._version = _Version(-1, 0, KnownExtents())
 
@@ -75,8 +80,7 @@ class OpenFile:
                 # after failed readahead, the kernel requests the pages that a caller needs, one by one
                 if reader.unchanging or (pages and size > BLOCK_SIZE):
                     raise
-                self._log(logging.WARNING, f"{error}; read blocked until another mount stages them")
-                await reader.wait_for_change(generation)
+                await self._wait_for_staging(error, pid)
                 continue
             if kernel_size is not None:
                 if length < size and version.generation != reader.generation:
@@ -95,6 +99,20 @@ class OpenFile:
     def close(self) -> None:
         """Drop prefetched data."""
         self._prefetcher.forget(self)
+
+    async def _wait_for_staging(self, error: OfflineError, pid: int) -> None:
+        """Wait until a block is not offline.  Raises the OSError that an archiver has reported."""
+        waiter, pause = self._waiters.add(error, Waits.READ, KernelLocks(pid)), FIRST_PAUSE
+        try:
+            while True:
+                await trio.sleep(pause)
+                pause = min(1.2 * pause, LOOK_INTERVAL)
+                with suppress(OfflineError):
+                    await self._locate(await self._reader.latest(), error.offset, 1)
+                    return
+                waiter.check()
+        finally:
+            self._waiters.remove(waiter)
 
     async def _locate(
         self, generation: int, offset: int, size: int

@@ -146,12 +146,6 @@ class VolumeReader:
                 await self._fetch()
         return self.generation
 
-    async def wait_for_change(self, generation: int) -> None:
-        """Wait until the generation is no longer `generation`."""
-        while self.generation == generation:
-            await trio.sleep_until(self._poll_at)
-            await self._fetch_if_due()
-
     def _log_damage(self, text: str, lost: bool) -> None:
         self._log(logging.ERROR if lost else logging.WARNING, text)
 

@@ -340,7 +340,8 @@ class ReadWriteFiles(FileLookup):
                 if kind:
                     await Zeroing(self.runner, ino, offset, end, request, keep_blocks=kind == _ZERO_RANGE).run()
                 if kind != _PUNCH_HOLE:
-                    await self.runner.preallocate(ino, offset, length, changer(request), keep_size=keep_size)
+                    step = partial(self.runner.preallocate, ino, offset, length, changer(request), keep_size=keep_size)
+                    await self._staging.once_staged(Waits.CHANGE_SIZE, KernelLocks(request.pid, inode=True), step, ino)
                 if request.flags & os.O_DSYNC:
                     await self._client.sync(ino)
                 # the kernel would clear its pages between its size and the end of the range

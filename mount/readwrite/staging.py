@@ -27,13 +27,16 @@ import trio
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extents import check_online, read_extents
-from scoutfs.files.errors import OfflineError
+from scoutfs.files.errors import NoDataSpace, OfflineError
 from scoutfs.files.inode import SIZE_MAX, read_inode
 from scoutfs.files.inode_item import read_inode_item
 from scoutfs.files.items import Items
 from scoutfs.files.namespace.links import links
 from scoutfs.files.store import LockRequest, inode_request
+from scoutfs.files.xattr.reading import find_xattr
+from scoutfs.format.ioctl import POLICY_XATTR
 from scoutfs.format.payloads import LockMode
+from scoutfs.format.superblock import ROOT_INO
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.log import Log
 from scoutfs.mount.host.threads import (
@@ -56,6 +59,12 @@ SCAN_SHARE = 0.05
 """Largest share of the time for these searches, on hosts with very many threads."""
 LOOKERS_MAX = LINKS_MAX = 1000
 """Number of threads that are remembered for a file, and of its names that are expired."""
+ARCHIVER_GRACE = 30.0
+"""Seconds for which writers wait on a full volume without a sign of the archiver, which may be starting."""
+RECALL_PATIENCE = 60.0
+"""Seconds for which no request gives way while our archiver runs: it needs none of the kernel's locks."""
+FIRST_PAUSE, LONGEST_PAUSE = 0.05, 0.5
+"""Seconds between two attempts of such a writer."""
 
 Result = TypeVar("Result")
 
@@ -78,6 +87,7 @@ class _Watch:
     failed: dict[int, _Failure] = field(default_factory=dict)
     yielders: set[int] = field(default_factory=set)
     is_used: bool = True
+    since: float = field(default_factory=trio.current_time)
 
 
 class StagingWaits:
@@ -89,23 +99,34 @@ class StagingWaits:
         self.watched: dict[int, _Watch] = {}
         self._calls, self._frozen = Calls(), FrozenDirectories()
         self._watch_begun = trio.Event()
+        self._full_since = float("-inf")
 
-    async def once_staged(self, op: Waits, locks: KernelLocks, attempt: Callable[[], Awaitable[Result]]) -> Result:
-        """Call `attempt` until it needs no offline data; return its result.
+    async def once_staged(
+        self, op: Waits, locks: KernelLocks, attempt: Callable[[], Awaitable[Result]], ino: int = 0
+    ) -> Result:
+        """Call `attempt` until it needs neither offline data nor space that an archiver can free; return its result.
+
+        ino: file for which it allocates blocks
 
         Raises OSError: the error that the archive has reported, or EINTR to give way.
         """
-        pages, waiter = self._cache.pages, None
+        pages, waiter, pause = self._cache.pages, None, FIRST_PAUSE
         try:
             while True:
                 try:
                     return await attempt()
                 except OfflineError as error:
-                    if waiter is None and not (error.ino in self.watched and self.watched[error.ino].yielders):
-                        self._log(logging.WARNING, f"{error}; a request is blocked until the data is staged")
                     waiter = self.waiters.add(error, op, locks, waiter)
+                except NoDataSpace:
+                    if not locks.inode:  # write-back: a revocation waits for it, and the archiver for that lock
+                        raise
+                    waiter = self.waiters.add(OfflineError(ino, 0, 0), Waits.SPACE, locks, waiter)
                 # staging through another mount needs the lock, whose revocation must not block on these pages
                 with nullcontext() if locks.pages is None else pages.staging(waiter.ino, *locks.pages):
+                    if waiter.op is Waits.SPACE:
+                        await self._wait_for_space(pause)
+                        pause = min(2 * pause, LONGEST_PAUSE)
+                        continue
                     if locks.inode or locks.pages:
                         await self._watch(waiter.ino)
                     await self._fail_early(waiter)
@@ -116,6 +137,10 @@ class StagingWaits:
                 if locks.pages is not None and op is not Waits.READ:
                     # they were left out when the lock was revoked
                     pages.invalidate_after_reply(waiter.ino, *locks.pages)
+
+    async def has_archiver(self) -> bool:
+        """Return True if the volume has the policy of an archiver."""
+        return await self._client.ask(_read_lock(ROOT_INO), find_xattr, ROOT_INO, POLICY_XATTR) is not None
 
     async def before_change(self, ino: int, pid: int) -> None:
         """Let a truncation wait now, while the kernel asks for the file's capabilities and holds no lock yet."""
@@ -160,7 +185,7 @@ class StagingWaits:
                 self._watch_begun = trio.Event()
                 await self._watch_begun.wait()
             await trio.sleep(pause)
-            waiters = [waiter for waiter in self.waiters if waiter.locks.inode or waiter.locks.pages]
+            waiters = [it for it in self.waiters if it.op & Waits.OFFLINE and (it.locks.inode or it.locks.pages)]
             waited_for = {waiter.ino for waiter in waiters}
             for ino, watch in list(self.watched.items()):
                 # a program that has given way usually calls again at once
@@ -175,6 +200,16 @@ class StagingWaits:
                 await self._give_way(waiters, found & before)
                 before = found
 
+    async def _wait_for_space(self, pause: float) -> None:
+        """Give the archiver time to free blocks.  Raises NoDataSpace if there is none."""
+        if not await self.has_archiver():
+            raise NoDataSpace("no free data block is left")
+        if self._full_since <= self.waiters.listened_at:
+            self._full_since = trio.current_time()
+        if trio.current_time() - self._full_since > ARCHIVER_GRACE:
+            raise NoDataSpace("no free data block is left, and scoutfs-archive does not run on this host")
+        await trio.sleep(pause)
+
     async def _give_way(self, waiters: list[Waiter], blocked: set[Sleep]) -> None:
         calls = await self._calls.of([*(sleep.tid for sleep in blocked), *(waiter.locks.pid for waiter in waiters)])
         host = HostThreads(blocked, calls, {ino: watch.lookers for ino, watch in self.watched.items()})
@@ -183,7 +218,11 @@ class StagingWaits:
                 # readahead that nobody waits for: it would keep the locks of its file beyond close(2)
                 waiter.error = errno.EIO
                 self._cache.pages.wake_waiters(waiter.ino)
-        found = [*obstacles(waiters, host), *self._frozen.obstacles(waiters, host, trio.current_time())]
+        now = trio.current_time()
+        if now - max(self.waiters.listened_at, self.waiters.relayed_at) < ARCHIVER_GRACE:
+            late = {ino for ino, watch in self.watched.items() if now - watch.since > RECALL_PATIENCE}
+            waiters = [waiter for waiter in waiters if waiter.ino in late]
+        found = [*obstacles(waiters, host), *self._frozen.obstacles(waiters, host, now)]
         for waiter, tid, by_name in found:
             if by_name and waiter.ino in self.watched:
                 self.watched[waiter.ino].yielders.add(waiter.locks.pid)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import IntFlag
 from itertools import groupby
 from typing import NamedTuple
 
 from scoutfs.files.errors import OfflineError
 from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.format.ioctl import WAITS_FOR_SPACE, WAITS_REMOTELY
 
 
 class Waits(IntFlag):
@@ -18,6 +19,11 @@ class Waits(IntFlag):
     READ = 1
     WRITE = 2
     CHANGE_SIZE = 4
+    OFFLINE = READ | WRITE | CHANGE_SIZE
+    SPACE = WAITS_FOR_SPACE
+    """A change that needs blocks of a full volume."""
+    REMOTE = WAITS_REMOTELY
+    """A request of another node."""
 
 
 class KernelLocks(NamedTuple):
@@ -57,10 +63,17 @@ class AwaitedBlock(NamedTuple):
 
 
 class DataWaiters:
-    """Table of the blocked requests."""
+    """Table of the blocked requests, the oldest first.
+
+    on_wait: called when a request begins to wait
+    listened_at: monotonic time at which an archiver has last asked for the waiters
+    relayed_at: the same for the archiver of another node
+    """
 
     def __init__(self) -> None:
-        self._waiters: set[Waiter] = set()
+        self._waiters: dict[Waiter, None] = {}
+        self.on_wait: Callable[[], None] = lambda: None
+        self.listened_at = self.relayed_at = float("-inf")
 
     def __iter__(self) -> Iterator[Waiter]:
         return iter(self._waiters)
@@ -70,20 +83,20 @@ class DataWaiters:
 
         known: result of an earlier call for the same request
         """
-        if known is None:
-            known = Waiter(error.ino, 0, op, locks)
-            self._waiters.add(known)
-        known.block = error.offset // BLOCK_SIZE
+        known = known or Waiter(error.ino, 0, op, locks)
+        known.block, known.op = error.offset // BLOCK_SIZE, op
         known.check()
+        self._waiters[known] = None
+        self.on_wait()
         return known
 
     def remove(self, waiter: Waiter) -> None:
         """Remove a request."""
-        self._waiters.discard(waiter)
+        self._waiters.pop(waiter, None)
 
     def behind(self, ino: int, block: int) -> Iterator[AwaitedBlock]:
         """Yield the awaited blocks after the given one, ordered by inode and block."""
-        places = sorted((waiter.ino, waiter.block, waiter.op) for waiter in self._waiters)
+        places = sorted((waiter.ino, waiter.block, waiter.op) for waiter in self._waiters if waiter.op & Waits.OFFLINE)
         for (found, at), waiters in groupby(places, key=lambda place: place[:2]):
             if (found, at) > (ino, block):
                 ops = Waits(0)

@@ -10,7 +10,7 @@ import trio
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.writing import write
-from scoutfs.files.errors import NotPermitted, OfflineError, TruncatePending
+from scoutfs.files.errors import NoDataSpace, NotPermitted, OfflineError, TruncatePending
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.protocol import Request
@@ -41,6 +41,7 @@ class Write:
         self.direct = not self.pages and (direct_io or request.flags & os.O_DIRECT != 0)
         self._has_hidden = self._is_misplaced = self._announces = False
         self._answered: trio.Event | None = None
+        self._done, self._goes_on = 0, True
         if not self.direct:
             self.cache.pages.will_cache(ino)
 
@@ -58,11 +59,7 @@ class Write:
             if not request.flags & os.O_DSYNC and self._at_once():
                 done = length
             else:
-                pages = None if self.direct else whole_blocks(self.offset, length)
-                attempt = self._past_the_cache if self.direct else self._through_the_cache
-                done = await self.runner.staging.once_staged(
-                    Waits.WRITE, KernelLocks(request.pid, pages, not self.pages), attempt
-                )
+                done = await self._with_waits()
                 if not self.pages:
                     await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
             if not (self.direct or self.pages) and (
@@ -83,6 +80,20 @@ class Write:
                 self.size.write_answered(self._has_hidden, not done and request.flags & os.O_DIRECT != 0)
             if self._answered is not None:
                 self._answered.set()
+
+    async def _with_waits(self) -> int:
+        """Write the bytes; a wait for the archiver does not make it a short write, which programs take for ENOSPC."""
+        pages = None if self.direct else whole_blocks(self.offset, len(self.data))
+        locks = KernelLocks(self.request.pid, pages, not self.pages)
+        attempt = self._past_the_cache if self.direct else self._through_the_cache
+        try:
+            while self._goes_on:
+                self._goes_on = False
+                self._done = await self.runner.staging.once_staged(Waits.WRITE, locks, attempt, self.ino)
+        except (ScoutfsError, OSError, trio.Cancelled):
+            if not self._done:
+                raise
+        return self._done
 
     def _at_once(self) -> bool:
         """Write all bytes without blocking; return False, with nothing changed, if that is impossible."""
@@ -165,19 +176,20 @@ class Write:
 
     async def _in_steps(self, through: Executor) -> int:
         """Write the bytes in as many operations as they need."""
-        done = 0
+        done = self._done
         while done < len(self.data):
             try:
                 await self.runner.client.wait_for_room()
                 old_size, found, length = await self.runner.run_through(through, _write_next, self, done)
-            except (ScoutfsError, OSError, trio.Cancelled):
-                if done and not self.pages:
+            except (ScoutfsError, OSError, trio.Cancelled) as error:
+                if done > self._done and not self.pages:
+                    self._goes_on = isinstance(error, NoDataSpace | OfflineError)
                     break
                 raise
             self._written(old_size, self.offset + done, found, length)
             done += length
         if self.appends and not self.direct:
-            self._answered = trio.Event()
+            self._answered = self._answered or trio.Event()
             self.cache.pages.appended(self.ino, self.offset, done, self.request.pid, self._answered)
         return done
 

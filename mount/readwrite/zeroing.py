@@ -29,7 +29,9 @@ class Zeroing:
 
     async def run(self) -> None:
         """Zero the bytes once the file is online.  After a failure, some of them may be zeros."""
-        await self._runner.staging.once_staged(Waits.WRITE, KernelLocks(self._pid, inode=True), self._in_steps)
+        await self._runner.staging.once_staged(
+            Waits.WRITE, KernelLocks(self._pid, inode=True), self._in_steps, self._ino
+        )
 
     async def _in_steps(self) -> None:
         try:

@@ -29,9 +29,6 @@ LOG_AFTER = 30.0
 SHOWN_MAX = 200
 """Maximum number of requests that `text` lists."""
 
-_LOCK_WAIT = "setlkw"
-"""Wait for a file lock, which is no sign of a fault."""
-
 
 @dataclass(slots=True)
 class _Waiting:
@@ -102,8 +99,9 @@ class InflightRequests:
         return "".join(f"{line}\n" for line in lines)
 
     def _blocked(self, now: float) -> list[_Waiting]:
+        # a wait that any signal ends, such as that for a file lock, is no sign of a fault
         requests = self._requests.values()
-        return [it for it in requests if now - it.since >= POLL_INTERVAL and it.request.name != _LOCK_WAIT]
+        return [it for it in requests if now - it.since >= POLL_INTERVAL and it.request.interruptible is None]
 
     async def watch(self) -> None:
         """Poll the blocked requests until cancelled."""
@@ -123,7 +121,7 @@ class InflightRequests:
                 break
             if lost or self._is_unwanted(waiting, age, now):
                 waiting.request.scope.cancel()
-            if age >= LOG_AFTER and not waiting.is_logged and waiting.request.name != _LOCK_WAIT:
+            if age >= LOG_AFTER and not waiting.is_logged and waiting.request.interruptible is None:
                 waiting.is_logged = True
                 why = self._waiting_for()
                 text = f"{_described(waiting.request)} has waited for {age:.0f} s"

@@ -44,6 +44,7 @@ from scoutfs.mount.host import syscalls
 from scoutfs.mount.host.daemonize import ExitCode, not_ignored, notify_service_manager
 from scoutfs.mount.ioctl.call import Cluster, MountParts
 from scoutfs.mount.ioctl.caller import Callers
+from scoutfs.mount.ioctl.recalls import RecallRelay
 from scoutfs.mount.ioctl.requests import handlers
 from scoutfs.mount.readonly.files import ReadOnlyFiles
 from scoutfs.mount.readonly.volume_reader import RootsSource, VolumeReader
@@ -188,8 +189,10 @@ class RunningMount:
         if writing is not None:
             files: Files = writing.files(root, errors.damaged, acl=acl)
             locks = writing.lock_handlers(callers, lambda: self.operations.unanswered())
+            waiters = writing.runner.staging.waiters
         else:
             files = ReadOnlyFiles(reader, root, self._log, errors.damaged, Notifications(attached.fuse), acl=acl)
+            waiters = files.waiters
         legacy.tree.root = control_directory(view)
         self.operations: Operations = Operations(
             attached.fuse,
@@ -212,9 +215,10 @@ class RunningMount:
         legacy.give_to(self.operations, None if writing is None else writing.cache)
         self._rejoining = Rejoining(view, self.operations, writing, legacy, attached, successor)
         client.on_end = self._rejoining.ended
-        # a read-only mount asks its client only for the free space
-        runner = None if writing is None else writing.runner
-        parts = MountParts(runner, cast(Cluster, client), reader, view.rid, attached.is_fuseblk, view.options.given)
+        # a mount without a cluster asks its client only for the free space
+        runner, cluster = None if writing is None else writing.runner, cast(Cluster, client)
+        self._relay = RecallRelay(waiters, cluster, self.operations.unanswered, self._log)
+        parts = MountParts(runner, cluster, reader, view.rid, attached.is_fuseblk, view.options.given, self._relay)
         self.operations.ioctls.update(handlers(parts, callers))
         if writing is not None and writing.file_locks is not None:
             view.list_locks = writing.file_locks.listing
@@ -254,6 +258,7 @@ class RunningMount:
                 notifications = BlockingNotifications(Notifications(self._attached.fuse))
                 cache = None if self._writing is None else self._writing.cache
                 nursery.start_soon(invalidate_without_lease, renewals, self.operations, notifications, cache)
+                nursery.start_soon(self._relay.run, None if self._writing is None else self._writing.runner.staging)
             if self._view.volume.key is not None:
                 nursery.start_soon(self._keep_key, self._view.volume.key)
             nursery.start_soon(self._keep_control_cached)

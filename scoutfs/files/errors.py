@@ -97,6 +97,10 @@ class NoSpace(FileError):
     number = errno.ENOSPC
 
 
+class NoDataSpace(NoSpace):
+    """No free block of the data device is left (ENOSPC)."""
+
+
 class QuotaExceeded(FileError):
     """A quota is exceeded (EDQUOT)."""
 

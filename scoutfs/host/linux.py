@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import struct
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -15,6 +16,8 @@ SHORTAGES = frozenset({errno.ENOMEM, errno.ENOBUFS, errno.EMFILE, errno.ENFILE})
 """Errors of a host that has no memory or no descriptors at the moment."""
 
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438
+_OPEN_TREE, _OPEN_TREE_CLONE, _AT_FDCWD = 428, 1, -100
+_LIBC = ctypes.CDLL(None, use_errno=True)
 _MFD_CLOEXEC = 1
 _CLONE_NEWNS, _CLONE_NEWNET = 0x20000, 0x40000000
 _PUNCH_HOLE_KEEP_SIZE = 3
@@ -91,6 +94,16 @@ def mount(source: str, directory: str, kind: str, flags: int, data: str) -> None
     _call("mount", os.fsencode(source), os.fsencode(directory), os.fsencode(kind), int(flags), os.fsencode(data))
 
 
+def open_by_handle(mount: int, type: int, handle: bytes, flags: int) -> int:
+    """Call open_by_handle_at(2)."""
+    return _call("open_by_handle_at", mount, struct.pack("Ii", len(handle), type) + handle, flags)
+
+
+def clone_mount(directory: str) -> int:
+    """Return a descriptor of a detached clone of a mount: its use makes no umount(2) fail."""
+    return _call("syscall", _OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC)
+
+
 def punch_hole(fd: int, offset: int, length: int) -> None:
     """Free the blocks of a byte range of a file, which keeps its size; see fallocate(2)."""
     _call("fallocate64", fd, _PUNCH_HOLE_KEEP_SIZE, ctypes.c_int64(offset), ctypes.c_int64(length))
@@ -108,7 +121,7 @@ def write_durably(fd: int, parts: Sequence[bytes | bytearray | memoryview], offs
 
 
 def _call(name: str, *arguments: int | bytes | ctypes.c_int64) -> int:
-    function = getattr(ctypes.CDLL(None, use_errno=True), name, None)
+    function = getattr(_LIBC, name, None)
     if function is None:
         raise OSError(errno.ENOSYS, f"the C library has no {name}")
     # variadic functions read whole registers

@@ -58,10 +58,13 @@ class MountedPath:
 
     Requests have no timeout; the reason for a delay is reported once on standard error.
     The constructor and all methods raise ScoutfsError.
+
+    name: the file in messages, by default `path`
     """
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
+    def __init__(self, path: str | os.PathLike[str], name: str = "") -> None:
         self._path = os.fspath(path)
+        self._name = name or self._path
         self._descriptors: dict[int, int] = {}
         self._is_in_reach = True
         with ExitStack() as stack, self._errors():
@@ -132,12 +135,15 @@ class MountedPath:
         """Free the blocks of a range of bytes."""
         self.call(abi.RELEASE, os.O_WRONLY, offset=offset, length=length, data_version=data_version)
 
-    def stage(self, offset: int, data: bytes, data_version: int) -> None:
-        """Write data from the archive; in pieces that fit an envelope if the mount cannot read this process."""
+    def stage(self, offset: int, data: bytes, data_version: int, ino: int = 0) -> None:
+        """Write data from the archive; in pieces that fit an envelope if the mount cannot read this process.
+
+        ino: the file, if it is another one
+        """
         if self._is_in_reach:
             address = ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0
             try:
-                return self._stage(offset, address, len(data), data_version)
+                return self._stage(ino, offset, address, len(data), data_version)
             except ScoutfsError as error:
                 if error.errno != errno.EPERM:
                     raise
@@ -145,7 +151,7 @@ class MountedPath:
         size = ROOM // BLOCK_SIZE * BLOCK_SIZE
         for at in range(0, len(data), size):
             piece = data[at : at + size]
-            self._stage(offset + at, abi.BUFFER_AT, len(piece), data_version, piece)
+            self._stage(ino, offset + at, abi.BUFFER_AT, len(piece), data_version, piece)
         return None
 
     def sync(self) -> None:
@@ -159,10 +165,11 @@ class MountedPath:
             with self._errors():
                 linux.syncfs(self._descriptor(os.O_RDONLY))
 
-    def _stage(self, offset: int, address: int, length: int, data_version: int, buffer: bytes = b"") -> None:
+    def _stage(self, ino: int, offset: int, address: int, length: int, data_version: int, buffer: bytes = b"") -> None:
         fields = {"offset": offset, "data": address, "length": length, "data_version": data_version}
-        if (staged := self.call(abi.STAGE, os.O_WRONLY, buffer, **fields).result) != length:
-            raise ScoutfsError(f"{self._path}: only {staged} of {length} bytes were staged", errno.EIO)
+        ioctl, access = (abi.STAGE_INODE, os.O_RDONLY) if ino else (abi.STAGE, os.O_WRONLY)
+        if (staged := self.call(ioctl, access, buffer, ino=ino, **fields).result) != length:
+            raise ScoutfsError(f"{self._name}: only {staged} of {length} bytes were staged", errno.EIO)
 
     def _descriptor(self, access: int) -> int:
         if access not in self._descriptors:
@@ -176,7 +183,7 @@ class MountedPath:
             self._open.callback(os.close, fd)
             # all requests concern the file of `status`, even if another one gets its name
             if not os.path.samestat(os.fstat(fd), self.status):
-                raise ScoutfsError(f"{self._path}: it was replaced meanwhile", errno.ESTALE)
+                raise ScoutfsError(f"{self._name}: it was replaced meanwhile", errno.ESTALE)
             self._descriptors[access] = fd
         return self._descriptors[access]
 
@@ -187,12 +194,12 @@ class MountedPath:
             yield
         except OSError as error:
             number = error.errno or errno.EIO
-            raise ScoutfsError(f"{self._path}: {_REASONS.get(number, error.strerror)}", number) from error
+            raise ScoutfsError(f"{self._name}: {_REASONS.get(number, error.strerror)}", number) from error
 
     def _explain_delay(self, closed: threading.Event) -> None:
         with suppress(OSError):
             while not closed.wait(REPORT_TIMEOUT):
-                mount = mount_of(os.path.abspath(self._path), mount_table())
+                mount = mount_of(os.path.abspath(self._name), mount_table())
                 if mount and mount.is_scoutfs and (text := Path(mount.target, ".scoutfs/waiting").read_text()):
                     print(f"scoutfs: {text.strip()}", file=sys.stderr)
                     return

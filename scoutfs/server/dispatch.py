@@ -7,12 +7,15 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+import trio
+
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.logs import LogMergeComplete, LogTrees
 from scoutfs.format.members import NetMembers
 from scoutfs.format.net import Command, NetError
 from scoutfs.format.payloads import NetCount, NetLend, NetLock, NetResizeDevices, NetRid, OpenInoMapArgs
+from scoutfs.format.recalls import WantedBlock, build_recalls, parse_recalls
 from scoutfs.format.srch import SrchCompact
 from scoutfs.format.superblock import VolumeOptions
 from scoutfs.log import Log, RepeatFilter
@@ -20,6 +23,7 @@ from scoutfs.metadata.free_space import Statfs
 from scoutfs.metadata.snapshot import ROOTS_SIZE, Roots, build_roots
 from scoutfs.network.session import PeerRequest, ServerSession, SessionError
 from scoutfs.server.locks.lock_and_omap import LockAndOmapService
+from scoutfs.server.locks.recall_board import RecallBoard
 from scoutfs.server.requests import VolumeRequests
 from scoutfs.server.trees.items import Declined
 
@@ -50,6 +54,15 @@ def _disconnect(session: ServerSession, request: PeerRequest, text: str) -> None
 
 def _send_empty_roots(session: ServerSession, request: PeerRequest, text: str) -> None:
     session.respond(request, bytes(ROOTS_SIZE))  # no error, like the original (spec 03 §4)
+
+
+def _recalls(
+    answer: Callable[[int, list[WantedBlock], float], list[WantedBlock]],
+    rid: int,
+    session: ServerSession,
+    request: PeerRequest,
+) -> None:
+    session.respond(request, build_recalls(answer(rid, parse_recalls(request.payload), trio.current_time())))
 
 
 class _Route(NamedTuple):
@@ -96,7 +109,7 @@ class RequestDispatcher:
         self._spawn, self._wake = spawn, wake
         self._log, self._counters = log, counters
         self._failures = RepeatFilter(log)
-        task, shared = self._in_task, self._shared
+        task, shared, board = self._in_task, self._shared, RecallBoard()
         self._routes = {
             Command.ALLOC_INODES: _Route(task(volume.alloc_inodes), NetCount),
             Command.GET_LOG_TREES: _Route(task(volume.get_log_trees)),
@@ -123,6 +136,8 @@ class RequestDispatcher:
             Command.FILE_LOCKS: _Route(locks.file_lock_messages, _ANY_SIZE),
             Command.GROWTH: _Route(locks.open_ino_map, _ANY_SIZE),
             Command.LEND: _Route(task(volume.lend), NetLend),
+            Command.POST_RECALLS: _Route(partial(_recalls, board.post), _ANY_SIZE),
+            Command.TAKE_RECALLS: _Route(partial(_recalls, board.take), _ANY_SIZE),
         }
 
     def dispatch(self, rid: int, session: ServerSession, request: PeerRequest) -> None:

@@ -203,10 +203,11 @@ def cpu_seconds(mount: Mount) -> float:
 
 def memory(mount: Mount, *, peak: bool = False) -> float:
     """Return the memory of all processes of a mount (PSS) in MiB: the present sum, or the sum of their peaks."""
-    return sum(_memory(pid, peak=peak) for pid in mount.pids.values()) / 1024
+    return sum(process_memory(pid, peak=peak) for pid in mount.pids.values()) / 1024
 
 
-def _memory(pid: int, *, peak: bool) -> int:
+def process_memory(pid: int, *, peak: bool) -> int:
+    """Return the PSS of a process in KiB."""
     sizes = {}
     for name in ("status", "smaps_rollup"):
         for line in Path(f"/proc/{pid}/{name}").read_text().splitlines():

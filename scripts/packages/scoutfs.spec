@@ -38,14 +38,14 @@ PYTHON=%{python} PREFIX=%{_prefix} DESTDIR=%{buildroot} scripts/install
 %(sed 1d scripts/packages/debian/scoutfs.prerm)
 
 %post
-%{?systemd_post:%systemd_post scoutfs-fenced.service scoutfs-metrics.service}
+%{?systemd_post:%systemd_post scoutfs-fenced.service scoutfs-metrics.service scoutfs-archive.service}
 
 %preun
 %(sed 1d scripts/packages/debian/scoutfs.prerm)
-%{?systemd_preun:%systemd_preun scoutfs-fenced.service scoutfs-metrics.service}
+%{?systemd_preun:%systemd_preun scoutfs-fenced.service scoutfs-metrics.service scoutfs-archive.service}
 
 %postun
-%{?systemd_postun_with_restart:%systemd_postun_with_restart scoutfs-fenced.service scoutfs-metrics.service}
+%{?systemd_postun_with_restart:%systemd_postun_with_restart scoutfs-fenced.service scoutfs-metrics.service scoutfs-archive.service}
 
 %files
 %{_prefix}/bin/scoutfs

@@ -294,6 +294,8 @@ def test_constants_have_the_values_of_the_specification() -> None:
         "GROWTH": 144,
         "GET_FAULTS": 152,
         "LEND": 156,
+        "POST_RECALLS": 160,
+        "TAKE_RECALLS": 161,
     }
     assert [int(command) for command in net.Command if command < 128] == list(range(20))
 

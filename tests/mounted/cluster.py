@@ -241,11 +241,11 @@ class Cluster:
         self._started.append(process)
         return process
 
-    def fork(self, *command: str) -> subprocess.Popen[str] | Forked:
+    def fork(self, *command: str, constants: Mapping[str, object] | None = None) -> subprocess.Popen[str] | Forked:
         """Do the same as `start` for a command of `MODULES`, without the time for imports."""
         if self.prefix and not self.network:
             return self.start(*command)
-        self._started.append(warm_server().start(command, self.environment, self.network))
+        self._started.append(warm_server().start(command, self.environment, self.network, constants))
         return self._started[-1]
 
     # -- devices -----------------------------------------------------------------------------------------------------

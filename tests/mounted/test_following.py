@@ -164,7 +164,7 @@ def test_a_read_of_offline_data_blocks_until_it_is_staged(built: Built):
     with path.open("rb", buffering=0) as file:
         assert file.read(BLOCK) == b"a" * BLOCK, "the reader asked for no more"
     reader = built.cluster.start("cat", str(path))
-    wait_until(lambda: "are offline" in mount.log(), "a line in the log")
+    wait_until(lambda: "is offline: a request is blocked" in mount.log(), "a line in the log")
     reader.send_signal(signal.SIGINT)
     assert reader.wait(20) == -signal.SIGINT
 
@@ -173,7 +173,7 @@ def test_unmounting_interrupts_reads_of_offline_data(built: Built):
     archived(built)
     mount = built.mount(FAST, "wait=20", slot=0)
     reader = built.cluster.start("cat", str(mount.directory / "f"))
-    wait_until(lambda: "are offline" in mount.log(), "a line in the log")
+    wait_until(lambda: "is offline: a request is blocked" in mount.log(), "a line in the log")
     mount.umount("-f", "-l")
     assert reader.wait(20) != 0
 

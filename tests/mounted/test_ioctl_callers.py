@@ -417,9 +417,10 @@ def test_a_read_only_mount_answers_queries(mounts: list[Mount], top: Path):
         assert buffer[24:].startswith(f"{top.name}/file\0".encode())
         for number, *values in (
             (RELEASE, 0, 4096, 1), (STAGE, 1, 8, 0, 4096), (MOVE, fd, 0, 4096), (calls.PUNCH, 0, 4096, 1),
-            (SET_ATTR_X, 512), (calls.ADD_RULE,), (calls.INJECT,), (0x4010E80E,), (0x4028E806,),
+            (SET_ATTR_X, 512), (calls.ADD_RULE,), (calls.INJECT,), (0x4010E80E,),
         ):  # fmt: skip
             assert call(fd, number, *values) == -EROFS, hex(number)
+        assert call(fd, 0x4028E806) == 0, "DATA_WAITING"
     assert scoutfs("list-hidden-xattrs", path) == "scoutfs.hide.read\n"
     assert "mounted read-only" in scoutfs("release", "-V", "1", path, status=1)
 

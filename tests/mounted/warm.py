@@ -46,6 +46,7 @@ _IMPORTED_LATER = (
     "scoutfs.mount.session.preflight",
     "scoutfs.server.lifecycle",
     "scoutfs.tools.quorum",
+    "scoutfs.tools.archive",
 )
 _REQUEST_MAX = 1 << 17
 _CLONE_NEWNET = 0x40000000
@@ -134,11 +135,17 @@ class WarmServer:
                 texts.append(file.read().decode())
         return subprocess.CompletedProcess(command, status, *texts)
 
-    def start(self, command: Sequence[str], environment: Mapping[str, str], network: str = "") -> Forked:
+    def start(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        network: str = "",
+        constants: Mapping[str, object] | None = None,
+    ) -> Forked:
         """Start a command of `MODULES` in a process group of its own, with pipes as its standard streams."""
         (stdin, to_stdin), (from_stdout, stdout), (from_stderr, stderr) = os.pipe(), os.pipe(), os.pipe()
         try:
-            forked = self._fork(command, environment, {}, network, [stdin, stdout, stderr], own_group=True)
+            forked = self._fork(command, environment, constants or {}, network, [stdin, stdout, stderr], own_group=True)
         finally:
             for fd in (stdin, stdout, stderr):
                 os.close(fd)

@@ -13,7 +13,7 @@ import pytest
 SCRIPT = Path(__file__).parents[2] / "scripts" / "completion"
 
 CASES = [
-    ("scoutfs qu", {"quorum", "quota-add", "quota-del", "quota-list", "quota-wipe", "quota-restore"}),
+    ("scoutfs qu", {"quorum", "quota", "quota-add", "quota-del", "quota-list", "quota-wipe", "quota-restore"}),
     ("scoutfs quorum wat", {"watch"}),
     ("scoutfs cluster u", {"up"}),
     ("scoutfs fsck --j", {"--json"}),

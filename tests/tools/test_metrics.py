@@ -13,11 +13,15 @@ import pytest
 
 pytest.importorskip("prometheus_client")
 
+from dataclasses import replace
+
 from prometheus_client import generate_latest
 from prometheus_client.openmetrics import exposition
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from scoutfs import cli
+from scoutfs.archive.policy import Policy
+from scoutfs.archive.status import ArchiveStatus
 from scoutfs.format.faults import NodeFault, NodeFaultKind
 from scoutfs.quorum.status import Delay, QuorumStatus, Role
 from scoutfs.tools.metrics.families import Families, families
@@ -59,7 +63,9 @@ def complete(tmp_path_factory: pytest.TempPathFactory) -> Families:
     volume = read_volume(str(kernel_images.unpack("fresh-v2", "meta", tmp_path_factory.mktemp("v") / "m")))
     view = LiveMount('/mnt/"a"\n', volume.quorum.fsid, 2, 0, STATUS, True)
     mount = MountState(view.path, "", view, True, "10.0.0.1:1", 7, metrics=METRICS, read_at=1000.0)
-    return families([judge(volume.quorum.fsid, volume, (mount,), Thresholds())])
+    sums = {"lost": 1}
+    archive = ArchiveStatus(Policy("a", "/t"), sums, sums, 5.0, "/f", 6.0, 7.0, "host", True, {}, {}, [], {"get": 1})
+    return families([replace(judge(volume.quorum.fsid, volume, (mount,), Thresholds()), archive=archive)])
 
 
 class Fixed:

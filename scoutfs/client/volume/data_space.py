@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from scoutfs.client.volume.dirty_data import DirtyData
 from scoutfs.files.data.extent_map import Piece
-from scoutfs.files.errors import NoSpace
+from scoutfs.files.errors import NoDataSpace
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.store import CommitNeeded
 from scoutfs.format.checksum import Buffer
@@ -86,7 +86,7 @@ class MountSpace:
             if not self._cached:
                 # the next transaction can use the blocks that this one has freed
                 if self._avail.flags & LOW and not self._pending_frees:
-                    raise NoSpace("no free data block is left")
+                    raise NoDataSpace("no free data block is left")
                 raise CommitNeeded
             start, length = self._cached.pop()
             found = Extent(start, min(count, length))

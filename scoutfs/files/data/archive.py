@@ -101,7 +101,9 @@ def check_stage(inode: AnyInode, offset: int, length: int, data_version: int) ->
     _check_version(inode, data_version)
 
 
-def punch_offline(batch: WriteBatch, ino: int, offset: int, length: int, data_version: int) -> int:
+def punch_offline(
+    batch: WriteBatch, ino: int, offset: int, length: int, data_version: int, even_if_retained: bool = False
+) -> int:
     """Turn offline blocks of a file into a hole.
 
     Processes as much as fits in one transaction.  Returns the offset at which to continue, finally `offset` + `length`.
@@ -115,7 +117,7 @@ def punch_offline(batch: WriteBatch, ino: int, offset: int, length: int, data_ve
         raise BadRange(f"{length} bytes from {offset} on are not whole blocks")
     _check_regular(inode)
     _check_version(inode, data_version)
-    if inode.retention:
+    if inode.retention and not even_if_retained:
         raise NotPermitted(f"inode {ino} is retained")
     block, end = offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE
     for number in range(PUNCHED_MAX):

@@ -109,6 +109,8 @@ def preallocate(
     if not length:
         return end
     check_quota(batch, QuotaOp.DATA, Attributes(inode.proj, inode.uid, inode.gid))
+    if not keep_size and end > inode.size:
+        check_online(batch, inode, batch.space.total_blocks)  # its copy is of the present version
     batch.need_space()
     written_by(batch, inode, caller)
     block, last = offset // BLOCK_SIZE, (end - 1) // BLOCK_SIZE

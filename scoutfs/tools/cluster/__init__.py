@@ -17,10 +17,11 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import QUORUM_MAX_SLOTS
 from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.cluster.hosts import SeparateHost
-from scoutfs.tools.cluster.local import CLIENTS_MAX, LocalCluster, reported
+from scoutfs.tools.cluster.local import CLIENTS_MAX, IMAGE_SIZE, LocalCluster, reported
 from scoutfs.tools.cluster.status import leader_of, read_state, state_fields, state_text
 from scoutfs.tools.cluster.storage import StorageFault
 from scoutfs.tools.json_output import json_line
+from scoutfs.tools.mounted.arguments import size
 
 _SUMMARIES = MappingProxyType(
     {
@@ -117,7 +118,7 @@ def _up(args: argparse.Namespace) -> int:
             )
             undo.callback(_clean_up, new)
             try:
-                new.create()
+                new.create(args.data_size)
             except ScoutfsError as error:
                 if not separate or args.isolated:
                     raise
@@ -256,6 +257,13 @@ def _parser() -> argparse.ArgumentParser:
             action.add_argument(
                 "-o", dest="options", metavar="OPTIONS", default="", help="mount options of all members"
             )
+            action.add_argument(
+                "--data-size",
+                metavar="SIZE",
+                type=_data_size,
+                default=IMAGE_SIZE,
+                help="make the data device this small",
+            )
             action.add_argument("count", metavar="N", type=_count, help=f"number of members, up to {QUORUM_MAX_SLOTS}")
         if name in ("up", "add", "status"):
             action.add_argument("--json", action="store_true", help="print the state as one JSON object")
@@ -275,6 +283,12 @@ def _count(text: str) -> int:
     if not text.isdecimal() or not 1 <= int(text) <= QUORUM_MAX_SLOTS:
         raise argparse.ArgumentTypeError(f"'{text}' is not a number of members from 1 to {QUORUM_MAX_SLOTS}")
     return int(text)
+
+
+def _data_size(text: str) -> int:
+    if not 1 << 20 <= (found := size(text)) <= IMAGE_SIZE:
+        raise argparse.ArgumentTypeError(f"'{text}' is not between 1M and {IMAGE_SIZE >> 30}G")
+    return found
 
 
 def _clients(text: str) -> int:

@@ -147,10 +147,10 @@ class LocalCluster:
             return {host.nr: slot for host in hosts for slot in present if slot[1].address == host.address}
         return {nr: slot for nr, address in self._first_slots.items() for slot in present if slot[1] == address}
 
-    def create(self) -> None:
-        """Make the volume and the hosts.  Raises ScoutfsError."""
+    def create(self, data_size: int = IMAGE_SIZE) -> None:
+        """Make the volume, with `data_size` bytes for data, and the hosts.  Raises ScoutfsError."""
         with reported(self.directory):
-            make_volume(self.meta_image, self.data_image, self._first_slots)
+            make_volume(self.meta_image, self.data_image, self._first_slots, data_size)
             if self.separate:
                 self.separate.create([self.meta_image, self.data_image])
 
@@ -325,7 +325,9 @@ class LocalCluster:
         return f"{self.directory}: its processes have not ended after SIGKILL: a device may hang"
 
 
-def make_volume(meta_image: Path, data_image: Path, slots: Mapping[int, SlotAddress]) -> None:
+def make_volume(
+    meta_image: Path, data_image: Path, slots: Mapping[int, SlotAddress], data_size: int = IMAGE_SIZE
+) -> None:
     """Make a volume in two new sparse files.  Raises ScoutfsError or OSError."""
     for image in (meta_image, data_image):
         with image.open("xb") as file:
@@ -336,7 +338,7 @@ def make_volume(meta_image: Path, data_image: Path, slots: Mapping[int, SlotAddr
         created=time.time_ns(),
         fmt_vers=FORMAT_VERSION_MAX,
         meta_blocks=IMAGE_SIZE // LARGE_BLOCK_SIZE,
-        data_blocks=IMAGE_SIZE // SMALL_BLOCK_SIZE,
+        data_blocks=data_size // SMALL_BLOCK_SIZE,
         slots=slots,
     )
     with (

@@ -18,6 +18,7 @@ from prometheus_client.core import (
     SummaryMetricFamily,
 )
 
+from scoutfs.archive.status import ArchiveStatus
 from scoutfs.format.faults import NodeFaultKind
 from scoutfs.tools.json_output import json_id
 from scoutfs.tools.status.faults import told_fences, told_stalls
@@ -85,6 +86,8 @@ def families(reports: Iterable[StatusReport]) -> Families:
         states[_fsid(report)] = worst((report.severity, states.get(_fsid(report), report.severity)))
         _add_volume(found, report)
         _add_faults(found, report)
+        if report.archive is not None:
+            _add_archive(found, report.archive, {"fsid": _fsid(report)})
         for mount in report.mounts:
             labels = {"fsid": _fsid(report), "mountpoint": mount.directory}
             _add_mount(found, mount, labels)
@@ -135,6 +138,30 @@ def _add_faults(found: Families, report: StatusReport) -> None:
     for address, age in {fence.address: fence.seconds for fence in fences}.items():
         text = "Time since the present leader has last fenced a node of a host."
         found.gauge("scoutfs_last_fence_age_seconds", text, {"fsid": _fsid(report), "address": address}, age)
+
+
+def _add_archive(found: Families, archive: ArchiveStatus, labels: dict[str, str]) -> None:
+    text = "1 if a host does the background work for the archive and the quotas."
+    found.gauge("scoutfs_archive_worker_up", text, labels, bool(archive.worker))
+    text = "Number of background jobs that fail, and of faults that programs wait for."
+    faults = len(archive.errors) + any(waiter["is_fault"] for waiter in archive.waiters)
+    found.gauge("scoutfs_archive_faults", text, labels, faults)
+    if archive.policy is None:
+        return
+    for name, text, value in (
+        ("oldest_uncopied_seconds", "Age of the oldest data without a copy.", archive.oldest_age or 0),
+        ("copy_after_seconds", "Setting copy-after.", archive.policy.copy_after),
+        ("catalog_age_seconds", "Time since the catalog was up to date.", archive.catalog_age),
+        ("recaller_up", "1 if the archive service runs on this host.", archive.has_recaller),
+        ("waiters", "Number of files that programs wait for on this host.", len(archive.waiters)),
+    ):
+        found.gauge(f"scoutfs_archive_{name}", text, labels, value)
+    for state, count in archive.files.items():
+        found.gauge("scoutfs_archive_files", "Number of files by state.", labels | {"state": state}, count)
+        found.gauge("scoutfs_archive_bytes", "Data by state.", labels | {"state": state}, archive.bytes[state])
+    for method, count in archive.requests.items():
+        text = "Requests of this host to the target by method, and those of them that have failed."
+        found.counter("scoutfs_archive_requests", text, labels | {"method": method}, count)
 
 
 def _add_mount(found: Families, mount: MountState, labels: Mapping[str, str]) -> None:

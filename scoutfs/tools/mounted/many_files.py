@@ -43,7 +43,7 @@ Action = Callable[[ListedFile, MountedPath, Advance], dict[str, Any]]
 """Work on a regular file.  It reports its bytes, and returns fields for `--json`.  Raises ScoutfsError."""
 
 
-def add_list(parser: Parser) -> None:
+def add_list(parser: argparse.ArgumentParser) -> None:
     """Add the options `--files-from`, `-0` and `--json`."""
     parser.add_argument("--files-from", metavar="LIST", help="read the files from LIST, - for standard input")
     parser.add_argument("-0", "--null", action="store_true", help="each field of a list ends with a zero byte")
@@ -84,7 +84,7 @@ def for_each_file(
     if bool(args.operands) == (args.files_from is not None):
         parser.error("give the files either as operands or with --files-from")
     problems, count = Problems(parser.prog.removeprefix("scoutfs ")), len(args.operands)
-    rows = ([file] for file in args.operands) if count else _rows(args.files_from, len(names), null=args.null)
+    rows = ([file] for file in args.operands) if count else listed_rows(args.files_from, len(names), null=args.null)
     with shown_progress(lambda: count or None, wanted=not ((prints or args.json) and sys.stdout.isatty())) as advance:
         for row in rows:
             try:
@@ -126,7 +126,7 @@ def _entry(row: Sequence[str], names: Sequence[str]) -> ListedFile:
     return entry._replace(version=int(found[1]), ino=int(found[2]) if found[2] else None)
 
 
-def _rows(path: str, width: int, *, null: bool) -> Iterator[list[str]]:
+def listed_rows(path: str, width: int, *, null: bool) -> Iterator[list[str]]:
     """Yield the fields of each entry of a list.  Raises ScoutfsError."""
     rest, row = b"", list[str]()
     try:

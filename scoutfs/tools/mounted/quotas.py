@@ -6,10 +6,9 @@ import argparse
 import sys
 from collections.abc import Callable, Iterable, Sequence
 
-from scoutfs.files.quota_rules import FORM, Rule, decode_rule, encode_rule, parse_rule, rank, rule_text
-from scoutfs.format import ioctl as abi
-from scoutfs.format.quota import QuotaRule, QuotaRuleFlag
-from scoutfs.ioctl.client import ROOM, MountedPath
+from scoutfs.files.quota_rules import FORM, Rule, parse_rule, rank, rule_text
+from scoutfs.format.quota import QuotaRuleFlag
+from scoutfs.ioctl.mounted_volume import MountedVolume
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser
 from scoutfs.tools.reading.arguments import add_json
@@ -28,12 +27,12 @@ _RESTORE = "  scoutfs quota-restore -p /mnt/scoutfs < rules"
 
 def quota_add(argv: Sequence[str]) -> int:
     """Run `quota-add`; return the exit status."""
-    return _change_rule("quota-add", "Add", abi.ADD_QUOTA_RULE, argv)
+    return _change_rule("quota-add", "Add", MountedVolume.add_quota_rule, argv)
 
 
 def quota_del(argv: Sequence[str]) -> int:
     """Run `quota-del`; return the exit status."""
-    return _change_rule("quota-del", "Delete", abi.DEL_QUOTA_RULE, argv)
+    return _change_rule("quota-del", "Delete", MountedVolume.delete_quota_rule, argv)
 
 
 def quota_list(argv: Sequence[str]) -> int:
@@ -59,7 +58,7 @@ def quota_restore(argv: Sequence[str]) -> int:
     return _for_all_rules("quota-restore", description, _RESTORE, _restore, argv)
 
 
-def _change_rule(command: str, verb: str, ioctl: abi.Ioctl, argv: Sequence[str]) -> int:
+def _change_rule(command: str, verb: str, change: Callable[[MountedVolume, Rule], None], argv: Sequence[str]) -> int:
     parser = mount_parser(
         f"scoutfs {command}",
         description=f"{verb} a quota rule.  The change takes effect immediately on all mounts.\n\n{_RULE_HELP}",
@@ -69,9 +68,9 @@ def _change_rule(command: str, verb: str, ioctl: abi.Ioctl, argv: Sequence[str])
     add_mount(parser)
 
     def run(args: argparse.Namespace) -> int:
-        rule = encode_rule(parse_rule(args.rule))
-        with MountedPath(args.path) as volume:
-            volume.call(ioctl, rule=rule)
+        rule = parse_rule(args.rule)
+        with MountedVolume(args.path) as volume:
+            change(volume, rule)
         return 0
 
     return parser.run(argv, run)
@@ -88,36 +87,32 @@ def _for_all_rules(
 
 
 def _list(args: argparse.Namespace) -> int:
-    with MountedPath(args.path) as volume:
+    with MountedVolume(args.path) as volume:
         _print_rules(_read_rules(volume, unsorted=args.unsorted), json_lines=args.json)
     return 0
 
 
 def _wipe(args: argparse.Namespace) -> int:
-    with MountedPath(args.path) as volume:
+    with MountedVolume(args.path) as volume:
         for rule in _read_rules(volume, unsorted=args.unsorted):
             # Print first: if the command is interrupted, every deleted rule can be restored.
             _print_rules([rule], json_lines=args.json)
-            volume.call(abi.DEL_QUOTA_RULE, rule=encode_rule(rule))
+            volume.delete_quota_rule(rule)
     return 0
 
 
 def _restore(args: argparse.Namespace) -> int:
     rules = [parse_rule(line) for line in sys.stdin if line.strip()]
-    with MountedPath(args.path) as volume:
+    with MountedVolume(args.path) as volume:
         for rule in rules if args.unsorted else _in_order(rules):
-            volume.call(abi.ADD_QUOTA_RULE, rule=encode_rule(rule))
+            volume.add_quota_rule(rule)
             _print_rules([rule], json_lines=args.json)
     return 0
 
 
-def _read_rules(volume: MountedPath, *, unsorted: bool) -> list[Rule]:
+def _read_rules(volume: MountedVolume, *, unsorted: bool) -> list[Rule]:
     """Return all rules."""
-    rules, size = list[Rule](), QuotaRule.sizeof()
-    position = {"room": ROOM // size}
-    while (reply := volume.call(abi.GET_QUOTA_RULES, **position)).result:
-        rules += [decode_rule(reply.rows[at : at + size]) for at in range(0, reply.result * size, size)]
-        position = reply.fields
+    rules = volume.quota_rules()
     return rules if unsorted else _in_order(rules)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
+from scoutfs.archive.status import read_status
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.isolated import Isolated, NoAnswer
 from scoutfs.host.mount_table import mount_table, recorded_options
@@ -20,6 +21,8 @@ from scoutfs.tools.status.volume import VolumeState, identify, read_volume
 
 _FIRST_SHARE = 0.6
 """Share of the timeout for the first read: that of the mounts, to find their devices, or of the device."""
+_ARCHIVE_TIMEOUT = 3.0
+"""Seconds for the state of the archive.  It needs the server, whose failure the mount may not have noticed yet."""
 _ON_THE_DEVICE = "members, log trees, and leaders of other hosts"
 """Parts of a report that come only from the metadata device."""
 
@@ -97,7 +100,7 @@ def _of_device(
     known = {str(place.control) for place in mounted}
     found += [Place(name, link) for name, link in linked.items() if name not in known and not link.is_symlink()]
     mounts = [state for state in _read_mounts(found, deadline) if state.view is None or state.view.fsid == fsid]
-    return judge(fsid, volume, tuple(mounts), thresholds)
+    return _with_archive(judge(fsid, volume, tuple(mounts), thresholds), deadline)
 
 
 def _by_volume(chosen: list[Place], thresholds: Thresholds, halfway: float, deadline: float) -> list[StatusReport]:
@@ -130,7 +133,20 @@ def _by_volume(chosen: list[Place], thresholds: Thresholds, halfway: float, dead
         fsid = key if isinstance(key, int) else volume.quorum.fsid if volume else None
         mounts = tuple(state for _, state in group)
         reports.append(judge(fsid, volume, mounts, thresholds, failure=failure, notes=notes))
-    return reports
+    return [_with_archive(report, deadline) for report in reports]
+
+
+def _with_archive(report: StatusReport, deadline: float) -> StatusReport:
+    """Add the state of the archive and the quotas, which only root gets, and only from a mount that works."""
+    roots = [it.directory for it in report.mounts if it.metrics and it.is_usable and not it.is_offline]
+    if not roots or os.geteuid():
+        return report
+    try:
+        found = Isolated(roots[0], read_status, *roots).result(min(deadline, time.monotonic() + _ARCHIVE_TIMEOUT))
+    except ScoutfsError as error:
+        return replace(report, notes=(*report.notes, f"archive and quotas: {error}"))
+    problems = [Problem(ProblemSeverity.DEGRADED, text) for text in found.problems()] if found else []
+    return replace(report, archive=found, problems=(*report.problems, *problems))
 
 
 def _identified(chosen: list[Place], states: list[MountState], deadline: float) -> list[Place]:

@@ -10,6 +10,7 @@ from scoutfs.tools.json_output import json_id, json_name
 from scoutfs.tools.quorum.as_json import fence_fields
 from scoutfs.tools.quorum.report import Table, plain_lines
 from scoutfs.tools.sizes import size_text
+from scoutfs.tools.status.archive import archive_rows
 from scoutfs.tools.status.faults import fence_text, told_fences, told_stalls
 from scoutfs.tools.status.keys import key_fields, keys_text
 from scoutfs.tools.status.mounts import MountState
@@ -66,6 +67,7 @@ def fields(report: StatusReport) -> dict[str, Any]:
             | {"rid": json_id(slot.rid) if slot.rid else None, "missing": slot.missing or None}
             for slot in report.slots
         ],
+        "archive": report.archive and report.archive.fields(),
         "keys": key_fields(report),
         "fence": [fence_fields(fence) for fence in report.fences],
         "last_fences": [fence.fields() for fence in told_fences(report.mounts)],
@@ -173,6 +175,7 @@ def _volume_lines(report: StatusReport) -> list[str]:
         fences = [f"mount {fence.rid:016x} at {fence.address}: {fence.state}" for fence in report.fences]
         rows.append(("Fencing", "; ".join(fences) or "no requests"))
     rows += [("" if nr else "Fenced", fence_text(fence)) for nr, fence in enumerate(told_fences(report.mounts))]
+    rows += archive_rows(report.archive) if report.archive else []
     return [f"{label:<10} {value}" for label, value in rows]
 
 

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
 
+from scoutfs.archive.status import ArchiveStatus
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.faults import NodeFaultKind
 from scoutfs.format.quorum import SlotAddress
@@ -134,6 +135,7 @@ class StatusReport:
     leader: None if no mount leads
     slots: empty if the metadata device was not read
     notes: parts of the state that this user cannot see
+    archive: None without an archive or quotas, or if they were not read
     """
 
     fsid: int | None
@@ -145,6 +147,7 @@ class StatusReport:
     fences: tuple[FenceRequest, ...]
     problems: tuple[Problem, ...]
     notes: tuple[str, ...] = ()
+    archive: ArchiveStatus | None = None
 
     @property
     def severity(self) -> ProblemSeverity:

@@ -40,6 +40,12 @@ tests:
       - {series: 'scoutfs_wait_seconds{fsid="1", instance="a", mountpoint="/mnt", for="lock"}', values: "0+60x180"}
       - {series: 'scoutfs_node_stall_seconds{fsid="1", instance="a", address="b", rid="2", state="hanging"}', values: "0+60x180"}
       - {series: 'scoutfs_last_fence_age_seconds{fsid="1", instance="a", address="b"}', values: "30x180"}
+      - {series: 'scoutfs_archive_oldest_uncopied_seconds{fsid="1", instance="a"}', values: "5000x180"}
+      - {series: 'scoutfs_archive_copy_after_seconds{fsid="1", instance="a"}', values: "600x180"}
+      - {series: 'scoutfs_archive_catalog_age_seconds{fsid="1", instance="a"}', values: "5000x180"}
+      - {series: 'scoutfs_archive_recaller_up{fsid="1", instance="a"}', values: "0x180"}
+      - {series: 'scoutfs_archive_faults{fsid="1", instance="a"}', values: "1x180"}
+      - {series: 'scoutfs_archive_files{fsid="1", instance="a", state="lost"}', values: "1x180"}
     promql_expr_test:
       # each rule of alerts.yml fires
-      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 170m, exp_samples: [{labels: "{}", value: 14}]}
+      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 170m, exp_samples: [{labels: "{}", value: 19}]}

@@ -19,6 +19,7 @@ from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.ioctl.call import MountParts
 from scoutfs.mount.ioctl.caller import CallingThread
+from scoutfs.mount.ioctl.recalls import RecallRelay
 from scoutfs.mount.ioctl.requests import handlers
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.options import parse_options
@@ -74,7 +75,8 @@ class Served:
         data = SimpleNamespace(size=self.client.total_data_blocks * BLOCK)
         volume = SimpleNamespace(fsid=0x0123456789ABCDEF, fmt_vers=2, data=data)
         reader = SimpleNamespace(files=SimpleNamespace(volume=volume))
-        parts = MountParts(self.runner, self.server, reader, 7, True, parse_options(options))
+        relay = RecallRelay(self.runner.staging.waiters, self.server, list, print)
+        parts = MountParts(self.runner, self.server, reader, 7, True, parse_options(options), relay)
         self._serve = handlers(parts, self)[abi.ENVELOPE]
 
     @contextlib.asynccontextmanager

@@ -193,17 +193,6 @@ async def test_ask_soon_returns_none_without_a_fast_answer(autojump_clock):
     assert (await world.reader.ask_soon(world.reader.files.inode, 1)).ino == 1, "its roots are good for a while"
 
 
-async def test_waiting_for_a_change(autojump_clock):
-    world = World()
-    await world.root()
-    with trio.move_on_after(10 * LOOK_INTERVAL) as scope:
-        await world.reader.wait_for_change(0)
-    assert scope.cancelled_caught
-    world.source.answer = Roots(Root())
-    await world.reader.wait_for_change(0)
-    assert world.reader.generation == 1
-
-
 async def test_latest_roots_come_from_a_later_request_that_is_shared(autojump_clock):
     world = World()
     world.source.answer = None

@@ -17,7 +17,7 @@ from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.progress import shown_progress
 from scoutfs.tools.reading.arguments import Parser, add_device, open_location, operand, operands_on_mount
-from scoutfs.tools.reading.cp.copier import Copier, Settings, TargetError
+from scoutfs.tools.reading.cp.copier import Copier, DestinationError, Settings
 from scoutfs.tools.reading.cp.report import CopyReport
 from scoutfs.tools.reading.mounts import on_mount
 from scoutfs.tools.reading.problems import Problems
@@ -72,7 +72,7 @@ def _copy_all(files: Filesystem, sources: Sequence[bytes], args: argparse.Namesp
                 _copy(files, source, args, copier, report)
                 if args.recursive and not source.strip(b"/."):
                     _copy_lost_found(files, args.target, copier)
-        except TargetError as error:
+        except DestinationError as error:
             report.fatal(str(error))
             return 1
         except KeyboardInterrupt:

@@ -33,7 +33,7 @@ _LINKS_REMEMBERED = 50_000
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 
 
-class TargetError(ScoutfsError):
+class DestinationError(ScoutfsError):
     """Raised if the target is full or read-only."""
 
 
@@ -88,7 +88,7 @@ class Copier:
         directory: target directory, created if it does not exist
         name: name of the copy, empty to copy the contents of `source` into `directory` itself
 
-        Raises TargetError, and ScoutfsError if the directory cannot be created or opened.
+        Raises DestinationError, and ScoutfsError if the directory cannot be created or opened.
         """
         self._source, self._target = source.strip(b"/"), join(directory, name) if name else directory
         try:
@@ -335,9 +335,9 @@ class Copier:
         return False
 
     def _check(self, error: OSError) -> None:
-        """Raise TargetError if the target is full or read-only."""
+        """Raise DestinationError if the target is full or read-only."""
         if error.errno in _FULL:
-            raise TargetError(f"{shown(self._target)}: {error.strerror}", error.errno) from error
+            raise DestinationError(f"{shown(self._target)}: {error.strerror}", error.errno) from error
 
 
 def _write(fd: int, data: bytes, offset: int) -> None:

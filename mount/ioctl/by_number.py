@@ -1,0 +1,96 @@
+"""Requests of archivers, which name a file by its inode number (spec 06 §11.3).
+
+They need no descriptor of that file.  So they take none of the kernel's locks, which a waiting writer holds, and they
+neither keep a program from being executed nor wake inotify.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import chain
+
+from scoutfs.files.batch import WriteBatch
+from scoutfs.files.caller import ROOT
+from scoutfs.files.errors import NoAttribute, NotFound, Refused, Stale
+from scoutfs.files.items import Items, fs_key, fs_range
+from scoutfs.files.xattr.tags import is_hidden
+from scoutfs.files.xattr.writing import remove_xattr, set_xattr
+from scoutfs.format import ioctl as abi
+from scoutfs.format.block import FormatError
+from scoutfs.format.keys import FsType
+from scoutfs.mount.ioctl.call import Call, check_flags
+
+
+def for_inode(serve: Callable[..., Awaitable[int]]) -> Callable[..., Awaitable[int]]:
+    """Return a handler that runs `serve` as if the file `ino` of its argument were open for writing."""
+
+    async def handler(call: Call, ino: int, **fields: int) -> int:
+        with call.in_use(ino) as cached:
+            # an orphan that is not open here may be half deleted
+            if not (await call.inode(ino)).nlink and not cached.opens:
+                raise NotFound(f"inode {ino} was deleted")
+            call.ino, call.may_write = ino, True
+            return await serve(call, **fields)
+
+    return handler
+
+
+async def get_items(call: Call, ino: int, flags: int, rows: int, room: int, after: bytes, last_type: int) -> int:
+    """Return the items of an inode after a key, without directory entries."""
+    check_flags(flags, abi.ITEMS_COMMITTED | abi.ITEMS_LASTING)
+    if last_type not in tuple(FsType):
+        raise Refused(f"there are no items of type {last_type}")
+    arguments, lasting = (ino, after, FsType(last_type), min(room, abi.ENVELOPE_SIZE)), None
+    if flags & abi.ITEMS_LASTING and after < fs_key(ino, FsType.INODE):
+        with suppress(NotFound):
+            lasting = await call.inode_with_version(ino)
+    if flags & abi.ITEMS_COMMITTED:
+        found = await call.ask_committed(_items, *arguments)
+    else:
+        found = await call.ask(ino, _items, *arguments)
+    if lasting is not None:
+        found[:1] = [(fs_key(ino, FsType.INODE), lasting.encode(call.volume.fmt_vers))]
+    await call.write(rows, data := abi.build_pairs(found))
+    return len(data)
+
+
+async def set_hidden(call: Call, data_version: int, rows: int, room: int) -> int:
+    """Set and remove hidden attributes in one step, which leaves the ctime as it is."""
+    try:
+        changes = abi.parse_pairs(bytes(await call.read(rows, min(room, abi.ENVELOPE_SIZE))))
+    except FormatError as error:
+        raise Refused(str(error)) from error
+    if len(dict(changes)) != len(changes) or not all(is_hidden(name) for name, _ in changes):
+        raise Refused("an attribute is named twice, or lacks the tag hide")
+    await call.writable().run(_set_hidden, call.ino, data_version, changes)
+    return 0
+
+
+def _items(items: Items, ino: int, after: bytes, last_type: FsType, room: int) -> list[tuple[bytes, bytes | None]]:
+    """Return the items that fit `room` bytes; a last one without a value says that there are more."""
+    ranges = (
+        (max(fs_key(ino, first), after), fs_range(ino, min(last, last_type))[1])
+        for first, last in ((FsType.INODE, FsType.XATTR), (FsType.LINK_BACKREF, FsType.DATA_EXTENT))
+    )
+    found: list[tuple[bytes, bytes | None]] = []
+    for key, value in chain.from_iterable(items.items(low, high) for low, high in ranges if low <= high):
+        if (room := room - len(key) - len(value) - 2 * abi.PairHead.sizeof()) < 0:
+            return [*found, (b"", None)]
+        if key != after:
+            found.append((key, value))
+    return found
+
+
+def _set_hidden(batch: WriteBatch, ino: int, data_version: int, changes: list[tuple[bytes, bytes | None]]) -> None:
+    inode = batch.open(ino)
+    if data_version not in (0, inode.data_version):
+        raise Stale(f"inode {ino} has contents of version {inode.data_version}, not {data_version}")
+    ctime = inode.ctime
+    for name, value in changes:
+        if value is not None:
+            set_xattr(batch, ino, name, value, ROOT)
+        else:
+            with suppress(NoAttribute):
+                remove_xattr(batch, ino, name, ROOT)
+    inode.ctime = ctime

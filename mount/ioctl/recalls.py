@@ -1,0 +1,123 @@
+"""Link between the requests that wait for an archiver and the archivers (spec 06 §11.3, spec 07 §3.8).
+
+An archiver listens on a writable mount.  Any other mount passes its waiters on to one of those, through the server.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Protocol
+
+import trio
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.files.items import NUMBER_MAX
+from scoutfs.format.block import FormatError
+from scoutfs.format.net import Command, GreetingFlag
+from scoutfs.format.recalls import WantedBlock, build_recalls, parse_recalls
+from scoutfs.log import Log
+from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.readwrite.staging import StagingWaits
+from scoutfs.mount.readwrite.staging_waiters import DataWaiters, Waits
+
+INTERVAL = 0.2
+"""Seconds between two requests to the server."""
+LISTEN_TIMEOUT = 1.0
+"""Seconds after which a listener gets the waiters even if there is no new one."""
+ABSENT_AFTER = 3.0
+"""Seconds without a listener after which an archiver counts as absent."""
+
+
+class ExtendedServer(Protocol):
+    """Server that may have extensions."""
+
+    async def ask_if_shared(self, extension: GreetingFlag, command: Command, payload: bytes = b"") -> bytes | None:
+        """Return the payload of the response, None without a server that has the extension."""
+
+
+class RecallRelay:
+    """Waiters of a mount, as archivers see them.  To be used in one event loop.
+
+    pending: returns the requests in flight
+    """
+
+    def __init__(
+        self, waiters: DataWaiters, server: ExtendedServer, pending: Callable[[], list[Request]], log: Log
+    ) -> None:
+        self.waiters, self._server, self._pending, self._log = waiters, server, pending, log
+        self._serial, self._changed = 1, trio.Event()
+        self._remote: list[WantedBlock] = []
+        self._failed: list[WantedBlock] = []
+        waiters.on_wait = self._wake
+
+    async def listen(self, serial: int) -> tuple[int, list[tuple[WantedBlock, Waits]]]:
+        """Wait briefly unless there is a new waiter since the result with `serial`; return a serial and all waiters."""
+        was_listening, self.waiters.listened_at = self._has_listener(), trio.current_time()
+        if not was_listening:
+            self._wake()
+        if serial == self._serial:
+            with trio.move_on_after(LISTEN_TIMEOUT):
+                await self._changed.wait()
+        return self._serial, [*self._local(), *((entry, Waits.REMOTE) for entry in self._remote)]
+
+    def fail_remote(self, ino: int, number: int) -> None:
+        """End the waits of other nodes for a file with an errno."""
+        if any(entry.ino == ino for entry in self._remote):
+            self._remote = [entry for entry in self._remote if entry.ino != ino]
+            self._failed.append(WantedBlock(ino, error=number))
+
+    async def run(self, staging: StagingWaits | None) -> None:
+        """Exchange waiters with other nodes until cancelled; `staging` is None on a read-only mount."""
+        posted: dict[int, WantedBlock] = {}
+        while True:
+            wanted = {} if self._has_listener() else {e.ino: e for e, op in self._local() if op is not Waits.SPACE}
+            if not wanted.keys() & posted.keys():
+                served_at = trio.current_time()
+            if wanted or posted:
+                for entry in await self._exchange(Command.POST_RECALLS, wanted.values()):
+                    served_at = self.waiters.relayed_at = trio.current_time()
+                    if entry.error and staging:
+                        await staging.fail(entry.ino, 0, NUMBER_MAX, Waits.OFFLINE, entry.error)
+                    elif entry.error:
+                        self.waiters.fail(entry.ino, 0, NUMBER_MAX, Waits.OFFLINE, entry.error)
+            if (posted := wanted) and trio.current_time() - served_at > ABSENT_AFTER:
+                served_at = float("inf")
+                text = "a request is blocked until the data is staged, and no host's scoutfs-archive answers"
+                self._log(logging.WARNING, f"inode {next(iter(wanted))} is offline: {text}")
+            if self._has_listener():
+                failed, self._failed = self._failed, []
+                self._remote = await self._exchange(Command.TAKE_RECALLS, failed)
+                if self._remote:
+                    self._wake()
+            if posted or self._has_listener() or any(self.waiters):
+                await trio.sleep(INTERVAL)
+            else:
+                await self._changed.wait()
+
+    async def _exchange(self, command: Command, entries: Iterable[WantedBlock]) -> list[WantedBlock]:
+        with suppress(ScoutfsError, FormatError):  # the next round asks again
+            response = await self._server.ask_if_shared(GreetingFlag.RECALLS, command, build_recalls(entries))
+            return parse_recalls(response or b"")
+        return []
+
+    def _local(self) -> list[tuple[WantedBlock, Waits]]:
+        """Return the first waiter of each file and type; the users take turns, because lists are cut off."""
+        uids = {(request.ino, request.pid): request.uid for request in self._pending()}
+        found: dict[tuple[int, Waits], tuple[int, WantedBlock, Waits]] = {}
+        counts: dict[int, int] = {}
+        for waiter in self.waiters:
+            if not waiter.error and (waiter.ino, waiter.op) not in found:
+                uid = uids.get((waiter.ino, waiter.locks.pid), 0)
+                counts[uid] = counts.get(uid, 0) + 1
+                found[waiter.ino, waiter.op] = counts[uid], WantedBlock(waiter.ino, waiter.block, uid), waiter.op
+        return [(entry, op) for _, entry, op in sorted(found.values(), key=lambda each: each[0])]
+
+    def _has_listener(self) -> bool:
+        return trio.current_time() - self.waiters.listened_at < ABSENT_AFTER
+
+    def _wake(self) -> None:
+        self._serial += 1
+        self._changed.set()
+        self._changed = trio.Event()

@@ -1,0 +1,148 @@
+"""Format of packs, which are pax archives, and of the records that point into them (spec 08 §2, §3).  Pure."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import stat
+import tarfile
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from scoutfs.api import Inode
+
+BLOCK_SIZE, PIECE_SIZE = 4096, 1 << 20
+OBJECT_SIZE = 1 << 30
+"""Bytes after which a pack continues in another object."""
+LINE_SIZE = 106
+"""Bytes of one line of a list of checksums."""
+END = bytes(2 * tarfile.BLOCKSIZE)
+
+Segment = tuple[int, int]
+"""First byte of a part of a file, and the byte after it."""
+
+_RECORD = re.compile(rb"([0-9a-f]{16}) ([0-9a-f]{32}) ([0-9a-f]{64})((?: [0-9]{1,20}){7} -?[0-9]{1,30})")
+
+
+class CopyRecord(NamedTuple):
+    """Place and identity of the copy of a file.
+
+    digest: SHA-256 of its list of checksums
+    offset, stored: position in the pack and length of its data, without holes
+    list_offset, pieces: position in the pack and number of lines of its list
+    size, version, data_seq, mtime: those of the file when it was copied
+    """
+
+    archive: str
+    pack: str
+    digest: str
+    offset: int
+    stored: int
+    list_offset: int
+    pieces: int
+    size: int
+    version: int
+    data_seq: int
+    mtime: int
+
+    @classmethod
+    def parse(cls, data: bytes) -> CopyRecord | None:
+        """Decode a record; None if it is not valid."""
+        found = _RECORD.fullmatch(data)
+        return cls._make([*map(bytes.decode, found.groups()[:3]), *map(int, found[4].split())]) if found else None
+
+    def build(self) -> bytes:
+        """Encode the record."""
+        return " ".join(map(str, self)).encode()
+
+    def objects(self) -> list[str]:
+        """Return the names of the objects that the copy needs."""
+        last = (self.list_offset + self.pieces * LINE_SIZE) // OBJECT_SIZE
+        return [object_name(self.pack, number) for number in range(self.offset // OBJECT_SIZE, last + 1)]
+
+
+class Checksum(NamedTuple):
+    """Line of a list: `length` bytes from `offset` of the file on, which begin `position` bytes into its data."""
+
+    offset: int
+    length: int
+    position: int
+    digest: str
+
+    @classmethod
+    def of(cls, offset: int, position: int, data: bytes) -> Checksum:
+        """Return the line for a piece."""
+        return cls(offset, len(data), position, hashlib.sha256(data).hexdigest())
+
+    @classmethod
+    def parse(cls, line: bytes) -> Checksum:
+        """Decode a line of a list whose digest was checked."""
+        offset, length, position, digest = line.decode().split()
+        return cls(int(offset, 16), int(length, 16), int(position, 16), digest)
+
+    def build(self) -> bytes:
+        """Encode the line."""
+        return f"{self.offset:016x} {self.length:06x} {self.position:016x} {self.digest}\n".encode()
+
+
+def object_name(pack: str, number: int) -> str:
+    """Return the name of an object of a pack; `cat PACK.tar*` joins them."""
+    return f"packs/{pack}.tar" + (f".{number:07}" if number else "")
+
+
+def pack_of(name: str) -> str | None:
+    """Return the pack of an object, or of the remains of an interrupted write; None for a foreign object."""
+    found = re.fullmatch(r"packs/([0-9a-f]{32})\.tar(\.[0-9]{7})?(\.[0-9a-f]{8}\.tmp)?", name)
+    return found[1] if found else None
+
+
+def whole_blocks(size: int) -> int:
+    """Return a number of bytes, rounded up to blocks."""
+    return size + -size % BLOCK_SIZE
+
+
+def joined(segments: Iterable[Segment]) -> list[Segment]:
+    """Return ascending segments with those that touch as one."""
+    found: list[Segment] = []
+    for start, end in segments:
+        if found and start <= found[-1][1]:
+            found[-1] = found[-1][0], max(end, found[-1][1])
+        else:
+            found.append((start, end))
+    return found
+
+
+def pieces(segments: Iterable[Segment]) -> Iterator[Segment]:
+    """Yield the segments, cut at each MiB of the file."""
+    for start, end in segments:
+        while start < end:
+            stop = min(end, start - start % PIECE_SIZE + PIECE_SIZE)
+            yield start, stop
+            start = stop
+
+
+def file_header(path: bytes, inode: Inode, segments: Sequence[Segment]) -> bytes:
+    """Return the bytes before the data of a file; one with holes is in GNU tar's sparse format 1.0."""
+    info, holes = tarfile.TarInfo(path.decode(errors="surrogateescape")), b""
+    info.mode, info.uid, info.gid, info.mtime = stat.S_IMODE(inode.mode), inode.uid, inode.gid, inode.mtime // 10**9
+    info.size = sum(end - start for start, end in segments)
+    if info.size < inode.size:
+        entries = [b"%d\n%d\n" % (start, end - start) for start, end in (*segments, (inode.size, inode.size))]
+        holes = b"%d\n" % len(entries) + b"".join(entries)
+        holes += padding(len(holes))
+        fields = {"major": "1", "minor": "0", "name": info.name, "realsize": str(inode.size)}
+        info.pax_headers = {f"GNU.sparse.{name}": value for name, value in fields.items()}
+        info.name, info.size = f"GNUSparseFile.0/{inode.ino}", info.size + len(holes)
+    return info.tobuf(tarfile.PAX_FORMAT, "utf-8") + holes
+
+
+def lists_header(pack: str, size: int) -> bytes:
+    """Return the bytes before the last member, which has the lists of all files."""
+    info = tarfile.TarInfo(f".scoutfs-archive/{pack}.sums")
+    info.size, info.mode = size, 0o600
+    return info.tobuf(tarfile.PAX_FORMAT)
+
+
+def padding(size: int) -> bytes:
+    """Return the bytes after a member."""
+    return bytes(-size % tarfile.BLOCKSIZE)

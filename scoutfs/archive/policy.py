@@ -1,0 +1,98 @@
+"""Policy of an archive, which is stored in its volume (spec 08 §1).  Pure."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable
+from types import MappingProxyType
+from typing import NamedTuple
+
+from scoutfs.api import ScoutfsError
+
+XATTR = b"scoutfs.hide.archive.policy"
+DAY = 86400
+
+DURATION = MappingProxyType({"s": 1, "m": 60, "h": 3600, "d": DAY})
+SIZE = MappingProxyType({"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40, "P": 1 << 50})
+_PERCENT = MappingProxyType({"%": 1})
+_UNITS = MappingProxyType(
+    {
+        "target": None,
+        "endpoint-url": None,
+        "copy-after": DURATION,
+        "release-above": _PERCENT,
+        "release-to": _PERCENT,
+        "release-min-size": SIZE,
+        "keep-deleted": DURATION,
+    }
+)
+
+
+class Policy(NamedTuple):
+    """Settings of an archive, in seconds, percent of the data device, and bytes.
+
+    archive: random name, which the marker of the target has too
+    generation: changes with `pin` and `skip`, so that all files are looked at again
+    """
+
+    archive: str
+    target: str
+    endpoint_url: str = ""
+    copy_after: int = 600
+    release_above: int = 80
+    release_to: int = 70
+    release_min_size: int = 64 << 10
+    keep_deleted: int = 30 * DAY
+    generation: int = 0
+
+    @classmethod
+    def parse(cls, data: bytes | str) -> Policy:
+        """Decode a policy.  Raises ScoutfsError."""
+        try:
+            found = cls(**json.loads(data))
+            if list(map(type, found)) == list(map(type, cls("", ""))):
+                return found
+        except (ValueError, TypeError):
+            pass
+        raise ScoutfsError("the policy of the archive is damaged, or from a later version of scoutfs")
+
+    def build(self) -> bytes:
+        """Encode the policy."""
+        return json.dumps(self._asdict()).encode()
+
+    def settings(self) -> dict[str, str]:
+        """Return the settings as `changed` takes them."""
+        values = {name: getattr(self, name.replace("-", "_")) for name in _UNITS}
+        return {name: _text(values[name], units) if units else values[name] for name, units in _UNITS.items()}
+
+    def changed(self, settings: Iterable[str]) -> Policy:
+        """Return the policy with settings such as `copy-after=10m`.  Raises ScoutfsError."""
+        fields = self._asdict()
+        for setting in settings:
+            name, equals, text = setting.partition("=")
+            if name not in _UNITS or not equals:
+                raise ScoutfsError(f"'{setting}' is not NAME=VALUE with one of the names {', '.join(_UNITS)}")
+            fields[name.replace("-", "_")] = parse_amount(text, units) if (units := _UNITS[name]) else text
+        found = Policy(**fields)
+        if not found.release_to <= found.release_above <= 100:
+            text = f"release-to={found.release_to}% must not exceed release-above={found.release_above}%"
+            raise ScoutfsError(f"{text}, and that must not exceed 100%")
+        return found
+
+
+def parse_amount(text: str, units: MappingProxyType[str, int]) -> int:
+    """Return a number with one of `units`, which 0 does not need.  Raises ScoutfsError."""
+    found = re.fullmatch(r"([0-9]{1,19}(?:\.[0-9]+)?)(.?)", text)
+    if found is None or (found[2] not in units and text != "0"):
+        raise ScoutfsError(f"'{text}' is not a number followed by {' or '.join(filter(None, units))}")
+    if (amount := int(float(found[1]) * units.get(found[2], 0))) >= 1 << 63:
+        raise ScoutfsError(f"'{text}' is too large")
+    return amount
+
+
+def _text(amount: int, units: MappingProxyType[str, int]) -> str:
+    unit = max(
+        (name for name, size in units.items() if size == 1 or (amount and not amount % size)), key=units.__getitem__
+    )
+    return f"{amount // units[unit]}{unit}"

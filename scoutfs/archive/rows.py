@@ -1,0 +1,164 @@
+"""Format of catalog objects: a header and rows, as compressed lines of JSON (spec 08 §6).  Pure."""
+
+from __future__ import annotations
+
+import errno
+import gzip
+import io
+import json
+import re
+import stat
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple, TypeVar
+
+from scoutfs.api import Description, ScoutfsError
+from scoutfs.archive import marks
+from scoutfs.archive.packs import CopyRecord
+from scoutfs.archive.policy import XATTR, Policy
+
+_NOT_STORED = marks.RECORD, marks.FAILURE, marks.REQUEST, XATTR
+
+
+class DamagedCatalog(ScoutfsError):
+    """An object of the catalog is missing or cannot be decoded (EBADMSG)."""
+
+    def __init__(self, number: int, reason: object) -> None:
+        super().__init__(f"{object_name(number)} of the archive is unusable: {reason}", errno.EBADMSG)
+
+
+class CatalogHeader(NamedTuple):
+    """First line of an object.
+
+    base: first object that is needed with this one to restore the volume; 0 while there is no complete catalog
+    volume: random name for the inode numbers of the rows
+    token: random number by which the volume recognizes its own object
+    """
+
+    number: int = 0
+    base: int = 0
+    volume: str = ""
+    token: str = ""
+    policy: str = ""
+    quota_rules: list[str] = []
+
+
+class CatalogRow(NamedTuple):
+    """Inode, with times in nanoseconds; a deleted one has only its number.
+
+    names: [directory, name] of each link
+    xattrs: values in base64
+    is_current: the `record` is that of the present contents
+    """
+
+    ino: int = 0
+    mode: int = 0
+    uid: int = 0
+    gid: int = 0
+    size: int = 0
+    rdev: int = 0
+    atime: int = 0
+    mtime: int = 0
+    ctime: int = 0
+    crtime: int = 0
+    project: int = 0
+    retention: bool = False
+    names: list[list[Any]] = []
+    target: str = ""
+    xattrs: dict[str, str] = {}
+    lacks_xattrs: bool = False
+    record: str = ""
+    is_current: bool = False
+
+    @classmethod
+    def of(cls, file: Description, policy: Policy) -> CatalogRow:
+        """Return the row of an inode."""
+        inode = file.inode
+        kept = (name for name in file.xattrs if not marks.is_mark(name) and name not in _NOT_STORED)
+        return cls(
+            **{name: getattr(inode, name) for name in cls._fields if name != "rdev" and hasattr(inode, name)},
+            rdev=inode.device_number,
+            project=inode.proj,
+            names=[[parent, to_text(name)] for parent, name in file.names],
+            target=to_text(file.target),
+            xattrs={to_text(name): b64encode(file.xattrs[name]).decode() for name in kept},
+            lacks_xattrs=file.lacks_xattrs,
+            record=to_text(file.xattrs.get(marks.RECORD, b"")),
+            is_current=marks.current_record(file, policy) is not None,
+        )
+
+    @property
+    def copy(self) -> CopyRecord | None:
+        """Decoded record, None without one."""
+        return CopyRecord.parse(to_bytes(self.record))
+
+    @property
+    def lacks_copy(self) -> bool:
+        """True for a file with contents, of which no version has a copy."""
+        return stat.S_ISREG(self.mode) and self.size > 0 and not self.record
+
+    def attributes(self) -> dict[bytes, bytes]:
+        """Return the decoded `xattrs`."""
+        return {to_bytes(name): b64decode(value) for name, value in self.xattrs.items()}
+
+
+_Line = TypeVar("_Line", CatalogHeader, CatalogRow)
+
+
+def object_name(number: int) -> str:
+    """Return the name of an object."""
+    return f"catalog/{number:012}.json.gz"
+
+
+def number_of(name: str) -> int:
+    """Return the number of an object, 0 for any other name."""
+    found = re.fullmatch(r"catalog/([0-9]{12})\.json\.gz", name)
+    return int(found[1]) if found else 0
+
+
+def build_lines(lines: Iterable[CatalogHeader | CatalogRow]) -> bytes:
+    """Encode lines; an object is the result for its header, followed by that for its rows and an empty row."""
+    with gzip.GzipFile(fileobj=(data := io.BytesIO()), mode="wb", compresslevel=3) as file:
+        for line in lines:
+            file.write(json.dumps({name: value for name, value in zip(line._fields, line) if value}).encode() + b"\n")
+    return data.getvalue()
+
+
+def parse_object(number: int, data: bytes) -> tuple[CatalogHeader, Iterator[CatalogRow]]:
+    """Check and decode an object.  Raises DamagedCatalog, and so does the iterator."""
+    file, last = gzip.GzipFile(fileobj=io.BytesIO(data)), b""
+    try:
+        while chunk := file.read(1 << 20):  # the checksum is at the end
+            last = (last + chunk)[-4:]
+    except (OSError, EOFError, zlib.error) as error:
+        raise DamagedCatalog(number, error) from error
+    file.seek(0)
+    if last != b"\n{}\n" or (header := _parse(CatalogHeader, number, file.readline())).number != number:
+        raise DamagedCatalog(number, "it is incomplete, or has another number")
+    return header, (_parse(CatalogRow, number, line) for line in file if line != b"{}\n")
+
+
+def to_text(name: bytes) -> str:
+    """Return bytes as a string for JSON, whatever the locale."""
+    return name.decode(errors="surrogateescape")
+
+
+def to_bytes(text: str) -> bytes:
+    """Undo `to_text`."""
+    return text.encode(errors="surrogateescape")
+
+
+def _parse(kind: type[_Line], number: int, line: bytes) -> _Line:
+    try:
+        found = kind(**json.loads(line))
+        if list(map(type, found)) != list(map(type, kind())):
+            raise TypeError("a field has the wrong type")
+        if isinstance(found, CatalogRow):
+            found.attributes()
+            for parent, name in found.names:
+                if not isinstance(parent, int) or not re.fullmatch(rb"(?!\.\.?\Z)[^/\0]+", to_bytes(name)):
+                    raise ValueError(f"inode {found.ino} has an invalid name")
+    except (ValueError, TypeError, AttributeError) as error:
+        raise DamagedCatalog(number, error) from error
+    return found

@@ -1,0 +1,169 @@
+"""Target in an S3 bucket, through boto3, which also finds the credentials."""
+
+from __future__ import annotations
+
+import errno
+import io
+import threading
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from typing import Any
+
+import boto3
+from botocore.config import Config
+from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
+from urllib3.exceptions import HTTPError
+
+from scoutfs.archive.targets import (
+    CHUNK_SIZE,
+    ColdObject,
+    NoSuchObject,
+    ObjectExists,
+    StoredObject,
+    Target,
+    TargetError,
+)
+
+PART_SIZE, PARTS_AT_ONCE = 8 << 20, 2
+THAWED_DAYS = 3
+TIMEOUT = 30
+"""Seconds without a byte after which a request fails."""
+
+_RENEW = "renew the credentials on this host, see scoutfs-archive(8)"
+_ERRORS = (
+    ("NoSuchKey", NoSuchObject, errno.ENOENT, ""),
+    ("PreconditionFailed", ObjectExists, errno.EEXIST, ""),
+    ("InvalidObjectState", ColdObject, errno.EAGAIN, ""),
+    ("InvalidRange", TargetError, errno.ERANGE, ""),
+    ("RestoreAlreadyInProgress", TargetError, errno.EALREADY, ""),
+    ("NoSuchBucket", TargetError, errno.ENODEV, "create the bucket, or check the endpoint"),
+    ("AccessDenied", TargetError, errno.EACCES, "check the permissions of this host's credentials"),
+    ("ExpiredToken InvalidToken InvalidAccessKeyId SignatureDoesNotMatch", TargetError, errno.EKEYEXPIRED, _RENEW),
+    ("QuotaExceeded InsufficientCapacity XMinioStorageFull 507", TargetError, errno.ENOSPC, "enlarge the target"),
+)
+"""Error codes of S3 with their class, errno and remedy."""
+
+
+class S3Target(Target):
+    """Target at `s3://BUCKET/PREFIX`; `endpoint` is the URL of the server, empty for that of boto3's configuration."""
+
+    def __init__(self, url: str, archive: str, endpoint: str) -> None:
+        super().__init__(url, archive)
+        self._bucket, _, self._prefix = f"{url.removeprefix('s3://').rstrip('/')}/".partition("/")
+        self._endpoint, self._connecting = endpoint, threading.Lock()
+        self._client: Any = None
+
+    def put(self, name: str, chunks: Iterable[bytes]) -> None:
+        chunks = iter(chunks)
+        if len(part := _next_part(chunks)) < PART_SIZE:
+            self._call("put", "put_object", name, Body=part, IfNoneMatch="*")
+            return
+        upload = self._call("put", "create_multipart_upload", name)["UploadId"]
+        try:
+            sent: list[Future[Any]] = []
+            with ThreadPoolExecutor(PARTS_AT_ONCE) as pool:
+                while part:
+                    if len(sent) >= PARTS_AT_ONCE:
+                        sent[-PARTS_AT_ONCE].result()
+                    where = {"UploadId": upload, "PartNumber": len(sent) + 1}
+                    sent.append(pool.submit(self._put_part, name, part, where))
+                    part = _next_part(chunks)
+            parts = {"Parts": [{"PartNumber": nr, "ETag": each.result()} for nr, each in enumerate(sent, 1)]}
+            self._call(
+                "put", "complete_multipart_upload", name, UploadId=upload, MultipartUpload=parts, IfNoneMatch="*"
+            )
+        except BaseException:
+            with suppress(TargetError):
+                self._call("delete", "abort_multipart_upload", name, UploadId=upload)
+            raise
+
+    def get(self, name: str, offset: int = 0, length: int | None = None) -> Iterator[bytes]:
+        try:
+            body = self._call(
+                "get", "get_object", name, Range=f"bytes={offset}-{offset + length - 1 if length else ''}"
+            )
+        except TargetError as error:
+            if error.errno == errno.ERANGE:
+                return
+            raise
+        with self._errors("get"), closing(body["Body"]) as stream:
+            yield from stream.iter_chunks(CHUNK_SIZE)
+
+    def thaw(self, name: str) -> None:
+        head = self._call("thaw", "head_object", name)
+        # the archive tiers of INTELLIGENT_TIERING take no duration
+        request = {} if "ArchiveStatus" in head else {"Days": THAWED_DAYS}
+        try:
+            if "Restore" not in head:
+                self._call("thaw", "restore_object", name, RestoreRequest=request)
+        except TargetError as error:
+            if error.errno != errno.EALREADY:
+                raise
+
+    def delete(self, name: str) -> None:
+        self._call("delete", "delete_object", name)
+
+    def list(self, folder: str, after: str = "") -> Iterator[StoredObject]:
+        where = {"StartAfter": self._prefix + after} if after else {}
+        while True:
+            page = self._call("list", "list_objects_v2", "", Prefix=f"{self._prefix}{folder}/", **where)
+            for each in page.get("Contents", ()):
+                yield StoredObject(
+                    each["Key"].removeprefix(self._prefix), each["Size"], each["LastModified"].timestamp()
+                )
+            if not page.get("IsTruncated"):
+                return
+            where = {"ContinuationToken": page["NextContinuationToken"]}
+
+    def _put_part(self, name: str, part: bytes, where: dict[str, Any]) -> str:
+        with io.BytesIO(part) as body:  # botocore keeps the body in a reference cycle
+            return self._call("put", "upload_part", name, Body=body, **where)["ETag"]
+
+    def _call(self, method: str, operation: str, name: str, **arguments: Any) -> Any:
+        self.requests[method] += 1
+        key = {"Key": self._prefix + name} if name else {}
+        with self._errors(method):
+            return getattr(self._connect(), operation)(Bucket=self._bucket, **key, **arguments)
+
+    def _connect(self) -> Any:
+        with self._connecting:
+            if (client := self._client) is None:
+                # every object is read back, so checksums in headers would add nothing
+                config = Config(
+                    connect_timeout=TIMEOUT / 3,
+                    read_timeout=TIMEOUT,
+                    retries={"mode": "standard", "total_max_attempts": 3},
+                    max_pool_connections=20,
+                    request_checksum_calculation="when_required",
+                    response_checksum_validation="when_required",
+                    s3={"payload_signing_enabled": False},
+                )
+                self._client = client = boto3.Session().client("s3", endpoint_url=self._endpoint or None, config=config)
+            return client
+
+    @contextmanager
+    def _errors(self, method: str) -> Iterator[None]:
+        try:
+            yield
+        except (ClientError, BotoCoreError, HTTPError, OSError, ValueError) as error:
+            self.requests["failed"] += 1
+            kind, number, remedy, text = TargetError, errno.EHOSTUNREACH, "check the server and the network", str(error)
+            if isinstance(error, ClientError):
+                code = error.response.get("Error", {}).get("Code", "")
+                known = (row[1:] for row in _ERRORS if code in row[0].split())
+                kind, number, remedy = next(known, (kind, number, "see the log of the server"))
+                text = f"{error.response.get('Error', {}).get('Message', '')} ({code})"
+            elif isinstance(error, NoCredentialsError):
+                number, remedy = errno.EKEYEXPIRED, "put them into ~/.aws/credentials of root, see scoutfs-archive(8)"
+            if number in (errno.EKEYEXPIRED, errno.EACCES):
+                self._client = None  # a new session reads the credentials again
+            text = ": ".join(filter(None, (self.url, f"{method} failed", " ".join(text.split()), remedy)))
+            raise kind(text, number) from error
+
+
+def _next_part(chunks: Iterator[bytes]) -> bytes:
+    part = io.BytesIO()
+    while part.tell() < PART_SIZE and (chunk := next(chunks, None)) is not None:
+        part.write(chunk)
+    return part.getvalue()

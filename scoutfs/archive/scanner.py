@@ -1,0 +1,164 @@
+"""Follower of the meta_seq index, which keeps the marks of all inodes right.
+
+Any thread of any host may mark a file without a lock.  A mark is itself a change of the inode, so a wrong one that a
+race has left is corrected in the next pass.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import lru_cache
+from types import MappingProxyType
+from typing import NamedTuple
+
+from scoutfs.api import Description, MountedVolume, ScoutfsError
+from scoutfs.archive import marks, quotas
+from scoutfs.archive.marks import PIN, RULE, SKIP, ArchiveState
+from scoutfs.archive.volume import GONE, ROOT_INO, ArchivedVolume
+
+DEPTH_MAX = 2048
+"""Number of directories above a file that are followed: as many as a path can have."""
+SAVE_INTERVAL = 10.0
+"""Seconds between two notes of the position in the index."""
+
+_log = logging.getLogger(__name__)
+
+
+class ChangeFeed:
+    """Inodes that have changed.  All transactions up to `cursor` are done, and some later ones."""
+
+    def __init__(self, volume: MountedVolume, cursor: int = -1) -> None:
+        self._volume, self.cursor, self._done = volume, cursor, set[int]()
+
+    def poll(self) -> Iterator[list[int]]:
+        """Yield the inodes of the new transactions in lists; each counts as done when the next one is requested."""
+        stable, entries = self._volume.changes(self.cursor + 1)
+        seen = set[int]()
+        while entries:
+            if inos := [ino for seq, ino in entries if seq not in self._done]:
+                yield inos
+            seq, ino = entries[-1]
+            seen |= {entry.seq for entry in entries if entry.seq > stable}
+            self.cursor = max(self.cursor, min(stable, seq - 1))
+            if len(entries) < MountedVolume.CHANGES_MAX:
+                break
+            _, entries = self._volume.changes(*((seq + 1, 0) if seq in self._done else (seq, ino + 1)))
+        self.cursor, self._done = max(self.cursor, stable), seen
+
+
+class _Directory(NamedTuple):
+    parent: int
+    name: bytes
+    rule: bytes
+
+
+class Ancestry:
+    """Directories above files, cached for one piece of work."""
+
+    def __init__(self, volume: MountedVolume) -> None:
+        self._volume = volume
+        self._directory = lru_cache(2 * DEPTH_MAX)(self._read)
+
+    def above(self, ino: int) -> Iterator[tuple[int, _Directory]]:
+        """Yield a directory and its parents."""
+        for _ in range(DEPTH_MAX):
+            if not ino:
+                return
+            yield ino, (found := self._directory(ino))
+            ino = found.parent
+
+    def path(self, file: Description) -> bytes:
+        """Return the first path of a file, relative to the root."""
+        parent, name = file.names[0] if file.names else (0, b"(deleted inode %d)" % file.inode.ino)
+        return b"/".join([name, *(it.name for ino, it in self.above(parent) if ino != ROOT_INO)][::-1])
+
+    def rule(self, file: Description) -> bytes:
+        """Return the nearest rule.  A file with several names is pinned if one is, and skipped if all are."""
+        rules = {next((it.rule for _, it in self.above(parent) if it.rule), b"") for parent, _ in file.names}
+        return file.xattrs.get(RULE) or (PIN if PIN in rules else SKIP if rules == {SKIP} else b"")
+
+    def _read(self, ino: int) -> _Directory:
+        found = self._volume.describe(ino, committed=True) or self._volume.describe(ino)
+        parent, name = found.names[0] if found and found.names else (0, b"(deleted)")
+        return _Directory(parent, name, found.xattrs.get(RULE, b"") if found else b"")
+
+
+class FileMarker(Ancestry):
+    """Writer of marks, for one piece of work."""
+
+    def __init__(self, volume: ArchivedVolume) -> None:
+        super().__init__(volume)
+        self._archived, self._kinds, policy = volume, quotas.counted_kinds(volume), volume.stored_policy
+        self.basis = [self._kinds, policy and [policy.archive, policy.release_min_size, policy.generation]]
+        """Settings on which marks depend."""
+
+    def state(self, file: Description) -> ArchiveState:
+        """Return the state of a file."""
+        return marks.state_of(file, self._archived.policy, self.rule(file))
+
+    def mark(self, file: Description, changes: Mapping[bytes, bytes | None] = MappingProxyType({})) -> bool:
+        """Correct the marks of a file; return True if anything was written.
+
+        changes: further attributes, which are set only if the file still has its version
+        """
+        if not file.inode.nlink or file.inode.ino in self._archived.own_inos:
+            return False
+        xattrs = {name: value for name, value in {**file.xattrs, **changes}.items() if value is not None}
+        changed, policy = file._replace(xattrs=xattrs), self._archived.stored_policy
+        wanted = quotas.quota_marks(self._volume, changed, self._kinds)
+        if policy and file.inode.is_regular:
+            wanted |= marks.archive_marks(changed, policy, self.rule(changed), int(time.time()))
+        try:
+            if new := marks.differences(file.xattrs, {**wanted, **changes}):
+                self._volume.set_hidden(file.inode.ino, new, file.inode.data_version if changes else 0)
+        except ScoutfsError as error:
+            if error.errno not in GONE:
+                raise
+            return False
+        return bool(new)
+
+
+class Scanner:
+    """Marker of the inodes that have changed since the position in the volume's notes."""
+
+    def __init__(self, volume: ArchivedVolume) -> None:
+        note = volume.note("scan")
+        self._volume, self._basis, self._saved_at = volume, note.get("basis"), float("-inf")
+        self._feed, self._caught_up_at = ChangeFeed(volume, note.get("cursor", -1)), note.get("time", 0)
+
+    def run(self) -> None:
+        """Make one pass, and commit its marks."""
+        volume, has_marked = self._volume, False
+        volume.refresh()
+        if (marker := FileMarker(volume)).basis != self._basis:
+            self._basis, self._feed, self._caught_up_at = marker.basis, ChangeFeed(volume), 0
+        for inos in self._feed.poll():
+            for ino in inos:
+                with skipping_damage(volume, ino):
+                    if file := volume.describe(ino, committed=True):
+                        has_marked |= marker.mark(file)
+            if time.monotonic() - self._saved_at > SAVE_INTERVAL:
+                self._save(self._caught_up_at)
+        if has_marked or abs(time.time() - self._caught_up_at) > SAVE_INTERVAL:
+            self._save(time.time())
+            volume.sync()
+
+    def _save(self, caught_up_at: float) -> None:
+        self._volume.set_note("scan", basis=self._basis, cursor=self._feed.cursor, time=caught_up_at)
+        self._saved_at, self._caught_up_at = time.monotonic(), caught_up_at
+
+
+@contextmanager
+def skipping_damage(volume: ArchivedVolume, ino: int) -> Iterator[None]:
+    """Log and suppress EIO for one inode, so that it does not hold up the others."""
+    try:
+        yield
+    except ScoutfsError as error:
+        if error.errno != errno.EIO:
+            raise
+        volume.refresh()  # fails if the fault is not that of this inode
+        _log.warning("%s: inode %d is left out: %s", volume.name, ino, error)

@@ -1,0 +1,232 @@
+"""Service of a host: one process for each writable mount, whose threads serve waiters and do the background work.
+
+Every step is safe to interrupt, so there is no shutdown: a process is killed when its mount goes away, and after a
+fence it ends, and is started again.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import select
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import partial
+from typing import NoReturn
+
+from scoutfs.api import MountedVolume, ScoutfsError
+from scoutfs.archive import catalog, collector, marks, quotas, recall, space, status
+from scoutfs.archive.catalog import CatalogKeeper
+from scoutfs.archive.copier import FILES_MAX
+from scoutfs.archive.marks import WorkQueue
+from scoutfs.archive.policy import DAY
+from scoutfs.archive.scanner import FileMarker, Scanner, skipping_damage
+from scoutfs.archive.volume import SERVICE, ArchivedVolume, read_policy
+from scoutfs.archive.waiters import RECALLS_MAX, WaiterService
+from scoutfs.host import linux, mount_table
+
+TICK = 1.0
+"""Seconds between two looks for work."""
+RETRY_MAX, REVIEW_INTERVAL = 30.0, 3600.0
+"""Longest seconds before a job is repeated after an error, and seconds between two looks at failed and held files."""
+
+_PR_SET_PDEATHSIG = 1
+_log = logging.getLogger(__name__)
+
+
+def serve(directories: Collection[str]) -> NoReturn:
+    """Serve the mounts at these directories, or all, as they come and go."""
+    children: dict[mount_table.MountEntry, int] = {}
+    with mount_table.PATH.open() as table:
+        (changes := select.poll()).register(table, select.POLLPRI)
+        while True:
+            mounts = {it.device: it for it in reversed(mount_table.mount_table()) if _is_served(it, directories)}
+            for mount in children.keys() - mounts.values():
+                os.kill(children.pop(mount), signal.SIGKILL)
+            with suppress(ChildProcessError):
+                while ended := os.waitpid(-1, os.WNOHANG)[0]:
+                    children = {mount: pid for mount, pid in children.items() if pid != ended}
+            for mount in mounts.values() - children.keys():
+                children[mount] = os.fork() or _fatally(mount.target, partial(_serve_mount, mount.target))
+            changes.poll(1000 * TICK)
+
+
+def _is_served(mount: mount_table.MountEntry, directories: Collection[str]) -> bool:
+    # the policy on a user's mount would be run with the rights of root
+    is_writable = mount.is_scoutfs and mount.root == "/" and {"rw", "user_id=0"} <= set(mount.options.split(","))
+    return is_writable and (not directories or mount.target in directories)
+
+
+def _serve_mount(directory: str) -> NoReturn:
+    linux.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    sys.setswitchinterval(0.001)  # a recall makes several system calls, and waits this long after each
+    volume = _open_when_needed(directory)
+    if volume.has_cluster_locks:
+        _start(volume, _Background(volume).run)
+    _start(volume, partial(_refresh, volume))
+    while volume.stored_policy is None:
+        time.sleep(TICK)
+    waiters = WaiterService(volume)
+    _start(volume, partial(_publish, volume, waiters))
+    for work in [waiters.make_room, *[waiters.recall_files] * RECALLS_MAX]:
+        _start(volume, work)
+    while True:
+        waiters.listen()
+
+
+def _open_when_needed(directory: str) -> ArchivedVolume:
+    """Wait until a volume has a policy or a limit."""
+    root, reported = f"/proc/self/fd/{linux.clone_mount(directory)}", ""
+    while True:
+        try:
+            with MountedVolume(root, directory) as volume:
+                if read_policy(volume) or quotas.own_rules(volume):
+                    return ArchivedVolume(root, directory)
+        except (ScoutfsError, OSError) as error:
+            if reported != (reported := str(error)):
+                _log.warning("%s", error)
+        time.sleep(TICK)
+
+
+def _refresh(volume: ArchivedVolume) -> NoReturn:
+    while True:
+        time.sleep(TICK)
+        volume.refresh()
+
+
+def _publish(volume: ArchivedVolume, waiters: WaiterService) -> NoReturn:
+    path = status.local_file(os.fstat(volume.fileno()).st_dev)
+    while True:
+        found = {"waiters": waiters.waiting(), "requests": {}, "error": ""}
+        try:
+            found["requests"] = dict(volume.target.requests)
+        except ScoutfsError as error:
+            found["error"] = str(error)
+        with suppress(OSError):  # a full /run must not stop recalls
+            path.parent.mkdir(0o700, parents=True, exist_ok=True)
+            path.with_suffix(".new").write_text(json.dumps(found))
+            path.with_suffix(".new").replace(path)
+        time.sleep(TICK)
+
+
+class _Background:
+    """Work that the service of one host does for all.  Each job has a thread, so a long copy delays no quota."""
+
+    def __init__(self, volume: ArchivedVolume) -> None:
+        self._volume = volume
+        self._errors: dict[str, str] = {}
+        self._scanner: Scanner | None = None
+        self._keeper: CatalogKeeper | None = None
+
+    def run(self) -> NoReturn:
+        """Wait for the turn of this host, and keep it."""
+        volume = self._volume
+        while True:
+            with suppress(OSError), volume.locked(SERVICE):  # no lock is granted while the kernel module leads
+                _fatally(volume.name, self._lead)
+            time.sleep(TICK)
+
+    def _lead(self) -> NoReturn:
+        volume, noted, noted_at = self._volume, None, 0.0
+        _log.info("%s: this host does the background work", volume.name)
+        _start(volume, partial(self._repeat, "counting", self._scan, lambda: TICK, needs_archive=False))
+        jobs: dict[str, tuple[Callable[[], None], Callable[[], float]]] = {
+            "copying": (partial(space.copy_resting, volume, WorkQueue.NEW), lambda: volume.policy.copy_after / 4),
+            "releasing": (partial(space.keep_marks, volume), lambda: min(volume.policy.copy_after, 10)),
+            "releasing for users": (self._release_requested, lambda: TICK),
+            "cataloging": (self._catalog, lambda: min(volume.policy.copy_after, 60)),
+            "reviewing": (self._review, lambda: min(6 * max(volume.policy.copy_after, 1), REVIEW_INTERVAL)),
+            "collecting": (self._collect, lambda: REVIEW_INTERVAL),
+        }
+        for name, (job, interval) in jobs.items():
+            _start(volume, partial(self._repeat, name, job, interval))
+        while True:
+            if noted != self._errors or abs(time.time() - noted_at) > status.SILENT_AFTER / 4:
+                noted, noted_at = dict(self._errors), time.time()
+                with suppress(ScoutfsError):  # the metadata device may be full
+                    volume.set_note("service", host=socket.gethostname(), time=noted_at, errors=noted)
+            time.sleep(TICK)
+
+    def _repeat(
+        self, name: str, job: Callable[[], None], interval: Callable[[], float], *, needs_archive: bool = True
+    ) -> NoReturn:
+        volume, pause = self._volume, 0.0
+        while needs_archive and volume.stored_policy is None:
+            time.sleep(TICK)
+        while True:
+            begun = time.monotonic()
+            try:
+                job()
+                pause = 0.0
+                if self._errors.pop(name, None):
+                    _log.info("%s: %s works again", volume.name, name)
+            except (ScoutfsError, OSError) as error:
+                volume.refresh()  # fails after a fence
+                if not pause:
+                    _log.error("%s: %s fails: %s", volume.name, name, error)
+                self._errors[name], pause = str(error)[:400], min(2 * pause or TICK, RETRY_MAX)
+            time.sleep(pause or TICK)
+            while time.monotonic() - begun < interval():
+                time.sleep(TICK)
+
+    def _scan(self) -> None:
+        self._scanner = self._scanner or Scanner(self._volume)
+        self._scanner.run()
+        quotas.prioritize(self._volume)
+
+    def _catalog(self) -> None:
+        keeper, self._keeper = self._keeper or CatalogKeeper(self._volume), None
+        keeper.update()
+        self._keeper = keeper
+
+    def _release_requested(self) -> None:
+        volume = self._volume
+        for batch in catalog.batches((ino for _, ino in volume.indexed(WorkQueue.REQUESTED)), FILES_MAX):
+            asked = [
+                ino for ino in batch if (it := volume.describe(ino)) and it.inode.nlink and marks.REQUEST in it.xattrs
+            ]
+            for ino, _ in space.copy_and_release(volume, asked):
+                with suppress(ScoutfsError, OSError), open(volume.open(ino), "rb") as file:
+                    os.removexattr(file.fileno(), marks.REQUEST)
+
+    def _review(self) -> None:
+        """Try failed files again, and find those whose directory has moved out of a pinned or skipped tree."""
+        volume, marker = self._volume, FileMarker(self._volume)
+        for _, ino in volume.indexed(WorkQueue.HELD):
+            with skipping_damage(volume, ino):
+                if file := volume.describe(ino, committed=True):
+                    marker.mark(file)
+                    if file.inode.offline_blocks and marker.rule(file) == marks.PIN:  # as after a restore
+                        list(recall.recall_all(volume, [ino]))
+        space.copy_resting(volume, WorkQueue.FAILED)
+
+    def _collect(self) -> None:
+        volume = self._volume
+        note, interval = volume.note("collect"), max(volume.policy.keep_deleted / 4, 1.1 * DAY)
+        if not note or not volume.note("head").get("volume"):
+            volume.set_note("collect", time=time.time())
+        elif abs(time.time() - note["time"]) > (DAY if note.get("error") else interval):
+            _log.info("%s: %s", volume.name, collector.collect(volume))
+
+
+def _start(volume: ArchivedVolume, work: Callable[[], object]) -> None:
+    threading.Thread(target=_fatally, args=(volume.name, work), daemon=True).start()
+
+
+def _fatally(name: str, work: Callable[[], object]) -> NoReturn:
+    """Run work that never ends; if it does, end the process."""
+    try:
+        work()
+    except (ScoutfsError, OSError) as error:
+        _log.warning("%s: starting again: %s", name, str(error).removeprefix(f"{name}: "))
+    except Exception:
+        _log.exception("%s: internal error", name)
+        raise
+    finally:
+        os._exit(1)

@@ -1,0 +1,156 @@
+"""State of the archive and the quotas of a volume, as one host sees it.  Makes no request to the target."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from scoutfs.api import Description, MountedVolume
+from scoutfs.archive import marks, quotas
+from scoutfs.archive.catalog import READS_ONLY
+from scoutfs.archive.contents import NO_COPY
+from scoutfs.archive.marks import ArchiveState, WorkQueue
+from scoutfs.archive.policy import Policy
+from scoutfs.archive.scanner import Ancestry
+from scoutfs.archive.volume import FOLDER, RECORDS, read_note, read_policy
+from scoutfs.host.paths import run_directory
+
+SILENT_AFTER, LOCAL_SILENT_AFTER = 120.0, 10.0
+"""Seconds without a sign after which the background work, and the service of this host, count as stopped."""
+LATE = 3600.0
+"""Seconds by which the catalog may be late, and a copy later than twice `copy-after`."""
+NAMED_MAX = 5
+START = "run systemctl enable --now scoutfs-archive"
+
+
+class ArchiveStatus(NamedTuple):
+    """State of an archive; ages are in seconds, and None if there is nothing to have one.
+
+    policy: None for a volume that has only quotas
+    files, bytes: by the name of the state
+    oldest_age, oldest_path: the file that has been without a copy for the longest time
+    worker: host that does the background work, empty if none does
+    has_recaller: the service runs for this mount; None if that is read-only, and needs none
+    errors: reasons why jobs fail, by their names
+    failures: some files that are lost or cannot be copied, with the reason
+    """
+
+    policy: Policy | None
+    files: dict[str, int]
+    bytes: dict[str, int]
+    oldest_age: float | None
+    oldest_path: str
+    catalog_age: float | None
+    count_age: float | None
+    worker: str
+    has_recaller: bool | None
+    errors: dict[str, str]
+    failures: dict[str, str]
+    waiters: list[dict[str, Any]]
+    requests: dict[str, int]
+
+    @property
+    def is_late(self) -> bool:
+        """True if a file has had no copy for too long."""
+        return self.policy is not None and (self.oldest_age or 0) > 2 * self.policy.copy_after + LATE
+
+    def problems(self) -> Iterator[str]:
+        """Yield all that needs an administrator."""
+        if not self.worker:
+            yield f"no host {'copies files' if self.policy else 'counts for the quotas'}: {START}"
+        elif self.policy and self.has_recaller is False:
+            yield f"the archive service does not run on this host: {START}"
+        for text, name in {text: name for name, text in self.errors.items()}.items():
+            yield f"{name} fails: {text}"
+        yield from {f"programs wait for {waiter['for']}" for waiter in self.waiters if waiter["is_fault"]}
+        if self.is_late:
+            age = age_text(self.oldest_age)
+            yield f"{self.oldest_path} has had no copy for {age}: if it is never at rest, use scoutfs archive skip"
+        if (self.catalog_age or 0) > LATE:
+            yield f"the catalog is {age_text(self.catalog_age)} old"
+        yield from (f"{path}: {text}" for path, text in self.failures.items())
+        if (more := self.files["lost"] + self.files["failed"] - len(self.failures)) > 0:
+            yield f"{more} more files are lost or cannot be copied: see scoutfs archive ls"
+
+    def fields(self) -> dict[str, Any]:
+        """Return the state for `--json`."""
+        found = {f"{name}_secs" if name.endswith("_age") else name: value for name, value in self._asdict().items()}
+        return found | {"policy": self.policy and self.policy.settings(), "problems": list(self.problems())}
+
+
+def read_status(root: str, *others: str) -> ArchiveStatus | None:
+    """Return the state at a mount point, None without an archive or a limit.  Raises ScoutfsError and OSError.
+
+    others: further mounts of the volume on this host
+    """
+    with MountedVolume(root) as volume:
+        if (policy := read_policy(volume)) is None and not quotas.own_rules(volume):
+            return None
+        names = "service", "catalog", "scan", "head", "collect", "restore"
+        service, catalog, scan, head, collect, restore = (read_note(Path(root, FOLDER, RECORDS), it) for it in names)
+        totals = {total.name[1]: total for total in volume.totals(marks.TOTALS)}
+        by_state = {state.name.lower(): totals.get(state) for state in ArchiveState if state}
+        ancestry, now = Ancestry(volume), time.time()
+        local = [_read_local(it) for it in (root, *others) if not os.statvfs(it).f_flag & os.ST_RDONLY]
+
+        def path(file: Description | None) -> str:
+            text = os.path.join(root, os.fsdecode(ancestry.path(file))) if file else "(deleted)"
+            return text if text.isprintable() else ascii(text)
+
+        def first(queue: WorkQueue, count: int) -> list[tuple[int, Description]]:
+            found = ((since, volume.describe(ino, committed=True)) for since, ino in volume.indexed(queue))
+            return list(islice(((since, file) for since, file in found if file and file.inode.nlink), count))
+
+        failed = first(WorkQueue.FAILED, NAMED_MAX)
+        oldest = min(first(WorkQueue.NEW, 1) + failed, default=None, key=lambda each: each[0])
+        is_working = now - service.get("time", 0) < SILENT_AFTER
+        errors = {
+            "collecting": collect.get("error"),
+            "recalling": max((it.get("error", "") for it in local), default=""),
+        }
+        errors |= service["errors"] if is_working else {}
+        if policy and not head.get("volume"):
+            errors = {"copying": "the restore of this volume has not ended" if restore else READS_ONLY}
+        waiters = [waiter for it in local for waiter in it.get("waiters", ())]
+        return ArchiveStatus(
+            policy=policy,
+            files={name: total.count if total else 0 for name, total in by_state.items()},
+            bytes={name: total.total if total else 0 for name, total in by_state.items()},
+            oldest_age=max(now - oldest[0], 0) if oldest else None,
+            oldest_path=path(oldest[1]) if oldest else "",
+            catalog_age=max(now - catalog["time"], 0) if catalog else None,
+            count_age=max(now - scan["time"], 0) if scan.get("time") else None,
+            worker=service["host"] if is_working else "",
+            has_recaller=all(local) if local else None,
+            errors={name: text for name, text in errors.items() if text},
+            failures={path(it): marks.failure(it) or NO_COPY for _, it in first(WorkQueue.LOST, NAMED_MAX) + failed},
+            waiters=[it | {"path": path(volume.describe(it["ino"], committed=True))} for it in waiters],
+            requests=sum((Counter(it.get("requests")) for it in local), Counter[str]()),
+        )
+
+
+def local_file(device: int) -> Path:
+    """Return the file in which the service publishes the state of the mount with this `st_dev`."""
+    return run_directory() / "archive" / f"{device}.json"
+
+
+def age_text(seconds: float | None) -> str:
+    """Return a duration for people."""
+    for unit, size in ("days", 86400), ("h", 3600), ("min", 60):
+        if seconds and seconds >= 2 * size:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{seconds or 0:.0f} s"
+
+
+def _read_local(root: str) -> dict[str, Any]:
+    with suppress(FileNotFoundError):
+        if time.time() - (path := local_file(os.stat(root).st_dev)).stat().st_mtime < LOCAL_SILENT_AFTER:
+            return json.loads(path.read_text())
+    return {}

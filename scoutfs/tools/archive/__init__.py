@@ -1,0 +1,205 @@
+"""`scoutfs archive`: setup, state and service of the archiver, and its work on chosen files."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import resource
+import sys
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from functools import partial
+
+from scoutfs.archive import administration, collector, restore, service
+from scoutfs.archive.history import Names
+from scoutfs.archive.status import START, read_status
+from scoutfs.archive.volume import no_archive
+from scoutfs.errors import ScoutfsError
+from scoutfs.tools.archive import files
+from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened, split_at_mount
+from scoutfs.tools.json_output import json_line, json_name
+from scoutfs.tools.mounted.many_files import add_list
+from scoutfs.tools.progress import shown_progress
+from scoutfs.tools.reading.arguments import add_json
+from scoutfs.tools.reading.problems import Problems
+from scoutfs.tools.status.archive import archive_rows
+
+_DESCRIPTION = """\
+Keep more files on a volume than its disk holds.  Files are copied to S3 or to a directory when they are at rest,
+released when space runs short, and recalled when a program reads them.  See scoutfs-archive(8).
+"""
+_SETTINGS = """\
+settings, with their defaults:
+  copy-after=10m        copy a file when it has not changed for this long
+  release-above=80%     begin to release files when this much of the data device is used
+  release-to=70%        and stop at this much
+  release-min-size=64K  leave smaller files online
+  keep-deleted=30d      keep the copies of deleted and overwritten files for this long
+  endpoint-url=URL      server of an S3 target, if it is not AWS
+  target=TARGET         new place of the archive, after you have moved it
+"""
+_FOR_FILES = (
+    ("ls", "print the state of files: new, copied, offline, lost, failed, skipped or empty"),
+    ("copy", "copy files to the target now"),
+    ("release", "free the blocks of files, after a copy of those that have none"),
+    ("recall", "bring files back online"),
+    ("verify", "read the copies of files, and compare them with the online data"),
+    ("pin", "recall files and trees, and keep them online"),
+    ("skip", "recall files and trees, and keep them out of the archive"),
+)
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status.  Raises ScoutfsError."""
+    actions = Actions("scoutfs archive", _DESCRIPTION)
+    parser = actions.add(
+        "init", "try a target, and begin to archive to it", "/mnt s3://bucket/prefix", _init, _SETTINGS
+    )
+    _add_target(parser)
+    parser.add_argument("settings", metavar="NAME=VALUE", nargs="*", default=[], help="a setting")
+    parser.add_argument("-f", "--force", action="store_true", help="replace an archive that no offline file needs")
+    parser = actions.add("set", "change settings, and print all", "/mnt copy-after=1h", _set, _SETTINGS)
+    parser.add_argument("settings", metavar="NAME=VALUE", nargs="*", default=[], help="a setting")
+    add_json(parser)
+    add_json(actions.add("status", "show the oldest data without a copy, waiters and problems", "/mnt", _status))
+    for name, text in _FOR_FILES:
+        more = "A directory stands for all files below it."
+        _add_paths(parser := actions.add(name, text, "/mnt/films", files.run, more, has_mount=False))
+        if name in ("pin", "skip"):
+            parser.add_argument("--remove", action="store_true", help="remove the rule instead")
+    example = "--at '2026-05-01 12:00' --to /mnt/old /mnt/films"
+    parser = actions.add("undelete", "bring back deleted files and trees", example, _undelete, has_mount=False)
+    _add_paths(parser)
+    _add_time(parser)
+    parser.add_argument("--to", metavar="DIR", help="put them into this directory of the volume")
+    parser = actions.add("restore", "fill a new volume with offline files", "/mnt s3://bucket/prefix", _restore)
+    _add_target(parser)
+    _add_time(parser)
+    add_json(parser)
+    parser = actions.add("adopt", "let a restored volume write to its archive, in place of any other", "/mnt", _adopt)
+    parser.add_argument("-f", "--force", action="store_true", help="even if the archive has later changes")
+    add_json(actions.add("collect", "look for copies that nothing refers to now, and not weekly", "/mnt", _collect))
+    parser = actions.add("serve", "run the service of this host in the foreground", "", _serve, has_mount=False)
+    parser.add_argument("mounts", metavar="DIR", nargs="*", default=[], help="serve only these mounts")
+    return actions.run(argv)
+
+
+def _add_target(parser: argparse.ArgumentParser) -> None:
+    def target(text: str) -> str:
+        return text if "://" in text else os.path.abspath(text)
+
+    parser.add_argument("target", metavar="TARGET", type=target, help="s3://BUCKET/PREFIX, or a directory")
+    default = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL", "")
+    parser.add_argument("--endpoint-url", metavar="URL", default=default, help="S3 server, if it is not AWS")
+
+
+def _add_paths(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("operands", metavar="PATH", nargs="*", default=[], help="a file or directory on a mount")
+    add_list(parser)
+
+
+def _add_time(parser: argparse.ArgumentParser) -> None:
+    def time(text: str) -> float:
+        return datetime.fromisoformat(text).timestamp()
+
+    parser.add_argument("--at", metavar="TIME", type=time, help="as of this time, such as '2026-05-01 12:00'")
+
+
+def _init(args: argparse.Namespace) -> int:
+    with opened(args.mount, needs_archive=False) as volume:
+        settings = [f"endpoint-url={args.endpoint_url}", *args.settings]
+        administration.init(volume, args.target, settings, force=args.force)
+        print(f"{volume.name} is archived to {volume.policy.target}.  On each host, {START}")
+    return 0
+
+
+def _set(args: argparse.Namespace) -> int:
+    with opened(args.mount) as volume:
+        if args.settings:
+            administration.change(volume, args.settings)
+        found = volume.policy.settings()
+    print(json_line(found) if args.json else "".join(f"{name}={value}\n" for name, value in found.items()), end="")
+    return 0
+
+
+def _status(args: argparse.Namespace) -> int:
+    as_root()
+    if (found := read_status(mount_point(args.mount))) is None or found.policy is None:
+        raise no_archive(args.mount)
+    problems = [f"  {text}" for text in found.problems()]
+    if args.json:
+        print(json_line(found.fields()), end="")
+    else:
+        lines = [f"{label:<10} {text}" for label, text in archive_rows(found)]
+        print(*lines, *(["", "Problems:", *problems] if problems else []), sep="\n")
+    return int(bool(problems))
+
+
+def _undelete(args: argparse.Namespace) -> int:
+    def names(path: str) -> Names:
+        root, found = split_at_mount(path)
+        if root != volume.name:
+            raise ScoutfsError(f"{path} is not on {volume.name}")
+        return found
+
+    if not (paths := list(files.given_paths(args))):
+        return 0
+    with opened(split_at_mount(paths[0])[0]) as volume:
+        places = {old: names(args.to) + old[-1:] if args.to else old for old in map(names, paths)}
+        return _restoring(args, volume.name, partial(restore.undelete, volume, places, args.at))
+
+
+def _restore(args: argparse.Namespace) -> int:
+    with opened(args.mount, needs_archive=False) as volume:
+        status = _restoring(
+            args, volume.name, partial(restore.restore, volume, args.target, args.endpoint_url, args.at)
+        )
+    if not args.json:
+        print(f"The volume only reads the archive.  If the old one is gone, run scoutfs archive adopt {volume.name}")
+    return status
+
+
+def _restoring(args: argparse.Namespace, root: str, work: Callable[[restore.Report], int]) -> int:
+    """Run work that makes files, and return the exit status."""
+    problems = Problems(f"archive {args.action}")
+
+    def report(names: Names, problem: str) -> None:
+        path = os.path.join(os.fsencode(root), *names)
+        advance(1, 0)
+        if problem:
+            problems(path, problem)
+        if args.json:
+            print(json_line(json_name("file", path) | ({"error": problem} if problem else {})), end="")
+
+    # a descriptor for each directory of a path
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    with shown_progress(lambda: None, wanted=not (args.json and sys.stdout.isatty())) as advance:
+        count = work(report)
+    if not args.json:
+        print(f"Files and directories restored: {count}" + (" (existing ones are never replaced)" if not count else ""))
+    return problems.status
+
+
+def _adopt(args: argparse.Namespace) -> int:
+    with opened(args.mount) as volume:
+        administration.adopt(volume, force=args.force)
+        print(f"{volume.name} now owns {volume.policy.target}")
+    return 0
+
+
+def _collect(args: argparse.Namespace) -> int:
+    with opened(args.mount) as volume:
+        collected = collector.collect(volume)
+    print(json_line(collected._asdict()) if args.json else f"{collected}\n", end="")
+    return 0
+
+
+def _serve(args: argparse.Namespace) -> int:
+    as_root()
+    log = logging.getLogger("scoutfs.archive")
+    log.addHandler(logging.StreamHandler())
+    log.setLevel(logging.INFO)
+    directories = [os.path.realpath(path) for path in args.mounts]
+    os.chdir("/")
+    service.serve(directories)

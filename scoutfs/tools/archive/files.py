@@ -1,0 +1,151 @@
+"""Actions of `scoutfs archive` for lists of files.  Root does the work itself; other users leave it to the service."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import os
+import stat
+import sys
+from collections.abc import Iterable, Iterator
+from itertools import chain, groupby
+
+from scoutfs.api import Description, MountedVolume
+from scoutfs.archive import administration, copier, marks, policy, recall, releaser, space
+from scoutfs.archive.catalog import batches
+from scoutfs.archive.marks import ArchiveState
+from scoutfs.archive.scanner import Ancestry
+from scoutfs.archive.volume import FOLDER, ArchivedVolume, no_archive
+from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.tools.archive.mounts import mount_point, opened
+from scoutfs.tools.json_output import json_line, json_name
+from scoutfs.tools.mounted.many_files import listed_rows
+from scoutfs.tools.progress import shown_progress
+from scoutfs.tools.reading.names import quoting
+from scoutfs.tools.reading.problems import Problems
+
+_Found = tuple[str, os.stat_result]
+
+
+def run(args: argparse.Namespace) -> int:
+    """Run an action, and return the exit status."""
+    problems, paths = Problems(f"archive {args.action}"), given_paths(args)
+    if args.action in ("pin", "skip"):
+        for root, same in groupby(paths := list(paths), mount_point):
+            with opened(root) as volume:
+                rule = None if args.remove else args.action.encode()
+                administration.set_rule(volume, [os.stat(path).st_ino for path in same], rule)
+        if args.remove:
+            return 0
+    prints = (args.json or args.action == "ls") and sys.stdout.isatty()
+    with shown_progress(lambda: None, wanted=not prints) as advance:
+        for _, on_device in groupby(_regular_files(paths, problems), lambda found: found[1].st_dev):
+            for batch in batches(on_device, copier.FILES_MAX):
+                for path, result in _results(args.action, batch, lambda size: advance(0, size)):
+                    advance(1, 0)
+                    if "error" in result:
+                        problems(os.fsencode(path), str(result["error"]))
+                    if args.json:
+                        print(json_line(json_name("file", path) | result), end="")
+                    elif "state" in result:
+                        line = "{state:9} {size:>14} ".format_map(result).encode()
+                        sys.stdout.buffer.write(line + quoting()(os.fsencode(path)) + b"\n")
+    return problems.status
+
+
+def given_paths(args: argparse.Namespace) -> Iterable[str]:
+    """Return the operands, or the entries of the list.  Raises UsageError."""
+    if bool(args.operands) == (args.files_from is not None):
+        raise UsageError("give the files either as operands or with --files-from")
+    return args.operands or (row[0] for row in listed_rows(args.files_from, 1, null=args.null))
+
+
+def _regular_files(paths: Iterable[str], problems: Problems) -> Iterator[_Found]:
+    """Yield the files in trees, without following symbolic links or entering other filesystems."""
+    for top in paths:
+        stack, device = [iter([top])], None
+        while stack:
+            if (path := next(stack[-1], None)) is None:
+                stack.pop()
+                continue
+            try:
+                found = os.lstat(path)
+                device = found.st_dev if device is None else device
+                if stat.S_ISDIR(found.st_mode) and found.st_dev == device and os.path.basename(path) != FOLDER:
+                    stack.append(entry.path for entry in os.scandir(path))
+                elif stat.S_ISREG(found.st_mode):
+                    yield path, found
+                elif path is top and stat.S_ISLNK(found.st_mode):
+                    problems(os.fsencode(path), "a symbolic link: name its target")
+            except (OSError, ValueError) as error:
+                problems(os.fsencode(path), error if isinstance(error, OSError) else str(error))
+
+
+def _results(action: str, batch: list[_Found], progress: copier.Progress) -> Iterator[tuple[str, dict[str, object]]]:
+    """Yield each file of one mount with its fields for `--json`."""
+    root = mount_point(batch[0][0])
+    if os.stat(root).st_dev != batch[0][1].st_dev:
+        raise ScoutfsError(f"{batch[0][0]} was replaced meanwhile", errno.ESTALE)
+    if action == "ls" or (os.geteuid() and action in ("release", "recall")):
+        yield from _without_target(action, root, batch)
+        return
+    paths: dict[int, list[str]] = {}
+    for path, found in batch:
+        paths.setdefault(found.st_ino, []).append(path)
+    with opened(root) as volume:
+        for ino, error in _work(action, volume, list(paths), progress):
+            for path in paths[ino]:
+                yield path, {"error": str(error)} if error else {}
+        volume.sync()
+
+
+def _work(action: str, volume: ArchivedVolume, inos: list[int], progress: copier.Progress) -> Iterable[copier.Outcome]:
+    if action == "copy":
+        return chain.from_iterable(copier.copy(volume, inos, progress))
+    if action == "release":
+        return space.copy_and_release(volume, inos, progress)
+    return (releaser.verify if action == "verify" else recall.recall_all)(volume, inos, progress)
+
+
+def _without_target(action: str, root: str, batch: list[_Found]) -> Iterator[tuple[str, dict[str, object]]]:
+    if not (stored := _xattrs(root, policy.XATTR)):
+        raise no_archive(root)
+    settings = policy.Policy.parse(stored[policy.XATTR])
+    with MountedVolume(root) as volume:
+        ancestry = Ancestry(volume)
+        for path, found in batch:
+            try:
+                file = (not os.geteuid() and volume.describe(found.st_ino)) or _as_user(action, path)
+            except (ScoutfsError, OSError) as error:
+                yield path, {"error": getattr(error, "strerror", None) or str(error).removeprefix(f"{path}: ")}
+                continue
+            state = marks.state_of(file, settings, ancestry.rule(file))
+            record = marks.current_record(file, settings)
+            fields: dict[str, object] = {"state": state.name.lower(), "size": file.inode.size}
+            fields |= {"objects": record.objects() if record else [], "reason": marks.failure(file) or None}
+            if action == "release" and file.inode.online_blocks:
+                fields["state"] = "requested"
+            yield path, {} if action == "recall" else fields
+
+
+def _as_user(action: str, path: str) -> Description:
+    """Ask the service for an action, and return as much of a file as its reader may know."""
+    with MountedVolume(path) as file:
+        if action == "release" and file.own_inode().online_blocks:
+            os.setxattr(file.fileno(), marks.REQUEST, b"")
+        while action == "recall" and file.own_inode().offline_blocks and os.read(file.fileno(), 1 << 20):
+            pass
+        skipped = marks.total_name(0, ArchiveState.SKIPPED)
+        xattrs = _xattrs(file.fileno(), marks.RECORD, marks.FAILURE, skipped)
+        return Description(file.own_inode(), xattrs | ({marks.RULE: marks.SKIP} if skipped in xattrs else {}), [])
+
+
+def _xattrs(file: str | int, *names: bytes) -> dict[bytes, bytes]:
+    found = {}
+    for name in names:
+        try:
+            found[name] = os.getxattr(file, name)
+        except OSError as error:
+            if error.errno != errno.ENODATA:
+                raise
+    return found

@@ -1,0 +1,34 @@
+"""Lines of `scoutfs status` and `scoutfs archive status` about an archive.  Pure."""
+
+from __future__ import annotations
+
+from scoutfs.archive.status import NAMED_MAX, ArchiveStatus, age_text
+from scoutfs.tools.sizes import size_text
+
+
+def archive_rows(found: ArchiveStatus) -> list[tuple[str, str]]:
+    """Return labels with their texts; none for a volume that has only quotas."""
+
+    def amount(*states: str) -> str:
+        count = sum(found.files[state] for state in states)
+        return f"{size_text(sum(found.bytes[state] for state in states))} in {count} file{'s' * (count != 1)}"
+
+    if found.policy is None:
+        return []
+    missing = "nothing"
+    if found.oldest_age is not None:
+        missing = f"for {age_text(found.oldest_age)}: {found.oldest_path}; {amount('new', 'failed')} in all"
+    counted = "still counting" if found.count_age is None else f"as of {age_text(found.count_age)} ago"
+    rows = [
+        ("Archive", found.policy.target + (found.worker and f", written by {found.worker}")),
+        ("No copy", f"{missing} ({counted})"),
+        ("Catalog", "not complete yet" if found.catalog_age is None else f"{age_text(found.catalog_age)} old"),
+        *((state.capitalize(), amount(state)) for state in ("copied", "offline")),
+        *((state.capitalize(), amount(state)) for state in ("skipped", "lost") if found.files[state]),
+        *(("Waiting", "{path} (user {uid}) for {for}".format_map(waiter)) for waiter in found.waiters[:NAMED_MAX]),
+    ]
+    if len(found.waiters) > NAMED_MAX:
+        rows.append(("", f"and {len(found.waiters) - NAMED_MAX} more"))
+    if found.requests:
+        rows.append(("Requests", ", ".join(f"{count} {name}" for name, count in sorted(found.requests.items()))))
+    return rows

@@ -1,0 +1,161 @@
+"""An S3 target on good and bad days."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.mounted.archive.servers import Exchange, Proxy, SeaweedFS, credentials, s3_client
+from tests.mounted.archive.site import MIB, Site, read
+from tests.mounted.cluster import Cluster, cluster_in, wait_until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SeaweedFS]:
+    with contextlib.closing(SeaweedFS(tmp_path_factory.mktemp("s3"))) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def proxy(server: SeaweedFS) -> Iterator[Proxy]:
+    with Proxy(server.address).serving() as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def site(proxy: Proxy, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    for cluster in cluster_in(tmp_path_factory.mktemp("archive")):
+        made = Site(cluster)
+        made.archive("init", made.root, "s3://bucket/some/prefix", "--endpoint-url", proxy.url)
+        made.serve()
+        yield made
+
+
+def drop(exchange: Exchange) -> None:
+    raise ConnectionError
+
+
+def refuse_puts(status: int, code: str, exchange: Exchange) -> None:
+    if exchange.method == "PUT":
+        exchange.refuse(status, code)
+
+
+def falsify(method: str, exchange: Exchange) -> None:
+    if exchange.method == method and "/packs/" in exchange.path and exchange.body:
+        exchange.falsify()
+
+
+def test_small_files_share_requests_and_large_ones_are_cut(site: Site, proxy: Proxy, cluster: Cluster):
+    files, seen = dict(site.file(f"many/{number}", 16384) for number in range(100)), list[Exchange]()
+    with proxy.failing(lambda exchange: exchange.status and "/packs/" in exchange.path and seen.append(exchange)):
+        site.archive("release", site.root / "many")
+        site.archive("recall", site.root / "many")
+    assert ([each.method for each in seen].count("PUT"), len(seen) < 25) == (1, True)
+    files |= [site.file("many/large", 21 * MIB, "release")]
+    assert len(site.listed(site.root / "many/large")["objects"]) == 3
+    new = Site(cluster)
+    new.archive("restore", new.root, "s3://bucket/some/prefix/", "--endpoint-url", proxy.url)
+    new.archive("recall", new.root / "many")
+    assert all((new.root / "many" / path.name).read_bytes() == data for path, data in files.items())
+
+
+@pytest.mark.parametrize(
+    ("fault", "text"),
+    [
+        (drop, "check the server and the network"),
+        (partial(refuse_puts, 507, "QuotaExceeded"), "enlarge the target"),
+        (partial(refuse_puts, 403, "AccessDenied"), "check the permissions"),
+        (partial(falsify, "GET"), "returns other bytes"),
+    ],
+)
+def test_nothing_is_released_without_a_good_copy(site: Site, proxy: Proxy, tmp_path: Path, fault, text: str):
+    path, _ = site.file(tmp_path.name)
+    with proxy.failing(fault):
+        assert text in site.refusal("release", path)
+    assert site.state(path) == "new"
+
+
+@pytest.mark.parametrize(
+    ("fault", "text"), [(drop, "the network"), (lambda it: it.refuse(400, "ExpiredToken"), "renew")]
+)
+def test_readers_wait_for_the_target(site: Site, proxy: Proxy, tmp_path: Path, fault, text: str):
+    path, data = site.file(tmp_path.name, action="release")
+    with proxy.failing(fault):
+        reader = site.cluster.start("cp", str(path), str(tmp_path))
+        wait_until(lambda: [it for it in site.status()["waiters"] if text in it["for"]], "the reason", 60)
+        credentials(site.cluster.directory, "wrong")
+    assert "renew the credentials" in site.refusal("verify", path)
+    credentials(site.cluster.directory)
+    assert (reader.wait(60), read(tmp_path / path.name)) == (0, data)
+
+
+def test_lost_responses_and_wrong_bytes_that_pass(site: Site, proxy: Proxy):
+    def once(method: str, fault, exchange: Exchange) -> None:
+        if exchange.status and exchange.method == method and (kind := (method, "/packs/" in exchange.path)) not in seen:
+            seen.add(kind)
+            fault(exchange)
+
+    seen = set[tuple[str, bool]]()
+    with proxy.failing(partial(once, "PUT", drop)):
+        path, data = site.file("repeated", action="release")
+    with proxy.failing(partial(once, "GET", partial(falsify, "GET"))):
+        assert read(path) == data
+
+
+def test_slow_recalls_of_one_user_leave_room_for_others(site: Site, proxy: Proxy):
+    slow, go = [site.file(f"slow/{number}")[0] for number in range(8)], threading.Event()
+    site.archive("release", site.root / "slow")
+    (path, data), pack = site.file("quick", action="release"), site.listed(slow[0])["objects"][0]
+    with proxy.failing(lambda exchange: pack in exchange.path and go.wait(100)):
+        readers = [site.cluster.start("sh", "-c", f"exec setpriv --reuid=7 cksum <{each}") for each in slow]
+        wait_until(lambda: [it["uid"] for it in site.status()["waiters"]] == [7] * 8, "the waiters")
+        assert read(path, 20) == data
+        go.set()
+    assert [reader.wait(60) for reader in readers] == [0] * 8
+
+
+def test_a_slow_recall_fails_none_of_two_writers(site: Site, proxy: Proxy):
+    (path, data), go = site.file("two-writers", action="release"), threading.Event()
+    with proxy.failing(lambda exchange: "/packs/" in exchange.path and go.wait(100)):
+        writers = [site.cluster.start("sh", "-c", f"exec printf x 1<>{path}") for _ in range(2)]
+        wait_until(lambda: float(site.mount.read("requests").partition(" ")[0] or 0) > 2, "a long wait")
+        go.set()
+    assert ([writer.wait(60) for writer in writers], read(path)) == ([0, 0], b"x" + data[1:])
+
+
+def test_a_deleted_object(site: Site, server: SeaweedFS):
+    path, _ = site.file("deleted", action="release")
+    server.client.delete_object(Bucket="bucket", Key=f"some/prefix/{site.listed(path)['objects'][0]}")
+    assert "Input/output error" in site.cluster.run("cat", str(path), check=False).stderr
+    site.await_problem(f"{path}: its copy is missing")
+
+
+def test_cold_storage_thaws(cluster: Cluster):
+    def thaw_slowly(exchange: Exchange) -> None:
+        if "?restore" in exchange.path:
+            exchange.refuse(409, "RestoreAlreadyInProgress")
+
+    host, port = cluster.slot_addresses(2)[1].split(",")
+    cluster.start("sh", "-c", f"exec moto_server -H {host} -p {port} >/dev/null 2>&1")
+    site = Site(cluster)
+    wait_until(lambda: not socket.create_connection((host, int(port))).close(), "the start of moto", 100)
+    with Proxy(f"{host}:{port}").serving() as proxy, contextlib.closing(s3_client(proxy.upstream)) as client:
+        client.create_bucket(Bucket="cold")
+        site.archive("init", site.root, "s3://cold", "--endpoint-url", proxy.url)
+        path, data = site.file("file", 2 * MIB, "copy")
+        pack = {"Bucket": "cold", "Key": site.listed(path)["objects"][0]}
+        client.copy_object(**pack, CopySource=pack, StorageClass="GLACIER")  # as a lifecycle rule does
+        site.archive("release", path)
+        site.serve()
+        with proxy.failing(thaw_slowly):
+            reader = cluster.start("cp", str(path), str(cluster.directory))
+            wait_until(lambda: "being thawed" in site.archive("status", site.root, check=False).stdout, "the thaw", 60)
+        assert (reader.wait(100), read(cluster.directory / "file")) == (0, data)

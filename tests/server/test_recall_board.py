@@ -1,0 +1,35 @@
+"""Recalls for nodes without an archiver (spec 07 §3.8)."""
+
+from __future__ import annotations
+
+import pytest
+
+from scoutfs.format.block import FormatError
+from scoutfs.format.recalls import WantedBlock, build_recalls, parse_recalls
+from scoutfs.server.locks.recall_board import RecallBoard
+
+WANTED = [WantedBlock(10), WantedBlock(11)]
+
+
+def test_each_file_has_one_archiver_until_that_is_silent():
+    board = RecallBoard()
+    assert board.post(1, WANTED, 0) == []
+    assert board.take(2, [], 0) == WANTED
+    assert sorted(board.take(3, [], 0) + board.take(2, [], 0)) == WANTED
+    assert board.post(1, WANTED, 2) == board.take(3, [], 4) == WANTED
+    assert board.take(3, [], 6) == []
+
+
+def test_an_error_is_delivered_once():
+    board, failed = RecallBoard(), WantedBlock(10, error=5)
+    board.post(1, WANTED, 0)
+    assert board.take(2, [failed], 0) == WANTED[1:]
+    assert [board.post(1, WANTED, 1), board.post(1, WANTED, 1)] == [[failed, WANTED[1]], WANTED]
+
+
+def test_the_payload():
+    entry = bytes.fromhex("0100000000000000 0200000000000000 03000000 04 000000")
+    assert build_recalls([WantedBlock(1, 2, 3, 4)] * 99) == entry * 45
+    assert parse_recalls(entry) == [(1, 2, 3, 4)]
+    with pytest.raises(FormatError):
+        parse_recalls(entry[1:])
