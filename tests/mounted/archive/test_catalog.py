@@ -1,4 +1,4 @@
-"""What the target alone can bring back, which volume owns it, and what is collected."""
+"""Restores from the target alone, ownership of an archive, and the collection of packs."""
 
 from __future__ import annotations
 
