@@ -117,6 +117,16 @@ async def system_call(tid: int) -> bytes:
     return call
 
 
+def maps_writably(tid: int, device: str, ino: int) -> bool:
+    """Return True if /proc shows a writable shared mapping of a file on `device` (MAJOR:MINOR) in a thread.  Blocks."""
+    numbers = ":".join(f"{int(number):02x}" for number in device.split(":") if number)
+    try:
+        with open(f"/proc/{tid}/maps", "rb") as file:
+            return re.search(rf"w.s \w+ {numbers} {ino} ".encode(), file.read()) is not None
+    except OSError:
+        return False
+
+
 def truncated_size(call: bytes) -> int | None:
     """Return the new size if a `system_call` is known to be truncate(2) or ftruncate(2)."""
     fields, number = call.split(), _TRUNCATE.get(os.uname().machine)

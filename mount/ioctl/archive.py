@@ -36,13 +36,11 @@ async def release(call: Call, offset: int, length: int, data_version: int) -> in
     await _check_file(call)
     # dirty pages of a mapping change the data version when they are written back
     await runner.cache.pages.drop(ino)
-    try:
-        while (offset := await runner.run(archive.release, ino, offset, end - offset, data_version)) < end:
+    async with _changing(runner, ino):
+        while (offset := await call.change(archive.release, offset, end - offset, data_version)) < end:
             await trio.lowlevel.checkpoint()  # lets other tasks run
-        while not await runner.run(archive.release_behind_end, ino):
+        while not await call.change(archive.release_behind_end):
             await trio.lowlevel.checkpoint()
-    finally:
-        runner.cache.changed(ino)
     return 0
 
 
@@ -68,7 +66,7 @@ async def stage(call: Call, data_version: int, data: int, offset: int, length: i
         async with _changing(runner, ino, start=start, end=start + len(rest)):
             while rest:
                 await runner.client.wait_for_room()
-                done = await runner.run(archive.stage, ino, start, rest, data_version, runner.preallocation())
+                done = await call.change(archive.stage, start, rest, data_version, runner.preallocation())
                 start, rest = start + done, rest[done:]
                 runner.cache.pages.wake_waiters(ino)
     return length
@@ -86,7 +84,7 @@ async def punch_offline(
     await _check_privileges(call, ino)
     async with _changing(runner, ino, start=offset, end=end):
         while offset < end:
-            offset = await runner.run(archive.punch_offline, ino, offset, end - offset, data_version, even_if_retained)
+            offset = await call.change(archive.punch_offline, offset, end - offset, data_version, even_if_retained)
             runner.cache.pages.wake_waiters(ino)
             await trio.lowlevel.checkpoint()
     return 0

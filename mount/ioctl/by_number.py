@@ -30,7 +30,7 @@ def for_inode(serve: Callable[..., Awaitable[int]]) -> Callable[..., Awaitable[i
             # an orphan that is not open here may be half deleted
             if not (await call.inode(ino)).nlink and not cached.opens:
                 raise NotFound(f"inode {ino} was deleted")
-            call.ino, call.may_write = ino, True
+            call.ino, call.may_write, call.is_by_number = ino, True, True
             return await serve(call, **fields)
 
     return handler
@@ -63,7 +63,7 @@ async def set_hidden(call: Call, data_version: int, rows: int, room: int) -> int
         raise Refused(str(error)) from error
     if len(dict(changes)) != len(changes) or not all(is_hidden(name) for name, _ in changes):
         raise Refused("an attribute is named twice, or lacks the tag hide")
-    await call.writable().run(_set_hidden, call.ino, data_version, changes)
+    await call.change(_set_hidden, data_version, changes)
     return 0
 
 

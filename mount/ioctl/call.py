@@ -75,8 +75,14 @@ class Call:
         self.volume = mount.reader.files.volume
         self.may_read = flags & os.O_ACCMODE in (os.O_RDONLY, os.O_RDWR)
         self.may_write = flags & os.O_ACCMODE in (os.O_WRONLY, os.O_RDWR)
+        self.is_by_number = False
         self.output = b""
         """Bytes that the kernel copies to the start of the argument, if the direction bits allow it."""
+
+    async def change(self, operation: Callable[..., Any], *arguments: Any) -> Any:
+        """Run an operation on the file; it is upkeep unless the caller has a descriptor, which it may sync."""
+        runner = self.writable()
+        return await (runner.upkeep if self.is_by_number else runner.run)(operation, self.ino, *arguments)
 
     def writable(self) -> OperationRunner:
         """Return the runner for changes.  Raises ScoutfsError (EROFS) on a read-only mount."""

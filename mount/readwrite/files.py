@@ -77,12 +77,13 @@ class ReadWriteFiles(FileLookup):
         acl: bool,
         preallocation: Callable[[], Preallocation] = Preallocation,
         needs_flush: bool = False,
+        device: str = "",
     ) -> None:
         self._needs_flush = needs_flush
         # Files of O_TMPFILE that have never had a link.  The kernel's own check is not enough: another mount may have
         # removed the last link of a file.
         self._linkable: set[int] = set()
-        self.runner = OperationRunner(client, cache, log, preallocation)
+        self.runner = OperationRunner(client, cache, log, preallocation, device)
         super().__init__(client, cache, self.runner.staging, root, report, acl=acl)
 
     def forget(self, ino: int, count: int) -> None:

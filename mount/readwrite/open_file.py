@@ -21,6 +21,7 @@ from scoutfs.mount.fuse.buffers import ZEROS
 from scoutfs.mount.fuse.prefetch import FileView
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.kernel_cache.inode_state import CACHES, CHANGES, MAPS
+from scoutfs.mount.readwrite import page_faults
 from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 from scoutfs.mount.readwrite.write import Write, whole_blocks
@@ -65,6 +66,7 @@ class ReadWriteOpenFile:
         self._cache.opened(ino, self._use, inode)
         if not self.direct_io and access != O_WRONLY:
             found.pages().add_reader(request.pid, request.uid)
+        self._may_have_archive = True
         self._known: tuple[bytes, int] | None = None
         # both are set with the first read
         self._inode: Inode
@@ -94,7 +96,7 @@ class ReadWriteOpenFile:
             return await self._read_pages(offset, size, pid)
         locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None)
         attempt = partial(self._read_pages, offset, size, pid) if pages else partial(self._read_direct, offset, size)
-        return await self._runner.staging.once_staged(Waits.READ, locks, attempt)
+        return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)
 
     def write(self, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
         """Write bytes as `Write.run` does."""
@@ -102,22 +104,31 @@ class ReadWriteOpenFile:
 
     async def _read_direct(self, offset: int, size: int) -> Buffer:
         async with self._cache.pages.reading(self.ino) as held:
-            return await self._read(offset, size, held, None) or b""
+            return await self._read(offset, size, False, held, None) or b""
 
-    def _read_pages(self, offset: int, size: int, pid: int) -> Awaitable[Buffer]:
-        return self._cache.sizes.read_pages(
-            self.ino, *whole_blocks(offset, size), pid, partial(self._read, offset, size)
-        )
+    async def _read_pages(self, offset: int, size: int, pid: int) -> Buffer:
+        start, end = whole_blocks(offset, size)
+        for_stores = self._may_have_archive and self._cache.known(self.ino).writers > 0
+        while True:
+            try:
+                read = partial(self._read, offset, size, for_stores)
+                return await self._cache.sizes.read_pages(self.ino, start, end, pid, read)
+            except page_faults.Unprepared:
+                for_stores = False
+            self._may_have_archive = await page_faults.prepare(self._runner, self.ino, start, end, pid)
 
     async def _read(
-        self, offset: int, size: int, held: HeldLock, accepts: Callable[[int], bool] | None
+        self, offset: int, size: int, for_stores: bool, held: HeldLock, accepts: Callable[[int], bool] | None
     ) -> Buffer | None:
         """Return the data, or None if it is not accepted; the reply must follow without a checkpoint.
 
+        for_stores: raise `Unprepared` for pages that a mapping cannot safely store to
         accepts: returns True if the kernel may get pages of a file with this size; None for a direct read
         """
         while True:
             pieces, length, view = await held.ask(self._pieces, offset, size, accepts is not None)
+            if for_stores and (self._inode.offline_blocks or 0 in [piece.blkno for piece in pieces]):
+                raise page_faults.Unprepared
             if accepts is not None and not accepts(self._inode.size):
                 return None
             if view is None:

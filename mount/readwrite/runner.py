@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import trio
 
@@ -40,6 +40,8 @@ class OperationRunner:
 
     Finishes pending truncations first, and blocks while offline data is staged.  Operations on names and attributes
     need neither, and go to the client directly.
+
+    device: MAJOR:MINOR of the mount
     """
 
     def __init__(
@@ -48,14 +50,19 @@ class OperationRunner:
         cache: KernelInodeCache,
         log: Log,
         preallocation: Callable[[], Preallocation] = Preallocation,
+        device: str = "",
     ) -> None:
-        self.client, self.cache, self.preallocation = client, cache, preallocation
+        self.client, self.cache, self.preallocation, self.device = client, cache, preallocation, device
         self.staging, self.buffers = StagingWaits(client, cache, log), ReplyBuffers()
         self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read)
 
     async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
         """Run an operation on the client."""
         return await self.run_through(self.client, operation, *a, **k)
+
+    async def upkeep(self, operation: Callable[..., Result], ino: int, *arguments: Any) -> Result:
+        """Run an operation whose changes programs cannot see."""
+        return await self.run(self.client.upkeep.run, operation, ino, *arguments)
 
     async def run_through(
         self,

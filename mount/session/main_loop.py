@@ -187,7 +187,7 @@ class RunningMount:
         reader = VolumeReader(client.leased(view.volume), client, self._log, tolerant=view.options.given.norecovery)
         callers, locks = Callers(attached.fuse, attached.device, self._log), None
         if writing is not None:
-            files: Files = writing.files(root, errors.damaged, acl=acl)
+            files: Files = writing.files(root, errors.damaged, attached.device, acl=acl)
             locks = writing.lock_handlers(callers, lambda: self.operations.unanswered())
             waiters = writing.runner.staging.waiters
         else:

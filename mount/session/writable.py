@@ -107,8 +107,8 @@ class WritableVolume:
             return str(error) if self._client.transactions.is_refused else ""
         return ""
 
-    def files(self, root: RootDirectory, report: Report, *, acl: bool) -> ReadWriteFiles:
-        """Return the handlers of requests for files."""
+    def files(self, root: RootDirectory, report: Report, device: str, *, acl: bool) -> ReadWriteFiles:
+        """Return the handlers of requests for files; `device` is MAJOR:MINOR of the mount."""
         self._files = ReadWriteFiles(
             self._client,
             self.cache,
@@ -116,6 +116,7 @@ class WritableVolume:
             report,
             self._log,
             acl=acl,
+            device=device,
             preallocation=self._preallocation,
             needs_flush=self.file_locks is not None,
         )

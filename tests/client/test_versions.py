@@ -284,3 +284,19 @@ async def test_readers_of_the_version_do_not_starve_a_writer() -> None:
             await files.run(write, ino, 0, NEW, ROOT)
         assert files.transactions.commits - commits <= 5 * 4
         nursery.cancel_scope.cancel()
+
+
+async def test_a_fence_loses_nothing_of_a_file_that_had_only_upkeep() -> None:
+    async with cluster_on(MemoryIO(new_images())) as cluster:
+        files = (await cluster.mount(0xA000)).files
+        inos = before, after, _, closed = [await new_file(files, name) for name in (b"a", b"b", b"c", b"d")]
+        versions = {ino: await told(files, ino) for ino in inos[:3]}
+        await files.run(write, closed, 0, NEW, ROOT)
+        await files.sync()
+        await files.close_idle_versions(every=True)
+        await files.run(set_xattr, before, b"user.x", b"", ROOT)
+        for ino, version in versions.items():
+            await files.run(files.upkeep.run, release, ino, 0, BLOCK_SIZE, version)
+            await files.run(files.upkeep.run, stage, ino, 0, OLD, version)
+        await files.run(set_xattr, after, b"user.x", b"", ROOT)
+        assert files.unsynced_inodes() == {before, after}

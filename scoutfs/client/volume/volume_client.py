@@ -39,6 +39,7 @@ from scoutfs.client.volume.quotas import MountQuotas, TotalsNeeded
 from scoutfs.client.volume.roots import RootsRefresher
 from scoutfs.client.volume.transactions import ServerLink, Transactions
 from scoutfs.client.volume.trim import Trim
+from scoutfs.client.volume.upkeep import Upkeep
 from scoutfs.client.volume.writeback import Writeback
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch, run_operation
@@ -146,6 +147,7 @@ class VolumeClient:
         self._mutex = MetadataMutex(reader)
         self._roots = RootsRefresher(self._cache, self.locks, self._mutex, client.roots)
         server = ServerLink(client.ask, client.wait_usable, lambda: client.abandoned, client)
+        self.upkeep = Upkeep(self._cache, self.fmt_vers)
         self._versions = OpenVersions(self._cache, self.locks.write_seq)
         self.transactions = Transactions(
             volume, writer, self._cache, self._versions, self._mutex, server, log, client.counters
@@ -359,7 +361,7 @@ class VolumeClient:
     async def with_lasting_version(self, inode: InodeItem) -> InodeItem:
         """Return a file that was just read, with a version that is closed and committed.  Raises NotFound."""
         if is_open(inode):
-            inode = await self.run(self._versions.close, inode.ino)
+            inode = await self.run(self.upkeep.run, self._versions.close, inode.ino)
         await self.sync(inode.ino)
         return inode
 
@@ -367,7 +369,7 @@ class VolumeClient:
         """Close the versions under which this mount has not overwritten data since the last call, or `every` one."""
         for ino in self._versions.idle(every=every):
             with suppress(NotFound):
-                await self.run(self._versions.close, ino)
+                await self.run(self.upkeep.run, self._versions.close, ino)
             self._versions.forget(ino)
             await trio.lowlevel.checkpoint()
 
@@ -380,9 +382,10 @@ class VolumeClient:
             await self.worker.finish_deletions(timeout)
 
     def unsynced_inodes(self) -> set[int]:
-        """Return the inodes with uncommitted changes."""
+        """Return the inodes with uncommitted changes, other than upkeep."""
         firsts = (key_fields(start)[1] for start in self._cache.dirty_locks() if start[0] == Zone.FS)
-        return {ino for first in firsts for ino in range(first, first + LOCK_GROUP) if self._cache.is_inode_dirty(ino)}
+        inos = (ino for first in firsts for ino in range(first, first + LOCK_GROUP))
+        return set(filter(self.upkeep.has_other_changes, inos))
 
     async def commit(self) -> None:
         """Sync, and always begin a new transaction: an old open one delays the index listings of all mounts."""

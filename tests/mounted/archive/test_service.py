@@ -6,6 +6,9 @@ import errno
 import json
 import mmap
 import os
+import signal
+import subprocess
+import sys
 from functools import partial
 from pathlib import Path
 
@@ -43,9 +46,10 @@ def test_programs_write_and_read_more_than_the_volume_holds(cluster: Cluster):
         for number in range(3):
             files[f"{way}{number}"] = data = os.urandom(7 * MIB + 1)
             with (root / f"{way}{number}").open("ab" if way == "append" else "w+b", buffering=0) as file:
-                if way in ("fallocate", "map"):
+                if way == "fallocate":
                     os.posix_fallocate(file.fileno(), 0, len(data))
                 if way == "map":
+                    file.truncate(len(data))
                     with mmap.mmap(file.fileno(), 0) as mapping:
                         mapping[:] = data
                 else:
@@ -83,16 +87,47 @@ def test_neither_preallocated_files_nor_an_unreadable_pack_stop_writers(cluster:
     assert read(path) == data
 
 
-def test_the_write_back_of_a_mapping_fails_rather_than_block_its_lock(cluster: Cluster):
+def test_stores_to_a_mapping_wait_for_space_and_for_the_whole_file(cluster: Cluster):
+    def store(size: int, byte: int) -> int:
+        """Fill the file without msync, while the other node keeps taking its lock; return the exit status."""
+        with path.open("r+b") as file:
+            if size != path.stat().st_size:
+                file.truncate(size)
+            program = f"import mmap; mmap.mmap(0, 0)[:] = bytes([{byte}]) * {size}"
+            writer = subprocess.Popen([sys.executable, "-ISc", program], stdin=file)
+        try:
+            wait_until(lambda: (other.directory / path.name).stat() and writer.poll() is not None, "the stores", 200)
+        finally:
+            writer.kill()
+        return writer.wait()
+
     site = Site(cluster, size="16M").init()
+    other = cluster.mount(site.volume, None, "wait=60")
     cluster.run("fallocate", "-l", "14M", str(site.root / "filler"))
+    site.serve(), site.serve(other)
+    (path := site.root / "mapped").touch()
+    for byte in (1, 2):
+        assert store(6 * MIB, byte) == 0
+        assert set(read(other.directory / path.name)) == {byte}
+        site.archive("release", path)
+    assert store(20 * MIB, 3) == -signal.SIGBUS
+
+
+def test_holes_that_are_only_read_use_no_space(cluster: Cluster):
+    site = Site(cluster, size="16M").init()
+    with (site.root / "image").open("w+b") as file:
+        file.truncate(40 * MIB)
+        with mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ):
+            assert len(file.read()) == 40 * MIB
+
+
+def test_only_the_largest_writer_fails_if_their_files_do_not_fit_together(cluster: Cluster):
+    site = Site(cluster, size="16M").init()
+    site.file("large", 9 * MIB)
+    append = "dd", "if=/dev/zero", "bs=1M", "count=9", "oflag=append", "conv=notrunc"
+    writers = [cluster.start(*append, f"of={site.root / name}") for name in ("large", "small")]
     site.serve()
-    with (site.root / "mapped").open("w+b") as file:
-        file.truncate(4 * MIB)
-        with mmap.mmap(file.fileno(), 0) as mapping:
-            mapping[:] = os.urandom(4 * MIB)
-            with pytest.raises(OSError, match="No space"):
-                mapping.flush()
+    assert ["No space" in writer.communicate(timeout=200)[1] for writer in writers] == [True, False]
 
 
 def test_writers_do_not_wait_for_ever_without_a_service(cluster: Cluster):
