@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Callable, Iterable, Iterator
-from itertools import groupby
+from itertools import chain, groupby
 from typing import NamedTuple
 
 from scoutfs.archive import catalog
@@ -23,6 +23,7 @@ class CatalogFile(NamedTuple):
     volume: str
     number: int
     row: CatalogRow
+    is_deleted: bool = False
 
 
 def tree(
@@ -33,7 +34,7 @@ def tree(
     Rows are from different times, so a directory may be missing, or below itself.  Its files are in lost+found.
 
     damaged: called for each object that is left out
-    with_deleted: include deleted inodes, with their last names
+    with_deleted: include deleted inodes, with their last names; otherwise only a file whose successor has no copy
     """
     parents: dict[tuple[str, int], tuple[int, str]] = {}
 
@@ -44,9 +45,8 @@ def tree(
                 for row in found:
                     if stat.S_ISDIR(row.mode) and row.names:
                         parents[header.volume, row.ino] = tuple(row.names[0])
-                    if row.names or row.ino == ROOT_INO or not with_deleted:
-                        key = f"{header.volume} {row.ino:020} {number:012}"
-                        yield key.encode(), CatalogFile(header.volume, number, row)
+                    key = f"{header.volume} {row.ino:020} {number:012}"
+                    yield key.encode(), CatalogFile(header.volume, number, row)
             except DamagedCatalog as error:
                 damaged(error)
 
@@ -70,13 +70,19 @@ def tree(
                 rank = b"\0\0%d%012d" % (file.row.lacks_copy, 10**12 - file.number)
                 yield b"\0".join(names) + rank, (names, file._replace(row=file.row._replace(names=file.row.names[:2])))
 
-    return sorted_values(by_path())
+    for _, same in groupby(sorted_values(by_path()), lambda each: each[0]):
+        rivals = list(same)
+        live = [each for each in rivals if with_deleted or not each[1].is_deleted]
+        if live and all(file.row.lacks_copy for _, file in live):  # as after a save by rename
+            yield from [each for each in rivals if each[1].row.copy and each not in live][:1]
+        yield from live
 
 
 def _latest(versions: Iterator[CatalogFile]) -> CatalogFile:
-    """Return the last row, with the newest record: a row may have been read before a record was committed."""
-    best = None
-    for file in versions:
+    """Return the last row with a name, and the newest record: a row may have been read before that was committed."""
+    best, file = None, next(versions)
+    for later in chain([file], versions):
+        file = later if later.row.names or later.row.ino == ROOT_INO else file._replace(is_deleted=True)
         if (record := file.row.copy) and (best is None or record.version >= best.version):
             best = record
     if best and best != file.row.copy:

@@ -172,3 +172,21 @@ def test_wrong_setups_are_refused(cluster: Cluster):
     assert "lacks 1 objects" in site.refusal("set", site.root, f"target={half}")
     site.archive("set", site.root, f"target={site.target.rename(cluster.directory / 'moved')}")
     site.archive("recall", site.root)
+
+
+def test_a_restore_keeps_rules_and_the_predecessor_of_a_file_saved_by_rename(clusters: Callable[[str], Cluster]):
+    old, new = Site(clusters("old")).init(), Site(clusters("new"))
+    (path, first), _ = old.file("saved", action="copy"), old.file("pinned/file", action="copy")
+    old.file("temporary")[0].rename(path)
+    old.archive("pin", old.root / "pinned")
+    old.archive("skip", old.file("skipped/file")[0].parent)
+    old.cluster.run("scoutfs", "sync", str(old.root))
+    last = sorted((catalog := old.target / "catalog").glob("0*"))
+    old.serve()
+    wait_until(lambda: last != sorted(catalog.glob("0*")), "the catalog", 60)
+    problems = new.refusal("restore", new.root, old.target)
+    assert ("saved: restored from an earlier" in problems, "skipped: it was skipped" in problems) == (True, True)
+    new.archive("set", new.root, "copy-after=1s")
+    new.serve()
+    assert read(new.root / "saved") == first
+    wait_until(lambda: not inode_of(new.root / "pinned/file").offline_blocks, "the recall of the pinned file", 60)
