@@ -9,13 +9,15 @@ PREFIX ?= /usr/local
 DESTDIR ?=
 PYTHON ?=
 ARGS ?=
-BENCH ?= quorum failover walk operations read write archive archiver growth keys locks
+BENCH ?=
 
 # Tests start hundreds of commands, and each would compile all that it imports.
 export PYTHONDONTWRITEBYTECODE :=
 
 bin := .venv/bin
 installed := .venv/.setup-done
+quick := .venv/.quick-done
+recipes := pyproject.toml scripts/setup scripts/install-binding scripts/pyfuse3.patch
 ready := .venv/.compiled
 sources := format scoutfs mount tests scripts/compile $(wildcard scripts/bench/*)
 cython := $(shell find format scoutfs mount -name '*.pyx' -o -name '*.pxd')
@@ -28,14 +30,17 @@ help: ## Show this list
 setup: $(ready) ## Install the Debian packages that are missing (as root) and make .venv
 	@echo "setup: done; the commands are in $(bin)"
 
-$(installed): pyproject.toml scripts/setup scripts/install-binding scripts/pyfuse3.patch
+$(quick): $(recipes) $(compiled)
+	@PYTHON="$(PYTHON)" scripts/setup --quick
+
+$(installed): $(recipes)
 	@PYTHON="$(PYTHON)" scripts/setup
 
 $(ready): $(installed) $(compiled)
 	@$(bin)/python scripts/compile
 	@touch $@
 
-demo: $(ready) ## Mount a cluster of three on this host, kill its leader, and replace it (root)
+demo: $(if $(wildcard $(installed)),$(ready),$(quick)) ## Mount a cluster of three on this host, kill its leader, and replace it (root)
 	@scripts/demo
 
 test: $(ready) ## Run all tests (as root for those with real mounts); ARGS="-k quorum" picks some
@@ -53,8 +58,8 @@ format: $(ready) ## Lay the code out as lint wants it
 	@$(bin)/ruff check --fix $(sources)
 	@$(bin)/ruff format $(sources)
 
-bench: $(ready) ## Measure against all targets (root, an idle machine, half an hour); BENCH=read measures one thing
-	@status=0; for name in $(BENCH); do echo "$$name:"; $(bin)/python "scripts/bench/$$name" $(ARGS) || status=1; echo; done; exit $$status
+bench: $(ready) ## Measure, and update the figures in the documents (root, an idle machine); BENCH=read runs one part
+	@$(bin)/python scripts/bench/run $(if $(BENCH),--only $(BENCH)) $(ARGS)
 
 install: ## Install for mount -t scoutfs: PREFIX=/usr/local, DESTDIR= for packagers
 	@PYTHON="$(PYTHON)" PREFIX="$(PREFIX)" DESTDIR="$(DESTDIR)" scripts/install

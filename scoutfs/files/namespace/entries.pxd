@@ -20,6 +20,8 @@ cpdef check_sticky(InodeItem directory, InodeItem inode, checked_uid)
 
 @cython.locals(hash=uint64_t)
 cpdef add_entry(WriteBatch batch, InodeItem directory, bytes name, InodeItem inode)
+
+@cython.locals(length=uint64_t)
 cpdef remove_entry(WriteBatch batch, InodeItem directory, entry)
 cpdef add_subdirectory(InodeItem directory)
 cpdef remove_subdirectory(InodeItem directory)

@@ -105,7 +105,8 @@ def remove_entry(batch: WriteBatch, directory: InodeItem, entry: DirEntry) -> No
     """
     for key in _keys(directory.ino, entry.ino, entry.hash, entry.pos):
         batch.delete(key)
-    directory.size -= min(len(entry.name), directory.size)
+    length = len(entry.name)
+    directory.size -= min(length, directory.size)
 
 
 def add_subdirectory(directory: InodeItem) -> None:
