@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shutil
 import statistics
@@ -18,6 +19,8 @@ from pathlib import Path
 
 from tests.mounted.cluster import Cluster, Mount, Volume, at_once, wait_until
 
+ROWS_VARIABLE = "SCOUTFS_BENCH_ROWS"
+"""Environment variable with the file that takes results as lines of JSON."""
 WAKE_HERE = Path("/sys/module/fuse/parameters/wake_here")
 """Host-wide parameter that wakes a mount on the processor of its caller; not every kernel has it."""
 
@@ -73,6 +76,16 @@ class Figure:
         if self.target is not None:
             text += f" <= {self.target:>5g}  {'ok' if self.ok else 'MISS':4}"
         return f"{text}  {self.remark}".rstrip()
+
+
+def report(result: Ratio | Figure) -> None:
+    """Print a result, and pass it on to `scripts/bench/run`."""
+    print(result, flush=True)
+    row = {name: getattr(result, name) for name in ("what", "value", "unit", "target", "ok")}
+    if isinstance(result, Ratio):
+        row |= {"ours": statistics.median(result.ours), "other": statistics.median(result.others)}
+    with open(os.getenv(ROWS_VARIABLE, os.devnull), "a") as file:
+        print(json.dumps(row), file=file)
 
 
 def placement() -> str:
