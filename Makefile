@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test soak lint format bench install uninstall deb test-deb test-hosts test-preempt test-apps rpm clean
+.PHONY: help setup demo test soak lint format docs bench install uninstall deb test-deb test-hosts test-preempt test-apps rpm clean
 
 PREFIX ?= /usr/local
 DESTDIR ?=
@@ -19,7 +19,7 @@ installed := .venv/.setup-done
 quick := .venv/.quick-done
 recipes := pyproject.toml scripts/setup scripts/install-binding scripts/pyfuse3.patch
 ready := .venv/.compiled
-sources := format scoutfs mount tests scripts/compile $(wildcard scripts/bench/*)
+sources := format scoutfs mount tests scripts/compile scripts/site_hooks.py $(wildcard scripts/bench/*)
 cython := $(shell find format scoutfs mount -name '*.pyx' -o -name '*.pxd')
 # Python modules with a .pxd file are compiled too.
 compiled := $(cython) $(wildcard $(cython:.pxd=.py))
@@ -57,6 +57,9 @@ lint: $(ready) ## Check style and types
 format: $(ready) ## Lay the code out as lint wants it
 	@$(bin)/ruff check --fix $(sources)
 	@$(bin)/ruff format $(sources)
+
+docs: ## Build the documentation as a site in build/site; ARGS=serve shows it, with search
+	@scripts/docs $(ARGS)
 
 bench: $(ready) ## Measure, and update the figures in the documents (root, an idle machine); BENCH=read runs one part
 	@$(bin)/python scripts/bench/run $(if $(BENCH),--only $(BENCH)) $(ARGS)

@@ -75,7 +75,7 @@ def read_list_block(data: Buffer, what: str) -> ListBlock:
 def build_list_block(fsid: int, ref: Ref, blknos: Sequence[int], *, start: int = 0, next: Ref = NO_REF) -> bytes:
     """Encode and seal the list block for `ref`.  Raises FormatError if there are too many entries."""
     if start < 0 or start + len(blknos) > LIST_MAX_BLOCKS:
-        raise FormatError(f"{len(blknos)} entries from {start} on exceed the {LIST_MAX_BLOCKS} of a list block")
+        raise FormatError(f"{len(blknos)} entries at {start} exceed the {LIST_MAX_BLOCKS} of a list block")
     header = {"crc": 0, "magic": Magic.ALLOC_LIST, "fsid": fsid, "seq": ref.seq, "blkno": ref.blkno}
     fields = {"hdr": header, "next": next._asdict(), "start": start, "nr": len(blknos)}
     head = build(AllocListBlock, fields, "list block")

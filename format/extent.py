@@ -71,4 +71,4 @@ def data_extent(key: Key) -> Extent:
 
 def _check(extent: Extent) -> None:
     if extent.start < 0 or extent.length < 1 or extent.last > _MAX:
-        raise FormatError(f"invalid extent of {extent.length} blocks from {extent.start} on")
+        raise FormatError(f"invalid extent of {extent.length} blocks at {extent.start}")

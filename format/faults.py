@@ -100,7 +100,7 @@ def parse_faults(data: bytes) -> list[NodeFault]:
     for start in range(0, len(data), size):
         raw = parse_payload(NetFault, data[start : start + size], "GET_FAULTS")
         if (address := address_from_struct(raw.addr)) is None:
-            raise FormatError(f"GET_FAULTS: the address of mount {raw.rid:016x} has the family {raw.addr.family}")
+            raise FormatError(f"GET_FAULTS: the address of node {raw.rid:016x} has the family {raw.addr.family}")
         if raw.kind <= max(NodeFaultKind):
             flags = bool(raw.is_member), bool(raw.is_back)
             faults.append(NodeFault(NodeFaultKind(raw.kind), raw.rid, address.address, raw.milliseconds / 1000, *flags))

@@ -170,7 +170,7 @@ class SuperBlock:
         return config_from_struct(self.raw.qconf)
 
     @classmethod
-    def parse(cls, data: Buffer, what: str = "super block") -> SuperBlock:
+    def parse(cls, data: Buffer, what: str = "superblock") -> SuperBlock:
         """Decode 4096 bytes.  Raises BlockError.
 
         Checks length, crc, magic, blkno and format version.  The caller checks the totals against the device sizes, and
@@ -184,4 +184,4 @@ class SuperBlock:
 
     def build(self) -> bytes:
         """Encode the block to 4096 bytes with a valid checksum.  Raises FormatError for a field out of range."""
-        return seal(build(SuperBlockStruct, self.raw, "super block"), SMALL_BLOCK_SIZE)
+        return seal(build(SuperBlockStruct, self.raw, "superblock"), SMALL_BLOCK_SIZE)

@@ -52,7 +52,7 @@ class NumberOption:
             value = int(digits, base)
             if self.low <= value <= self.high:
                 return value
-        raise OptionError(f"invalid {self.name} value {_quoted(text)}: allowed is {self.allowed}")
+        raise OptionError(f"invalid {self.name} value {_quoted(text)}: expected {self.allowed}")
 
     @property
     def allowed(self) -> str:
@@ -190,7 +190,7 @@ _NEEDED: Mapping[str, str] = MappingProxyType(
         "on_fence": "rejoin or stay",
         "lost_lock_signal": "the name of a signal, such as TERM",
         "log": "the path of a file",
-        "key_file": "the path of a file that 'scoutfs key new' has made",
+        "key_file": "the path of a file created by 'scoutfs key new FILE'",
     }
 )
 
@@ -323,9 +323,7 @@ def check_combination(options: MountOptions) -> None:
     if options.norecovery and not options.read_only:
         raise OptionError("norecovery reads a volume without its cluster, so the mount must not write: add ro")
     if options.norecovery and options.is_member:
-        text = (
-            f"norecovery with quorum_slot_nr={options.slot}: a mount without a cluster cannot be a member of the quorum"
-        )
+        text = f"norecovery with quorum_slot_nr={options.slot}: a mount without a cluster cannot be a quorum member"
         raise OptionError(f"{text}: remove one of them")
     if options.local_lock and options.lost_lock_signal is not None:
         raise OptionError("lost_lock_signal with local_lock: the mount does not see local locks: remove one of them")
@@ -409,11 +407,11 @@ def _own_option(name: str, value: str | None) -> dict[str, Any] | None:
         case "fence", "agent" | "local":
             return {"local_fencing": value == "local"}
         case "fence", str(text):
-            raise OptionError(f"invalid fence value {_quoted(text)}: allowed is local or agent")
+            raise OptionError(f"invalid fence value {_quoted(text)}: expected local or agent")
         case "on_fence", "rejoin" | "stay":
             return {"rejoins": value == "rejoin"}
         case "on_fence", str(text):
-            raise OptionError(f"invalid on_fence value {_quoted(text)}: allowed is rejoin or stay")
+            raise OptionError(f"invalid on_fence value {_quoted(text)}: expected rejoin or stay")
         case "lost_lock_signal", str(text) if text:
             return {"lost_lock_signal": _signal(text)}
     return None
@@ -424,7 +422,7 @@ def _signal(text: str) -> signal.Signals:
     for each in signal.Signals:
         if text.upper() in (each.name, each.name.removeprefix("SIG"), str(each.value)):
             return each
-    raise OptionError(f"invalid lost_lock_signal value {_quoted(text)}: allowed is {_NEEDED['lost_lock_signal']}")
+    raise OptionError(f"invalid lost_lock_signal value {_quoted(text)}: expected {_NEEDED['lost_lock_signal']}")
 
 
 def _group(text: str) -> int:
@@ -453,7 +451,7 @@ def _unknown(item: str) -> OptionError:
     names = sorted({*NUMBERS, *_OTHER_NAMES})
     if close := difflib.get_close_matches(name, [*names, *_FLAGS], n=1):
         return OptionError(f"{start}: did you mean {close[0]}?")
-    return OptionError(f"{start}: allowed are {', '.join(names)}, and the generic options of mount(8)")
+    return OptionError(f"{start}: valid options are {', '.join(names)}, and the generic options of mount(8)")
 
 
 def _quoted(text: str) -> str:

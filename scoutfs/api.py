@@ -1,4 +1,4 @@
-"""Public Python API for reading volumes and for archivers; `docs/api.md` describes it with examples.
+"""Public Python API for reading volumes and for archivers; `docs/reference/api.md` describes it with examples.
 
 These names, and the methods that the document lists, stay compatible within a major version.  All other modules
 may change in any release.

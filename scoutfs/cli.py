@@ -18,38 +18,38 @@ from types import MappingProxyType
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.standard_streams import open_missing_streams
-from scoutfs.tools.arguments import CommandParser, output_lost, version
+from scoutfs.tools.arguments import CommandParser, expand_devices, output_lost, version
 
 GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
     {
-        "Make and change volumes": {
-            "mkfs": "make a volume on one device or two",
-            "key": "make or change the shared key that keeps strangers out of a cluster",
+        "Create and change volumes": {
+            "mkfs": "create a volume on one or two devices",
+            "key": "create or rotate the shared key that authenticates nodes",
             "resize-devices": "grow a mounted volume",
-            "trim": "discard the free blocks of a volume that is not mounted, so that images shrink",
+            "trim": "discard the free blocks of an unmounted volume, so that images shrink",
             "member": "list, add, remove or replace the members of a mounted volume; choose the leader",
             "change-quorum-config": "replace all quorum slots of a volume",
-            "change-format-version": "upgrade the format version of a volume that is not mounted",
-            "check-fencing": "try from two hosts whether devices can fence by persistent reservations",
-            "change-fencing": "choose persistent reservations or the fence daemon for a volume that is not mounted",
-            "change-kernel-hosts": "record whether hosts with the kernel module belong to a volume that is not mounted",
+            "change-format-version": "upgrade the format version of an unmounted volume",
+            "check-fencing": "test from two hosts whether devices support fencing by persistent reservations",
+            "change-fencing": "switch an unmounted volume between persistent reservations and the fence daemon",
+            "change-kernel-hosts": "record whether hosts running the kernel module share a volume",
             "prepare-empty-data-device": "replace the data device of a volume whose files have no data on it",
         },
         "Watch a cluster": {
-            "status": "show the leader, missing members, blocked requests and all problems; also for Nagios",
+            "status": "show the leader, missing members, blocked requests and problems; also a Nagios plugin",
             "quorum": "show the quorum slots of a volume, its leader and members; `quorum watch` follows them live",
-            "metrics": "print numbers about volumes and mounts for Prometheus, or serve them",
+            "metrics": "print or serve Prometheus metrics",
             "counters": "print the statistics counters of a mount",
             "locks": "list the holders and waiters of file locks on all hosts",
-            "confirm-dead": "confirm that lost mounts are dead, when fencing does not work",
+            "confirm-dead": "confirm that failed nodes are dead when fencing does not work",
         },
         "Check and repair": {
-            "fsck": "check a volume, and repair it",
-            "undo": "take back a repair of fsck",
+            "fsck": "check and repair a volume",
+            "undo": "undo an fsck repair",
             "print": "print the structures on a metadata device",
         },
         "Read a volume, which need not be mounted": {
-            "ls": "list directories of a volume that need not be mounted",
+            "ls": "list directories",
             "tree": "show directories of a volume as a tree",
             "stat": "print all attributes of files",
             "cat": "write the contents of files to standard output",
@@ -60,9 +60,9 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
         },
         "Search the indexes": {
             "walk-inodes": "list inodes sorted by their last change",
-            "search-xattrs": "list inodes that have an attribute with the tag srch",
-            "read-xattr-totals": "print the totals of attributes with the tag totl",
-            "read-xattr-index": "list inodes by attributes with the tag indx",
+            "search-xattrs": "list inodes that have a given srch attribute",
+            "read-xattr-totals": "print the totals of totl attributes",
+            "read-xattr-index": "list inodes by their indx attributes",
             "ino-path": "print the paths of an inode",
             "get-referring-entries": "print the directory entries of an inode",
             "get-allocated-inos": "print the inode numbers in use",
@@ -79,16 +79,16 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
         },
         "Archive": {
             "archive": "set up the archiver, show its state; copy, release, recall, verify, undelete and restore files",
-            "data-versions": "list mounted files with the versions of their data",
+            "data-versions": "list files with their data versions",
             "release": "free the blocks of mounted files whose data is archived",
             "stage": "write archived data back to mounted files",
             "punch-offline": "turn offline extents of a mounted file into holes",
             "setattr": "set size, times and offline data of a new file on a mount",
-            "data-waiting": "list tasks on a mount that wait for offline data",
-            "data-wait-err": "fail tasks that wait for offline data with an error",
+            "data-waiting": "list tasks that are waiting for offline data",
+            "data-wait-err": "return an error to tasks that are waiting for offline data",
         },
         "Quotas": {
-            "quota": "set limits for users, groups and projects, and report their use",
+            "quota": "set limits for usagers, groups and projects, and report their use",
             "quota-add": "add a quota rule",
             "quota-del": "delete a quota rule",
             "quota-list": "list all quota rules",
@@ -96,7 +96,7 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
             "quota-restore": "add quota rules from the output of quota-list",
         },
         "Experiment": {
-            "cluster": "make a throw-away cluster on this host, and break it on purpose",
+            "cluster": "create a disposable cluster on this host and inject faults",
             "simulate": "run a simulated cluster from a seed and print what happened",
         },
     }
@@ -112,6 +112,23 @@ _USE_MOUNTS = frozenset({"df", "stat", "resize-devices"}).union(
     *(GROUPS[heading] for heading in ("Search the indexes", "Work with mounted files", "Archive", "Quotas"))
 )
 """Commands that use the files of a mount, and have nothing to clean up."""
+
+_INDEX_QUERIES = ("walk-inodes", "search-xattrs", "read-xattr-totals", "read-xattr-index", "ino-path")
+
+_DEVICE_FORMS: Mapping[str, str] = MappingProxyType(
+    {
+        **dict.fromkeys(("undo", "trim", "check-fencing", "change-fencing"), "META DATA"),
+        **dict.fromkeys(("change-format-version", "prepare-empty-data-device"), "META DATA"),
+        **dict.fromkeys(("print", "status", "quorum", "change-quorum-config", "change-kernel-hosts"), "META"),
+        **dict.fromkeys(_INDEX_QUERIES, "-m META -p DATA"),
+        "member": "-p META",
+        "confirm-dead": "-m META",
+    }
+)
+"""What `-m META DATA` stands for, in the commands that take devices and do not parse these words themselves."""
+
+_AMBIGUOUS = frozenset({"trim", "member", "confirm-dead", *_INDEX_QUERIES})
+"""Commands in which the two words after -m need not be devices."""
 
 _PACKAGES = ("tools", "tools.reading", "tools.mounted", "tools.indexes", "tools.offline")
 """Packages in `scoutfs` with modules of commands."""
@@ -150,6 +167,7 @@ examples:
   scoutfs fsck /dev/meta /dev/data
   scoutfs change-quorum-config --offline -Q 0,192.168.1.9,6000 /dev/meta
 
+Every command that takes devices accepts `-m META DATA` for a volume on two devices.
 `scoutfs help COMMAND` describes a command.  Volumes are mounted with `mount -t scoutfs`, see mount.scoutfs(8).
 """
 
@@ -215,6 +233,8 @@ def _guarded(command: str, arguments: list[str]) -> int:
     # Imported here, because it would delay --help and --version.
     from scoutfs.format.block import FormatError
 
+    if command in _DEVICE_FORMS:
+        arguments = expand_devices(arguments, _DEVICE_FORMS[command], ambiguous=command in _AMBIGUOUS)
     try:
         with _killed_by_interrupt(command):
             return load(command)(arguments)

@@ -14,7 +14,7 @@ import pytest
 from scoutfs import api
 from tests.kernel_images import unpack_volume
 
-DOCUMENT = Path(__file__).parents[1] / "docs" / "api.md"
+DOCUMENT = Path(__file__).parents[1] / "docs/reference/api.md"
 
 
 def test_the_examples_of_the_documentation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

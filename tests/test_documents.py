@@ -10,12 +10,14 @@ import pytest
 
 from scoutfs.cli import COMMANDS
 from scoutfs.counters import COUNTER_NAMES
+from tests.hosts.cluster import guide_blocks
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text()
 PERFORMANCE = (ROOT / "docs/performance.md").read_text()
 # The specification cites commits of the original.
-DOCUMENTS = sorted(path for pattern in ("*.md", "docs/*.md", "docs/decisions/*.md") for path in ROOT.glob(pattern))
+DOCUMENTS = sorted({*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")} - {*ROOT.glob("docs/spec/*.md")})
+WORDS_MAX = 40_000
 
 
 def _found(pattern: str, paths: list[Path]) -> list[tuple[str, str]]:
@@ -24,6 +26,17 @@ def _found(pattern: str, paths: list[Path]) -> list[tuple[str, str]]:
 
 def _rows(text: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in re.findall(r"^\| .*", text, re.MULTILINE)]
+
+
+def test_the_documents_stay_short() -> None:
+    words = {path: len(path.read_text().split()) for path in (*DOCUMENTS, *ROOT.glob("tests/**/*.md"))}
+    assert sum(words.values()) <= WORDS_MAX
+
+
+def test_the_readme_sets_up_hosts_with_the_commands_that_test_hosts_runs() -> None:
+    _login, package, _check, mkfs, fstab, mount, _multipath = guide_blocks()
+    commands = re.findall(r"^    (.*)", README.partition("\n## Install\n")[2], re.MULTILINE)
+    assert "\n".join(commands).startswith("\n".join((package, mkfs, fstab, mount, "")))
 
 
 def test_documents_name_no_commits() -> None:
@@ -54,13 +67,10 @@ def test_links_to_sections_of_other_documents_are_valid() -> None:
 
 
 def test_the_figures_of_the_readme_are_those_of_the_reports() -> None:
-    checks, speeds = (_rows(table)[1:] for table in README.partition("## Measured\n\n")[2].split("\n\n")[:2])
+    checks = _rows(README.partition("\n## Guarantees\n")[2].partition("\n## ")[0])[1:]
     assert len(checks) > 3
-    assert len(speeds) > 3
     results = [row[1] for row in _rows((ROOT / "docs/conformance.md").read_text())]
     assert [row for row in checks if not any(result.startswith(row[1]) for result in results)] == []
-    measured = [[row[0], row[1], row[3]] for row in _rows(PERFORMANCE) if len(row) > 3]
-    assert [row for row in speeds if row not in measured] == []
 
 
 @pytest.mark.parametrize(

@@ -105,7 +105,7 @@ with Filesystem.open("d", "m") as files, files.open("/shared/common") as file, o
 
 
 def test_commands_that_need_no_mount_run_without_compiled_modules(installed: Path, tmp_path: Path) -> None:
-    """The damage is that of docs/rescue.md, whose repair writes btree blocks."""
+    """The damage is that of docs/how-to/rescue.md, whose repair writes btree blocks."""
     metadata, _ = kernel_images.unpack_volume("multi3-M2_killed", tmp_path)
     with metadata.open("r+b") as file:
         file.seek(24872 * 65536)
@@ -120,7 +120,7 @@ REFUSAL = "mount.scoutfs: this installation cannot mount: "
 
 def test_a_mount_without_compiled_modules_refuses_in_one_line(installed: Path, tmp_path: Path) -> None:
     done = run_in(installed, tmp_path, MOUNT)
-    remedy = "install the package of ScoutFS, or run `make install` or `make setup` in its sources"
+    remedy = "install the ScoutFS package, or run `make install` or `make setup` in the source tree"
     name, _ = next(compiled_modules())
     assert (done.returncode, done.stderr) == (2, f"{REFUSAL}{name} is not compiled: {remedy}\n")
 

@@ -106,7 +106,7 @@ def test_each_public_class_has_its_own_name() -> None:
 
 
 def test_only_public_names_of_trio_are_used_and_not_its_threads() -> None:
-    """Threads of trio bypass the pool that outlasts a shortage (docs/decisions/shortages.md)."""
+    """Threads of trio bypass the pool that outlasts a shortage (docs/design.md#blocked-requests)."""
     private = re.compile(r"\btrio(\.\w+)*(\.| import .*\b)_[a-z]")
     threads = re.compile(r"\b(to_thread\.|start_thread_soon|import to_thread|trio\.(Path|open_file|wrap_file)\b)")
     for path in _sources():
@@ -158,7 +158,7 @@ def test_no_file_names_the_machine_it_was_written_on() -> None:
 
 
 def test_links_between_documents_are_valid() -> None:
-    documents = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *(ROOT / "docs" / "decisions").glob("*.md")]
+    documents = [*ROOT.glob("*.md"), *(path for path in ROOT.glob("docs/**/*.md") if path.parent.name != "spec")]
     assert len(documents) > 5
     for document in documents:
         text = re.sub(r"```.*?```", "", document.read_text(), flags=re.DOTALL)
@@ -199,7 +199,7 @@ def test_the_manual_describes_every_mount_option() -> None:
 
 
 def test_messages_in_the_guide_exist_in_the_code() -> None:
-    section = (ROOT / "docs/user-guide.md").read_text().partition("## Troubleshooting by message\n")[2]
+    section = (ROOT / "docs/reference/troubleshooting.md").read_text()
     rows = [line.split(" | ")[0] for line in section.splitlines() if re.match(r"\| .*`.* \| ", line)]
     assert len(rows) > 40
     # Join literals that continue over several lines, and drop the fields between braces.

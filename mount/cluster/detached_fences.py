@@ -34,7 +34,7 @@ async def serve_detached_fences(member: ShownMember, name: str, log: Log) -> Non
                 _exchange(member, directory)
                 await trio.sleep(POLL_INTERVAL)
     except OSError as error:
-        log(logging.WARNING, f"the fence daemon cannot see the requests of this mount: {error}")
+        log(logging.WARNING, f"the fence daemon cannot see the requests of this node: {error}")
 
 
 @contextlib.contextmanager

@@ -30,8 +30,8 @@ _CLOSING_TIMEOUT = 1.0
 _POLL = 0.02
 
 _REMEDY = (
-    "mount the whole SCSI or NVMe devices; ro,norecovery reads a copy of the volume, and"
-    " 'scoutfs change-fencing daemon' leaves fencing to scoutfs-fenced(8)"
+    "mount the whole SCSI or NVMe devices; to read a copy of the volume, use ro,norecovery; to fence with"
+    " scoutfs-fenced(8), run 'scoutfs change-fencing daemon DEVICES'"
 )
 
 
@@ -68,7 +68,7 @@ def check_key(volume: Volume, ending_timeout: float) -> None:
         is_ending = any(process.is_ending for record in others for process in record.processes[:1])
         if time.monotonic() - start > (ending_timeout if is_ending else _CLOSING_TIMEOUT):
             where = " and ".join(record.mount_point for record in others) or "another directory"
-            text = f"this host has mounted the volume at {where}, and has only one key on its devices"
+            text = f"this host already has the volume mounted at {where}, and can register only one reservation key"
             remedy = "use 'mount --bind', or ro without a quorum slot"
             raise ScoutfsError(f"{volume.data_path}: {text}: {remedy}", errno.EBUSY)
         time.sleep(_POLL)
@@ -94,13 +94,13 @@ async def keep_key(key: MountKey, log: Log, ended: trio.Event, end: Callable[[st
             is_mended = await offload(key.keep)
             # a path that refuses the key is tried at each check
             if is_mended and not was_mended:
-                log(logging.INFO, "registered the key again: a path is new, or a device has lost the key")
+                log(logging.INFO, "registered the key again: a path was added, or a device lost the key")
             failure, was_mended = "", is_mended
         except KeyRemoved as error:
             end(str(error))
         except ScoutfsError as error:
             if not failure:
-                log(logging.WARNING, f"cannot check the key of this mount, retrying: {error}")
+                log(logging.WARNING, f"cannot check the key of this node, retrying: {error}")
             failure = str(error)
         with trio.move_on_after(CHECK_INTERVAL):
             await ended.wait()

@@ -104,7 +104,7 @@ class Membership:
                 failure = ""
             except ScoutfsError as error:
                 if failure != str(error):
-                    self._log(logging.ERROR, f"this mount stays a client: {error}")
+                    self._log(logging.ERROR, f"this node stays a client: {error}")
                 failure = str(error)
             await trio.sleep(SLOTS_INTERVAL)
 
@@ -145,7 +145,7 @@ class Membership:
                 async with self._role_change:
                     await (self._take_over(wait) if order.verb is Verb.TAKE_OVER else self._change_role(order, wait))
             return
-        raise ScoutfsError(f"not done within {order.timeout:g} s: {last}", errno.ETIMEDOUT)
+        raise ScoutfsError(f"timed out after {order.timeout:g} s: {last}", errno.ETIMEDOUT)
 
     async def _ask_until_done(self, request: MembersRequest, wait: Wait) -> None:
         """Repeat a request, to one server after the other.  Raises ScoutfsError."""
@@ -171,7 +171,7 @@ class Membership:
 
     def _check_alive(self) -> None:
         if self._client.abandoned:
-            raise ScoutfsError(self._client.lease_text or "the mount has ended", errno.EIO)
+            raise ScoutfsError(self._client.lease_text or "the node has shut down", errno.EIO)
 
     async def _ask(self, request: MembersRequest) -> MembersReply:
         client = self._client
@@ -184,7 +184,7 @@ class Membership:
             return MembersReply(MembersOutcome.AGAIN, f"the server has failed or changed: {error}")
         if response is not None:
             return MembersReply.parse(response)
-        text = f"the leader at {server[0]} is a mount of the kernel module or of an earlier version"
+        text = f"the leader at {server[0]} runs the kernel module or an earlier version"
         if request.wish is not Wish.LEAD:
             return MembersReply(MembersOutcome.REFUSED, f"{text}: unmount it first")
         if request.slot in our_members((await offload(read_quorum, self._volume)).blocks):
@@ -192,7 +192,7 @@ class Membership:
                 MembersOutcome.AGAIN, f"{text}; if slot {request.slot} does not replace it, see its log"
             )
         return MembersReply(
-            MembersOutcome.REFUSED, f"{text}, and no member of mount.scoutfs runs in slot {request.slot}"
+            MembersOutcome.REFUSED, f"{text}, and no user-space member is running in slot {request.slot}"
         )
 
     # -- the own role ------------------------------------------------------------------------------------------------
@@ -241,7 +241,7 @@ class Membership:
         await offload(check_no_other_member, self._volume, slot, self._client.rid)
         await self._member.resign()
         await run_in_thread(move_only_slot, self._volume, wanted, self._client.rid)
-        self._log(logging.INFO, f"quorum slot {slot} has the address {wanted.slots[slot]} now")
+        self._log(logging.INFO, f"quorum slot {slot} now has the address {wanted.slots[slot]}")
         if takes_slot:
             await self._join(slot)
             await self._ask_until_done(MembersRequest(Wish.LEAD, slot=slot), wait)
@@ -251,7 +251,7 @@ class Membership:
         options = self._options.given.with_slot(slot)
         check_writable(self._volume, options)
         if needs_key(self._volume, options) and self._volume.key is None:
-            text = "a member writes to the devices, and this read-only mount has no key on them"
+            text = "a member must write to the devices, but this read-only node has no reservation key"
             raise ScoutfsError(f"{text}: unmount it, and mount it with quorum_slot_nr={slot}", errno.EROFS)
         address = verify_slots(config, slot)
         bind_socket(slot, address).close()
@@ -283,20 +283,22 @@ class Membership:
         """Make the member of this mount the leader, and wait until its server has recovered."""
         member, began = self._member, time.monotonic()
         if member.slot is None or not member.alive:
-            text = "this mount is not a member: use a host with a quorum slot, and mount it with quorum_slot_nr"
+            text = "this node is not a member: use a host with a quorum slot, and mount it with quorum_slot_nr"
             raise ScoutfsError(text, errno.EINVAL)
         if member.is_leader:
-            raise _leader_lives(member.slot, "it is this mount")
+            raise _leader_lives(member.slot, "it is this node")
         member.take_over(True)
         try:
             while not member.is_leader:
                 if (status := member.status) is not None:
                     for slot, heard in status.last_recv.items():
                         if heard.type == MessageType.HEARTBEAT and heard.time > began:
-                            raise _leader_lives(slot, "its heartbeats arrive")
+                            raise _leader_lives(slot, "its heartbeats are arriving")
                     if status.unheard_leader >= 0:
-                        raise _leader_lives(status.unheard_leader, "it writes its quorum block; check the network")
-                await wait("making sure that no leader lives")
+                        raise _leader_lives(
+                            status.unheard_leader, "it is still writing its quorum block; check the network"
+                        )
+                await wait("checking that no leader is alive")
         finally:
             member.take_over(False)
         await self._ask_until_done(MembersRequest(Wish.LEAD, slot=member.slot), wait)
@@ -306,4 +308,6 @@ class Membership:
 
 
 def _leader_lives(slot: int, evidence: str) -> ScoutfsError:
-    return ScoutfsError(f"the leader in slot {slot} lives, so there is nothing to take over: {evidence}", errno.EBUSY)
+    return ScoutfsError(
+        f"the leader in slot {slot} is alive, so there is nothing to take over: {evidence}", errno.EBUSY
+    )

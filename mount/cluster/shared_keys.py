@@ -88,18 +88,18 @@ class MountKeys:
         async with self._changing:
             ring = await offload(read_key_file, path)
             if not can_talk(ring.ids, self._keys.ring.ids):
-                text = f"key file {path} has {ids_text(ring.ids)}, and the mount has {ids_text(self._keys.ring.ids)}"
-                raise KeyRefused(f"{text}: one key must stay in each step, see 'scoutfs key --help'")
+                text = f"key file {path} has {ids_text(ring.ids)}, and the node has {ids_text(self._keys.ring.ids)}"
+                raise KeyRefused(f"{text}: each remount must keep one of the current keys; see 'scoutfs key --help'")
             await offload(_check, self._volume, ring)
             if to_member is not None:
                 with trio.move_on_after(CHANGE_TIMEOUT) as waiting:
                     await to_member(ring)
                 if waiting.cancelled_caught:
-                    raise ScoutfsError("the member process does not answer: repeat the remount")
+                    raise ScoutfsError("the member process is not responding: retry the remount")
             if ring == self._keys.ring:
                 return
             self._keys.share(ring)
-            self._log(logging.INFO, f"the mount has {ids_text(ring.ids)} now")
+            self._log(logging.INFO, f"the node has {ids_text(ring.ids)} now")
             # a server learns the keys of a client when it connects
             was_connected, old, self._stream = is_connected(), self._stream, None
             if old is not None:

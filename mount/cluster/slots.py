@@ -21,10 +21,10 @@ def find_slot(config: QuorumConfig, say: Callable[[str], None]) -> int:
     """Return the slot with an address of this host, or `NOT_A_MEMBER`.  Raises ScoutfsError if there are several."""
     own = [slot for slot, address in sorted(config.slots.items()) if is_local(address.address)]
     if len(own) > 1:
-        text = f"the slots {', '.join(map(str, own))} have addresses of this host: give the number of one"
+        text = f"slots {', '.join(map(str, own))} all have addresses of this host: specify a slot number"
         raise ScoutfsError(f"quorum_slot_nr=auto: {text}", errno.EINVAL)
     if not own:
-        say("quorum_slot_nr=auto: no slot has an address of this host, so the mount is only a client until one has")
+        say("quorum_slot_nr=auto: no slot has an address of this host, so the node is a client until one is added")
     return own[0] if own else NOT_A_MEMBER
 
 
@@ -37,8 +37,11 @@ def check_writable(volume: Volume, options: MountOptions) -> None:
     written += [] if options.read_only else [volume.data]
     for device in written:
         if device.is_read_only:
-            remedy = f"'blockdev --setrw {device.path}' may change that, and ro,norecovery reads the volume as it is"
-            fence = "if a fence command has done this, it can be undone once no earlier mount runs on this host"
+            remedy = f"try 'blockdev --setrw {device.path}', or mount with ro,norecovery to read the volume as it is"
+            fence = (
+                "if a fence command made it read-only, first make sure that no earlier node is still running on this"
+                " host"
+            )
             raise ScoutfsError(f"{device.path}: the device is read-only: {remedy}; {fence}", errno.EROFS)
 
 
@@ -50,7 +53,7 @@ def check_no_other_member(volume: Volume, slot: int, rid: int) -> QuorumBlock:
     }
     for other in sorted(named - {rid, *confirmed(volume.meta, volume.fsid, volume.quorum_config)}):
         if not LocalFencer(fsid=volume.fsid, own_rid=rid).look(other).dead:
-            text = f"mount {other:016x} of slot {slot} at {volume.quorum_config.slots[slot]} may still run"
+            text = f"node {other:016x} of slot {slot} at {volume.quorum_config.slots[slot]} may still be running"
             remedy = f"make sure that it is dead, run 'scoutfs confirm-dead {other:016x}', and repeat the command"
             raise ScoutfsError(f"{text}: {remedy}", errno.EBUSY)
     return block
@@ -64,7 +67,7 @@ def move_only_slot(volume: Volume, wanted: QuorumConfig, rid: int) -> None:
     [slot] = wanted.slots
     raw = volume.read_super().raw.copy()
     if raw.qconf.version != wanted.version:
-        raise ScoutfsError("the slots have changed meanwhile: see 'scoutfs member list'", errno.EBUSY)
+        raise ScoutfsError("the slots were changed concurrently: see 'scoutfs member list'", errno.EBUSY)
     # a request to fence an earlier mount of the slot would name the new address
     volume.write_quorum_block(with_mounts_ended(check_no_other_member(volume, slot, rid)))
     raw.hdr = {**raw.hdr, "seq": raw.hdr.seq + 1}

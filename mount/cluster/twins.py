@@ -1,4 +1,4 @@
-"""Checks for a twin: another host with the initiator name or the address of this one (docs/decisions/twins.md)."""
+"""Checks for a twin: another host with the initiator name or the address of this one (spec 07 §2.6, §11.1)."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def check_initiators(volume: Volume, key: MountKey) -> set[int]:
     uses = key.initiator_uses()
     for name, (rid, address) in uses.items():
         if _may_be_elsewhere(volume, rid, address) and (key.may_have_writes(rid) or not has_left(volume, rid)):
-            remedy = "give this host its own in /etc/iscsi/initiatorname.iscsi"
+            remedy = "set a unique name in /etc/iscsi/initiatorname.iscsi"
             raise _shared_initiator(volume, rid, address, f"the initiator name {name}", remedy)
     return {use.rid for use in uses.values()}
 
@@ -58,7 +58,7 @@ def check_replaced_keys(volume: Volume, on_own_paths: Collection[int], others: C
         addresses = _addresses(volume)
         for rid in unknown:
             if _may_be_elsewhere(volume, rid, address := addresses.get(rid, "")):
-                raise _shared_initiator(volume, rid, address, "the initiator", "give this host its own")
+                raise _shared_initiator(volume, rid, address, "the initiator", "give this host a unique one")
     # a clone with the address of its original takes a copied record for the proof of a reboot
     unproved = {rid for rid in {*on_own_paths, *others} if not fencer.look(rid).is_first_hand}
     members = _running_members(volume) if unproved else {}
@@ -88,7 +88,7 @@ def _refuse_living(volume: Volume, rids: Collection[int]) -> None:
         for rid in rids:
             found = _read_question(volume, rid)
             if rid in asked and found == build_question(rid, is_answered=True):
-                text = f"mount {rid:016x} is alive on another host that has the address of this one"
+                text = f"node {rid:016x} is alive on another host with the same address as this one"
                 remedy = "give this host an address of its own, or unmount the volume on the other one"
                 raise ScoutfsError(f"{volume.data_path}: {text}: {remedy}", errno.EBUSY)
             # again if another question has taken the block
@@ -125,6 +125,6 @@ def _may_be_elsewhere(volume: Volume, rid: int, address: str) -> bool:
 
 
 def _shared_initiator(volume: Volume, rid: int, address: str, what: str, remedy: str) -> ScoutfsError:
-    text = f"this host has {what} of mount {rid:016x} at {address}, and the devices cannot tell the two apart"
+    text = f"this host has {what} of node {rid:016x} at {address}, and the devices cannot tell the two apart"
     confirm = f"only if that host is off, or is this one: scoutfs confirm-dead -f -m {volume.metadata_path} {rid:016x}"
     return ScoutfsError(f"{volume.data_path}: {text}: {remedy}; {confirm}", errno.EBUSY)

@@ -23,29 +23,30 @@ from scoutfs.mount.options import MountFlag, MountOptions, parse_options, split_
 PROGRAM = "mount.scoutfs"
 
 USAGE = """\
-usage: mount.scoutfs [-sfnvrw] [-N NAMESPACE] [--foreground] [-o OPTIONS] DEVICE DIRECTORY
+usage: mount.scoutfs [-sfnvrw] [-N NAMESPACE] [--foreground] [-o OPTIONS] [-m META] DEVICE DIRECTORY
 
-Mounts a ScoutFS volume.  DEVICE is its data device, or its only one; image files work too.
+Mount a ScoutFS volume.  DEVICE is its data device, or its only one; image files work too.
 
-  -o OPTIONS       comma separated, may be given several times:
+  -o OPTIONS       comma-separated, may be repeated:
                      metadev_path=PATH      the metadata device, if the volume has two devices
-                     quorum_slot_nr=N       be the member of quorum slot N; without it the mount is a client only
-                     quorum_slot_nr=auto    be the member of the slot with an address of this host, if there is one
-                     quorum_slot_nr=none    be a client only; with remount, all three change the role of a mount
+                     quorum_slot_nr=N       join as the member for quorum slot N; the default is a client
+                     quorum_slot_nr=auto    take the slot that has this host's address, if there is one
+                     quorum_slot_nr=none    join as a client; a remount can change the role
                      key_file=FILE          admit only holders of this shared key, see `scoutfs key --help`
                      wait[=SECONDS]         return when the filesystem is usable, fail if that takes longer
                      foreground             stay in the foreground and log to standard error
                      log=FILE               write the log to a file instead of syslog
-                     fence=local|agent      fence mounts of this host directly (default), or leave it to an agent
+                     fence=local|agent      fence nodes on this host directly (default), or leave it to an agent
                    and more, see mount.scoutfs(8)
   -f, --fake       check everything, but do not mount
   -s               ignore unknown options
   -n, --no-mtab    do not record the options for mount(8)
   -v, --verbose    print each step
+  -m META          like -o metadev_path=META
   -r, -w           like -o ro, -o rw
-  -N NAMESPACE     mount in another mount namespace: a process number or a path
+  -N NAMESPACE     mount in another mount namespace: a PID or a path
   --foreground     like -o foreground
-  -h, --help       show this
+  -h, --help       show this help
   -V, --version    show the version
 
 examples:
@@ -53,7 +54,7 @@ examples:
   mount.scoutfs -o quorum_slot_nr=0,wait=10 volume.img /mnt/scoutfs
   mount -t scoutfs -o metadev_path=/dev/meta /dev/data /mnt/scoutfs
 
-exit status: 0 mounted, 1 wrong usage or not permitted, 2 system error, 4 internal error, 8 interrupted,
+exit status: 0 mounted, 1 usage error or not permitted, 2 system error, 4 internal error, 8 interrupted,
 16 mounted but not recorded for mount(8), 32 refused or failed
 """
 
@@ -118,7 +119,9 @@ def parse_command_line(arguments: Sequence[str]) -> CommandLine:
     """Parse the arguments of a command line, in which options may follow the operands; raises UsageError."""
     try:
         pairs, words = getopt.gnu_getopt(
-            list(arguments), "o:fsnvrwN:t:", ["fake", "no-mtab", "verbose", "foreground", "read-only", "rw", "options="]
+            list(arguments),
+            "o:m:fsnvrwN:t:",
+            ["fake", "no-mtab", "verbose", "foreground", "read-only", "rw", "options="],
         )
     except getopt.GetoptError as error:
         raise UsageError(error.msg) from error
@@ -127,6 +130,8 @@ def parse_command_line(arguments: Sequence[str]) -> CommandLine:
         match option:
             case "-o" | "--options":
                 collected.options.append(value)
+            case "-m":
+                collected.options.append(f'metadev_path="{value}"')
             case "-r" | "--read-only":
                 collected.options.append("ro")
             case "-w" | "--rw":
@@ -140,7 +145,7 @@ def parse_command_line(arguments: Sequence[str]) -> CommandLine:
             case _:
                 collected.flags.add(option.lstrip("-")[0])
     if len(words) != 2:
-        raise UsageError(f"expected a device and a directory, {len(words)} arguments were given")
+        raise UsageError(f"expected a device and a directory, but got {len(words)} arguments")
     source, directory = words
     return CommandLine(
         source=source,

@@ -163,7 +163,7 @@ def _within_time(ask: Callable[[], _Result], target: str) -> _Result:
     except ScoutfsError as error:
         if error.errno != errno.ETIMEDOUT:
             raise
-        text = f"{target}: its process does not answer: umount -f ends it without further writes"
+        text = f"{target}: its process is not responding: umount -f shuts it down without further writes"
         raise ScoutfsError(text, error.errno) from error
 
 

@@ -45,7 +45,7 @@ def remount(target: str, text: str, options: MountOptions, *, fake: bool = False
     others_may = "allow_other" in mounted.options.split(",")
     for wanted, present in _others(given, options, running, others_may=others_may):
         if wanted != present:
-            raise OptionError(f"{wanted} cannot be changed by a remount, it is {present}: unmount first")
+            raise OptionError(f"{wanted} cannot be changed by a remount (currently {present}): unmount first")
     if running.norecovery and options.is_member:
         check_combination(replace(options, norecovery=True))
     if options.key_file is not None and running.key_file is None and not running.norecovery:
@@ -61,7 +61,7 @@ def _send_orders(directory: str, given: set[str], options: MountOptions, running
     control, done = Path(directory, ".scoutfs"), ""
     if options.key_file is not None:
         send_order(control, Order(Verb.KEYS, path=absolute(options.key_file)), _say)
-        done = "the key file is loaded, but the slot is not changed: "
+        done = "the key file was loaded, but the slot was not changed: "
     is_kept = "member " in _read(directory, "pids") and (options.finds_slot or options.slot == running.slot)
     if "quorum_slot_nr" in given and not is_kept:
         order = Order(Verb.AUTO if options.finds_slot else Verb.BE, options.slot if options.is_member else None)
@@ -97,7 +97,7 @@ def _check_number(directory: str, name: str, running: MountOptions, value: int) 
     # the control files of a read-only mount are read-only too
     may_write = option.writable and not running.read_only
     remedy = f"write to {directory}/.scoutfs/mount_options/{name}, or " if may_write else ""
-    raise OptionError(f"{name}={value} cannot be changed by a remount, it is {present}: {remedy}unmount first")
+    raise OptionError(f"{name}={value} cannot be changed by a remount (currently {present}): {remedy}unmount first")
 
 
 def _others(

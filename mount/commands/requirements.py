@@ -1,6 +1,6 @@
 """The check that an installation can mount: it has the patched binding and all compiled modules.
 
-Each mount runs it, and so do `make setup` and `make install` (docs/decisions/one-configuration.md).
+Each mount runs it, and so do `make setup` and `make install` (docs/design.md#speed).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from scoutfs.errors import ScoutfsError
 BINDING_MARK = "+scoutfs"
 """Part of the version that `scripts/install-binding` gives to the patched pyfuse3."""
 
-_BUILD = "install the package of ScoutFS, or run `make install` or `make setup` in its sources"
+_BUILD = "install the ScoutFS package, or run `make install` or `make setup` in the source tree"
 
 
 class CannotMount(ScoutfsError):
@@ -40,7 +40,7 @@ def check_installation() -> None:
     except ImportError as error:
         raise CannotMount(str(error), "install libfuse3, on Debian with `apt install fuse3`") from None
     if BINDING_MARK not in pyfuse3.__version__:
-        raise CannotMount(f"pyfuse3 {pyfuse3.__version__} lacks the patch of ScoutFS")
+        raise CannotMount(f"pyfuse3 {pyfuse3.__version__} lacks the ScoutFS patch")
     modules = dict(compiled_modules())
     for name, source in modules.items():
         if not any(source.with_suffix(suffix).exists() for suffix in EXTENSION_SUFFIXES):

@@ -35,23 +35,23 @@ PROGRAM = "umount.scoutfs"
 USAGE = """\
 usage: umount.scoutfs [-flnrv] DIRECTORY...
 
-Unmounts ScoutFS volumes, and returns when the mounts have left their clusters.  Mounts leave in any order, but need a
-member to commit their changes.  A mount that has to wait prints the reason.  If the command is interrupted, the mount
-processes continue in the background; run the same command again to wait for them, or with -f to end them.
+Unmount ScoutFS volumes and wait until the nodes have left their clusters.  Nodes can leave in any order, but need a
+member to commit their changes.  A node that has to wait prints the reason.  If the command is interrupted, the mount
+processes continue in the background; run the same command again to wait for them, or with -f to kill them.
 
-  -f, --force      end the mount immediately; it writes nothing further, and the cluster has to fence it
-  -l, --lazy       detach the directory immediately; the mount leaves when it is no longer in use
+  -f, --force      shut down immediately; the node writes nothing more, and the cluster must fence it
+  -l, --lazy       detach the directory immediately; the node leaves once the mount is no longer in use
   -r, --read-only  if the directory is in use, make it read-only
   -n, --no-mtab    accepted and ignored
   -v, --verbose    print each step
-  -h, --help       show this
+  -h, --help       show this help
   -V, --version    show the version
 
 examples:
   umount.scoutfs /mnt/scoutfs
   umount.scoutfs /mnt/a /mnt/b /mnt/c      # first those without a quorum slot, then the members
 
-exit status: 0 unmounted, 1 wrong usage or not permitted, 2 system error, 8 interrupted, 32 failed, 64 some directories
+exit status: 0 unmounted, 1 usage error or not permitted, 2 system error, 8 interrupted, 32 failed, 64 some directories
 were unmounted, and others were not
 """
 
@@ -146,7 +146,9 @@ def _unmount_all(line: UmountCommandLine) -> int:
     except KeyboardInterrupt:
         for target in line.targets:
             if target not in statuses:
-                _print(target, "interrupted; if it is detached, the mount continues to leave in the background")
+                _print(
+                    target, "interrupted; if the directory is already detached, the unmount continues in the background"
+                )
         return ExitCode.INTERRUPTED
     # a thread without a status has printed a traceback
     found = {statuses.get(target, int(ExitCode.INTERNAL)) for target in line.targets}
@@ -334,7 +336,7 @@ def _force(target: str, line: UmountCommandLine) -> None:
             process.kill()
             process.await_end(ANSWER_TIMEOUT)
     if line.verbose:
-        _print(target, "its processes have ended")
+        _print(target, "its processes have exited")
     mounted = mounted_at(target)
     if mounted is not None and mounted.is_scoutfs:
         syscalls.detach(target, lazy=True, force=True)

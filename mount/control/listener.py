@@ -87,7 +87,7 @@ class ControlListener:
         """Carry out an order; return the last line for the command."""
         try:
             if self._obey is None:
-                raise ScoutfsError("a mount with norecovery takes no orders", errno.EOPNOTSUPP)
+                raise ScoutfsError("a norecovery mount accepts no cluster commands", errno.EOPNOTSUPP)
             await self._obey(Order.parse(payload), say)
         except (ScoutfsError, FormatError) as error:
             return encode("refused", [getattr(error, "errno", errno.EINVAL), str(error)])

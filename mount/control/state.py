@@ -187,13 +187,13 @@ class MountView:
         if self.member is None:
             return ""
         if not self.member.alive:
-            return f"the member process of this mount is gone ({self.member.left})"
+            return f"the member process of this node is gone ({self.member.left})"
         status = self.member.status
         if status is None:
             return ""
         role = f"this member is {status.role.name.lower()} in term {status.term}"
         if status.unheard_leader >= 0:
-            return f"the leader in slot {status.unheard_leader} is alive, but is not heard: check the network"
+            return f"the leader in slot {status.unheard_leader} is alive, but unreachable: check the network"
         if status.votes:
             votes_needed = self.volume.quorum_config.votes_needed
             return f"{role} with {status.votes.bit_count()} of {votes_needed} votes needed"

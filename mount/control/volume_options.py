@@ -68,5 +68,8 @@ class LiveVolumeOptions:
         with trio.move_on_after(CHANGE_TIMEOUT):
             await self._ask(command, VolumeOptions.build(fields))
             return
-        text = f"no server has responded within {CHANGE_TIMEOUT:.0f} s, read the file later to see if it has changed"
+        text = (
+            f"no server responded within {CHANGE_TIMEOUT:.0f} s; read the file later to see whether the change took"
+            " effect"
+        )
         raise ScoutfsError(text, errno.ETIMEDOUT)

@@ -1,4 +1,4 @@
-"""FUSE requests for the locks of flock(2) and fcntl(2) (docs/decisions/file-locks.md).
+"""FUSE requests for the locks of flock(2) and fcntl(2) (docs/design.md#file-locks).
 
 The kernel keeps no record of these locks, and sends no unlock when a file is closed.  FLUSH names the process that
 closes a descriptor, which ends its POSIX locks.  An owner that no FLUSH has named is an open file: its locks, of

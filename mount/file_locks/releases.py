@@ -1,4 +1,4 @@
-"""Wait for the RELEASE of every file that has been closed so far (docs/decisions/file-locks.md).
+"""Wait for the RELEASE of every file that has been closed so far (docs/design.md#file-locks).
 
 close(2) does not wait for RELEASE, and the kernel sends it only after the replies to the file's readahead and
 write-back.  So a lock may belong to a file that is closed already.

@@ -5,7 +5,7 @@ A handler gets the arguments that `_decode` returns, and then the `Request`.  It
 That starts at once in the task that reads requests.  Only if it suspends is the request registered as in flight, and
 another task reads on.  No checkpoint lies between the end of a handler and its reply.
 
-A read that suspends only for a fast device is parked instead, and needs no task (docs/decisions/parked-reads.md).
+A read that suspends only for a fast device is parked instead, and needs no task (docs/design.md#speed).
 """
 
 cimport cython

@@ -1,7 +1,7 @@
 """Prefetch of file data for the READ requests that a sequential reader is about to cause.
 
 The kernel's readahead sends requests of at most 1 MiB, and each of them would suspend until the device has answered.
-Here the data of future requests is read in advance, so they are answered at once.  See docs/decisions/prefetch.md.
+Here the data of future requests is read in advance, so they are answered at once.  See docs/design.md#speed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Replies to reads that bypass the page cache, written by a process for each user (docs/decisions/waits-and-users.md).
+"""Replies to reads that bypass the page cache, written by a process for each user (docs/design.md#trust).
 
 The write of such a reply, even of an error, locks the pages of the caller's buffer (`fuse_release_user_pages`).  If
 they map a file, the caller can keep them locked for ever, and no signal ends that wait.

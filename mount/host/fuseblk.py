@@ -1,7 +1,7 @@
 """Mounts of the type fuseblk.
 
 The kernel passes sync(2) on only to these, and blocks umount(2) until their server has answered.  It expects a block
-device, which gets a tiny loop device of its own (docs/decisions/synced-mounts.md).
+device, which gets a tiny loop device of its own (docs/design.md#mounting-and-unmounting).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def attach(source: str, directory: str, options: MountOptions, *, root_mode: int
     Raises ScoutfsError with the reason if that is not possible here.
     """
     if not is_supported():
-        raise ScoutfsError(f"this needs Linux {'.'.join(map(str, FIRST_RELEASE))}")
+        raise ScoutfsError(f"this requires Linux {'.'.join(map(str, FIRST_RELEASE))}")
     if os.geteuid() != 0:
         raise ScoutfsError("this needs root")
     fuse = syscalls.open_fuse()
@@ -44,7 +44,7 @@ def attach(source: str, directory: str, options: MountOptions, *, root_mode: int
             os.close(loop)
     except (OSError, ScoutfsError) as error:
         os.close(fuse)
-        raise ScoutfsError(f"no mount on a loop device: {error}", error.errno or errno.EIO) from error
+        raise ScoutfsError(f"cannot mount on a loop device: {error}", error.errno or errno.EIO) from error
     return fuse
 
 

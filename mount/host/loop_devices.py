@@ -1,6 +1,6 @@
 """Tiny loop devices for mounts of the type fuseblk; the number of one is the `st_dev` of its mount.
 
-A volume gets the same number at every mount, on every host (docs/decisions/synced-mounts.md).
+A volume gets the same number at every mount, on every host (docs/design.md#mounting-and-unmounting).
 """
 
 from __future__ import annotations

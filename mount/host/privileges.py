@@ -1,4 +1,4 @@
-"""Settings that help a mount through a shortage on its host (docs/decisions/shortages.md)."""
+"""Settings that help a mount through a shortage on its host (docs/design.md#blocked-requests)."""
 
 from __future__ import annotations
 

@@ -306,7 +306,9 @@ def _attach_with_helper(source: str, directory: str, options: MountOptions) -> i
                 check=False,
             )
         except (OSError, subprocess.SubprocessError) as error:
-            raise AttachError(f"fusermount3, which mounts for users who are not root: {error}", errno.EPERM) from error
+            raise AttachError(
+                f"cannot run fusermount3, which unprivileged mounts require: {error}", errno.EPERM
+            ) from error
         if done.returncode != 0:
             raise AttachError(_one_line(done.stderr) or f"fusermount3 failed on {directory}", errno.EPERM)
         ours.settimeout(_HELPER_SECONDS)
@@ -315,7 +317,7 @@ def _attach_with_helper(source: str, directory: str, options: MountOptions) -> i
             if fds:
                 os.set_inheritable(fds[0], False)
                 return fds[0]
-    raise AttachError(f"fusermount3 mounted {directory} but handed over no descriptor", errno.EIO)
+    raise AttachError(f"fusermount3 mounted {directory} but returned no file descriptor", errno.EIO)
 
 
 _HELPER_NAMES = (
@@ -336,7 +338,9 @@ def _detach_with_helper(directory: str, *, lazy: bool) -> None:
     try:
         done = subprocess.run(command, capture_output=True, timeout=_HELPER_SECONDS, check=False)
     except (OSError, subprocess.SubprocessError) as error:
-        raise AttachError(f"fusermount3, which unmounts for users who are not root: {error}", errno.EPERM) from error
+        raise AttachError(
+            f"cannot run fusermount3, which unprivileged unmounts require: {error}", errno.EPERM
+        ) from error
     if done.returncode != 0:
         text = _one_line(done.stderr) or f"fusermount3 failed on {directory}"
         if "not found in" in text:

@@ -47,7 +47,7 @@ async def release(call: Call, offset: int, length: int, data_version: int) -> in
 async def stage(call: Call, data_version: int, data: int, offset: int, length: int) -> int:
     """Write data from the archive; requests that wait for it continue immediately."""
     if length < 0 or offset % BLOCK_SIZE:
-        raise Refused(f"{length} bytes from {offset} on are not whole blocks")
+        raise Refused(f"{length} bytes at {offset} are not whole blocks")
     if not length:
         return 0
     runner, ino = await _open_for_writing(call), call.ino
@@ -138,7 +138,7 @@ async def data_wait_err(call: Call, ino: int, data_version: int, offset: int, co
     if not -_ERRNO_MAX <= err < 0:
         raise Refused(f"{err} is not a negative error number")
     if offset + count - 1 > NUMBER_MAX:
-        raise Refused(f"{count} bytes from {offset} on exceed the largest offset")
+        raise Refused(f"{count} bytes at {offset} exceed the largest offset")
     try:
         inode = await call.inode(ino)
     except NotFound as error:
@@ -208,7 +208,7 @@ async def _check_file(call: Call, want: int = 0) -> None:
     They could release data that has no copy, or stage other data.
     """
     if not call.thread.has(Capability.SYS_ADMIN) and await call.writable().staging.has_archiver():
-        call.thread.need(Capability.SYS_ADMIN, " on a volume with an archive: use scoutfs archive release")
+        call.thread.need(Capability.SYS_ADMIN, " on a volume with an archive: use scoutfs archive release FILE")
     if (await call.inode(call.ino, want)).retention:
         call.thread.need(Capability.SYS_ADMIN, " for a retained file")
 

@@ -85,7 +85,7 @@ def _items(items: Items, ino: int, after: bytes, last_type: FsType, room: int) -
 def _set_hidden(batch: WriteBatch, ino: int, data_version: int, changes: list[tuple[bytes, bytes | None]]) -> None:
     inode = batch.open(ino)
     if data_version not in (0, inode.data_version):
-        raise Stale(f"inode {ino} has contents of version {inode.data_version}, not {data_version}")
+        raise Stale(f"inode {ino} has data version {inode.data_version}, not {data_version}")
     ctime = inode.ctime
     for name, value in changes:
         if value is not None:

@@ -127,7 +127,7 @@ class Call:
         return await self.ask(ino, self._permitted, ino, want)
 
     async def inode_with_version(self, ino: int) -> InodeItem:
-        """Return an inode whose version never stands for other contents (docs/decisions/data-versions.md)."""
+        """Return an inode whose version never stands for other contents (docs/design.md#data-versions)."""
         inode = await self.inode(ino)
         if inode.is_regular and self.mount.runner is not None:
             return await self.mount.runner.client.with_lasting_version(inode)

@@ -33,8 +33,8 @@ CALLS_MAX = 256
 """The same for all users, since a container has thousands of uids; each may block a worker, and have 1 MiB of data."""
 
 _OUT_OF_REACH = (
-    "an ioctl was refused because the calling process is out of reach: the mount needs CAP_SYS_PTRACE, and /proc of a"
-    " pid namespace that has the process"
+    "an ioctl was refused because the calling process is inaccessible: the mount needs CAP_SYS_PTRACE, and a /proc"
+    " whose PID namespace contains the process"
 )
 
 

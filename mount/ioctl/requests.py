@@ -130,7 +130,7 @@ async def _serve_envelope(call: Call) -> None:
     head = abi.EnvelopeHead.parse(bytes(call.envelope[: abi.ARGUMENT_AT]))
     try:
         if head.number not in _ROWS:
-            raise ScoutfsError("unknown request: the mount process runs another version", errno.ENOTTY)
+            raise ScoutfsError("unknown request: the mount process runs a different version", errno.ENOTTY)
         head.result = await _serve(_ROWS[head.number], call, bytes(call.envelope[abi.ARGUMENT_AT : abi.BUFFER_AT]))
         await call.write(abi.ARGUMENT_AT, call.output)
     except ScoutfsError as error:

@@ -54,7 +54,7 @@ async def resize(call: Call, meta_blocks: int, data_blocks: int) -> int:
         if error.errno != errno.EINVAL:
             raise
         text = "the server refused the size: a volume cannot shrink, and cannot exceed its devices"
-        raise Refused(f"{text} as the host of the leader sees them: rescan them there") from error
+        raise Refused(f"{text} as the leader's host sees them: rescan them there") from error
     return 0
 
 
@@ -76,7 +76,7 @@ async def trim(call: Call, start: int, length: int, minimum: int) -> int:
     """Discard the free blocks in a range of the data device, in free extents of at least `minimum` bytes."""
     client = call.writable().client
     if length < BLOCK_SIZE or start // BLOCK_SIZE >= client.total_data_blocks:
-        raise Refused(f"{length} bytes from {start} on contain no block of the data device")
+        raise Refused(f"{length} bytes at {start} contain no block of the data device")
     blocks = await client.trim(-(-start // BLOCK_SIZE), (start + length) // BLOCK_SIZE, -(-minimum // BLOCK_SIZE))
     call.output = abi.FITRIM.build({"start": start, "length": blocks * BLOCK_SIZE, "minimum": minimum})
     return 0

@@ -63,7 +63,7 @@ class Worker:
             # it has ended before it read the job
             answer = b""
         if not answer:
-            raise OSError(errno.EIO, "the worker of an ioctl has ended")
+            raise OSError(errno.EIO, "an ioctl worker has exited")
         self.is_ready = True
         number, result = marshal.loads(answer)
         if number:

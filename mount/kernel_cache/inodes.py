@@ -1,7 +1,7 @@
 # cython: annotation_typing=False, auto_pickle=False
 """Inodes that the kernel has cached, and the invalidation of their attributes, dentries and listings.
 
-The package's docstring explains the order of steps when a lock is revoked (spec 05 §10.5 to §10.9).
+The package's docstring explains the order of steps when a lock is revoked (spec 05 §10).
 """
 
 from __future__ import annotations

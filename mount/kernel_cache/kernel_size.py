@@ -11,7 +11,7 @@ say when it has processed a reply, so its size is known only within bounds.  The
     STORE         raises it at once, and clears nothing
 
 So no other reply may change the size of an open file: the mount *grows* it by STORE, and shrinks it by a *probe*, a
-lookup by one of its own threads that then reads the size.  docs/decisions/file-sizes.md has the reasons for the rules.
+lookup by one of its own threads that then reads the size.  Spec 05 §10.6 has the reasons for the rules.
 """
 
 from __future__ import annotations

@@ -173,7 +173,7 @@ class VolumeReader:
     def _note_change(self) -> None:
         if self._unchanging:
             self._unchanging = False
-            text = "another mount writes the volume: reads may mix data of different times"
+            text = "another node is writing to the volume: reads may mix old and new data"
             cached = f"names and attributes in the kernel's cache may be stale for up to {UNCHANGING_TIMEOUT:.0f} s"
             self._log(logging.WARNING, f"{text}, and {cached}")
 

@@ -254,7 +254,7 @@ class ReadWriteFiles(FileLookup):
             inode = await self.inode(ino)
             if self._cache.known(ino).opens or (self._cache.known(ino).has_pages and flags & os.O_RDWR):
                 # it had another name here, and the kernel would change its size without the inode lock
-                raise Stale(f"inode {ino} was there already")
+                raise Stale(f"inode {ino} already exists")
             self._cache.known(ino).replied(inode, True)
             await self._of_old_inode(entry, inode, request)
         except BaseException:
@@ -280,7 +280,7 @@ class ReadWriteFiles(FileLookup):
                 return
             if not any(may_override(request, each) for each in (Capability.DAC_OVERRIDE, Capability.DAC_READ_SEARCH)):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
-        raise Stale(f"inode {inode.ino} was there already")
+        raise Stale(f"inode {inode.ino} already exists")
 
     async def tmpfile(
         self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request

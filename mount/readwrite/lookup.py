@@ -220,7 +220,7 @@ class FileLookup:
         """Return the reply that introduces an inode to the kernel, which then holds a reference to it."""
         ino = inode.ino
         if ino >= tree.FIRST_INO:
-            raise DamagedItem(f"inode number {ino} is out of range: it stands for control files of the mount")
+            raise DamagedItem(f"inode number {ino} is out of range: it is reserved for control files of the mount")
         entry = attributes_of(inode, 0)
         entry.st_size, timeout = self._cache.remember_entry(inode)
         if ino in self._cache.watched:

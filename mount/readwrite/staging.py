@@ -8,7 +8,7 @@ The kernel holds locks of its own until a request is answered, and FUSE cannot d
 
 A thread that blocks on them cannot be killed, may hold the lock of a directory, and sends no request.  So /proc is
 watched for such threads, and the request that is in their way fails with EINTR.  `obstacles` decides which one that is,
-docs/decisions/waiting-for-offline-data.md has the reasons.
+docs/design.md#waiting-for-offline-data has the reasons.
 """
 
 from __future__ import annotations
@@ -207,7 +207,7 @@ class StagingWaits:
         if self._full_since <= self.waiters.listened_at:
             self._full_since = trio.current_time()
         if trio.current_time() - self._full_since > ARCHIVER_GRACE:
-            raise NoDataSpace("no free data block is left, and scoutfs-archive does not run on this host")
+            raise NoDataSpace("no free data block is left, and scoutfs-archive is not running on this host")
         await trio.sleep(pause)
 
     async def _give_way(self, waiters: list[Waiter], blocked: set[Sleep]) -> None:
@@ -228,8 +228,8 @@ class StagingWaits:
                 self.watched[waiter.ino].yielders.add(waiter.locks.pid)
             self._log(
                 logging.WARNING,
-                f"inode {waiter.ino}: thread {waiter.locks.pid} waits for offline data and blocks thread {tid}, so its "
-                "call fails; stage the file and try again",
+                f"inode {waiter.ino}: thread {waiter.locks.pid} is waiting for offline data and blocking thread {tid},"
+                " so its call fails; stage the file and try again",
             )
             waiter.error = errno.EINTR
             self._cache.pages.wake_waiters(waiter.ino)

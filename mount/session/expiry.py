@@ -1,4 +1,4 @@
-"""Invalidation of the kernel's caches while a mount has no lease (docs/decisions/leases.md).
+"""Invalidation of the kernel's caches while a mount has no lease (docs/design.md#leases).
 
 The mount keeps its locks: if the lease is renewed, nothing was stale.  So nothing waits for these notifications.  Every
 path walk checks the permissions of its directories, and open(2) is a request.  Therefore it is enough to invalidate all

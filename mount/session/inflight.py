@@ -1,7 +1,7 @@
 """Requests that have suspended, and their cancellation when the caller is killed.
 
 A caller blocks uninterruptibly once the mount has read its request.  The kernel sends one FUSE_INTERRUPT, for the first
-signal of any kind.  From then on /proc tells if a fatal one is pending (docs/decisions/interruptible-waits.md).
+signal of any kind.  From then on /proc tells if a fatal one is pending (docs/design.md#blocked-requests).
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ class Loss:
             (self.file_locks, "{} file lock"),
         )
         lost = [text.format(count) + "s" * (count != 1) for count, text in counts if count]
-        return f"it has lost {', '.join(lost)}" if lost else "it has lost nothing"
+        return f"it lost {', '.join(lost)}" if lost else "nothing was lost"
 
 
 @dataclass(slots=True)

@@ -1,4 +1,4 @@
-"""Life of a mount: the time for which it is one node of the cluster, with one rid (docs/decisions/rejoining.md)."""
+"""Life of a mount: the time for which it is one node of the cluster, with one rid (docs/design.md#rejoining)."""
 
 from __future__ import annotations
 
@@ -54,10 +54,13 @@ class Life:
         life = Life(prepared, rundir.draw_rid(volume.fsid))
         try:
             if (volume.fsid, volume.uuid) != (old.fsid, old.uuid):
-                raise ScoutfsError(f"{volume.data_path} has another volume now: unmount this one", errno.ESTALE)
+                raise ScoutfsError(f"{volume.data_path} now holds a different volume: unmount this one", errno.ESTALE)
             # nothing tells when that tool has finished
             if self.rid in FenceRecords(volume.data, volume.fsid).fenced_by_tools():
-                text = "a tool such as fsck.scoutfs has fenced this mount: unmount it, and mount when that has finished"
+                text = (
+                    "a tool such as fsck.scoutfs has fenced this node: unmount it, and mount again when the tool has"
+                    " finished"
+                )
                 raise ScoutfsError(f"{volume.data_path}: {text}", errno.ESTALE)
             if is_shut_down(volume, self.rid):
                 text = "all other hosts have unmounted the volume, so a tool such as fsck.scoutfs may be changing it"
@@ -104,4 +107,4 @@ class Life:
             )
         except ScoutfsError as error:
             level = logging.WARNING if os.geteuid() == 0 else logging.INFO
-            log(level, f"{error}: this host cannot fence the mount by itself")
+            log(level, f"{error}: this host cannot fence the node by itself")

@@ -1,4 +1,4 @@
-"""Changes that fences have discarded, and the syncs that have to report them (docs/decisions/rejoining.md).  Pure."""
+"""Changes that fences have discarded, and the syncs that have to report them (docs/design.md#rejoining).  Pure."""
 
 from __future__ import annotations
 

@@ -330,7 +330,7 @@ class RunningMount:
             return None
         if self._ending.is_set():
             return MountOutcome(False, ExitCode.INTERRUPTED, "interrupted while waiting for a server; unmounted again")
-        reason = self._view.waiting_text().strip() or "no server responds"
+        reason = self._view.waiting_text().strip() or "no server is responding"
         text = f"not usable within {wait:.0f} s: {reason}"
         self._log(logging.ERROR, text)
         self._end_as(Departure.ASKED)
@@ -398,7 +398,7 @@ class RunningMount:
     async def _limit_leaving(self) -> None:
         """Abandon a mount whose connection was aborted if it cannot leave, once no directory or command refers to it.
 
-        MNT_FORCE on any bind mount aborts the connection of all directories (docs/decisions/forced-unmount.md).
+        MNT_FORCE on any bind mount aborts the connection of all directories (docs/design.md#mounting-and-unmounting).
         """
         text = "the kernel has aborted the connection, as for a forced unmount of this directory or of a bind mount"
         self._log(logging.WARNING, f"{text}: writing all changes and leaving; mount the volume again to use it")

@@ -120,7 +120,10 @@ def prepare_volume(
         return Prepared(directory, volume, read_root(volume, report), request, is_keyed, shared_keys)
     except DamagedBlock as error:
         volume.close()
-        text = "ro,norecovery mounts what can be read, and 'scoutfs cp -r' copies it"
+        text = (
+            "mount with ro,norecovery to read what is left, or copy it out with 'scoutfs cp -r [-m META] DEVICE /"
+            " TARGET'"
+        )
         raise ScoutfsError(f"{error}: the volume is damaged: {text}", errno.EIO) from error
     except BaseException:
         volume.close()
@@ -165,7 +168,10 @@ def check_direct(volume: Volume) -> None:
     others = [slot.address for slot in volume.quorum_config.slots.values() if not is_local(slot.address)]
     for device in (volume.meta, volume.data):
         if others and not device.is_direct:
-            text = f"its filesystem has no O_DIRECT, so this host would miss the writes of others, such as {others[0]}"
+            text = (
+                "its filesystem does not support O_DIRECT, so this host would miss writes by other hosts, such as"
+                f" {others[0]}"
+            )
             remedy = "use a block device or another filesystem; ro,norecovery reads a copy"
             raise ScoutfsError(f"{device.path}: {text}: {remedy}", errno.EINVAL)
 
@@ -185,7 +191,7 @@ def check_slot(volume: Volume, options: MountOptions, say: Callable[[str], None]
         if not is_ending or waited > ENDING_TIMEOUT:
             raise ScoutfsError(_slot_refusal(record, is_ending=is_ending), errno.EADDRINUSE)
         if waited > 1.0 and not is_announced:
-            say(f"quorum_slot_nr={record.slot}: waiting for the last writes of a killed mount, {_pids(record)}")
+            say(f"quorum_slot_nr={record.slot}: waiting for the last writes of a killed node, {_pids(record)}")
             is_announced = True
         time.sleep(_POLL)
 
@@ -207,13 +213,13 @@ def _slot_refusal(record: MountRecord, *, is_ending: bool) -> str:
     where = f" at {record.mount_point}" if record.mount_point else ""
     slot, by = f"quorum_slot_nr={record.slot}", f"by {_pids(record)}"
     if is_ending:
-        remedy = "a device may not respond, see the kernel log"
+        remedy = "a device may be hung; see the kernel log"
         return f"{slot} of this volume was mounted{where} {by}, whose last writes have not returned: {remedy}"
     is_here = all(syscalls.sees_our_mounts(process.pid) for process in record.processes)
     if record.mount_point and is_here and mounted_at(record.mount_point) is None:
-        remedy = f"'umount.scoutfs {record.mount_point}' shows the reason and waits for it, with -f it ends it"
+        remedy = f"'umount.scoutfs {record.mount_point}' shows the reason and waits; add -f to shut the node down"
         return f"{slot} of this volume was mounted{where} {by}, and has not left yet: {remedy}"
-    return f"{slot} of this volume is mounted on this host already,{where} {by}: unmount that, or choose another slot"
+    return f"{slot} of this volume is already mounted on this host,{where} {by}: unmount that, or choose another slot"
 
 
 def _pids(record: MountRecord) -> str:
@@ -227,8 +233,8 @@ def _note_missing_members(volume: Volume, say: Callable[[str], None]) -> None:
     blocks = volume.read_quorum_blocks(slots).values()
     if all(isinstance(block, QuorumBlock) and not block.agent_may_run for block in blocks):
         addresses = ", ".join(f"{slot} at {address}" for slot, address in sorted(slots.items()))
-        text = "no member of this volume is mounted, so operations on files wait until one is"
-        say(f"{text}: the option quorum_slot_nr=N makes a mount a member, slots: {addresses}")
+        text = "no member of this volume is mounted, so file operations will block until one is"
+        say(f"{text}: to mount as a member, add quorum_slot_nr=N; slots: {addresses}")
 
 
 def _check_log(path: str | None, directory: str) -> None:
@@ -238,7 +244,7 @@ def _check_log(path: str | None, directory: str) -> None:
     real = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
     mount = mount_of(real, mount_table())
     if os.path.commonpath([real, directory]) == directory or (mount is not None and mount.is_scoutfs):
-        text = "the log cannot be on a ScoutFS mount, because a mount that waits could not write it"
+        text = "the log cannot be on a ScoutFS mount, because a blocked node could not write it"
         raise ScoutfsError(f"log={path}: {text}", errno.EINVAL)
 
 
@@ -253,9 +259,9 @@ def check_fence_daemon(volume: Volume, options: MountOptions, say: Callable[[str
     """Warn a member that lacks a fence daemon."""
     if lacks_fence_daemon(volume, options):
         say(
-            "warning: the mount does not fence by persistent reservations, and"
-            " scoutfs-fenced does not run on this host: if another host fails, the volume may stop until you"
-            " confirm that the other host is off, see scoutfs-fenced(8)"
+            "warning: this node does not use persistent reservations, and scoutfs-fenced is not running on this host:"
+            " if another host fails, the volume may block until you confirm that the other host is off; see"
+            " scoutfs-fenced(8)"
         )
 
 
@@ -286,6 +292,6 @@ def _answers(directory: str) -> bool:
 
     start_thread(ask).join(ANSWER_TIMEOUT)
     if not results:
-        text = f"{directory}: a ScoutFS volume is mounted here, and its process does not answer"
+        text = f"{directory}: a ScoutFS volume is mounted here, and its process is not responding"
         raise ScoutfsError(f"{text}: unmount it with umount -f", errno.EBUSY)
     return results[0]

@@ -1,4 +1,4 @@
-"""Steps of a mount from a fence to its next life (docs/decisions/rejoining.md).
+"""Steps of a mount from a fence to its next life (docs/design.md#rejoining).
 
 Until they are done, the ended life answers the kernel: with EIO, and with the files of `.scoutfs`.
 """
@@ -38,7 +38,7 @@ RETRY_INTERVAL = 1.0
 """Seconds between two attempts to open the devices."""
 PAGES_TIMEOUT = 10.0
 """Seconds for the kernel to drop the pages of open files: a user can keep a page locked."""
-_DETACHED = "its directory was unmounted: end the programs that still use it"
+_DETACHED = "its directory was unmounted: stop the programs that still use it"
 
 
 class Rejoining:
@@ -91,7 +91,7 @@ class Rejoining:
         legacy.pause = next_pause(legacy.pause, legacy.fences, trio.current_time() - self._begun)
         not_before = trio.current_time() + legacy.pause
 
-        self._waits("for the end of its I/O")
+        self._waits("for its I/O to complete")
         await stop_writers()
         while volume.meta.health.pending or volume.data.health.pending:
             await trio.sleep(POLL_INTERVAL)

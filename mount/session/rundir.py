@@ -31,7 +31,7 @@ def draw_rid(fsid: int, draw: Callable[[int], int] = secrets.randbits) -> int:
         rid = draw(64)
         if rid not in (0, _ALL_ONES) and not (directory / mount_name(fsid, rid)).is_symlink():
             return rid
-    raise ScoutfsError(f"no usable rid in {_ATTEMPTS} draws, the last was {rid:#x}", errno.EIO)
+    raise ScoutfsError(f"no usable rid in {_ATTEMPTS} attempts; the last was {rid:#x}", errno.EIO)
 
 
 def publish_link(fsid: int, rid: int, mount_point: str) -> Path:

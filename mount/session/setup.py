@@ -248,7 +248,7 @@ class _MountProcess:
         self._remove_socket()
         programs.end_all()
         self._life, self._member, self._writing = life, None, None
-        self._log(logging.INFO, f"rejoining the cluster with the rid {life.rid:016x}")
+        self._log(logging.INFO, f"rejoining the cluster with rid {life.rid:016x}")
         self._log.name = mount_name(self._volume.fsid, life.rid)
         self._keys, self._member_ran = CurrentKeys(life.prepared.shared_keys), True
         self._running.set("quorum_slot_nr", NOT_A_MEMBER)
@@ -264,7 +264,7 @@ class _MountProcess:
         with contextlib.suppress(ScoutfsError):
             quorum = read_quorum(self._volume)
             if find(quorum) is None and (lacking := lacking_members_text(quorum)):
-                self._readiness.say(f"{lacking}; until then, operations on files wait")
+                self._readiness.say(f"{lacking}; until then, file operations will block")
 
     def _run_loop(self, attached: Attached, notifications: Notifications) -> MountOutcome | Life:
         try:
@@ -439,7 +439,7 @@ class _MountProcess:
             try:
                 listening = sockets.listening_socket(self._socket_path)
             except OSError as error:
-                self._log(logging.WARNING, f"umount, remounts and 'scoutfs member' cannot reach this mount: {error}")
+                self._log(logging.WARNING, f"umount, remounts and membership changes cannot reach this mount: {error}")
                 self._socket_path = None
         self._record_options()
         return listening

@@ -26,6 +26,6 @@ async def commit_in_time(
         await commit()
         return
     reason = waiting_for()
-    text = f"{request} failed: changes are not committed after {TIMEOUT:.0f} s, and the mount goes on to try"
+    text = f"{request} failed: changes were not committed after {TIMEOUT:.0f} s; the node keeps retrying"
     log(logging.ERROR, f"{text}: {reason}" if reason else text)
     raise OSError(errno.ETIMEDOUT, text)

@@ -12,5 +12,5 @@ Archiving never changes what a file reads as.  The target alone is enough to mak
 
 Marks are hints: each step checks the file again.  Records count, and change only under a lock (`volume`).  The
 `service` and the commands run the same steps.  This package reaches the volume only through `scoutfs.api`.
-docs/decisions/archiver.md has the reasons, and docs/spec/08-archive.md the formats.
+docs/design.md#archiving has the reasons, and docs/spec/08-archive.md the formats.
 """

@@ -27,7 +27,10 @@ def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bo
         # an interrupted attempt may have left its marker
         name = volume.note("init").get("archive") or secrets.token_hex(8)
         target = _checked_target(volume, policy := Policy(name, url).changed(settings))
-        taken = f"{url} holds the archive of another volume: choose another place, or see scoutfs archive restore"
+        taken = (
+            f"{url} holds the archive of another volume: choose another location, or restore it with scoutfs archive"
+            " restore DIR TARGET"
+        )
         if target.marker() not in ("", name) or any(target.list("catalog")) or any(target.list("packs")):
             raise ScoutfsError(taken, errno.EEXIST)
         volume.set_note("init", archive=name)
@@ -65,10 +68,12 @@ def adopt(volume: ArchivedVolume, *, force: bool = False) -> None:
     with volume.locked(PACKS), volume.locked(RECORDS):
         head, last = CatalogHead(**volume.note("head")), max(catalog.objects(volume.target), default=0)
         if volume.note("restore"):
-            raise ScoutfsError("the restore was interrupted: make the volume again, and repeat it", errno.EINVAL)
+            raise ScoutfsError("the restore was interrupted: recreate the volume and restore again", errno.EINVAL)
         if last > head.number and not force:
-            text = "the archive has later changes than this volume, so another one may still use it; with --force, that"
-            raise ScoutfsError(f"{text} one loses the files that are not here, after keep-deleted", errno.EBUSY)
+            text = "the archive is newer than this volume, so another volume may still be using it; with --force, that"
+            raise ScoutfsError(
+                f"{text} volume loses the files that are missing here once keep-deleted expires", errno.EBUSY
+            )
         volume.set_note("head", **CatalogHead(last, 0, secrets.token_hex(8))._asdict())
         catalog.append(volume, ())
     CatalogKeeper(volume).write_full()
@@ -90,8 +95,11 @@ def _contents(target: Target) -> set[tuple[str, int]]:
 
 def _check_unneeded(volume: ArchivedVolume, force: bool) -> None:
     if not force:
-        text = f"{volume.name} has the archive {volume.policy.target}: change it with scoutfs archive set"
-        raise ScoutfsError(f"{text}, or begin a new one with --force", errno.EEXIST)
+        text = (
+            f"{volume.name} has the archive {volume.policy.target}: change it with scoutfs archive set DIR"
+            " target=TARGET"
+        )
+        raise ScoutfsError(f"{text}, or start a new one with --force", errno.EEXIST)
     volume.sync()
     Scanner(volume).run()
     needed = ArchiveState.OFFLINE, ArchiveState.LOST
@@ -119,10 +127,12 @@ def _try(target: Target) -> None:
     try:
         with suppress(ObjectExists):
             target.put(name, [data])
-            raise TargetError(f"{target.url} ignores If-None-Match, which keeps hosts apart: upgrade the server")
+            raise TargetError(
+                f"{target.url} ignores If-None-Match, which prevents conflicting writes: upgrade the server"
+            )
         if b"".join(target.get(name, 10, 20)) != data[10:30] or name not in (
             it.name for it in target.list("condemned")
         ):
-            raise TargetError(f"{target.url} does not return what it was given", errno.EIO)
+            raise TargetError(f"{target.url} returned different data than was written", errno.EIO)
     finally:
         target.delete(name)

@@ -27,7 +27,9 @@ ROWS_MAX = 5000
 """Number of changed inodes in one object."""
 SWEEP_SHARE = 0.05
 """Largest share of the time for the search for deleted inodes, which reads the whole index."""
-READS_ONLY = "this volume only reads the archive; if no other volume uses it any more, run scoutfs archive adopt"
+READS_ONLY = (
+    "this volume has read-only access to the archive; if no other volume still uses it, run scoutfs archive adopt DIR"
+)
 
 _Value = TypeVar("_Value")
 
@@ -78,7 +80,7 @@ def owned_head(volume: ArchivedVolume) -> CatalogHead:
         )
     if last < head.number:
         text = f"{target.url} has lost {rows.object_name(head.number)}, and perhaps more"
-        raise TargetError(f"{text}: run scoutfs archive adopt, then scoutfs archive verify", errno.EROFS)
+        raise TargetError(f"{text}: run scoutfs archive adopt DIR, then scoutfs archive verify DIR", errno.EROFS)
     return head
 
 
@@ -101,7 +103,7 @@ def append(volume: ArchivedVolume, new: Iterable[CatalogRow], full_after: Catalo
             volume.target.put(name := rows.object_name(head.number), [data])
             volume.set_note("head", **head._replace(token="")._asdict())
             if b"".join(volume.target.get(name)) != data:
-                raise TargetError(f"{volume.target.url} returns other bytes than it was given", errno.EIO)
+                raise TargetError(f"{volume.target.url} returned different data than was written", errno.EIO)
             return head.number
     raise TargetError(f"{volume.target.url} does not list all objects of the catalog", errno.EIO)
 

@@ -37,7 +37,7 @@ class FileChanged(ScoutfsError):
     """A file was changed or deleted during the work on it (ESTALE)."""
 
     def __init__(self) -> None:
-        super().__init__("it has changed meanwhile: try again when it is at rest", errno.ESTALE)
+        super().__init__("it changed during the operation: try again when it is idle", errno.ESTALE)
 
 
 class FileContents(Protocol):
@@ -213,4 +213,4 @@ class StoredCopy:
                 return found
             self._reader.forget()
         self._reader.target.check()
-        raise BadCopy(f"its copy is damaged: {self._reader.target.url}/{self._record.objects()[0]} has wrong bytes")
+        raise BadCopy(f"its copy is damaged: {self._reader.target.url}/{self._record.objects()[0]} is corrupt")

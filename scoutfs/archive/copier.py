@@ -197,4 +197,4 @@ def _upload(target: Target, pack: str, stream: Iterator[bytes]) -> None:
         if stored.digest() != written.digest():
             with suppress(TargetError):
                 target.delete(name)
-            raise TargetError(f"{target.url} returns other bytes than it was given", errno.EIO)
+            raise TargetError(f"{target.url} returned different data than was written", errno.EIO)

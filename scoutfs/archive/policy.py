@@ -55,7 +55,7 @@ class Policy(NamedTuple):
                 return found
         except (ValueError, TypeError):
             pass
-        raise ScoutfsError("the policy of the archive is damaged, or from a later version of scoutfs")
+        raise ScoutfsError("the archive settings are damaged, or were written by a newer version of scoutfs")
 
     def build(self) -> bytes:
         """Encode the policy."""

@@ -88,7 +88,10 @@ def _release(volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino
         raise FileChanged
     try:
         if rule := marker.rule(file):
-            text = f"it is {'pinned' if rule == PIN else 'skipped'}: see scoutfs archive {rule.decode()} --remove"
+            text = (
+                f"it is {'pinned' if rule == PIN else 'skipped'}: to undo that, run scoutfs archive {rule.decode()}"
+                " --remove PATH"
+            )
             raise ScoutfsError(text, errno.EPERM)
         if not file.inode.size or (file.inode.offline_blocks and not file.inode.online_blocks):
             return
@@ -128,7 +131,10 @@ def _compare(volume: ArchivedVolume, reader: PackReader, file: Description, reco
 
     Raises ColdObject for an online file only if that has the checksums of its record.
     """
-    differs, is_online = BadCopy("its copy has other contents under the same version"), not file.inode.offline_blocks
+    differs, is_online = (
+        BadCopy("its copy has the same data version but different contents"),
+        not file.inode.offline_blocks,
+    )
     with closing(OnlineContents(volume, file.inode)) as online:
         segments, digest = online.segments(), hashlib.sha256()
         for _, line in checksummed(online, segments) if is_online else ():

@@ -89,7 +89,7 @@ def _last_complete(target: Target, at: float | None, report: Report) -> CatalogH
                 return header
         except DamagedCatalog as error:
             report((), str(error))
-    raise ScoutfsError(f"{target.url} has no complete catalog{' of that time' if at else ''}", errno.ENOENT)
+    raise ScoutfsError(f"{target.url} has no complete catalog{' for that time' if at else ''}", errno.ENOENT)
 
 
 class _Open(NamedTuple):
@@ -192,7 +192,7 @@ class _Builder:
             os.mknod(name, stat.S_IFMT(row.mode), row.rdev, dir_fd=parent)
         with _closed(os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)) as fd:
             if not _is_new(fd, row):
-                raise ScoutfsError("it was replaced meanwhile", errno.ESTALE)
+                raise ScoutfsError("it was replaced concurrently", errno.ESTALE)
             return self._apply(fd, row)
 
     def _enter(self, name: bytes, row: CatalogRow | None) -> bool:

@@ -152,10 +152,10 @@ class S3Target(Target):
             if isinstance(error, ClientError):
                 code = error.response.get("Error", {}).get("Code", "")
                 known = (row[1:] for row in _ERRORS if code in row[0].split())
-                kind, number, remedy = next(known, (kind, number, "see the log of the server"))
+                kind, number, remedy = next(known, (kind, number, "see the server's log"))
                 text = f"{error.response.get('Error', {}).get('Message', '')} ({code})"
             elif isinstance(error, NoCredentialsError):
-                number, remedy = errno.EKEYEXPIRED, "put them into ~/.aws/credentials of root, see scoutfs-archive(8)"
+                number, remedy = errno.EKEYEXPIRED, "add them to root's ~/.aws/credentials; see scoutfs-archive(8)"
             if number in (errno.EKEYEXPIRED, errno.EACCES):
                 self._client = None  # a new session reads the credentials again
             text = ": ".join(filter(None, (self.url, f"{method} failed", " ".join(text.split()), remedy)))

@@ -161,4 +161,4 @@ def skipping_damage(volume: ArchivedVolume, ino: int) -> Iterator[None]:
         if error.errno != errno.EIO:
             raise
         volume.refresh()  # fails if the fault is not that of this inode
-        _log.warning("%s: inode %d is left out: %s", volume.name, ino, error)
+        _log.warning("%s: inode %d was skipped: %s", volume.name, ino, error)

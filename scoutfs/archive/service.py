@@ -134,7 +134,7 @@ class _Background:
 
     def _lead(self) -> NoReturn:
         volume, noted, noted_at = self._volume, None, 0.0
-        _log.info("%s: this host does the background work", volume.name)
+        _log.info("%s: this host runs the background jobs", volume.name)
         _start(volume, partial(self._repeat, "counting", self._scan, lambda: TICK, needs_archive=False))
         jobs: dict[str, tuple[Callable[[], None], Callable[[], float]]] = {
             "copying": (partial(space.copy_resting, volume, WorkQueue.NEW), lambda: volume.policy.copy_after / 4),

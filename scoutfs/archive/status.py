@@ -64,20 +64,20 @@ class ArchiveStatus(NamedTuple):
     def problems(self) -> Iterator[str]:
         """Yield all that needs an administrator."""
         if not self.worker:
-            yield f"no host {'copies files' if self.policy else 'counts for the quotas'}: {START}"
+            yield f"no host {'copies files' if self.policy else 'tracks quota usage'}: {START}"
         elif self.policy and self.has_recaller is False:
-            yield f"the archive service does not run on this host: {START}"
+            yield f"the archive service is not running on this host: {START}"
         for text, name in {text: name for name, text in self.errors.items()}.items():
             yield f"{name} fails: {text}"
-        yield from {f"programs wait for {waiter['for']}" for waiter in self.waiters if waiter["is_fault"]}
+        yield from {f"programs are waiting for {waiter['for']}" for waiter in self.waiters if waiter["is_fault"]}
         if self.is_late:
             age = age_text(self.oldest_age)
-            yield f"{self.oldest_path} has had no copy for {age}: if it is never at rest, use scoutfs archive skip"
+            yield f"{self.oldest_path} has had no copy for {age}: if it is never idle, use scoutfs archive skip PATH"
         if (self.catalog_age or 0) > LATE:
             yield f"the catalog is {age_text(self.catalog_age)} old"
         yield from (f"{path}: {text}" for path, text in self.failures.items())
         if (more := self.files["lost"] + self.files["failed"] - len(self.failures)) > 0:
-            yield f"{more} more files are lost or cannot be copied: see scoutfs archive ls"
+            yield f"{more} more files are lost or cannot be copied: see scoutfs archive ls DIR"
 
     def fields(self) -> dict[str, Any]:
         """Return the state for `--json`."""
@@ -117,7 +117,7 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
         }
         errors |= service["errors"] if is_working else {}
         if policy and not head.get("volume"):
-            errors = {"copying": "the restore of this volume has not ended" if restore else READS_ONLY}
+            errors = {"copying": "the restore of this volume has not finished" if restore else READS_ONLY}
         waiters = [waiter for it in local for waiter in it.get("waiters", ())]
         return ArchiveStatus(
             policy=policy,

@@ -93,10 +93,10 @@ class Target(ABC):
     def check(self) -> None:
         """Make sure that this is the archive: an unmounted share must not look like one that has lost everything."""
         if not (found := self.marker()):
-            text = f"{self.url} has no file {MARKER}: mount the storage of the archive on this host"
-            raise TargetError(f"{text}; if it has moved, use scoutfs archive set", errno.ENODEV)
+            text = f"{self.url} has no file {MARKER}: mount the archive storage on this host"
+            raise TargetError(f"{text}; if it has moved, use scoutfs archive set DIR target=TARGET", errno.ENODEV)
         if found != self.archive:
-            raise TargetError(f"{self.url} holds another archive, or returns wrong bytes", errno.ENODEV)
+            raise TargetError(f"{self.url} holds another archive, or returns corrupt data", errno.ENODEV)
 
 
 class DirectoryTarget(Target):

@@ -106,7 +106,7 @@ class ArchivedVolume(MountedVolume):
 
 def no_archive(mount: str) -> ScoutfsError:
     """Return the error for a volume without a policy."""
-    return ScoutfsError(f"{mount} has no archive: set one up with scoutfs archive init", errno.ENODATA)
+    return ScoutfsError(f"{mount} has no archive: set one up with scoutfs archive init DIR TARGET", errno.ENODATA)
 
 
 def read_policy(volume: MountedVolume) -> Policy | None:
@@ -149,7 +149,9 @@ def _lock_files(root: Path, name: str) -> dict[str, int]:
     with suppress(FileExistsError):
         folder.mkdir(0o755)
     if folder.is_symlink() or not folder.is_dir() or folder.stat().st_uid:
-        raise ScoutfsError(f"{name}/{FOLDER} must be a directory of root: move it away, or chown it", errno.EEXIST)
+        raise ScoutfsError(
+            f"{name}/{FOLDER} must be a directory owned by root: move it away, or chown it", errno.EEXIST
+        )
     if missing := [lock for lock in LOCKS if not (folder / lock).exists()]:
         # Setting this option begins a new group of inodes, so the notes take no cluster lock from other files.
         option = root / ".scoutfs/mount_options/ino_alloc_per_lock"

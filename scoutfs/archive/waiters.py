@@ -93,7 +93,9 @@ class WaiterService:
                 _log.warning("%s: %s", self._volume.name, error)
                 inos, has_room = list(self._writers), False
             if not has_room:
-                _log.warning("%s is full, and no file can be released: see scoutfs archive status", self._volume.name)
+                _log.warning(
+                    "%s is full, and no file can be released: see scoutfs archive status DIR", self._volume.name
+                )
                 # only the largest file fails: once that is released, the others may fit
                 sizes = {ino: file.inode.size if (file := self._volume.describe(ino)) else 0 for ino in inos}
                 for ino in sorted(inos, key=sizes.__getitem__)[-1:]:

@@ -1,6 +1,6 @@
 """Rule of leases: the time that a server grants, and when it may reclaim a fenced mount.  Pure.
 
-No times are compared between hosts, only durations.  docs/decisions/leases.md has the proof.
+No times are compared between hosts, only durations.  docs/design.md#leases has the proof.
 """
 
 from __future__ import annotations

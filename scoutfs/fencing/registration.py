@@ -247,7 +247,7 @@ class Registration:
                     os.unlink(unfinished)
                 raise
         except OSError as error:
-            text = f"cannot register the mount in {directory}: {error.strerror}"
+            text = f"cannot register the node in {directory}: {error.strerror}"
             raise ScoutfsError(text, error.errno or errno.EIO) from error
         return cls(path, fd, record)
 
@@ -379,7 +379,7 @@ class LocalFencer:
 
     def _examine(self, rid: int, given_up: Callable[[], bool]) -> Verdict:
         if rid == self._own_rid:
-            return _unknown("it is this mount itself")
+            return _unknown("it is this node itself")
         path = self._directory / _file_name(self._fsid, rid)
         try:
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
@@ -397,17 +397,17 @@ class LocalFencer:
     def _judge(self, fd: int, rid: int, given_up: Callable[[], bool]) -> Verdict:
         info = os.fstat(fd)
         if not stat.S_ISREG(info.st_mode) or info.st_uid not in (0, os.geteuid()):
-            return _unknown("its record is not a regular file of this user or root")
+            return _unknown("its record is not a regular file owned by this user or root")
         record = self._read(fd)
         if record.rid != rid or record.fsid != self._fsid:
-            return _unknown("its record names another mount")
+            return _unknown("its record names another node")
         host = self._host or Host.current()
         if _lock_is_free(fd):
             return _verdict_of_free_lock(record, host, (info.st_dev, info.st_ino))
         if record.host.boot_id != host.boot_id:
             return _unknown("its lock is held on another host")
         if record.host.pid_namespace != host.pid_namespace:
-            return _unknown("its processes are in another pid namespace")
+            return _unknown("its processes are in another PID namespace")
         return self._kill(fd, info, given_up)
 
     def _kill(self, fd: int, info: os.stat_result, given_up: Callable[[], bool]) -> Verdict:
@@ -424,10 +424,10 @@ class LocalFencer:
             if not killed and waited > min(_UNRECORDED_TIMEOUT, self._deadline):
                 return _unknown("its lock is held by a process that its record does not name")
             if waited > self._deadline:
-                return _unknown(f"its lock is still held {waited:.0f} s after the kill of {_pids(killed)}")
+                return _unknown(f"its lock is still held {waited:.0f} s after killing {_pids(killed)}")
             self._sleep(_POLL)
         if not killed:
-            return _dead("its processes have just ended")
+            return _dead("its processes have just exited")
         return _dead(f"killed {_pids(killed)}")
 
     def _read(self, fd: int) -> MountRecord:

@@ -1,4 +1,4 @@
-"""Times for which a fenced mount waits before it rejoins (docs/decisions/rejoining.md).  Pure."""
+"""Times for which a fenced mount waits before it rejoins (docs/design.md#rejoining).  Pure."""
 
 from __future__ import annotations
 

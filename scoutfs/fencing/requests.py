@@ -61,14 +61,14 @@ class FenceError(ScoutfsError):
     """A mount could not be fenced (EIO)."""
 
     def __init__(self, rid: int) -> None:
-        super().__init__(f"mount {rid:016x} could not be fenced", errno.EIO)
+        super().__init__(f"node {rid:016x} could not be fenced", errno.EIO)
 
 
 class FenceTimeout(ScoutfsError):
     """A mount was not fenced in time (ETIMEDOUT)."""
 
     def __init__(self, rid: int, seconds: float) -> None:
-        super().__init__(f"mount {rid:016x} was not fenced within {seconds:.0f} s", errno.ETIMEDOUT)
+        super().__init__(f"node {rid:016x} was not fenced within {seconds:.0f} s", errno.ETIMEDOUT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,7 +275,7 @@ class FenceRequests:
             return
         self._log(logging.INFO, f"rid {request.rid:016x} at {request.address} is left to the fence daemon: {reason}")
         if not self._daemon_runs():
-            text = "scoutfs-fenced does not run on this host: make sure that"
+            text = "scoutfs-fenced is not running on this host: make sure that"
             confirm = f"scoutfs confirm-dead {request.rid:016x}"
             self._log(logging.WARNING, f"{text} {request.address} is off, then run: {confirm}")
         request.shown = True
@@ -286,7 +286,9 @@ class FenceRequests:
         while not request.fenced:
             try:
                 await offload(fence, request.rid, request.address)
-                self._log(logging.INFO, f"fenced rid {request.rid:016x}: the devices have no key of it any more")
+                self._log(
+                    logging.INFO, f"fenced rid {request.rid:016x}: its key is no longer registered with the devices"
+                )
                 request.fenced = True
             except ScoutfsError as error:
                 if not request.shown:
@@ -305,7 +307,7 @@ class FenceRequests:
         """Finish a request if its mount is confirmed dead.  That is no proof, so it counts only as fenced."""
         confirmed = await self._has_confirmation(request.rid)
         if confirmed and not (request.fenced or request.is_settled):
-            self._log(logging.INFO, f"fenced rid {request.rid:016x}: its death is confirmed on the metadata device")
+            self._log(logging.INFO, f"fenced rid {request.rid:016x}: it is confirmed dead on the metadata device")
             request.shown, request.fenced, request.confirmed, request.error = True, True, True, False
             request.give_up()
             self._publish()

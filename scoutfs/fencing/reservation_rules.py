@@ -1,4 +1,4 @@
-"""Rules for fencing by persistent reservations (docs/decisions/reservations.md).
+"""Rules for fencing by persistent reservations (docs/design.md#persistent-reservations).
 
 The module is pure: it reads no clock, writes no log, and reaches devices only through the `Unit` and `Records` objects
 that it is given.
@@ -200,7 +200,7 @@ class Registrant:
         from_scratch: see `register_paths`
         """
         if self._shared[_STANDING] == _Standing.FENCED:
-            raise KeyRemoved(f"{self._units[0].name}: this mount was fenced")
+            raise KeyRemoved(f"{self._units[0].name}: this node was fenced")
         try:
             self._check_not_removed()
             self._shared[_STANDING] = _Standing.UNVERIFIED
@@ -216,7 +216,7 @@ class Registrant:
                 unit.reserve(self._key)
         self._shared[_STANDING] = _Standing.VERIFIED
         if not self._is_admitted():
-            raise ReservationError(f"{self._units[0].name}: the key or the reservation of this mount did not last")
+            raise ReservationError(f"{self._units[0].name}: the device did not keep this node's key or reservation")
 
     def fence(self, victim: int, record: Callable[[int], None]) -> None:
         """Return when `victim` has no key on any device, and cannot register again.  `sweep` has to follow.
@@ -283,12 +283,12 @@ class Registrant:
                 raise ReservationError(reserved_otherwise(unit.name))
             is_missing = state.reserved is Reserved.FOR_REGISTRANTS and self._key not in state.keys
             if is_missing and self.may_write and epoch == self._shared[_EPOCH] != SWEEPING:
-                raise KeyRemoved(f"{unit.name}: another host has removed the key of this mount")
+                raise KeyRemoved(f"{unit.name}: another host has removed the key of this node")
 
     def _read_unfenced(self) -> Recorded:
         recorded = self._records.read()
         if self._key in recorded.fenced:
-            raise KeyRemoved(f"{self._units[0].name}: another host has fenced this mount")
+            raise KeyRemoved(f"{self._units[0].name}: another host has fenced this node")
         return recorded
 
 
@@ -360,11 +360,11 @@ def remove_key(unit: Unit, key: int, victim: int) -> None:
     The state decides, not the result of the command: that is the same conflict if the victim has no key, and if the
     caller has none.
     """
-    reason = "it registers again"
+    reason = "it keeps re-registering"
     for attempt in range(_PREEMPT_ATTEMPTS + 1):
         state = unit.read()
         if not state.admits(key):
-            raise ReservationError(f"{unit.name}: the own key or the reservation is missing")
+            raise ReservationError(f"{unit.name}: this node's key or the reservation is missing")
         if victim not in state.keys:
             return
         if attempt < _PREEMPT_ATTEMPTS:
@@ -403,8 +403,11 @@ def withdraw_key(unit: Unit, key: int, needs_placeholder: Callable[[set[int]], b
 
 def reserved_otherwise(name: str) -> str:
     """Return the message for a device with a reservation that is not of ScoutFS."""
-    text = "another program has reserved the device, such as fence_scsi: see 'sg_persist --read-full-status'"
-    return f"{name}: {text}, stop that program, and remove its reservation with 'sg_persist --out --clear'"
+    text = "another program has reserved the device, such as fence_scsi: see 'sg_persist --read-full-status DEVICE'"
+    return (
+        f"{name}: {text}, stop that program, and remove its reservation with 'sg_persist --out --register-ignore"
+        " --param-sark=1 DEVICE' and 'sg_persist --out --clear --param-rk=1 DEVICE'"
+    )
 
 
 def _key_of(unit: Unit, path: str) -> list[int]:

@@ -66,7 +66,9 @@ class Trial:
 
     def run(self) -> None:
         """Run all steps together with the other host.  Afterwards only this one may have a key; `leave` must follow."""
-        self._register("the device has no reservations, two hosts have one initiator, or a check was killed")
+        self._register(
+            "the device does not support reservations, two hosts share an initiator name, or a check was killed"
+        )
         self._passed(f"this host registers a key through {', '.join(path for _, path in self._paths)}")
         self._wait("no other host has started the check on these devices", lambda: self._has_reached(_Step.ARRIVED))
         other = min((key & 0xFFFFFFFF for key in self._others(self._units[0].read())), default=0)
@@ -75,7 +77,7 @@ class Trial:
             unit.reserve(self._key)
         self._meet(_Step.RESERVED)
         self._check_writes(True, "although it has a key")
-        self._passed("both hosts have reserved the devices, and each path takes a write")
+        self._passed("both hosts have reserved the devices, and each path accepts a write")
         first, second = (self._fence, self._be_fenced)[:: 1 if self._number < other else -1]
         first(_Step.FIRST_FENCE, other)
         second(_Step.SECOND_FENCE, other)
@@ -111,17 +113,19 @@ class Trial:
             remove_key(unit, self._key, _key_of(other, step))
         self._wait(_STOPPED, lambda: self._has_reached(step + 1))
         self._check_writes(True, "after this host has fenced the other one")
-        self._passed("this host fences the other one, and still writes")
+        self._passed("this host fences the other one, and can still write")
 
     def _be_fenced(self, step: _Step, other: int) -> None:
         self._advance(step)
         self._wait(_STOPPED, lambda: not any(self._key in state.keys for state in self._read()), has_key=False)
-        self._check_writes(False, "although its key was removed: two hosts have one initiator, or the device is faulty")
+        self._check_writes(
+            False, "although its key was removed: two hosts share an initiator name, or the device is faulty"
+        )
         self._passed("the other host fences this one, and each path refuses a write")
         self._step = _Step(step + 1)
         self._register("after a fence")
         self._check_writes(True, "although it has a key again")
-        self._passed("this host registers again, and writes")
+        self._passed("this host registers again, and can write")
 
     def _register(self, hint: str) -> None:
         for unit, path in self._paths:
@@ -160,7 +164,7 @@ class Trial:
                     raise Undecided(f"{unit.name}: a third host has a key: run the check on two hosts at a time")
                 if has_key and self._key not in state.keys:
                     raise ReservationError(
-                        f"{unit.name}: the key of this host is gone: two hosts may have one initiator"
+                        f"{unit.name}: the key of this host is gone: two hosts may share an initiator name"
                     )
                 if self._step > _Step.MET and state.reserved is not Reserved.FOR_REGISTRANTS:
                     raise ReservationError(f"{unit.name}: the device accepts a reservation, but does not keep it")
@@ -184,7 +188,7 @@ class Trial:
         return [unit.read() for unit in self._units]
 
 
-_STOPPED = "the other host has stopped answering"
+_STOPPED = "the other host has stopped responding"
 
 
 class _Step(IntEnum):

@@ -144,7 +144,7 @@ class MountLocks:
             listed.append((Op.LISTED, Lock(0, self._mount)))
             self.outgoing += [FileLockMessage(op, lock, message.id) for op, lock in listed]
         else:
-            raise FormatError(f"FILE_LOCKS: {message.op.name} is no message to a mount")
+            raise FormatError(f"FILE_LOCKS: {message.op.name} is not a valid message for a node")
 
     def _restore(self, lock: Lock, others: dict[int, Lock]) -> None:
         """Give the bytes of `lock` the modes that their owner knows; those of its `others` calls when these end."""

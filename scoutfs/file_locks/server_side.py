@@ -60,7 +60,7 @@ class ServerLocks:
         op, lock = message.op, message.lock
         is_delegate = self._delegates.get(lock.ino) == rid
         if lock.owner.rid != rid:
-            raise FormatError(f"FILE_LOCKS: {op.name} in the name of mount {lock.owner.rid:016x}")
+            raise FormatError(f"FILE_LOCKS: {op.name} in the name of node {lock.owner.rid:016x}")
         if op in (Op.TRY, Op.WAIT, Op.TEST, Op.CANCEL):
             self._request(message)
         elif op is Op.HELD and (is_delegate or rid in self._recovering):

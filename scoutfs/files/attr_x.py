@@ -71,7 +71,7 @@ def _check(inode: InodeItem, new: NewAttrX) -> None:
     if regular and not inode.is_regular:
         raise Refused(f"inode {inode.ino} is not a regular file")
     if (new.data_version is not None or new.size is not None) and inode.data_version:
-        raise Refused(f"inode {inode.ino} has contents of version {inode.data_version}")
+        raise Refused(f"inode {inode.ino} has data version {inode.data_version}")
     if new.data_version == 0:
         raise Refused("data version 0 is reserved for files without contents")
     if new.size is not None and not 0 <= new.size <= SIZE_MAX:

@@ -148,7 +148,7 @@ class OfflineError(FileError):
 
     def __init__(self, ino: int, offset: int, length: int) -> None:
         self.ino, self.offset, self.length = ino, offset, length
-        super().__init__(f"inode {ino}: {length} bytes from {offset} on are offline: stage them first")
+        super().__init__(f"inode {ino}: {length} bytes at {offset} are offline: stage them first")
 
 
 class TruncatePending(FileError):

@@ -1,4 +1,4 @@
-"""Open and closed data versions (docs/decisions/data-versions.md, spec 07 §2.7).
+"""Open and closed data versions (docs/design.md#data-versions, spec 07 §2.7).
 
 A closed version stands for one content of a file.  An open one stands for none: blocks may be overwritten under it.
 """

@@ -206,7 +206,7 @@ class _Check:
         )
 
     def _check_small_blocks(self) -> None:
-        report, where = self._report, f"super block of {self._meta.path}"
+        report, where = self._report, f"superblock of {self._meta.path}"
         superblock.check(self._meta, self._super, is_meta=True, report=report)
         superblock.check_totals(self._super, where, self._meta, self._data, report)
         superblock.check_counters(self._super, report)
@@ -218,7 +218,7 @@ class _Check:
             return
         other = superblock.read(self._data, report)
         if other is not None:
-            where = f"super block of {self._data.path}"
+            where = f"superblock of {self._data.path}"
             superblock.check(self._data, other, is_meta=False, report=report)
             superblock.check_pair(self._meta, self._super, other, where, report)
             superblock.check_totals(other, where, self._meta, self._data, report)
@@ -348,10 +348,10 @@ class _Check:
         if not links.has_root:
             report.add(Kind.ROOT_MISSING, "inode 1")
         if links.greatest_ino >= raw.next_ino:
-            report.add(Kind.NEXT_INO_LOW, "super block", next_ino=raw.next_ino, ino=links.greatest_ino)
+            report.add(Kind.NEXT_INO_LOW, "superblock", next_ino=raw.next_ino, ino=links.greatest_ino)
         stored = (raw.inode_count + self._deltas) % 2**64
         if stored != links.inode_count:
-            report.add(Kind.INODE_COUNT, "super block", stored=stored, found=links.inode_count)
+            report.add(Kind.INODE_COUNT, "superblock", stored=stored, found=links.inode_count)
         links.report_directories(report)
 
     def _details(self, lost: int) -> None:

@@ -223,7 +223,7 @@ class InodeItems:
         place = extent_text(extent)
         if not extent.length or extent.start > extent.last or extent.last >= _BLOCKS_MAX:
             place = f"{extent.start}+{extent.length}"
-            self._add(Kind.EXTENT_RANGE, extent=place, problem="it is empty or beyond the greatest file size")
+            self._add(Kind.EXTENT_RANGE, extent=place, problem="it is empty or beyond the maximum file size")
             return
         if self._extent is not None and extent.start <= self._extent.last:
             self._add(Kind.EXTENT_OVERLAP, extent=extent_text(self._extent), other=place)

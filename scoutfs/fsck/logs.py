@@ -52,7 +52,7 @@ class CheckedLogTree:
     @property
     def name(self) -> str:
         """Name of the tree in findings."""
-        return f"log tree {self.parsed.nr} of mount {self.parsed.rid:016x}"
+        return f"log tree {self.parsed.nr} of node {self.parsed.rid:016x}"
 
     @property
     def finalized(self) -> bool:
@@ -188,7 +188,7 @@ def _merge_problem(key: Key, parsed: Any, mounted: Container[int], seq: int) -> 
     if start > end:
         return f"its start {start} is after its end {end}"
     if key.zone == Zone.LOG_MERGE_REQUEST and parsed.rid not in mounted:
-        return f"it is assigned to mount {parsed.rid:016x}, which is not recorded"
+        return f"it is assigned to node {parsed.rid:016x}, which is not recorded"
     if key.zone == Zone.LOG_MERGE_RANGE:
         expected = Key(Zone.LOG_MERGE_RANGE, start.first, start.type, start.second, start.third, start.fourth)
     elif key.zone == Zone.LOG_MERGE_REQUEST:

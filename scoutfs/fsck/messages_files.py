@@ -1,4 +1,4 @@
-"""Messages for findings in inodes, directories, attributes and extents, in the order of docs/fsck.md."""
+"""Messages for findings in inodes, directories, attributes and extents."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         ),
         "inode-unfinished": note(
             "the inode has no name, no contents and no index entry",
-            "The original leaves such an inode if a create fails, because another mount was faster. No file is lost.",
+            "The kernel module leaves such an inode behind when a create loses a race with another node. No file is"
+            " lost.",
         ),
         "inode-size": error(
             "size is {stored}, expected {expected}",
@@ -56,11 +57,11 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         ),
         "index-missing": error(
             "the {index} index lacks the inode at seq {seq}",
-            "scoutfs walk-inodes, and archive agents with it, miss the file.",
+            "Index scans miss the file, and so do the archive agents that rely on them.",
         ),
         "index-stale": error(
             "the {index} index has a stale entry for the inode at seq {seq}",
-            "scoutfs walk-inodes lists a file twice, or a file that does not exist.",
+            "Index scans list a file twice, or a file that does not exist.",
         ),
         "orphan-missing": error(
             "nlink is 0, but the inode is not recorded as an orphan",
@@ -68,11 +69,11 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         ),
         "orphan-stale": error(
             "the inode is recorded as an orphan, but {problem}",
-            "Mounts try to delete the inode again and again.",
+            "Nodes keep trying to delete the inode.",
         ),
         "orphan": note(
             "the inode is unlinked and not yet deleted",
-            "It was open when its last name was removed. A mount deletes it later.",
+            "It was open when its last name was removed. A node deletes it later.",
         ),
         "truncate-pending": note(
             "a truncate was interrupted",
@@ -150,7 +151,7 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
             "The attribute is missing from the totals and indexes that its name selects.",
         ),
         "total-wrong": error(
-            "the difference to the sum of the attributes is {total:+d}, that of the count is {count:+d}",
+            "the total differs from the sum of the attributes by {total:+d}, and the count by {count:+d}",
             "scoutfs read-xattr-totals shows wrong values, and quotas wrongly allow or refuse operations.",
         ),
         "indx-missing": error(

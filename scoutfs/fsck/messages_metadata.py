@@ -1,4 +1,4 @@
-"""Messages for findings in super blocks, metadata blocks, trees and free space, in the order of docs/fsck.md."""
+"""Messages for findings in super blocks, metadata blocks, trees and free space."""
 
 from __future__ import annotations
 
@@ -11,32 +11,32 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
     {
         # Super blocks and quorum blocks
         "super-damaged": error(
-            "the super block fails verification: {problem}",
-            "The volume cannot be mounted, and nothing that the super block refers to can be checked. "
-            "scoutfs cp -r copies the files, and fsck.scoutfs -y writes a new super block.",
+            "the superblock fails verification: {problem}",
+            "The volume cannot be mounted, and nothing that the superblock refers to can be checked. 'scoutfs cp -r"
+            " [-m META] DEVICE / TARGET' copies the files, and 'fsck.scoutfs -y DEVICES' writes a new superblock.",
         ),
         "super-role": error(
             "the flags {flags:#x} are wrong for the {role} device",
-            "Mounts refuse the volume.",
+            "Nodes refuse the volume.",
         ),
         "super-mismatch": error(
             "{field} is {stored}, but the metadata device has {expected}",
-            "The devices belong to different volumes, or a change of the format version was interrupted: mounts "
-            "refuse them.",
+            "The devices belong to different volumes, or a change of the format version was interrupted: nodes refuse"
+            " them.",
         ),
         "data-outdated": error(
             "its generation is {stored}, but the metadata device has {expected}",
-            "The data device is an earlier copy, such as a snapshot: mounts refuse it. Files that were written since "
-            "have wrong contents.",
+            "The data device is an earlier copy, such as a snapshot: nodes refuse it. Files that were written since"
+            " have wrong contents.",
         ),
         "meta-outdated": error(
             "its generation is {stored}, but the metadata device has {expected}",
-            "The metadata device is an earlier copy, or one that was mounted separately: mounts refuse it. Its files "
-            "may have wrong contents, and the blocks of newer files count as free.",
+            "The metadata device is an earlier copy, or one that was mounted separately: nodes refuse it. Its files"
+            " may have wrong contents, and the blocks of newer files count as free.",
         ),
         "super-total": error(
             "{field} is {total}, but must be {limit}",
-            "The device was truncated, belongs to another volume, or has grown and needs a rescan: mounts refuse it.",
+            "The device was truncated, belongs to another volume, or has grown and needs a rescan: nodes refuse it.",
         ),
         "super-reserved": error(
             "{field} is not zero",
@@ -60,8 +60,8 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         ),
         "quorum-config": error(
             "{problem}",
-            "Quorum members refuse the slots: no server can start until scoutfs change-quorum-config writes valid"
-            " slots.",
+            "Quorum members refuse the slots: no server can start until 'scoutfs change-quorum-config --offline -Q"
+            " NR,ADDRESS,PORT META-DEVICE' writes valid slots.",
         ),
         "quorum-block-damaged": error(
             "the quorum block fails verification: {problem}",
@@ -72,15 +72,15 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
             "Quorum members may misjudge which member leads or must be fenced.",
         ),
         "quorum-slot-used": note(
-            "mount {rid:016x} uses the slot: it is running, or it crashed",
-            "If the mount crashed, the next mount that uses the slot takes it over.",
+            "node {rid:016x} uses the slot: it is running, or it crashed",
+            "If the node crashed, the next node that uses the slot takes it over.",
         ),
         "mounted-client": note(
-            "mount {rid:016x} is recorded as mounted",
-            "If the mount no longer runs, the next server reclaims its resources.",
+            "node {rid:016x} is recorded as mounted",
+            "If the node no longer runs, the next server reclaims its resources.",
         ),
         "device-unchecked": note(
-            "the data device was not given: its super block and size are not checked",
+            "the data device was not given: its superblock and size are not checked",
             "Give both devices to check both.",
         ),
         # Blocks and their owners
@@ -123,8 +123,8 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         ),
         "block-leaked-parent": note(
             "{what} leaked: left over from a merged log tree",
-            "The original server does not free such blocks when it frees a log tree. The space stays unused; "
-            "nothing else is lost.",
+            "The kernel module's server does not free such blocks when it frees a log tree. The space stays unused;"
+            " nothing else is lost.",
         ),
         "data-shared": error(
             "{what} to {owners}",
@@ -266,12 +266,12 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         ),
         # Log trees, merges
         "log-item": error(
-            "the key is that of {key}, but the value has mount {rid:016x} nr {nr}",
+            "the key is that of {key}, but the value has node {rid:016x} nr {nr}",
             "The server mistakes one log tree for another.",
         ),
         "log-seqs": error(
             "{problem}",
-            "The server refuses the mount's next transaction, or merges the tree at the wrong time.",
+            "The server refuses the node's next transaction, or merges the tree at the wrong time.",
         ),
         "log-flags": error(
             "the flags {flags:#x} are unknown",
@@ -286,13 +286,13 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
             "That space is lost when the tree is merged.",
         ),
         "log-abandoned": note(
-            "mount {rid:016x} is gone and its log tree is still open",
-            "All committed changes of the mount are present. The next server finalizes the tree and reclaims the "
-            "free space.",
+            "node {rid:016x} is gone and its log tree is still open",
+            "All committed changes of the node are present. The next server finalizes the tree and reclaims the free"
+            " space.",
         ),
         "bloom-missing": error(
             "the bloom block lacks the bits of {lock}, although the tree has items under that lock",
-            "Mounts skip this tree: they show old versions of files until the tree is merged.",
+            "Nodes skip this tree: they show old versions of files until the tree is merged.",
         ),
         "bloom-count": error(
             "total_set is {stored}, but {expected} bits are set in the bloom block",
@@ -308,7 +308,7 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         ),
         "merge-running": note(
             "a merge of log trees is in progress",
-            "Servers and mounts continue it; readers see the same contents in the meantime.",
+            "Servers and nodes continue it; readers see the same contents in the meantime.",
         ),
         # Search files
         "srch-item": error(
@@ -321,7 +321,7 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         ),
         "srch-empty": note(
             "the file has no entries, but records a first or last one",
-            "A compaction of the original leaves this if all entries cancel out. Searches are not affected.",
+            "Compaction by the kernel module leaves this if all entries cancel out. Searches are not affected.",
         ),
         "srch-block": error(
             "block {blkno}: {problem}",
@@ -333,12 +333,12 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         ),
         "srch-missing": error(
             "attribute {name} (id {id}) is in no search file",
-            "scoutfs search-xattrs does not find the inode.",
+            "Attribute searches do not find the inode.",
         ),
         "srch-stale": note(
             "search files contain attribute id {id} with name hash {hash:016x}, which the inode does not have",
-            "scoutfs search-xattrs may list the inode although it does not match; programs must verify each "
-            "result in any case.",
+            "Attribute searches may list the inode although it does not match; programs must verify each result in"
+            " any case.",
         ),
     }
 )

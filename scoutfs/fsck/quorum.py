@@ -19,7 +19,7 @@ def check_config(config: QuorumConfig, report: Report) -> None:
     try:
         verify_slots(config, min(config.slots, default=0))
     except ScoutfsError as error:
-        report.add(Kind.QUORUM_CONFIG, "super block", problem=str(error))
+        report.add(Kind.QUORUM_CONFIG, "superblock", problem=str(error))
 
 
 def check_blocks(meta: Device, fsid: int, config: QuorumConfig, report: Report) -> None:

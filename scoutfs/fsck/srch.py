@@ -54,7 +54,7 @@ class SearchFiles:
             if key.type in (SrchType.PENDING, SrchType.BUSY):
                 compactions.append(self._compaction(key, SrchCompact.parse(item.value)))
                 if key.type == SrchType.BUSY and key.second not in mounted:
-                    self._wrong_item(key, f"it is assigned to mount {key.second:016x}, which is not recorded")
+                    self._wrong_item(key, f"it is assigned to node {key.second:016x}, which is not recorded")
                 continue
             file = SrchFile.parse(item.value)
             found.add(file.ref.blkno)

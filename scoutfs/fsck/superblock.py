@@ -34,18 +34,18 @@ def read(device: Device, report: Report) -> SuperBlock | None:
         # A server may have been writing it during the first read.
         raw = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
     try:
-        return SuperBlock.parse(raw, "super block")
+        return SuperBlock.parse(raw, "superblock")
     except BlockError as error:
         if error.field == "fmt_vers":
             raise ScoutfsError(f"{device.path}: {error}: this release does not support that format version") from error
-        problem = str(error).removeprefix("super block: ") if any(raw) else "it has only zeros"
+        problem = str(error).removeprefix("superblock: ") if any(raw) else "it contains only zeros"
         report.add(Kind.SUPER_DAMAGED, device.path, problem=problem)
         return None
 
 
 def check(device: Device, super_block: SuperBlock, *, is_meta: bool, report: Report) -> None:
     """Check the role of the device and the reserved fields."""
-    raw, where = super_block.raw, f"super block of {device.path}"
+    raw, where = super_block.raw, f"superblock of {device.path}"
     if raw.flags & ~EXTENSION_FLAGS != (SuperFlag.IS_META_BDEV if is_meta else 0):
         report.add(Kind.SUPER_ROLE, where, flags=raw.flags, role="metadata" if is_meta else "data")
     tail = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)[SuperBlockStruct.sizeof() :]
@@ -83,14 +83,14 @@ def check_counters(super_block: SuperBlock, report: Report) -> None:
     """Check that the counters are far from overflow."""
     for field in ("seq", "next_ino"):
         if super_block.raw[field] >= _COUNTER_MAX:
-            report.add(Kind.SUPER_COUNTER, "super block", field=field, value=super_block.raw[field])
+            report.add(Kind.SUPER_COUNTER, "superblock", field=field, value=super_block.raw[field])
 
 
 def check_options(super_block: SuperBlock, report: Report) -> None:
     """Check the volume options."""
     options = super_block.raw.volopt
     zone_blocks, total = options.data_alloc_zone_blocks, super_block.total_data_blocks
-    where, name = "super block", "data_alloc_zone_blocks"
+    where, name = "superblock", "data_alloc_zone_blocks"
     if options.set_bits & ~_ZONE_OPTION or any(options.future_expansion):
         report.add(Kind.VOLUME_OPTION, where, option="of a newer release", problem="it is set")
     if options.set_bits & _ZONE_OPTION:

@@ -66,7 +66,7 @@ class Isolated(Generic[_Result]):
             waited = time.monotonic() - self._begun
             raise NoAnswer(f"{self._name}: no response for {waited:.1f} s", errno.ETIMEDOUT)
         if not data:
-            raise ScoutfsError(f"{self._name}: the process that reads it has ended", errno.EIO)
+            raise ScoutfsError(f"{self._name}: the reader process has exited", errno.EIO)
         error, result = pickle.loads(data)
         if error is not None:
             raise ScoutfsError(*error)

@@ -58,7 +58,7 @@ async def receive(stream: trio.SocketStream, decoder: LinkDecoder) -> list[LinkM
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
             raise LinkError("the link is broken") from error
         if not data:
-            raise LinkError("the link has ended")
+            raise LinkError("the link was closed")
         if entries := decoder.feed(bytes(data)):
             return entries
 

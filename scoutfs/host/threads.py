@@ -1,4 +1,4 @@
-"""Threads on a host that may refuse new ones, at the limit of tasks or of memory (docs/decisions/shortages.md)."""
+"""Threads on a host that may refuse new ones, at the limit of tasks or of memory (docs/design.md#blocked-requests)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class NoThread(ScoutfsError):
     """Refusal of the host to start a thread (EAGAIN)."""
 
     def __init__(self) -> None:
-        text = "cannot start a thread: memory is short, or the limit of tasks is reached (TasksMax, ulimit -u)"
+        text = "cannot start a thread: out of memory, or the task limit was reached (TasksMax, ulimit -u)"
         super().__init__(text, errno.EAGAIN)
 
 

@@ -2,7 +2,7 @@
 
 A task has two ways to run one, which differ in what a cancellation does: `run_in_thread` waits for the end of the
 function, `offload` leaves it behind.  Both are built on `start_in_thread` and `start_job`, which also serve callers
-that cannot await.  `trio.to_thread` is not used: it fails if the host refuses a thread (docs/decisions/shortages.md).
+that cannot await.  `trio.to_thread` is not used: it fails if the host refuses a thread.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ class WorkerPool:
         except NoThread as error:
             if time.monotonic() >= self._logged_at + LOG_INTERVAL:
                 self._logged_at = time.monotonic()
-                self._log(logging.WARNING, f"{error}; requests may be slower meanwhile")
+                self._log(logging.WARNING, f"{error}; requests may be slower in the meantime")
             return False
         return True
 

@@ -30,8 +30,8 @@ ROOM = abi.ENVELOPE_SIZE - abi.BUFFER_AT
 _REASONS = MappingProxyType(
     {
         errno.EPERM: "this needs root, or the file is retained",
-        errno.ESTALE: "the file has another data version, or is not in use on this mount",
-        errno.EINVAL: "a range is not whole blocks of 4 KiB, or the request does not fit the file",
+        errno.ESTALE: "the file has a different data version, or is not in use on this mount",
+        errno.EINVAL: "a range is not aligned to 4 KiB blocks, or the request does not fit the file",
         errno.EROFS: "the volume is mounted read-only here",
         errno.EOPNOTSUPP: "volumes of format version 1 do not support this",
         errno.ENOTTY: "no ScoutFS volume is mounted here",
@@ -183,7 +183,7 @@ class MountedPath:
             self._open.callback(os.close, fd)
             # all requests concern the file of `status`, even if another one gets its name
             if not os.path.samestat(os.fstat(fd), self.status):
-                raise ScoutfsError(f"{self._name}: it was replaced meanwhile", errno.ESTALE)
+                raise ScoutfsError(f"{self._name}: it was replaced concurrently", errno.ESTALE)
             self._descriptors[access] = fd
         return self._descriptors[access]
 

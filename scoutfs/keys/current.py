@@ -35,7 +35,7 @@ class CurrentKeys:
             return str(error)
         for address, ids in self.clients.copy().values():
             if not can_talk(ring.ids, ids):
-                lacks = f"no common key: the mount at {address} has only {ids_text(ids)}"
+                lacks = f"no common key: the node at {address} has only {ids_text(ids)}"
                 return f"{lacks}: remount it with {ids_text(ring.ids)} first, or unmount it"
         self.ring = ring
         return ""

@@ -45,7 +45,7 @@ def write_key_file(path: str, ring: KeyRing, *, replace: bool) -> None:
             (os.replace if replace else os.link)(f"{private}/key", target)
         sync_directory(directory)
     except FileExistsError as error:
-        text = f"{path} exists: choose another name, or change its key with 'scoutfs key add'"
+        text = f"{path} exists: choose another name, or rotate its key with 'scoutfs key add FILE'"
         raise ScoutfsError(text, errno.EEXIST) from error
     except OSError as error:
         raise ScoutfsError(f"{path}: {error.strerror}", error.errno or errno.EIO) from error
@@ -58,7 +58,7 @@ def new_key() -> SharedKey:
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
         from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
     except ImportError as error:
-        text = f"new keys need the package cryptography: run `{sys.executable} -m pip install cryptography`"
+        text = f"creating keys requires the cryptography package: run `{sys.executable} -m pip install cryptography`"
         raise ScoutfsError(text, errno.ENOPKG) from error
     key, serial = Ed25519PrivateKey.generate(), x509.random_serial_number()
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "scoutfs")])
@@ -71,7 +71,7 @@ def new_key() -> SharedKey:
 
 def _check_access(path: str, status: os.stat_result) -> None:
     if not stat.S_ISREG(status.st_mode):
-        raise KeyRefused("not a regular file: name the file that 'scoutfs key new' has made")
+        raise KeyRefused("not a regular file: specify a file created by 'scoutfs key new FILE'")
     if status.st_uid not in (0, os.geteuid()):
         raise KeyRefused(f"it belongs to user {status.st_uid}: run 'chown {os.geteuid()} {path}'")
     if status.st_mode & 0o077:

@@ -109,9 +109,11 @@ class KeyRing:
         body = re.sub(r"(?m)^#.*$", "", text).strip()
         found = _KEY.findall(body)
         if not found or _KEY.sub("", body):
-            raise KeyRefused("not a key file, or an incomplete one: copy it again, or make one with 'scoutfs key new'")
+            raise KeyRefused(
+                "not a key file, or an incomplete one: copy it again, or create one with 'scoutfs key new FILE'"
+            )
         if len(found) > KEYS_MAX:
-            raise KeyRefused(f"it has {len(found)} keys, allowed are {KEYS_MAX}: delete the others from it")
+            raise KeyRefused(f"it has {len(found)} keys, but at most {KEYS_MAX} are allowed: delete the others")
         try:
             keys = tuple(SharedKey(base64.b64decode(private), base64.b64decode(public)) for private, public in found)
             for key in keys:

@@ -194,7 +194,7 @@ class MemberHandle:
     async def join(self, slot: int) -> None:
         """Start the member of `slot` after `resign`; return once it takes part in the quorum.  Raises ScoutfsError."""
         if self._leaving or not self.supervisor or not self._is_idle:
-            raise ScoutfsError("the supervisor of this mount has ended: mount the volume again", errno.ESRCH)
+            raise ScoutfsError("the supervisor of this node has exited: mount the volume again", errno.ESRCH)
         self.slot, self.pid, self.left, self._start_failure = slot, 0, None, None
         self._has_left = self._is_idle = False
         self._wanted.set(slot)
@@ -248,13 +248,13 @@ class MemberHandle:
             except OSError as error:
                 raise ScoutfsError(f"lost the connection to the member process: {error.strerror}", errno.EIO) from error
             if not data:
-                raise ScoutfsError("the member process ended during its start", errno.EIO)
+                raise ScoutfsError("the member process exited during startup", errno.EIO)
             for entry in self._decoder.feed(data):
                 self._take(entry)
                 if self._start_failure is not None:
                     raise self._start_failure
                 if (self.left is not None or self._has_left) and not self.pid:
-                    raise ScoutfsError("the member process ended during its start", errno.EIO)
+                    raise ScoutfsError("the member process exited during startup", errno.EIO)
             if self.left is not None:
                 raise ScoutfsError(f"the member process failed: {self.left}", errno.EIO)
 
@@ -356,7 +356,7 @@ class MemberHandle:
 
     def _notify(self) -> None:
         while self._key_requests and not self.alive:
-            self._key_requests.popleft().send_nowait("the member process has ended: repeat the remount")
+            self._key_requests.popleft().send_nowait("the member process has exited: retry the remount")
         self._changed.set()
         self._changed = trio.Event()
         self.on_change()
@@ -368,7 +368,7 @@ class MemberHandle:
 
     def _started(self, pid: int) -> None:
         if self.pid:
-            self._log(logging.INFO, f"the member has started again, as process {pid}")
+            self._log(logging.INFO, f"the member has restarted with PID {pid}")
         self.pid, self.alive, self.left = pid, True, None
         for name, value in self._options.items():
             self.set_option(name, value)
@@ -386,7 +386,7 @@ class MemberHandle:
         if self._leaving:
             self._end_processes()
         elif self.pid and reason != self.left:
-            self._log(logging.ERROR, f"member process {self.pid} ended unexpectedly ({reason}): starting it again")
+            self._log(logging.ERROR, f"member process {self.pid} exited unexpectedly ({reason}): restarting it")
         self.alive, self.left, self.fences, self.server = False, reason, (), {}
         self._status, self.counters = self.status, {}
 
@@ -398,8 +398,8 @@ class MemberHandle:
         if not self._has_left:
             self.left = self.left or "killed with its supervisor"
             if not self._leaving:
-                text = "this mount no longer takes part in quorum, and goes on as a client; mount it again"
-                self._log(logging.ERROR, f"the supervisor of the member process has ended: {text}")
+                text = "this node has left the quorum and continues as a client; mount it again"
+                self._log(logging.ERROR, f"the supervisor of the member process has exited: {text}")
         self._notify()
 
     async def _end_for_member(self, stream: trio.SocketStream) -> None:
@@ -412,12 +412,12 @@ class MemberHandle:
         while not self._is_killed and self.slot is not None:
             try:
                 if await offload(self._record_end, self.slot):
-                    self._log(logging.INFO, "the end of the member is recorded in its quorum block")
+                    self._log(logging.INFO, "the member's exit is recorded in its quorum block")
                 return
             except ScoutfsError as error:
                 if failure != str(error):
                     failure = str(error)
-                    self._log(logging.ERROR, f"cannot record the end of the member: {failure}")
+                    self._log(logging.ERROR, f"cannot record the member's exit: {failure}")
             if self._leaving:
                 return
             await trio.sleep(RECORD_INTERVAL)

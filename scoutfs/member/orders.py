@@ -92,11 +92,11 @@ def send_order(control: Path, order: Order, say: Callable[[str], None]) -> None:
                     return
                 if payload != said:
                     say(said := str(payload))
-        text, number = "the mount is leaving, or has ended: see 'scoutfs member list'", errno.ECONNRESET
+        text, number = "the node is leaving or has shut down: see 'scoutfs member list'", errno.ECONNRESET
     except FileNotFoundError:
-        text, number = "the mount has no control socket: its log says why", errno.EOPNOTSUPP
+        text, number = "the mount has no control socket: see its log", errno.EOPNOTSUPP
     except PermissionError:
         text, number = "only root and the owner of the mount may change it", errno.EACCES
     except OSError as error:
-        text, number = f"the mount does not answer: {error.strerror or error}", error.errno or errno.ETIMEDOUT
+        text, number = f"the node is not responding: {error.strerror or error}", error.errno or errno.ETIMEDOUT
     raise ScoutfsError(f"{control.parent}: {text}", number)

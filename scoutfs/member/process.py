@@ -234,7 +234,7 @@ class _Member:
                     record_end(self._volume, self._config, self._slot, self._rid)
                     self._leave(None)
                 elif is_restart and not self._may_resume():
-                    self._log(logging.ERROR, "the member does not start again: this mount was fenced, or lost its slot")
+                    self._log(logging.ERROR, "not restarting the member: this node was fenced or lost its slot")
                     self._leave("it has lost its slot")
                 else:
                     self._set_up()
@@ -407,7 +407,7 @@ class _Member:
         # from the disk: a new leader fences before its server has read the volume
         mounts = mount_addresses(tree_of(self._volume, self._volume.read_super().raw.mounted_clients))
         for other in sorted(key.fence(self._slot, rid, of_other_hosts(mounts, rid, address))):
-            self._log(logging.INFO, f"removed the key {other:#x} too: it could be of the host of rid {rid:016x}")
+            self._log(logging.INFO, f"also removed key {other:#x}: it may belong to the host of rid {rid:016x}")
 
     def _on_fences(self, views: tuple[FenceView, ...]) -> None:
         # called in the event loop of the server, which has another clock

@@ -1,4 +1,4 @@
-"""Supervisor: the parent of the member process, which starts it again (docs/decisions/two-processes.md).
+"""Supervisor: the parent of the member process, which starts it again (docs/design.md#elections).
 
 The mount process has busy threads by then, and cannot fork.  The supervisor has none.  It passes its end of the link to
 one member process after the other, and never outlives the mount.  A client has one too: it may become a member.
@@ -177,7 +177,7 @@ def _report_defect(link: socket.socket, defect: BaseException) -> None:
     while isinstance(cause, BaseExceptionGroup):
         cause = cause.exceptions[0]
     lines = [encode("log", [logging.ERROR, line]) for line in traceback_lines(defect)]
-    lines.append(encode("failed", [errno.EIO, f"defect in the member: {type(cause).__name__}: {cause}"]))
+    lines.append(encode("failed", [errno.EIO, f"internal error in the member: {type(cause).__name__}: {cause}"]))
     with contextlib.suppress(OSError):
         _send(link, b"".join(lines))
 

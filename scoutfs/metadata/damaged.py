@@ -74,7 +74,7 @@ class Hole(NamedTuple):
             end = last[1] if last[0] == Zone.FS else _MAX
             place = f"inodes {start} to {end}" if end != _MAX else f"inodes from {start} on"
         if self.is_searched:
-            return f"{self.reason}: the items that a search has found may be older or incomplete in {place}"
+            return f"{self.reason}: the items recovered by scanning may be stale or incomplete in {place}"
         if self.in_logs:
             return f"{self.reason}: changes since the last log merge are lost in {place}"
         return f"{self.reason}: items are lost in {place}"
@@ -163,7 +163,7 @@ class Damage:
             leaves = [leaf for leaf in found.leaves if any(h.first <= leaf.first <= leaf.last <= h.last for h in holes)]
             for hole in holes:
                 if found.is_exact:
-                    self.report(f"{hole.reason}: a search of the device has found all blocks below it", False)
+                    self.report(f"{hole.reason}: a scan of the device found all blocks below it", False)
                 else:
                     self.add(hole)
             self._salvaged = snapshot.roots, found._replace(leaves=leaves)
@@ -172,7 +172,7 @@ class Damage:
     def lose_roots(self, reason: str) -> None:
         """Record that the roots of all trees are missing."""
         self.logs_lost = reason
-        text = "all blocks of the device are searched for files; recently deleted ones may be back"
+        text = "scanning the whole device for files; recently deleted files may reappear"
         self.report(f"{reason}: {text}", True)
 
     def rebuilt(self, snapshot: DamagedSnapshot) -> Leaf:
@@ -388,7 +388,7 @@ class DamagedSnapshot(Snapshot):
             known = self._complete[ino] = blocks == sum(_BLOCK_COUNTS.unpack_from(value))
         if not known:
             reason = self._error(first, last)
-            raise DamagedBlock(f"inode {ino} has lost extents, or its blocks were given up since: {reason}")
+            raise DamagedBlock(f"inode {ino} has lost extents, or its blocks have since been freed: {reason}")
 
     def _error(self, first: bytes, last: bytes) -> DamagedBlock:
         """Return the error for items from `first` to `last` that are in a known hole."""

@@ -131,7 +131,7 @@ class FreeExtents:
         if found.start > extent.start:
             self.insert(Extent(extent.start, found.start - extent.start))
         start, end = max(found.start, extent.start), min(found.end, end)
-        self.report_damage(f"blocks {start}+{end - start} are freed, and were free already")
+        self.report_damage(f"blocks {start}+{end - start} were freed twice")
         return end - extent.start
 
     def remove(self, extent: Extent) -> None:

@@ -115,7 +115,7 @@ class BlockWriter:
 
     def report_damage(self, place: str, text: str) -> None:
         """Report impossible numbers, which a change leaves out.  The text must be the same if that happens again."""
-        self.reader.report_damage(f"{self.reader.device.path}: {place}: {text}; fsck.scoutfs shows all damage")
+        self.reader.report_damage(f"{self.reader.device.path}: {place}: {text}; fsck.scoutfs(8) shows all damage")
 
     def read(self, ref: Ref, magic: Magic, kind: str) -> bytes:
         """Return the 64 KiB that `ref` refers to, clean or a `RawBlock`; `kind` is for messages."""

@@ -278,9 +278,9 @@ class ClientSession(Session):
             raise SessionError(f"the server refused the greeting: {header.error.name}")
         answer = _parse_greeting(frame.payload)
         if answer.fsid != greeting.fsid:
-            raise SessionError(f"the server is of volume {answer.fsid:016x}, this is {greeting.fsid:016x}")
+            raise SessionError(f"the server belongs to volume {answer.fsid:016x}, this is {greeting.fsid:016x}")
         if answer.fmt_vers != greeting.fmt_vers:
-            raise SessionError(f"the server uses format version {answer.fmt_vers}, this mount {greeting.fmt_vers}")
+            raise SessionError(f"the server uses format version {answer.fmt_vers}, this node {greeting.fmt_vers}")
         if answer.server_term == 0:
             raise SessionError("the server sent the invalid term 0")
         self.extensions = answer.flags & greeting.flags & EXTENSIONS

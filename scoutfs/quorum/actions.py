@@ -95,7 +95,7 @@ Action: TypeAlias = (
 
 
 class Rules(NamedTuple):
-    """Deviations of the election from the original; `docs/decisions/election-rules.md` explains each one.
+    """Deviations of the election from the original; spec 07 §10 explains each one.
 
     All are compatible on the wire and on disk.  Tests switch one off to show the fault that it prevents.  With all of
     them off, the machine follows spec 02 §4 exactly, except that it receives messages while a block update is written.

@@ -112,7 +112,7 @@ def bind_socket(slot: int, address: SlotAddress) -> socket.socket:
         if sock is not None:
             sock.close()
         hint = {
-            errno.EADDRINUSE: ": another mount on this host uses the slot, or another program the port",
+            errno.EADDRINUSE: ": another node on this host uses the slot, or another program the port",
             errno.EADDRNOTAVAIL: ": no interface of this host has that address, is this the slot of another host?",
         }.get(error.errno or 0, "")
         text = f"quorum slot {slot}: cannot bind UDP {address}: {error.strerror}{hint}"
@@ -360,7 +360,7 @@ class Agent:
         if source != expected:
             if message.sender not in self._wrong_sources:
                 self._wrong_sources.add(message.sender)
-                text = f"message of slot {message.sender} came from {SlotAddress(*source)}, not from its address "
+                text = f"message from slot {message.sender} came from {SlotAddress(*source)}, not from its address "
                 self._log(logging.WARNING, f"{text}{SlotAddress(*expected)}: dropped (further ones are not logged)")
             return None
         return message
@@ -455,7 +455,9 @@ class Agent:
             self._counters.add("quorum_recv_invalid")
             if message.sender not in self._wrong_sources:
                 self._wrong_sources.add(message.sender)
-                text = f"message of slot {message.sender} has term {message.term}, which its quorum block does not have"
+                text = (
+                    f"message from slot {message.sender} has term {message.term}, which its quorum block does not have"
+                )
                 self._log(logging.WARNING, f"{text}: dropped, another program uses its port (logged once)")
         return []
 
@@ -495,7 +497,7 @@ class Agent:
             text = await self._run_sync(lambda: leader_refusal(self._volume, blocks, self._keys.ids))
             if text and self._key_refusal is None:
                 self._key_refusal = str(text)
-                self._log(logging.ERROR, f"{text}. This mount no longer takes part in quorum; unmount it.")
+                self._log(logging.ERROR, f"{text}. This node no longer takes part in quorum; unmount it.")
                 self._feed(lambda now: self._election.leave(now))
 
     def _reconfigured(self, config: QuorumConfig, now: float) -> list[Action]:

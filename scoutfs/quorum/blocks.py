@@ -39,8 +39,8 @@ def update_block(
     owner = block.event(Event.BEGIN).rid
     if not may_record(block, event, rid, named):
         raise UpdateRefused(
-            f"error updating {update}: the slot belongs to mount {owner:016x}, this is {rid:016x}: "
-            "are several mounts configured with this slot?",
+            f"error updating {update}: the slot belongs to node {owner:016x}, this is {rid:016x}: are several nodes"
+            " configured with this slot?",
             errno.EIO,
         )
     if block.write_nr >= _U64_MAX or not 0 <= term <= _U64_MAX:

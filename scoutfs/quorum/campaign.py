@@ -132,7 +132,7 @@ class Campaign:
         self._challenges = self._challenges.read(blocks, voter.slot, heard, now)
         is_idle = self._leadership.server.is_gone and not (self._block.writes or self._out.reading or voter.is_leaving)
         if self._challenges.is_due(now) and is_idle and now < voter.leader.lease_until:
-            self._out.report(logging.INFO, f"asking the kernel module in slot {heard} to give up the leadership")
+            self._out.report(logging.INFO, f"asking the kernel module in slot {heard} to step down")
             self._challenges, self._challenged = self._challenges.made(now), heard
             self._count_voters(blocks)
             self._leadership.watch_anew(blocks, self._isolated_at + RETURN_TIME, now)
@@ -189,7 +189,7 @@ class Campaign:
         known = self.unheard.living_slot
         self.unheard = self.unheard.read(blocks, self._voter.slot, now) if self.disk_breaks_tie else _NO_SIGNS
         if (slot := self.unheard.living_slot) not in (known, NO_SLOT):
-            text = f"the leader in slot {slot} is alive, but its heartbeats do not arrive"
+            text = f"the leader in slot {slot} is alive, but its heartbeats are not arriving"
             self._out.report(logging.WARNING, f"{text}: waiting for it; check the network between the hosts")
             self._out.add(Publish())
 

@@ -83,10 +83,10 @@ def next_step(situation: Situation, rid: int, request: MembersRequest) -> Step:
     own = situation.blocks[situation.slot]
     # R2: with its FENCE on disk, this leader hides no earlier one by removing a slot
     if own is None or own.event(Event.FENCE).term != situation.term or situation.is_recovering:
-        text = "the server recovers the locks of the mounts, and fences those that are lost"
-        return _again(f"{text}; 'scoutfs status' on its host shows a fence that fails")
+        text = "the server is recovering locks, and will fence failed nodes"
+        return _again(f"{text}; 'scoutfs status' on its host shows whether a fence has failed")
     if situation.slot not in situation.running:
-        return _again("the mount of the leader is not connected, or is leaving")
+        return _again("the leader's node is disconnected or leaving")
     if request.wish is Wish.LEAD:
         step = _lead(situation, request.slot)
     elif request.wish is Wish.RESIGN:
@@ -95,7 +95,7 @@ def next_step(situation: Situation, rid: int, request: MembersRequest) -> Step:
         step = _change(situation, request.config, force=request.force)
     if isinstance(step, HandOver) and request.stays:
         name = _listed(situation.config.slots, [step.slot])
-        return _refused(f"{name} does not take the leadership: check the storage and the log of that host")
+        return _refused(f"{name} did not take over as leader: check the storage and the log of that host")
     return step
 
 
@@ -112,7 +112,7 @@ def moves_only_slot(old: Slots, new: Slots) -> bool:
 def change_in_progress(config: QuorumConfig, blocks: Blocks) -> str:
     """Return what the blocks of the configured slots show of an unfinished change, empty if nothing."""
     if (named := named_successor(blocks)) is not None:
-        return f"the leadership is handed over to slot {named[1]}"
+        return f"leadership is being handed over to slot {named[1]}"
     unused = [slot for slot in sorted(config.slots) if (block := blocks.get(slot)) and not block.event(Event.BEGIN).rid]
     if config.version <= 1 or not unused:
         return ""
@@ -124,7 +124,7 @@ def _change(situation: Situation, wanted: QuorumConfig, *, force: bool) -> Step:
     if wanted.slots == config.slots:
         return _DONE
     if wanted.version != config.version:
-        return _refused(f"the slots have changed meanwhile, to version {config.version}: see 'scoutfs member list'")
+        return _refused(f"the slots were changed concurrently, to version {config.version}: see 'scoutfs member list'")
     kept = [slot for slot, address in sorted(wanted.slots.items()) if config.slots.get(slot) == address]
     staying = [slot for slot in running if slot in kept]
     if not staying:
@@ -136,7 +136,7 @@ def _change(situation: Situation, wanted: QuorumConfig, *, force: bool) -> Step:
         absent = _listed(config.slots, [slot for slot in kept if slot not in staying])
         text = f"{len(wanted.slots)} slots need {wanted.votes_needed} running members, and {len(staying)} would run"
         remedy = f"first mount or remove {absent}" if absent else "add or replace one slot at a time, and mount it"
-        return _refused(f"{text}: {remedy}, or give --force")
+        return _refused(f"{text}: {remedy}, or use --force")
     for slot in sorted(wanted.slots.keys() - set(kept)):
         if objection := _still_in_use(situation, slot):
             return objection
@@ -159,7 +159,7 @@ def _lead(situation: Situation, slot: int) -> Step:
     if objection := _foreign_member(situation, slots, among=[slot]):
         return objection
     if slot not in situation.running:
-        return _refused(f"no member runs in {_listed(slots, [slot])}: mount it first, or choose another slot")
+        return _refused(f"no member is running in {_listed(slots, [slot])}: mount it first, or choose another slot")
     return _hand_over(situation, [slot])
 
 
@@ -182,7 +182,7 @@ def _hand_over(situation: Situation, slots: Collection[int]) -> Step:
         ids = block.key_ids if (block := situation.blocks[slot]) else ()
         if not (lost := [address for address, theirs in situation.client_keys if not can_talk(ids, theirs)]):
             return HandOver(slot)
-    return _refused(f"the mount at {lost[0]} has no key in common with slot {slot}: remount it with the new key first")
+    return _refused(f"the node at {lost[0]} has no key in common with slot {slot}: remount it with the new key first")
 
 
 def _invalid(old: Slots, new: Slots) -> MembersReply | None:
@@ -211,7 +211,7 @@ def _foreign_member(situation: Situation, kept: Collection[int], among: Collecti
         if among and slot not in among:
             continue
         if block is not None and (rid := situation.occupant(slot)) and not block.has(MemberFeature.CHANGES):
-            text = f"the member in {name} is a mount of the kernel module or of an earlier version"
+            text = f"the member in {name} runs the kernel module or an earlier version"
             return _refused(f"{text}: unmount it first; if it is dead, run 'scoutfs confirm-dead {rid:016x}'")
     return None
 
@@ -224,8 +224,8 @@ def _still_in_use(situation: Situation, slot: int) -> MembersReply | None:
     if not rid or slot in situation.running:
         return None
     if rid in situation.mounted:
-        return _again(f"mount {rid:016x} of slot {slot} has neither given up its slot nor been fenced yet")
-    text = f"mount {rid:016x} of slot {slot} has not recorded its end, and is not known to be dead"
+        return _again(f"node {rid:016x} of slot {slot} has neither given up its slot nor been fenced yet")
+    text = f"node {rid:016x} of slot {slot} has not recorded its exit, and is not known to be dead"
     return _refused(f"{text}: use another slot, or make sure that it is dead and run 'scoutfs confirm-dead {rid:016x}'")
 
 

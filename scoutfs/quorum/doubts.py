@@ -2,7 +2,7 @@
 
 A member without heartbeats records a doubt in its block.  The server of the leader extends no lease while it finds one,
 until the leader has answered in its own block.  So if the winner of the next election finds its doubt unanswered, no
-lease was extended since it has recorded that.  docs/decisions/leases.md has the proof.
+lease was extended since it has recorded that.  docs/design.md#doubts has the proof.
 """
 
 from __future__ import annotations

@@ -204,7 +204,7 @@ class Election:
         self._voter.wait_until(now)
         if not self._own_block_was_read:
             reason = f": {unreadable}" if unreadable else ""
-            return self._fail(f"cannot read the own block of quorum slot {self.slot}{reason}")
+            return self._fail(f"cannot read this node's block in quorum slot {self.slot}{reason}")
         self._voter.record(Event.BEGIN)
         return self._take_actions()
 
@@ -280,7 +280,7 @@ class Election:
         if final or not self._begun or not self.rules.repeat_failed_writes or now > self._leave_by:
             return self._fail(text)
         if not self._block.has_failed:
-            self._out.report(logging.ERROR, f"{text}: repeating it; until then this member neither leads nor votes")
+            self._out.report(logging.ERROR, f"{text}: retrying; until then this member neither leads nor votes")
         self._block.failed(now + RETRY_INTERVAL)
         self._leadership.write_failed(write)
         return self._finish_input(now)
@@ -293,12 +293,12 @@ class Election:
         own = blocks.get(self.slot)
         if own is not None and own.event(Event.BEGIN).rid not in (0, self.rid):
             other = own.event(Event.BEGIN).rid
-            return self._fail(f"mount {other:016x} has taken quorum slot {self.slot}: two mounts with one slot")
+            return self._fail(f"node {other:016x} has taken quorum slot {self.slot}: two nodes are using the same slot")
         marked = marked_as_fenced(blocks) if self.rules.count_remaining_members else frozenset()
         if self.rid in marked or (
             reading is ReadPurpose.RETRY and was_fenced_while_serving(blocks, self.slot, self.rid)
         ):
-            return self._fail("the quorum blocks show that this mount was fenced", is_fenced=True)
+            return self._fail("the quorum blocks show that this node was fenced", is_fenced=True)
         self._leadership.learn_fenced(marked, blocks)
         self._block.all_are_fenced_before(greatest_fence(blocks))
         self._campaign.blocks_read(reading, blocks, now)
@@ -345,7 +345,7 @@ class Election:
         """Resign if I/O on the metadata device has not returned for too many `seconds`; polls may still work."""
         if self.finished or self.role is not Role.LEADER or seconds <= self._timeouts.storage:
             return []
-        text = "the metadata device does not answer: shutting down the server, another member will lead"
+        text = "the metadata device is not responding: shutting down the server, another member will lead"
         self._leadership.resign(text, now)
         return self._finish_input(now)
 
@@ -369,7 +369,7 @@ class Election:
         if self.finished or self._voter.is_leaving:
             return []
         if self.slot not in present:
-            self._out.report(logging.INFO, f"quorum slot {self.slot} was removed: this mount goes on as a client")
+            self._out.report(logging.INFO, f"quorum slot {self.slot} was removed: this node continues as a client")
             return self.leave(now)
         self._voter.set_slots(present)
         if self.role is Role.CANDIDATE:
@@ -488,7 +488,7 @@ class Election:
         if self.rules.stop_server_on_fatal_error:
             self._leadership.stop_server()
             self._voter.fail()
-        remedy = "" if is_fenced else ". This mount no longer takes part in quorum; remount it to restore that."
+        remedy = "" if is_fenced else ". This node no longer takes part in quorum; remount it to restore that."
         self._out.report(logging.ERROR, error + remedy)
         self._out.add(Publish(), Left(error))
         return self._take_actions()

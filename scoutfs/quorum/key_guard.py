@@ -41,9 +41,9 @@ class KeyGuard:
         self._sealer.runs |= {slot: MemberRun.of(block) for slot, block in blocks.items() if block is not None}
         strays = module_members(blocks) if self.ids else frozenset()
         for slot in sorted(strays - self._strays):
-            text = f"slot {slot} has a mount of the kernel module, which cannot join a cluster with a key"
-            risk = "it may elect itself when the leader is lost, and then mounts with a key are refused"
-            self._log(logging.WARNING, f"{text}: end that mount; {risk}")
+            text = f"slot {slot} runs the kernel module, which cannot join a cluster with a key"
+            risk = "it may elect itself when the leader is lost, and then nodes with a key are refused"
+            self._log(logging.WARNING, f"{text}: unmount that node; {risk}")
         self._strays = strays
 
     def begun(self, own: QuorumBlock) -> dict[int, Message]:
@@ -75,6 +75,6 @@ class KeyGuard:
         self._counters.add("quorum_recv_invalid")
         if verdict is DatagramVerdict.FORGED and message.sender not in self._logged:
             self._logged.add(message.sender)
-            text = f"message of slot {message.sender} was not made with a key of this mount"
+            text = f"message from slot {message.sender} failed authentication"
             self._log(logging.WARNING, f"{text}: dropped (further ones are not logged)")
         return False

@@ -42,8 +42,11 @@ def refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
     Raises ScoutfsError or FormatError if the volume cannot be read.
     """
     if ids and volume.read_super().has_kernel_hosts:
-        text = "hosts with the kernel module belong to the volume, and the module cannot use a key"
-        remedy = "if there are none any more, unmount the volume on all hosts, and run 'scoutfs change-kernel-hosts no'"
+        text = "the volume is shared with the kernel module, which cannot use a key"
+        remedy = (
+            "if no host uses the module any longer, unmount the volume on all hosts, and run 'scoutfs"
+            " change-kernel-hosts no META-DEVICE'"
+        )
         return f"{text}: {remedy}; otherwise mount without key_file"
     readable = [block for block in blocks.values() if block is not None]
     if all(can_talk(ids, block.key_ids) for block in readable):
@@ -77,12 +80,12 @@ def mismatch_text(start: str, theirs: Collection[int], ours: Collection[int]) ->
     if not theirs:
         remedy = "unmount the volume on all hosts before the first mount with a key, or mount without key_file"
     else:
-        remedy = f"give key_file a copy of the key file of {'that mount' if ours else 'the cluster'}"
-    return f"no common key: {start} {ids_text(theirs)}, and this mount has {ids_text(ours)}: {remedy}"
+        remedy = f"set key_file to a copy of the key file of {'that node' if ours else 'the cluster'}"
+    return f"no common key: {start} {ids_text(theirs)}, and this node has {ids_text(ours)}: {remedy}"
 
 
 def _module_leads(block: QuorumBlock) -> str:
-    text = f"no common key: the leader in slot {block.slot} is a mount of the kernel module, which cannot use a key"
+    text = f"no common key: the leader in slot {block.slot} runs the kernel module, which cannot use a key"
     return f"{text}: unmount the volume on all hosts with the module; {_if_crashed([_rid(block)])}"
 
 
@@ -107,4 +110,4 @@ def _is_dead(volume: Volume, rid: int) -> bool:
 
 def _if_crashed(rids: list[int]) -> str:
     names = " ".join(f"{rid:016x}" for rid in rids)
-    return f"only if all mounts with other keys have crashed, run: scoutfs confirm-dead -m DEVICE {names}"
+    return f"only if all nodes with other keys have crashed, run: scoutfs confirm-dead -m DEVICE {names}"

@@ -85,8 +85,8 @@ class Leadership:
         """Send a heartbeat, poll the blocks, or give up on what hangs; return True if a heartbeat was sent."""
         voter = self._voter
         if self._rules.watch_blocks_while_leading and voter.timeouts.is_stuck(self.server.is_waiting, now):
-            problem = "the server does not stop" if self.server.is_stopping else "the server does not start"
-            self.resign(f"{problem}, does a device hang? Another member will lead", now)
+            problem = "the server did not stop" if self.server.is_stopping else "the server did not start"
+            self.resign(f"{problem}; a device may be hung. Another member will lead", now)
             return False
         beats = now > voter.timeout
         if beats:
@@ -129,7 +129,7 @@ class Leadership:
 
     def hand_over(self, successor: int) -> None:
         """Name the slot that campaigns first, and stop our server."""
-        self._out.report(logging.INFO, f"handing the leadership over to slot {successor}")
+        self._out.report(logging.INFO, f"handing over leadership to slot {successor}")
         self._hand_over = self._voter.term, successor
         self._voter.record(Event.TERM)
         self.stop_server()

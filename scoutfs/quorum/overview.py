@@ -67,7 +67,7 @@ class SlotView:
         parts = []
         elect = self.block.leader
         if elect is not None:
-            mount = "" if elect.rid == self.rid else f"earlier mount {elect.rid:016x} "
+            mount = "" if elect.rid == self.rid else f"earlier node {elect.rid:016x} "
             if self.state is SlotState.SERVER:
                 parts.append(f"{mount}leads term {elect.term}")
             elif elect.term < self.fenced_below:

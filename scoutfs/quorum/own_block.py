@@ -52,8 +52,8 @@ class QuorumBlockUpdates:
         """Log line for the end of our server while an earlier leader is not fenced."""
         assert self.earlier is not None
         return (
-            f"earlier mount {self.earlier.rid:016x} of slot {self.earlier.slot} may still lead and is not fenced: the "
-            "block of the slot keeps naming it, so that the next leader fences it"
+            f"earlier node {self.earlier.rid:016x} of slot {self.earlier.slot} may still be leading and is not fenced:"
+            " its record stays in the quorum block, so that the next leader fences it"
         )
 
     def waits_for(self, event: Event) -> bool:

@@ -1,4 +1,4 @@
-"""Members that take part in a running cluster, by the quorum blocks (docs/decisions/election-rules.md).  Pure.
+"""Members that take part in a running cluster, by the quorum blocks (spec 07 §10.3).  Pure.
 
 Safety rests on fencing: votes only decide which member may fence.  So a running cluster needs no vote of a slot whose
 mount has left or was fenced.  Members of the original know nothing of this, so it applies only while none is running.

@@ -46,7 +46,9 @@ def check_slots(slots: Mapping[int, SlotAddress], *, port_max: int = PORT_MAX) -
         if fault := address_fault(address.address):
             raise InvalidSlots(f"quorum slot {nr} has the address {address.address}, which {fault}")
         if not 1 <= address.port <= port_max:
-            raise InvalidSlots(f"quorum slot {nr} at {address} has port {address.port}, allowed are 1 to {port_max}")
+            raise InvalidSlots(
+                f"quorum slot {nr} at {address} has port {address.port}, but the valid range is 1 to {port_max}"
+            )
         for other, other_address in ordered:
             if other > nr and other_address == address:
                 raise InvalidSlots(f"quorum slot nr {nr} and {other} have the same address {address}")
@@ -55,7 +57,10 @@ def check_slots(slots: Mapping[int, SlotAddress], *, port_max: int = PORT_MAX) -
         text = " and ".join(f"slot {nr} at {slots[nr]} has IPv{version}" for version, nr in sorted(first.items()))
         raise InvalidSlots(f"quorum {text}: give all slots addresses of one family")
     if not slots:
-        raise InvalidSlots("the volume has no usable quorum slots: define some with 'scoutfs change-quorum-config'")
+        raise InvalidSlots(
+            "the volume has no usable quorum slots: define some with 'scoutfs change-quorum-config --offline -Q"
+            " NR,ADDRESS,PORT META-DEVICE'"
+        )
 
 
 def address_fault(address: str) -> str:

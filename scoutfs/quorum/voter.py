@@ -263,7 +263,7 @@ class Voter:
         if self.ballot.has_vote_of(sender):
             self._out.report(
                 logging.WARNING,
-                f"second vote of slot {sender} in term {self.term}: are several mounts using quorum slot {sender}?",
+                f"second vote of slot {sender} in term {self.term}: are several nodes using quorum slot {sender}?",
             )
         self.ballot = self.ballot.with_vote_of(sender)
 

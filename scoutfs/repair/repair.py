@@ -41,8 +41,9 @@ _ROUNDS_MAX = 3
 _PLAUSIBLE_ERRORS = 8
 _NEEDS_YES = "some repairs may change files: repair with -y, or without -a and -p at a terminal"
 _NEW_SUPER_BLOCK = (
-    "the super block is new: the volume has the whole devices, and the quorum slots and options of mkfs, if any are"
-    " known; 'scoutfs quorum' shows the slots, 'scoutfs change-quorum-config' sets them"
+    "the superblock was rebuilt: the volume now spans the whole devices and has the quorum slots and options set by"
+    " mkfs, if they are known; 'scoutfs quorum META-DEVICE' shows the slots, and 'scoutfs change-quorum-config"
+    " --offline -Q NR,ADDRESS,PORT META-DEVICE' sets them"
 )
 
 
@@ -115,7 +116,7 @@ def repair_volume(
         else:
             result.advice.append("files that had data at the start of the data device have lost it")
         if is_unproven:
-            result.advice.append(f"only its size suggests that {data.path} is the data device: look at some files")
+            result.advice.append(f"only its size suggests that {data.path} is the data device: inspect some files")
     return result
 
 
@@ -145,7 +146,7 @@ class _Repair:
                 return False
             before = self._checked_with(searching_super_block(self._identity))
         if before is None or before.super_block is None:
-            result.reason = "the super block of the metadata device cannot be recovered"
+            result.reason = "the superblock of the metadata device cannot be recovered"
             return False
         super_block, kinds = before.super_block, errors_of(before.report.findings())
         if impossible_totals(self._meta, self._data, super_block):
@@ -179,7 +180,7 @@ class _Repair:
             if rebuilt is not None:
                 result.reason = "the result had errors too, so it was discarded: please report this"
             else:
-                result.reason = result.reason or "this damage cannot be repaired: see Repairs in fsck.md"
+                result.reason = result.reason or "this damage cannot be repaired: see docs/reference/fsck.md"
             return False
         if is_readable:
             self._check_unused(known)
@@ -236,7 +237,7 @@ class _Repair:
         quorum.check_blocks(self._meta, found.fsid, found.quorum_config, report)
         is_used = report.counts[Kind.QUORUM_SLOT_USED] != before.report.counts[Kind.QUORUM_SLOT_USED]
         if is_used or found.raw.hdr.seq != before.super_block.raw.hdr.seq:
-            text = "a mount uses the volume since the check: nothing was changed"
+            text = "the volume was mounted after the check: nothing was changed"
             raise ScoutfsError(f"{self._meta.path}: {text}; unmount it and repair again", errno.EBUSY)
 
     def _writes(self, old: SuperBlock, new: SuperBlock) -> list[Replacement]:

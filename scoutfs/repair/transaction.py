@@ -79,7 +79,7 @@ def read_undo(path: Path) -> list[Replacement]:
     except OSError as error:
         raise ScoutfsError(f"{path}: {error.strerror}", error.errno or 0) from error
     except (ValueError, KeyError, TypeError) as error:
-        raise ScoutfsError(f"{path}: this is not a file of fsck.scoutfs --undo, or it is damaged") from error
+        raise ScoutfsError(f"{path}: this is not an fsck undo file, or it is damaged") from error
     return writes
 
 
@@ -91,7 +91,7 @@ def take_back(devices: Mapping[str, Device], writes: Sequence[Replacement]) -> N
     for write in writes:
         device = devices[write.role]
         if device.read(write.offset, SMALL_BLOCK_SIZE) not in (write.old, write.new):
-            text = f"the block at byte {write.offset} has changed since the repair: it cannot be taken back any more"
+            text = f"the block at byte {write.offset} has changed since the repair, which can no longer be undone"
             raise ScoutfsError(f"{device.path}: {text}")
     for write in writes:
         if write.old != write.new:

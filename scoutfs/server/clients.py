@@ -198,7 +198,7 @@ class Clients:
         """Start a new session: the client has none with this server, or never received a response in it."""
         rid = greeting.rid
         if rid not in self.clients and len(self.clients) >= CLIENTS_MAX:
-            return _drop(rid, f"exceeds the maximum of {CLIENTS_MAX} mounts")
+            return _drop(rid, f"exceeds the maximum of {CLIENTS_MAX} nodes")
         session = ServerSession(header.id)
         self._farewells.pop(rid, None)
         self.expected.pop(rid, None)
@@ -348,21 +348,21 @@ class Clients:
         remaining = sorted({rid for rid, each in self.clients.items() if self._is_member(each)} - set(self._farewells))
         reasons = []
         if self._hands_over() and self.staying_members():
-            return dict.fromkeys(self._farewells, "the members that stay cannot elect a leader while others are absent")
+            return dict.fromkeys(self._farewells, "the remaining members cannot elect a leader while others are absent")
         if remaining and not self._hands_over():
             reasons.append(f"the last members leave together: {_listed(remaining)} not leaving yet")
         elif remaining:
             reasons.append(f"{_listed(remaining)} not connected")
         if others:
-            reasons.append(f"{others} mount{'s' if others > 1 else ''} without a quorum slot must leave first")
+            reasons.append(f"{others} node{'s' if others > 1 else ''} without a quorum slot must leave first")
         awaited = self.awaited(now)
         if awaited:
             slots = ", ".join(str(slot) for slot in sorted(awaited.values()))
             reasons.append(f"members of slots {slots} may be mounted and have not reconnected yet")
         elif self._may_come_back(now):
-            reasons.append(f"{len(self.recorded)} mounts that the volume records have not reconnected yet")
+            reasons.append(f"{len(self.recorded)} recorded nodes have not reconnected yet")
         elif self._is_settling(now):
-            reasons.append("mounts of the previous server may not have reconnected yet")
+            reasons.append("nodes of the previous server may not have reconnected yet")
         text = "; ".join(reasons)
         return dict.fromkeys(self._farewells, text)
 
@@ -442,7 +442,7 @@ class Clients:
 
 
 def _drop(rid: int, text: str) -> Welcome:
-    return Welcome(Admission.DROP, f"mount {rid:016x} {text}", rid)
+    return Welcome(Admission.DROP, f"node {rid:016x} {text}", rid)
 
 
 def _listed(rids: list[int]) -> str:

@@ -150,7 +150,7 @@ class RequestDispatcher:
             return
         if command in _SENT_BY_SERVERS:
             self._counters.add("net_unknown_request")
-            raise SessionError(f"{command.name} is no request to a server")
+            raise SessionError(f"{command.name} is not a valid request for a server")
         route = self._routes.get(command)
         if route is None:
             session.respond(request, error=NetError.EINVAL)
@@ -178,7 +178,7 @@ class RequestDispatcher:
             error = NetError.from_errno(failure.errno)
         except ScoutfsError as failure:
             # mounts retry a failed request every few seconds
-            text = f"{request.command.name} of mount {rid:016x} failed: {failure}"
+            text = f"{request.command.name} of node {rid:016x} failed: {failure}"
             self._failures.changed(subject, logging.ERROR, text)
             error = NetError.from_errno(failure.errno)
         session.respond(request, payload, error)

@@ -15,7 +15,7 @@ def record_kernel_host(volume: GroupCommit, address: str, log: Log) -> None:
     if not (volume.stable.has_kernel_hosts or volume.stable.uses_reservations):
         text = f"the host at {address} has mounted the volume with the kernel module"
         effect = "from now on the last member waits for all clients, and key_file is refused"
-        log(logging.INFO, f"{text}: {effect}; 'scoutfs change-kernel-hosts no' takes that back")
+        log(logging.INFO, f"{text}: {effect}; 'scoutfs change-kernel-hosts no META-DEVICE' reverts this")
         volume.begin(_set_flag)
 
 

@@ -83,7 +83,7 @@ class StartError(ScoutfsError):
 
 
 _BIND_REMEDIES = {
-    errno.EADDRINUSE: "another program has this TCP port, end it (ss -ltnp shows which)",
+    errno.EADDRINUSE: "another program is using this TCP port: stop it (ss -ltnp shows which)",
     errno.EADDRNOTAVAIL: "no interface of this host has this address any more, configure it again",
 }
 
@@ -360,7 +360,7 @@ class ServerRun:
         nursery.start_soon(authority.run)
         leased = volume.under(authority.lease)
         transactions = await self._step(
-            "read the super block",
+            "read the superblock",
             offload(partial(OpenTransactions, leased, self._client_count, counters=server.counters)),
         )
         # R1 of spec 07 §4: with other slots, there may be a leader that this one has not fenced

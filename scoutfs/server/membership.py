@@ -75,7 +75,7 @@ class MembersHandler:
             if isinstance(step, HandOver):
                 self._on_hand_over(step.slot)
                 step = self._handing_over = MembersReply(
-                    MembersOutcome.HANDING_OVER, f"slot {step.slot} takes the leadership"
+                    MembersOutcome.HANDING_OVER, f"slot {step.slot} is taking over as leader"
                 )
             elif isinstance(step, Commit):
                 await self._commit(step)
@@ -108,7 +108,7 @@ class MembersHandler:
         self._clients.votes_needed = config.votes_needed
         self._on_reconfigured(config)
         listed = ", ".join(f"{slot} at {address}" for slot, address in sorted(config.slots.items()))
-        self._log(logging.INFO, f"the quorum configuration has version {config.version} now, with slots {listed}")
+        self._log(logging.INFO, f"the quorum configuration is now at version {config.version}, with slots {listed}")
 
     def _prepare(self, step: Commit) -> None:
         volume, old = self._volume, self._slots.config

@@ -132,7 +132,7 @@ class VolumeRequests:
 
         def checked(volume: ServerVolume) -> _Result:
             if not is_recorded(volume, rid):
-                raise Declined(f"mount {rid:016x} is not mounted any more", errno.EIO)
+                raise Declined(f"node {rid:016x} is no longer mounted", errno.EIO)
             return make(volume)
 
         return await self._volume.change(checked)
@@ -258,7 +258,7 @@ class VolumeRequests:
 
         def commit(volume: ServerVolume) -> None:
             if volume.failed_flushes != failed_flushes:
-                raise Declined("a failed flush may have lost blocks that the mount has not flushed itself", errno.EIO)
+                raise Declined("a failed flush may have lost blocks that the node has not flushed itself", errno.EIO)
             # The change modifies what it parses, and may run more than once.
             commit_transaction(volume, rid, LogTrees.parse(payload))
 
@@ -285,7 +285,7 @@ class VolumeRequests:
         while (request := await self._change(rid, partial(get_log_merge, rid=rid))) is AGAIN:
             self._has_merged_trees.set()
         if request is None:
-            raise Declined("all parts of the log merge are assigned to mounts", errno.ENOENT)
+            raise Declined("all parts of the log merge are assigned to nodes", errno.ENOENT)
         # Later changes of the same commit may have split the root that this change saw.
         answer = LogMergeRequest.parse(request)
         self._merging[rid] = answer.seq

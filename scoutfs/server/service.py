@@ -193,7 +193,7 @@ class Service:
         self._fences.clear()
         await self._no_farewells.wait()
         for connection in self._rids:
-            connection.finish("the server stops")
+            connection.finish("the server is stopping")
         with trio.move_on_after(LINGER + 0.5):
             while self._rids:
                 self._disconnection = trio.Event()
@@ -243,16 +243,16 @@ class Service:
                     with self._recovery.greeting(newcomer.mount.rid):
                         recorded = await self._requests.is_recorded(newcomer.mount.rid)
             except ScoutfsError as error:
-                self._log(logging.ERROR, f"cannot record the mount at {connection.peer}: {error}")
+                self._log(logging.ERROR, f"cannot record the node at {connection.peer}: {error}")
                 connection.greet(greeting_response(frame.header, b"", NetError.from_errno(error.errno)))
-                connection.finish("the mount cannot be recorded")
+                connection.finish("the node cannot be recorded")
                 return
             if connection.closed:
                 return
         changes_role = self.clients.changes_role(frame.payload)
         welcome = self.clients.greet(frame.header, frame.payload, connection.peer, recorded=recorded)
         if welcome.verdict is Admission.REFUSE:
-            self._repeats.once("refused", logging.WARNING, f"refused a mount at {connection.peer}: {welcome.text}")
+            self._repeats.once("refused", logging.WARNING, f"refused a node at {connection.peer}: {welcome.text}")
             connection.greet(greeting_response(frame.header, b"", NetError.EINVAL))
             connection.finish(welcome.text)
         elif welcome.session is None:
@@ -285,7 +285,7 @@ class Service:
         self._listener.greeted(connection)
         older = self._connections.get(rid)
         if older is not None:
-            older.close("a newer connection of the mount")
+            older.close("a newer connection from the node")
         self._connections[rid], self._rids[connection] = connection, rid
         self._log(logging.INFO, f"server accepted {connection}")
         self._recovery.greeted(rid)
@@ -317,7 +317,11 @@ class Service:
         self._recovery.restart_timers()
         if rid is None or not isinstance(session, ServerSession):
             return
-        reason = "" if connection.reason in ("", "closed by the peer", "the server stops") else f": {connection.reason}"
+        reason = (
+            ""
+            if connection.reason in ("", "closed by the peer", "the server is stopping")
+            else f": {connection.reason}"
+        )
         self._log(logging.INFO, f"server closing {connection}{reason}")
         if self._connections.get(rid) is connection:
             del self._connections[rid]
@@ -346,7 +350,7 @@ class Service:
         mount = self.clients.clients.get(dead) or self.clients.recorded.get(dead)
         if mount is not None:
             self._fences.start(dead, mount.address.address, FenceReason.CLIENT_RECONNECT)
-        self._fences.mark_dead(dead, f"mount {rid:016x} of its host has proof of its death")
+        self._fences.mark_dead(dead, f"node {rid:016x} on the same host has proved it dead")
         session.respond(request)
 
     def _health(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
@@ -430,7 +434,7 @@ class Service:
         try:
             await self._requests.reclaim(rid)
         except ScoutfsError as error:
-            text = f"resources of mount {rid:016x} cannot be reclaimed, retrying every {RECLAIM_RETRY_INTERVAL:.0f} s"
+            text = f"resources of node {rid:016x} cannot be reclaimed, retrying every {RECLAIM_RETRY_INTERVAL:.0f} s"
             self._repeats.once(("reclaim", rid), logging.ERROR, f"{text}: {error}")
             self._nursery.start_soon(self._reclaim_later, rid, farewell)
             return False
@@ -475,7 +479,7 @@ class Service:
         """Refuse a fenced mount from now on; return the seconds for which it may still read under its lease."""
         connection = self._connections.get(view.rid)
         if connection is not None:
-            connection.close("the mount is fenced")
+            connection.close("the node is fenced")
         self.clients.refused.add(view.rid)
         self._on_fenced(view.rid)
         seconds = self._authority.revoke(view.rid)

@@ -73,7 +73,7 @@ class MemberChanges:
         for pause in self._attempts():
             reply = yield from self._ask(0, request)
             if reply.outcome is MembersOutcome.DONE and cluster.disk.config.slots != slots:
-                raise Violation("C2", cluster.now, -1, "a change is answered, but the super block has other slots")
+                raise Violation("C2", cluster.now, -1, "a change is answered, but the superblock has other slots")
             goes_on = request.config.version == first.version and cluster.disk.config == halfway
             if reply.outcome is not MembersOutcome.DONE and goes_on:
                 request = replace(request, config=QuorumConfig(halfway.version, slots), force=True)

@@ -12,7 +12,7 @@ from scoutfs.simulation.config import ClusterConfig
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.member import SimulatedMember
 
-_SENDS = re.compile(r"((?:\(mount \w+\) )?sends \w+ \d+ to )(\d+)")
+_SENDS = re.compile(r"((?:\(node \w+\) )?sends \w+ \d+ to )(\d+)")
 
 
 class CommandError(ScoutfsError):

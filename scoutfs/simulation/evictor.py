@@ -53,7 +53,7 @@ class Evictor:
         decision = self._eviction.step(now, mounts, limits, may_fence=watch.may_fence(heard, now))
         for rid in sorted(decision.fence.keys() - self._requested):
             self._requested.add(rid)
-            cluster.tell(member, "server", f"evicting silent mount {rid:x}")
+            cluster.tell(member, "server", f"evicting silent node {rid:x}")
             cluster.fence(member, rid, partial(self._fence_ended, rid))
 
     def _fence_ended(self, rid: int, result: FenceResult) -> None:

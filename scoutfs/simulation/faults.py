@@ -204,8 +204,8 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
         "storm": Scenario("permanent faults of every kind", _ALL, gap=0.7),
         "calm": Scenario("no faults", {}),
         "network": Scenario("cut links; lost, late and duplicate datagrams", _NETWORK, gap=2.0),
-        "mounts": Scenario("mounts start, leave, pause and crash", _MOUNTS, gap=2.0),
-        "disks": Scenario("disks stall and fail, mounts crash", {**_DISKS, **_FENCING, FaultKind.CRASH: 4.0}, gap=2.0),
+        "mounts": Scenario("nodes start, leave, pause and crash", _MOUNTS, gap=2.0),
+        "disks": Scenario("disks stall and fail, nodes crash", {**_DISKS, **_FENCING, FaultKind.CRASH: 4.0}, gap=2.0),
         "restarts": Scenario(
             "members crash and restart immediately, datagrams are late",
             {
@@ -219,10 +219,10 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
             heartbeat_timeouts=(2.0,),
         ),
         "replaced": Scenario(
-            "slots are mounted elsewhere while their mounts are alive", {**_ALL, FaultKind.REPLACE: 8.0}, gap=3.0
+            "slots are mounted elsewhere while their nodes are alive", {**_ALL, FaultKind.REPLACE: 8.0}, gap=3.0
         ),
         "reboots": Scenario(
-            "hosts reboot and prove that their mounts are dead",
+            "hosts reboot and prove that their nodes are dead",
             {**_ALL, FaultKind.REBOOT: 20.0, FaultKind.REPLACE: 2.0},
             gap=1.5,
         ),
@@ -277,8 +277,8 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
             spares=1,
             rejoins=True,
         ),
-        "mixed": Scenario("one member follows the rules of the original", _ALL, originals=1),
-        "original": Scenario("all members follow the rules of the original", _ALL, originals=15),
+        "mixed": Scenario("one member follows the rules of the kernel module", _ALL, originals=1),
+        "original": Scenario("all members follow the rules of the kernel module", _ALL, originals=15),
     }
 )
 

@@ -214,7 +214,7 @@ class Invariants:
             )
         if action.event is Event.STOP:
             if action.rid in self._alive:
-                self._fail("I7", member, f"writes STOP {action.term} for mount {action.rid:x}, which is alive")
+                self._fail("I7", member, f"writes STOP {action.term} for node {action.rid:x}, which is alive")
             if server.status is not ServerStatus.DOWN:
                 self._fail("I7", member, f"writes STOP {action.term} while its server is {server.status.name}")
             elected = self._own_block(member).event(Event.ELECT).term
@@ -251,7 +251,7 @@ class Invariants:
         rid = (block := self._disk.blocks[slot]).event(Event.BEGIN).rid
         self._last_blocks[rid] = block
         if block.agent_may_run and rid in self._alive and slot not in self._shared_slots:
-            self._fail("C7", leader, f"empties the block of slot {slot}, which mount {rid:x} still uses")
+            self._fail("C7", leader, f"empties the block of slot {slot}, which node {rid:x} still uses")
 
     def committed(self, leader: MemberView, old: QuorumConfig) -> None:
         """Check a configuration that has replaced `old` on the disk: C1, C3."""
@@ -330,7 +330,7 @@ class Invariants:
     def fencing(self, member: MemberView, rid: int, address: SlotAddress) -> None:
         """Check a fence request for a previous leader: C4, C5."""
         if address != self._addresses.get(rid, address):
-            self._fail("C4", member, f"has {address} fenced for mount {rid:x} at {self._addresses[rid]}")
+            self._fail("C4", member, f"has {address} fenced for node {rid:x} at {self._addresses[rid]}")
         if (member.rid, member.server.term) in self._outdated:
             self._fail("C5", member, f"has leader {rid:x} fenced, although the slots have changed since its election")
 
@@ -354,7 +354,7 @@ class Invariants:
         limit = self._lease_limits[term] = self._schedule.now - grace
         for earlier, end in self.lease_ends.items():
             if earlier < term and end > limit:
-                self._fail("L1", member, f"may reclaim a mount {end - limit:.3f} s too early for term {earlier}")
+                self._fail("L1", member, f"may reclaim a node {end - limit:.3f} s too early for term {earlier}")
 
     def server_ended(self, member: MemberView) -> None:
         """Note a server that is down, or whose process is gone."""

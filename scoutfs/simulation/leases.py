@@ -1,4 +1,4 @@
-"""Leases of simulated servers, with the rules of real ones, and their invariant (docs/decisions/leases.md).
+"""Leases of simulated servers, with the rules of real ones, and their invariant (docs/design.md#leases).
 
 L1: when a server may reclaim a mount that has never asked it, the leases of all earlier servers have ended.
 

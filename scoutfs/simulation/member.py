@@ -41,7 +41,7 @@ TIMER_LATENESS = 0.001
 """Maximum seconds by which a timer is late on an idle host."""
 
 _NEVER = float("inf")
-_STRANGER = "two mounts with one slot"
+_STRANGER = "two nodes are using the same slot"
 
 
 class SimulatedMember:

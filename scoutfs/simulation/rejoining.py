@@ -1,4 +1,4 @@
-"""Fenced members that rejoin by themselves, with the times of real mounts (docs/decisions/rejoining.md).
+"""Fenced members that rejoin by themselves, with the times of real mounts (docs/design.md#rejoining).
 
 * J1: no write of a life reaches the disk after its fence.
 * J2: a fenced member has its slot again, without an administrator, after all faults have ended: `Cluster.settle`
@@ -87,7 +87,7 @@ class Rejoins:
 
     def _write_arrives(self, mount: RejoiningMount, life: MemberView) -> None:
         if mount.has_key:
-            raise Violation("J1", self._cluster.now, life.slot, f"a write of the fenced mount {life.rid:x} lands")
+            raise Violation("J1", self._cluster.now, life.slot, f"a write of the fenced node {life.rid:x} lands")
         mount.is_writing = False
 
     def _go_on(self, mount: RejoiningMount, steps: Iterator[float]) -> None:

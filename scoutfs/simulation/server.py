@@ -177,7 +177,7 @@ class SimulatedServer:
         if self._is_over(run, partial(self._check_version, version), then):
             return
         if cluster.paths[self._member.slot].fails_to_read(SUPER, cluster.random):
-            self._shut_down("cannot read the super block")
+            self._shut_down("cannot read the superblock")
         elif version != self.config.version:
             self._shut_down(f"finds version {version} of the slots, and was elected in {self.config.version}")
         else:

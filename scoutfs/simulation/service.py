@@ -78,7 +78,7 @@ class SimulatedService:
             self._receive(mount)
         committed = [writer.rid for writer in writers if not writer.has_transaction]
         for farewell in clients.leaving(leader.now, clients.recorded, committed):
-            cluster.tell(leader, "server", f"lets mount {farewell.rid:x} leave")
+            cluster.tell(leader, "server", f"lets node {farewell.rid:x} leave")
             self._recorded.pop(farewell.rid, None)
         for writer in writers:
             self._transact(writer)

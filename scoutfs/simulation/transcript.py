@@ -1,6 +1,6 @@
 """Transcripts: text files with the commands of a scenario, each group followed by its expected output.
 
-`docs/transcripts.md` describes the format; `scoutfs.simulation.commands` implements the commands.  A replay returns the
+CONTRIBUTING.md#transcripts describes the format; `scoutfs.simulation.commands` has the commands.  A replay returns the
 text with the actual output, which differs from the file exactly where an expectation fails.
 """
 

@@ -160,7 +160,7 @@ class World(Generic[_Member]):
         if self._tell is None:
             return
         if member is not None and self.members.get(member.slot) is not member:
-            text = f"(mount {member.rid:x}) {text}"
+            text = f"(node {member.rid:x}) {text}"
         self._tell(self.now, -1 if member is None else member.slot, kind, text)
 
     def role_changed(self, member: MemberView) -> None:

@@ -80,7 +80,7 @@ def claim(
     if exclusive:
         for device in io.loop_devices_of(fd):
             if _is_busy(io, device):
-                raise ClaimRefused(f"is the file behind {device}, which is {_BY_THE_KERNEL}")
+                raise ClaimRefused(f"is the backing file of {device}, which is {_BY_THE_KERNEL}")
     return True
 
 

@@ -141,7 +141,7 @@ class NewVolume:
                 "future_expansion": [0] * 63,
             },
         }
-        return seal(build(SuperBlockStruct, fields, "super block"), SMALL_BLOCK_SIZE)
+        return seal(build(SuperBlockStruct, fields, "superblock"), SMALL_BLOCK_SIZE)
 
     def metadata_blocks(self) -> list[tuple[int, bytes]]:
         """Return (byte offset, contents) of all blocks of the metadata device except the super block."""

@@ -110,7 +110,7 @@ class RootlessVolume(Volume):
 
     def __init__(self, meta: Device, data: Device, super_block: SuperBlock, *, single_device: bool) -> None:
         super().__init__(meta, data, super_block, single_device=single_device, is_whole=False)
-        self.damage = _damage_of(meta, "super block")
+        self.damage = _damage_of(meta, "superblock")
 
     def read_super(self) -> SuperBlock:
         """Return a super block without roots."""
@@ -192,7 +192,7 @@ def _metadata(found: Identity, super_block: SuperBlock, report: Callable[[str, b
         return meta
     text = f"it has only {meta.size} of {size} bytes of metadata: blocks beyond its end are lost"
     report(f"{meta.path}: {text}; {RESCAN}", True)
-    return _Incomplete(meta, size, meta.size, "the device was cut short")
+    return _Incomplete(meta, size, meta.size, "the device was truncated")
 
 
 def _data(found: Identity, super_block: SuperBlock, report: Callable[[str, bool], None], refusal: Exception) -> Device:
@@ -204,14 +204,18 @@ def _data(found: Identity, super_block: SuperBlock, report: Callable[[str, bool]
     if found.data_super is None:
         erased = None if found.proof is Proof.SUPER_BLOCK else ErasedStart(data)
         is_overwritten = erased is not None and erased.is_overwritten
-        text = "any contents may be overwritten" if is_overwritten else "contents are right if this is the data device"
-        report(f"{_damage_of(data, 'super block of the data device')}: {text}", is_overwritten)
+        text = (
+            "any file's contents may have been overwritten"
+            if is_overwritten
+            else "contents are correct if this is the data device"
+        )
+        report(f"{_damage_of(data, 'superblock of the data device')}: {text}", is_overwritten)
     elif found.outdated or super_block.fmt_vers != found.data_super.fmt_vers:
         report(str(refusal), bool(found.outdated))
     if not data.reaches(size):
         text = f"it has only {data.size} of {size} bytes of data: contents beyond its end are lost"
         report(f"{data.path}: {text}; {RESCAN}", True)
-    return _Incomplete(data, max(size, data.size), data.size, "the device was cut short", erased)
+    return _Incomplete(data, max(size, data.size), data.size, "the device was truncated", erased)
 
 
 def _readable(device: Device) -> SuperBlock | None:
@@ -236,5 +240,5 @@ def _damage_of(device: Device, what: str) -> str:
     except DeviceError as error:
         return f"{error}: this is the {what}"
     except BlockError as error:
-        return str(error) if any(block) else f"{device.path}: {what}: it has only zeros"
+        return str(error) if any(block) else f"{device.path}: {what}: it contains only zeros"
     return ""

@@ -42,7 +42,7 @@ class DeviceError(ScoutfsError):
         super().__init__(f"{path}: {text}", errno)
 
 
-RESCAN = "if the device has grown, let this host see its new size: rescan it, or run 'losetup -c' for a loop device"
+RESCAN = "if the device has grown, make this host see its new size: rescan it, or run 'losetup -c LOOP-DEVICE'"
 """Advice for a device that is smaller than its volume."""
 
 
@@ -431,7 +431,7 @@ class _OpenFile:
                         self.health.flush_failed()
                     raise self._failed("writing", length, offset, error) from error
                 if count <= 0:
-                    text = f"writing {length} bytes at {offset}: only {done} were taken"
+                    text = f"writing {length} bytes at {offset}: only {done} were written"
                     raise DeviceError(self.path, text, errno.EIO)
                 done += count
 
@@ -595,6 +595,6 @@ def is_aligned(part: Buffer) -> bool:
 
 def _strerror(error: OSError) -> str:
     if error.errno == errno.EBADE:
-        remedy = "'sg_persist -r DEVICE' shows it; see \"Several hosts\" in the user guide"
+        remedy = "'sg_persist -r DEVICE' shows the reservation"
         return f"a persistent reservation denies this host access: {remedy}"
     return os.strerror(error.errno) if error.errno else str(error)

@@ -134,9 +134,9 @@ def identify(devices: Sequence[Device], read_super: _ReadSuper = intact_super_bl
     fsid = _fsid(meta, meta_super)
     if data_super is not None and data_super.fsid != fsid:
         text = f"its metadata has the fsid {fsid:#x}, but {data.path} has {data_super.fsid:#x}"
-        raise VolumeError(f"{meta.path}: {text}: the two devices are of different volumes")
+        raise VolumeError(f"{meta.path}: {text}: the two devices belong to different volumes")
     if data_super is None and _of_one(meta, read_super).data_super is not None:
-        raise VolumeError(f"{meta.path}: this volume is on one device: leave {data.path} out")
+        raise VolumeError(f"{meta.path}: this volume is on one device: omit {data.path}")
     return Identity(fsid, meta, meta_super, data, data_super, _proof(data, data_super, fsid, meta_super))
 
 
@@ -201,8 +201,8 @@ def _fsid(meta: Device, super_block: SuperBlock | None) -> int:
     if fsid is None:
         fsid = _first_fsid(meta, islice(meta.blocks_with_data(LARGE_BLOCK_SIZE, META_START_BLKNO), _SEARCHED_BLOCKS))
     if fsid is None:
-        text = f"there is no ScoutFS super block at byte {SUPER_OFFSET}, and no metadata"
-        advice = "check the name of the device; if it is the data device of two, give the metadata device as well"
+        text = f"there is no ScoutFS superblock at byte {SUPER_OFFSET}, and no metadata"
+        advice = "check the device name; if this is the data device, give the metadata device as well"
         raise VolumeError(f"{meta.path}: not a ScoutFS volume: {text}: {advice}")
     return fsid
 

@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Lease: the time for which a mount or a server may use the devices (docs/decisions/leases.md)."""
+"""Lease: the time for which a mount or a server may use the devices (docs/design.md#leases)."""
 
 from __future__ import annotations
 

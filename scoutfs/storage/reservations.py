@@ -78,7 +78,7 @@ class FenceRecords:
         first, *others = (raw[at : at + SMALL_BLOCK_SIZE] for at in range(0, len(raw), SMALL_BLOCK_SIZE))
         with contextlib.suppress(BlockError):
             if SuperBlock.parse(first).fsid != self._fsid:
-                raise KeyRemoved(f"{self._data.path}: another volume was made on the device")
+                raise KeyRemoved(f"{self._data.path}: another volume was created on the device")
         *rings, epoch, dead = (RecordBlock.parse(block, self._fsid) for block in others)
         fenced = frozenset(key for ring in rings for key in ring.keys if key)
         return Recorded(fenced, epoch.count, frozenset(dead.keys))
@@ -204,7 +204,7 @@ class MountKey:
         spared: rids of mounts that are known to be on other hosts.  All other keys are removed too, and returned.
         """
         if victim == self._rid:
-            raise ScoutfsError("it is this mount itself")
+            raise ScoutfsError("it is this node itself")
         self.keep()
         self._registrant.fence(victim, lambda key: self._write(partial(self._records.add, slot, key)))
         with self._sweeping:
@@ -241,7 +241,7 @@ class MountKey:
                     raise
             if from_scratch is not None:
                 self._mend(from_scratch=from_scratch)
-        raise ScoutfsError("the device refuses writes although it has the key of this mount", errno.EIO)
+        raise ScoutfsError("the device refuses writes although it has the key of this node", errno.EIO)
 
     def _system_call(self, write: Callable[[], _Result]) -> _Result:
         """Run a system call that writes.  Raises OSError, with EBADE only if the mount was fenced."""
@@ -299,4 +299,4 @@ class _ProcessesLock:
 
 
 def _no_lock(error: OSError) -> ScoutfsError:
-    return ScoutfsError(f"cannot open the lock of the writes: {error.strerror}", error.errno or errno.EIO)
+    return ScoutfsError(f"cannot open the write lock: {error.strerror}", error.errno or errno.EIO)

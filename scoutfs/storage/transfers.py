@@ -1,4 +1,4 @@
-"""Reads and writes of file data that the event loop starts, many at a time (docs/decisions/asynchronous-io.md).
+"""Reads and writes of file data that the event loop starts, many at a time (docs/design.md#speed).
 
 A transfer has two attempts.  The first one is Linux AIO that must not block.  It counts only if it has transferred all
 bytes under a valid lease.  In every other case the second one makes the blocking calls of `Device` in a thread, and so
@@ -63,7 +63,7 @@ class Transfer:
     def detach(self) -> None:
         """Take over a `wait` that trio has not seen yet; the `custom_sleep_data` of its task is this transfer.
 
-        The caller resumes the coroutine, at any time and in any task (docs/decisions/parked-reads.md).
+        The caller resumes the coroutine, at any time and in any task (docs/design.md#speed).
         """
         assert self._waiter is not None
         self._waiter.custom_sleep_data = None

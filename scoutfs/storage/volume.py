@@ -26,7 +26,10 @@ QUORUM_OFFSET = QUORUM_BLKNO * SMALL_BLOCK_SIZE
 
 _DAMAGED = "the block is damaged"
 
-_WHAT_TO_DO = "write nothing to it: 'scoutfs cp -r' copies the files, 'fsck.scoutfs' finds and repairs damage"
+_WHAT_TO_DO = (
+    "do not write to it: 'scoutfs cp -r [-m META] DEVICE / TARGET' copies the files, and 'fsck.scoutfs DEVICES' finds"
+    " and repairs damage"
+)
 """Advice for a damaged volume.  Never advise to make a new one: that destroys what can be rescued."""
 
 
@@ -108,12 +111,12 @@ class Volume(VolumeSizes):
     @classmethod
     def _open_pair(cls, meta: Device, data: Device) -> Volume:
         if meta.is_same_as(data):
-            text = "is given both as data and as metadata device: leave metadev_path out for a volume on one device"
+            text = "is given both as data and as metadata device: omit metadev_path for a volume on one device"
             raise VolumeError(f"{data.path}: {text}")
         meta_super = read_super_block(meta)
         data_super = read_super_block(data)
         if not meta_super.is_meta and data_super.is_meta:
-            text = f"has the super block of a data device, {data.path} that of a metadata device: swap the two"
+            text = f"has the superblock of a data device, {data.path} that of a metadata device: swap the two"
             raise VolumeError(f"{meta.path}: block {SUPER_BLKNO}: flags: {text}")
         _check_pair(meta, meta_super, data, data_super)
         return cls(meta, data, meta_super, single_device=False)
@@ -126,10 +129,10 @@ class Volume(VolumeSizes):
             raise VolumeError(f"{device.path}: block {SUPER_BLKNO}: flags: {text}")
         split = meta_super.total_meta_blocks * LARGE_BLOCK_SIZE
         if split + SUPER_OFFSET + SMALL_BLOCK_SIZE > device.size:
-            raise VolumeError(_only_metadata(device, f"it has no room behind its {split} bytes of metadata"))
+            raise VolumeError(_only_metadata(device, f"it has no room after its {split} bytes of metadata"))
         meta, data = device.part(0, split), device.part(split)
         if _is_no_super(data):
-            raise VolumeError(_only_metadata(device, f"no super block of data at byte {split + SUPER_OFFSET}"))
+            raise VolumeError(_only_metadata(device, f"no data superblock at byte {split + SUPER_OFFSET}"))
         _check_pair(meta, meta_super, data, read_super_block(data))
         return cls(meta, data, meta_super, single_device=True)
 
@@ -265,14 +268,14 @@ def read_super_block(device: Device) -> SuperBlock:
     raw = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
     magic = int.from_bytes(raw[4:8], "little")
     if magic != Magic.SUPER:
-        text = f"not a ScoutFS volume, or {_DAMAGED}: check the name of the device; if it is right, {_WHAT_TO_DO}"
+        text = f"not a ScoutFS volume, or {_DAMAGED}: check the device name; if it is right, {_WHAT_TO_DO}"
         raise VolumeError(f"{place}: magic is {magic:#x}, expected {int(Magic.SUPER):#x}: {text}")
     try:
         return SuperBlock.parse(raw, place)
     except BlockError as error:
         text = f"{_DAMAGED}: {_WHAT_TO_DO}"
         if error.field == "fmt_vers":
-            text = f"this release knows {FORMAT_VERSION_MIN} to {FORMAT_VERSION_MAX}"
+            text = f"this release supports {FORMAT_VERSION_MIN} to {FORMAT_VERSION_MAX}"
         raise VolumeError(f"{error}: {text}") from error
 
 
@@ -297,13 +300,13 @@ def check_same_volume(meta: Device, meta_super: SuperBlock, data: Device, data_s
     data_place = _place(data)
     if meta_super.uuid != data_super.uuid:
         raise VolumeError(
-            f"{data_place}: uuid: {_printed(data_super.uuid)}, but {meta.path} has {_printed(meta_super.uuid)}:"
-            " the two devices are of different volumes"
+            f"{data_place}: uuid: {_printed(data_super.uuid)}, but {meta.path} has {_printed(meta_super.uuid)}: the"
+            " two devices belong to different volumes"
         )
     if meta_super.fsid != data_super.fsid:
         raise VolumeError(
-            f"{data_place}: fsid: {data_super.fsid:#x}, but {meta.path} has {meta_super.fsid:#x}:"
-            " the two devices are of different volumes"
+            f"{data_place}: fsid: {data_super.fsid:#x}, but {meta.path} has {meta_super.fsid:#x}: the two devices"
+            " belong to different volumes"
         )
 
 
@@ -321,14 +324,17 @@ def is_earlier_metadata(meta: Device, meta_super: SuperBlock, data_super: SuperB
 
 def outdated_text(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> str:
     """Return the message for devices of which one is an earlier copy, otherwise an empty string."""
-    advice = "give the present one; if that is lost, 'fsck.scoutfs -y --accept-data-device' takes this one"
+    advice = "use the current one; if it is lost, 'fsck.scoutfs -y --accept-data-device DEVICES' accepts this one"
     if data_super.generation.lead(meta_super.generation) < 0:
         text = f"this is an earlier copy of the data device of {meta.path}, such as a snapshot"
         return f"{data.path}: {text}, so files that were written since have wrong contents: {advice}"
     if is_earlier_metadata(meta, meta_super, data_super):
         if data_super.generation.lead(meta_super.generation) < 2:
-            text = f"this device and {data.path} are of two copies of the volume that were mounted separately"
-            advice = "give two that belong together; if one is lost, 'fsck.scoutfs -y --accept-data-device' takes these"
+            text = f"this device and {data.path} belong to two copies of the volume that were mounted separately"
+            advice = (
+                "use a matching pair; if one device is lost, 'fsck.scoutfs -y --accept-data-device DEVICES' accepts"
+                " these"
+            )
             return f"{meta.path}: {text}, so files may have wrong contents, and a write destroys files: {advice}"
         text = f"this is an earlier copy of the metadata device of {data.path}, such as a snapshot"
         return f"{meta.path}: {text}, so its files may have wrong contents, and a write destroys newer files: {advice}"
@@ -343,8 +349,8 @@ def unproven_text(meta: Device, meta_super: SuperBlock, data: Device, data_super
     if not data_super.generation.follows(meta_super.generation):
         return outdated_text(meta, meta_super, data, data_super)
     text = f"this may be an earlier copy of the metadata device of {data.path}, which lacks newer files"
-    advice = "give the present one; if this is it, there was a crash: mount and unmount the volume once"
-    return f"{meta.path}: {text}: {advice}; if it is damaged, 'fsck.scoutfs -y --accept-data-device' takes it"
+    advice = "use the current one; if this is the current one, a node crashed: mount and unmount the volume once"
+    return f"{meta.path}: {text}: {advice}; if it is damaged, 'fsck.scoutfs -y --accept-data-device DEVICES' accepts it"
 
 
 def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> None:
@@ -357,8 +363,8 @@ def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: 
     check_same_volume(meta, meta_super, data, data_super)
     if meta_super.fmt_vers != data_super.fmt_vers:
         raise VolumeError(
-            f"{data_place}: fmt_vers: {data_super.fmt_vers}, but {meta.path} has {meta_super.fmt_vers}:"
-            " a change of the format version was interrupted, run change-format-version again"
+            f"{data_place}: fmt_vers: {data_super.fmt_vers}, but {meta.path} has {meta_super.fmt_vers}: a change of"
+            " the format version was interrupted: run 'scoutfs change-format-version --offline DEVICES' again"
         )
     if text := outdated_text(meta, meta_super, data, data_super):
         raise VolumeError(text)
@@ -392,7 +398,7 @@ def _is_no_super(device: Device) -> bool:
 
 
 def _only_metadata(device: Device, reason: str) -> str:
-    text = "if this is the metadata device of two, mount the data device with metadev_path="
+    text = "if this is a separate metadata device, mount the data device with metadev_path="
     return f"{device.path}: {reason}: {text}{device.path}"
 
 

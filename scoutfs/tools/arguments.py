@@ -93,6 +93,30 @@ def scan_names(argv: Sequence[str], options: Sequence[Option], usage: str, help:
         yield name, value
 
 
+def expand_devices(argv: Sequence[str], form: str = "META DATA", *, ambiguous: bool = False) -> list[str]:
+    """Return `argv` with the words `-m META DATA` replaced by `form`, the way a command's parser takes its devices.
+
+    ambiguous: the words can have another meaning, such as `-m SIZE DEVICE`; replace them only if both are paths
+    """
+    words = list(argv)
+    end = words.index("--") if "--" in words else len(words)
+    for at in range(end - 2):
+        option, meta, data = words[at : at + 3]
+        if option != "-m" or meta.startswith("-") or data.startswith("-"):
+            continue
+        if not ambiguous or (_is_path(meta) and _is_path(data)):
+            words[at : at + 3] = [{"META": meta, "DATA": data}.get(word, word) for word in form.split()]
+            break
+    return words
+
+
+def _is_path(word: str) -> bool:
+    """Return True if `word` names a device.  A size or a number never does, even if a file has that name."""
+    if re.fullmatch(r"[0-9]\w*", word):
+        return False
+    return "/" in word or (os.path.exists(word) and not os.path.isdir(word))
+
+
 def parse_size(text: str) -> int:
     """Parse a size in bytes: a number in C notation with an optional suffix K, M, G, T or P (powers of 1024).
 

@@ -20,17 +20,17 @@ from scoutfs.tools.offline.super_blocks import read_meta_super
 from scoutfs.tools.status.volume import VolumeState, read_volume
 
 _DESCRIPTION = """\
-Confirm that lost mounts are dead, when fencing does not work.  The volume then goes on without them.
+Confirm that failed nodes are dead when fencing does not work.  The volume then continues without them.
 
-Make sure first that their host is off, or cannot write to the devices: a mount that still writes destroys the volume.
-A healthy mount that is confirmed ends within 2 s, and loses its unsynced changes.
+Make sure first that their host is off, or cannot write to the devices: a node that still writes destroys the volume.
+A healthy node that is confirmed dead stops within 2 s and loses its unsynced changes.
 
-MOUNT is the rid of a mount, or the address or name of a host for all of its mounts.  Without it, the command lists the
-mounts that the volumes record, and changes nothing.  It works on any host that can write to the metadata device,
-also while no server runs.  By default it covers the volumes that are mounted on this host.
+NODE is the rid of a node, or the address or name of a host for all of its nodes.  Without it, the command lists the
+recorded nodes and changes nothing.  It works on any host that can write to the metadata device,
+even if no server is running.  By default it covers the volumes that are mounted on this host.
 """
 _EPILOG = """\
-exit status: 0 if the mounts are confirmed, 1 if nothing was changed, 64 for a wrong command line
+exit status: 0 if the nodes are confirmed, 1 if nothing was changed, 64 for a usage error
 
 examples:
   scoutfs confirm-dead
@@ -60,9 +60,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         named = {rid for _, mounts in found for rid, address in mounts.items() if name in (rid, address)}
         shown = name if isinstance(name, str) else json_id(name)
         if not named:
-            raise ScoutfsError(f"no mount {shown} is recorded: 'scoutfs confirm-dead' lists the mounts", errno.ENOENT)
+            raise ScoutfsError(f"no node {shown} is recorded: 'scoutfs confirm-dead' lists the nodes", errno.ENOENT)
         if running := named & alive:
-            text = f"mount {json_id(min(running))} runs on this host: name only the rids of lost mounts"
+            text = f"node {json_id(min(running))} is running on this host: specify only the rids of failed nodes"
             raise ScoutfsError(f"{shown}: {text}", errno.EBUSY)
     for volume, mounts in found:
         chosen = {rid: address for rid, address in mounts.items() if {rid, address} & set(args.mounts)}
@@ -73,8 +73,8 @@ def main(argv: Sequence[str] | None = None) -> int:
                 fields = {"rid": json_id(rid), "address": address, "confirmed": rid in chosen}
                 sys.stdout.write(json_line(json_name("meta_device", volume.path) | fields))
             else:
-                state = " is confirmed dead" if rid in chosen else " runs on this host" if rid in alive else ""
-                print(f"{volume.path}: mount {json_id(rid)} at {address}{state}")
+                state = " is confirmed dead" if rid in chosen else " is running on this host" if rid in alive else ""
+                print(f"{volume.path}: node {json_id(rid)} at {address}{state}")
     return 0
 
 
@@ -117,8 +117,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "-f", "--force", action="store_true", help="accept a rid that is not listed, such as a fenced one"
     )
-    parser.add_argument("--json", action="store_true", help="print one JSON object for each mount")
-    parser.add_argument("mounts", metavar="MOUNT", nargs="*", type=_mount, help="rid of a mount, or a host")
+    parser.add_argument("--json", action="store_true", help="print one JSON object for each node")
+    parser.add_argument("mounts", metavar="NODE", nargs="*", type=_mount, help="rid of a node, or a host")
     return parser
 
 

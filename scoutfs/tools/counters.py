@@ -12,11 +12,11 @@ from scoutfs.tools.quorum.control import control_above, read_counters
 from scoutfs.tools.reading.arguments import Parser, add_json
 
 _DESCRIPTION = """\
-Print the statistics counters of a mount, one a line, sorted by name.  They count from the time of the mount.  Their
-names are those of the original.
+Print the statistics counters of a mount, one per line, sorted by name.  They count from the time of the mount.  Their
+names are the same as in the kernel module.
 """
 _WHERE = """\
-DIRECTORY is any directory on a mount of mount.scoutfs or of the kernel module.
+DIRECTORY is any directory on a ScoutFS mount, user-space or kernel.
 """
 _EXAMPLES = """\
   scoutfs counters /mnt/scoutfs
@@ -28,12 +28,12 @@ _GAP = 2
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
-    status = "0 on success, 1 if the counters cannot be read, 64 for a wrong command line"
+    status = "0 on success, 1 if the counters cannot be read, 64 for a usage error"
     parser = Parser("scoutfs counters", description=_DESCRIPTION, examples=_EXAMPLES, status=status, where=_WHERE)
     parser.add_argument("-t", "--table", action="store_true", help="fill the width of the terminal with columns")
     parser.add_argument("-n", "--nonzero", action="store_true", help="omit counters that are 0")
     add_json(parser)
-    parser.add_argument("directory", metavar="DIRECTORY", nargs="?", default=".", help="the current one by default")
+    parser.add_argument("directory", metavar="DIRECTORY", nargs="?", default=".", help="default: the current directory")
     return parser.run(argv, _run)
 
 

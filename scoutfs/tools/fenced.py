@@ -55,8 +55,8 @@ _EPILOG = f"""\
 The configuration file is {CONFIG_FILE}, or the file that the variable
 {_PREFIX}CONFIG_FILE names; see scoutfs-fenced(8).
 
-exit status: 0 if ended by a signal, 1 if the configuration is missing or invalid or a mount was not fenced,
-64 for a wrong command line
+exit status: 0 if ended by a signal, 1 if the configuration is missing or invalid or a node was not fenced,
+64 for a usage error
 
 examples:
   scoutfs-fenced --check
@@ -132,7 +132,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         announce()
     except OSError as error:
-        _log_error(f"cannot lock a file in {run_directory()}: {error.strerror}: mounts will warn that no daemon runs")
+        _log_error(
+            f"cannot lock a file in {run_directory()}: {error.strerror}: nodes will warn that no daemon is running"
+        )
     try:
         # a stalled reader of the log must not prevent fencing
         with never_blocking(_STDOUT), never_blocking(_STDERR):
@@ -219,16 +221,16 @@ class Daemon:
         try:
             thread = start_thread(lambda: results.append(access()))
         except NoThread as error:
-            _log_error(f"{error}: the requests of mount {name} are delayed")
+            _log_error(f"{error}: the requests of node {name} are delayed")
             return None
         thread.join(ANSWER_TIME)
         if thread.is_alive():
             self._unresponsive[name] = thread
-            _log_error(f"mount {name} does not respond: its fence requests are delayed")
+            _log_error(f"node {name} is not responding: its fence requests are delayed")
             return None
         if blocked is not None:
             del self._unresponsive[name]
-            _log(f"mount {name} responds again")
+            _log(f"node {name} is responding again")
         return results[0] if results else None
 
 
@@ -271,14 +273,14 @@ def notify_ready() -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = CommandParser(
         prog="scoutfs-fenced",
-        description="Run a command for each mount that a ScoutFS server on this host requests to fence.",
+        description="Run a fence command for each node that a ScoutFS server on this host needs fenced.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     group = parser.add_mutually_exclusive_group()
     group.add_argument("--check", action="store_true", help="check the configuration and exit")
     group.add_argument(
-        "--once", action="store_true", help="handle the pending requests and exit; status 1 if a mount was not fenced"
+        "--once", action="store_true", help="handle the pending requests and exit; status 1 if a node was not fenced"
     )
     group.add_argument(
         "--test",
@@ -371,7 +373,7 @@ def _is_valid(request: PendingFence) -> bool:
 
 
 def _ending(status: int) -> str:
-    return f"was killed by signal {-status}" if status < 0 else f"ended with status {status}"
+    return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
 
 
 def _exit_quietly(number: int, frame: object) -> NoReturn:

@@ -15,20 +15,21 @@ from scoutfs.tools.arguments import CommandParser
 from scoutfs.tools.json_output import json_id, json_line
 
 _DESCRIPTION = """\
-Make and change the file for the mount option key_file.  Only mounts that have a key of this file can take part in the
-cluster, and their connections are encrypted.  Keep it out of the volume, and copy it over a safe way, such as ssh.
+Create or change the file for the key_file mount option.  Only nodes that hold a key from this file can join the
+cluster, and their connections are encrypted.  Store it outside the volume, and copy it over a secure channel, such as
+ssh.
 
 commands:
-  new         make FILE, with one key
+  new         create FILE with one key
   add         add a new key to FILE
   drop-old    remove the older of the two keys from FILE
-  list        change nothing
+  list        only print the key IDs
 
-Each command prints the IDs of the keys in FILE, the newest first.  To change the key of a mounted volume, run `add`,
-then `drop-old`.  After each of the two, copy FILE to all hosts, and remount on all hosts.
+Each command prints the IDs of the keys in FILE, the newest first.  To rotate the key of a mounted volume, run `add`,
+then `drop-old`.  After each step, copy FILE to all hosts, and remount on all hosts.
 """
 _EPILOG = """\
-exit status: 0 on success, 1 if nothing was changed, 64 for a wrong command line
+exit status: 0 on success, 1 if nothing was changed, 64 for a usage error
 
 examples:
   scoutfs key new /etc/scoutfs/key
@@ -43,10 +44,10 @@ def main(argv: Sequence[str]) -> int:
     args = _parser().parse_args(argv)
     keys = () if args.action == "new" else read_key_file(args.file).keys
     if args.action == "add" and len(keys) == KEYS_MAX:
-        text = "has a new key already: remount with it on all hosts, then run 'scoutfs key drop-old'"
+        text = "already has a new key: remount with it on all hosts, then run 'scoutfs key drop-old FILE'"
         raise ScoutfsError(f"{args.file} {text}", errno.EEXIST)
     if args.action == "drop-old" and len(keys) == 1:
-        raise ScoutfsError(f"{args.file} has only one key: run 'scoutfs key add' first", errno.ENOENT)
+        raise ScoutfsError(f"{args.file} has only one key: run 'scoutfs key add FILE' first", errno.ENOENT)
     if args.action != "list":
         keys = keys[:-1] if args.action == "drop-old" else (new_key(), *keys)
         write_key_file(args.file, KeyRing(keys), replace=args.action != "new")

@@ -15,11 +15,11 @@ from scoutfs.tools.quorum.control import control_above, reading
 from scoutfs.tools.reading.arguments import Parser, add_json
 
 _DESCRIPTION = """\
-List the locks of flock(2) and fcntl(2) that programs hold or wait for on all mounts of a volume, with host and process.
-Only root and the owner of the mount may do that.  `scoutfs ino-path` prints the paths of an inode.
+List the locks of flock(2) and fcntl(2) that programs hold or wait for on all nodes of a volume, with host and PID.
+Only root and the owner of the mount may do that.  `scoutfs ino-path -p DIR INO` prints the paths of an inode.
 """
 _WHERE = """\
-DIRECTORY is any directory on a mount of mount.scoutfs.  The kernel module keeps file locks on its own host.
+DIRECTORY is any directory on a user-space mount.  The kernel module keeps file locks local to each host.
 """
 _EXAMPLES = """\
   scoutfs locks /mnt/scoutfs
@@ -29,10 +29,10 @@ _COLUMNS = ("ino", "state", "kind", "mode", "start", "end", "host", "pid", "uid"
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; return the exit status."""
-    status = "0 on success, 1 if the list cannot be read or is incomplete, 64 for a wrong command line"
+    status = "0 on success, 1 if the list cannot be read or is incomplete, 64 for a usage error"
     parser = Parser("scoutfs locks", description=_DESCRIPTION, examples=_EXAMPLES, status=status, where=_WHERE)
     add_json(parser)
-    parser.add_argument("directory", metavar="DIRECTORY", nargs="?", default=".", help="the current one by default")
+    parser.add_argument("directory", metavar="DIRECTORY", nargs="?", default=".", help="default: the current directory")
     return parser.run(argv, _run)
 
 
@@ -51,7 +51,7 @@ def _run(args: argparse.Namespace) -> int:
         for row in rows:
             print("  ".join(map(str.ljust, row, widths)).rstrip())
     for mount in found["missing"]:
-        silent = f"mount {mount['rid']} at {mount['host']}" if mount["host"] else "no server with file locks"
-        text = "does not answer, so its locks are missing" if mount["host"] else "answers"
+        silent = f"node {mount['rid']} at {mount['host']}" if mount["host"] else "no server with file locks"
+        text = "is not responding, so its locks are missing" if mount["host"] else "answers"
         print(f"scoutfs locks: {silent} {text}: run scoutfs status", file=sys.stderr)
     return int(bool(found["missing"]))

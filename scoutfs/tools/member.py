@@ -29,11 +29,11 @@ List and change the members of a volume while it is mounted.  The command works 
 mounted, and prints the slots afterwards.  A change that is refused changes nothing.
 
 ADDRESS is HOST[:PORT] or [IPV6]:PORT; the default port is that of the other slots.  A host takes its new slot when it
-mounts the volume with quorum_slot_nr=auto or =N.  A client that is mounted with auto takes it by itself, another one
-with 'mount -o remount,quorum_slot_nr=N'.  The mount of a removed slot goes on as a client.
+mounts the volume with quorum_slot_nr=auto or =N.  A client that is mounted with auto takes it automatically; any other
+client needs 'mount -o remount,quorum_slot_nr=N DIR'.  A node whose slot is removed continues as a client.
 """
 _EPILOG = """\
-exit status: 0 on success, 1 if the change is refused or not done in time, 64 for a wrong command line
+exit status: 0 on success, 1 if the change is refused or times out, 64 for a usage error
 
 examples:
   scoutfs member list
@@ -47,8 +47,8 @@ _ACTIONS = {
     "list": "print the slots and their members",
     "add": "add a slot for a host",
     "remove": "remove slots; a leader hands over first",
-    "replace": "give a slot the address of another host; a lost mount in it is fenced first",
-    "lead": "hand the leadership over to the member of a slot",
+    "replace": "move a slot to another host; a failed node in it is fenced first",
+    "lead": "make the member of a slot the leader",
     "take-over": "after the loss of a majority: make the member of this host the leader, and remove the lost slots",
 }
 
@@ -102,7 +102,7 @@ def _wanted(report: StatusReport, args: argparse.Namespace) -> tuple[dict[int, S
             print(f"scoutfs member: slot {slot} is not in use, so it is added", file=sys.stderr)
     elif address in slots.values():
         slot = next(slot for slot in slots if slots[slot] == address)
-        raise ScoutfsError(f"slot {slot} has the address {address} already", errno.EEXIST)
+        raise ScoutfsError(f"slot {slot} already has the address {address}", errno.EEXIST)
     elif free := set(range(QUORUM_MAX_SLOTS)) - slots.keys():
         slot = min(free, key=lambda slot: (slot in quorum.doubtful, slot))
     else:
@@ -134,7 +134,7 @@ def _take_over(report: StatusReport, args: argparse.Namespace) -> None:
 
 def _send(mount: MountState, order: Order) -> None:
     if not (control := Path(mount.directory, NAME)).is_dir():
-        text = "this is a mount of the kernel module: run the command on a host with a mount of mount.scoutfs"
+        text = "this mount uses the kernel module: run the command on a host with a user-space mount"
         raise ScoutfsError(f"{mount.directory}: {text}", errno.EOPNOTSUPP)
     send_order(control, order, lambda text: print(f"scoutfs member: {text}", file=sys.stderr))
 
@@ -165,7 +165,10 @@ def _mount(report: StatusReport) -> MountState:
     """Return the mount of this host that gets the order: a member that has a server, if there is one."""
     mounts = [mount for mount in report.mounts if mount.view and not mount.is_offline]
     if not mounts:
-        remedy = "run the command on a host that has it mounted, or use 'scoutfs change-quorum-config --offline'"
+        remedy = (
+            "run the command on a host that has it mounted, or use 'scoutfs change-quorum-config --offline -Q"
+            " NR,ADDRESS,PORT META-DEVICE'"
+        )
         raise ScoutfsError(f"the volume is not mounted on this host: {remedy}", errno.ENOENT)
     return max(mounts, key=lambda mount: (mount.is_served, bool(mount.view and mount.view.status)))
 
@@ -179,7 +182,7 @@ def _used_slot(report: StatusReport, word: str) -> int:
 
 def _slot_number(word: str) -> int:
     if not (word.isascii() and word.isdigit() and int(word) < QUORUM_MAX_SLOTS):
-        raise BadValue(f"'{word}' is not the number of a slot")
+        raise BadValue(f"'{word}' is not a slot number")
     return int(word)
 
 
@@ -219,17 +222,19 @@ def _parser() -> argparse.ArgumentParser:
     for name, text in _ACTIONS.items():
         action = actions.add_parser(name, help=text, description=text, prog=f"scoutfs member {name}")
         if name in ("replace", "lead"):
-            action.add_argument("slot", metavar="SLOT", help="number of a slot")
+            action.add_argument("slot", metavar="SLOT", help="slot number")
         if name == "remove":
-            action.add_argument("slots", metavar="SLOT", nargs="+", help="number of a slot")
+            action.add_argument("slots", metavar="SLOT", nargs="+", help="slot number")
         if name in ("add", "replace"):
             action.add_argument("address", metavar="ADDRESS", help="HOST[:PORT] or [IPV6]:PORT")
         where = "mount point or metadata device; needed only if this host has several volumes mounted"
         action.add_argument("path", metavar="PATH", nargs="?", help=where)
-        action.add_argument("-p", "--path", dest="option_path", metavar="PATH", help="like the operand")
+        action.add_argument("-p", "--path", dest="option_path", metavar="PATH", help="same as the PATH operand")
         action.add_argument("--json", action="store_true", help="print one JSON object")
         if name in ("add", "remove", "replace"):
-            action.add_argument("--force", action="store_true", help="accept too few running members for an election")
+            action.add_argument(
+                "--force", action="store_true", help="proceed even if too few members would remain to elect a leader"
+            )
         if name == "take-over":
             action.add_argument("--keep-slots", action="store_true", help="keep the slots: their hosts will return")
         if name != "list":

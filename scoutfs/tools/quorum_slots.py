@@ -56,7 +56,7 @@ def parse_slot(text: str) -> tuple[int, SlotAddress]:
     address = literal_address(host) or _ipv4(host)
     invalid = f"invalid {kind}address '{host}' {where}"
     if address is None or address in ("0.0.0.0", "255.255.255.255"):
-        raise BadValue(invalid if split_port(host)[1] is None else f"{invalid}: the port follows after a comma")
+        raise BadValue(invalid if split_port(host)[1] is None else f"{invalid}: separate the port with a comma")
     if fault := address_fault(address):
         raise BadValue(f"{invalid}, members refuse it: it {fault}")
     return nr, SlotAddress(address, port)

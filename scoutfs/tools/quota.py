@@ -21,8 +21,8 @@ from scoutfs.tools.reading.arguments import add_json
 from scoutfs.tools.sizes import size_text
 
 _DESCRIPTION = """\
-Limit the space and the inodes of users, groups and projects.  The service scoutfs-archive does the counting, with or
-without an archive, so a limit takes effect up to 20 seconds late.  Offline data counts.
+Limit the space and the inodes of users, groups and projects.  The scoutfs-archive service tracks usage, with or
+without an archive, so a limit takes effect up to 20 seconds late.  Offline data is included.
 """
 
 
@@ -35,7 +35,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         owner.add_argument(f"-{kind[0]}", f"--{kind}", metavar="ID", help=f"limit this {kind}")
     parser.add_argument("size", metavar="SIZE", nargs="?", help="limit in bytes, with K, M, G, T or P")
     parser.add_argument("-i", "--inodes", metavar="N", help="limit for the number of files and directories")
-    add_json(actions.add("report", "print the use and the limits", "/mnt", _report))
+    add_json(actions.add("report", "print usage and limits", "/mnt", _report))
     return actions.run(argv)
 
 
@@ -64,9 +64,9 @@ def _report(args: argparse.Namespace) -> int:
         heads = "kind", "id", ">used", ">limit", ">inodes", ">limit", ""
         print(*plain_lines(Table("", heads, tuple(map(_row, found)))), sep="\n")
     else:
-        print("Nothing is counted before the first limit: see scoutfs quota set")
+        print("Usage is not tracked until a limit is set: see scoutfs quota set --help")
     if found and (status := read_status(root)) and (not status.worker or status.count_age is None):
-        text = "the first count has not ended" if status.worker else f"no host counts: {START}"
+        text = "the first scan has not finished" if status.worker else f"no host is tracking usage: {START}"
         print(f"scoutfs: quota: the numbers are out of date, because {text}", file=sys.stderr)
         return 1
     return 0

@@ -21,12 +21,12 @@ FAILED, NOT_EXECUTABLE, NOT_FOUND = 125, 126, 127
 """Exit statuses of env(1)."""
 
 _DESCRIPTION = """\
-Run a program for which /sys/fs/scoutfs has a directory for each mount of this host, as with the kernel module.  That
-includes later mounts.  The program gets a mount namespace of its own, which needs CAP_SYS_ADMIN.  It replaces this
+Run a program that expects the kernel module's /sys/fs/scoutfs.  It sees a directory there for each mount on this host,
+including later mounts.  The program gets a mount namespace of its own, which needs CAP_SYS_ADMIN.  It replaces this
 process, so signals and the exit status are its own."""
 _EPILOG = """\
 exit status: that of the program; 125 if /sys/fs/scoutfs cannot be provided, 126 if the program cannot be executed,
-127 if it is not found, 64 for a wrong command line
+127 if it is not found, 64 for a usage error
 
 examples:
   scoutfs run -- ls /sys/fs/scoutfs

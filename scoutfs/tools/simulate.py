@@ -36,10 +36,10 @@ def add_parser(subparsers: Any) -> None:
         help="run a simulated cluster from a seed and print a timeline",
         description="Simulate the elections and the fencing of a cluster in virtual time, with random faults\n"
         "from a seed, and check the invariants of the protocol after each step.  The same seed gives the same run.",
-        epilog=f"scenarios:\n{scenarios}\n\n"
-        "exit status: 0 if all invariants held and the output matches the transcript,\n"
-        "1 if not, 64 for a wrong command line\n\n"
-        f"examples:\n{examples}",
+        epilog=(
+            f"scenarios:\n{scenarios}\n\nexit status: 0 if all invariants held and the output matches the"
+            f" transcript,\n1 if not, 64 for a usage error\n\nexamples:\n{examples}"
+        ),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
@@ -58,7 +58,7 @@ def add_parser(subparsers: Any) -> None:
         "--transcript",
         type=Path,
         metavar="FILE",
-        help="run the commands of a text file instead, and show differences to the expected output",
+        help="run the commands of a text file instead, and show differences from the expected output",
     )
     parser.add_argument(
         "--rewrite", action="store_true", help="with --transcript: write the actual output into the file (not in CI)"
@@ -154,7 +154,7 @@ def _parameters(args: argparse.Namespace) -> dict[str, Any]:
 
 def _natural(text: str) -> int:
     if not text.isdecimal():
-        raise argparse.ArgumentTypeError(f"'{text}' is not a natural number")
+        raise argparse.ArgumentTypeError(f"'{text}' is not a non-negative integer")
     return int(text)
 
 

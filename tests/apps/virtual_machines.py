@@ -1,4 +1,4 @@
-"""The commands of docs/virtual-machines.md, run on separate hosts with a libvirt daemon each.
+"""The commands of docs/how-to/virtual-machines.md, run on separate hosts with a libvirt daemon each.
 
 On the page, `a# COMMAND` runs on host a, and the lines below it are parts of its output.  A command must succeed unless
 such a line is one of `_REFUSALS`.
@@ -24,7 +24,7 @@ from tests.mounted.hosts import Hosts, hosts_in
 NAME = "virtual-machines"
 PACKAGES = ("libvirt-clients", "libvirt-daemon", "libvirt-daemon-driver-qemu", "qemu-system-x86", "qemu-utils")
 
-_PAGE = Path(__file__).parents[2] / "docs" / f"{NAME}.md"
+_PAGE = Path(__file__).parents[2] / "docs/how-to" / f"{NAME}.md"
 _STEP = re.compile(r"^    (?:\((\w) loses power\)|(\w)# (.*)((?:\n    (?!\w# |\().*)*))", re.MULTILINE)
 _REFUSALS = ('Failed to get "write" lock', "Migration without shared storage is unsafe")
 _TIMEOUT = 240.0

@@ -30,7 +30,7 @@ def catalog(number: int, *lines: dict[str, object]) -> bytes:
 
 def test_the_defaults_are_those_of_the_documents():
     settings = [f"{name}={value}" for name, value in POLICY.settings().items()]
-    assert " ".join(settings[2:]) in (Path(__file__).parents[2] / "docs/archiving.md").read_text()
+    assert " ".join(settings[2:]) in (Path(__file__).parents[2] / "docs/how-to/archiving.md").read_text()
     assert Policy.parse(POLICY.changed(settings).build()) == POLICY
 
 

@@ -79,7 +79,7 @@ async def test_mounts_that_write_together_get_enospc_only_on_a_full_volume() -> 
 
 async def test_a_mount_without_room_is_refused_until_another_one_leaves() -> None:
     async with cluster_on(MemoryIO(new_images(256 * MIB, GIB))) as cluster:
-        with pytest.raises(ScoutfsError, match="too little free metadata for another mount") as caught:
+        with pytest.raises(ScoutfsError, match="too little free metadata for another read-write node") as caught:
             await mount_idle(cluster, 30)
         assert caught.value.errno == errno.ENOSPC
         *admitted, refused = cluster.mounts

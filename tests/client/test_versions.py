@@ -1,4 +1,4 @@
-"""Data versions and fdatasync, with a power cut at every write (docs/decisions/data-versions.md)."""
+"""Data versions and fdatasync, with a power cut at every write (docs/design.md#data-versions)."""
 
 from __future__ import annotations
 

@@ -127,7 +127,7 @@ def test_a_clean_release_leaves_no_file_and_can_be_repeated(directory: Path) -> 
 
 def test_a_registration_that_cannot_be_written_is_one_clear_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(ScoutfsError, match=r"cannot register the mount in .*Not a directory"):
+    with pytest.raises(ScoutfsError, match=r"cannot register the node in .*Not a directory"):
         Registration.create(fsid=FSID, rid=RID, directory=tmp_path / "file" / "mounts")
 
 

@@ -261,7 +261,7 @@ async def test_the_log_says_what_to_do_without_a_daemon() -> None:
     async with fences(daemon_runs=False) as f:
         f.requests.start(0xAB, "10.0.0.1", LEADER)
         await until(f.requests.snapshot)
-        text = "scoutfs-fenced does not run on this host: make sure that 10.0.0.1 is off, then run"
+        text = "scoutfs-fenced is not running on this host: make sure that 10.0.0.1 is off, then run"
         confirm = "scoutfs confirm-dead 00000000000000ab"
         assert f.lines[1:] == [(logging.WARNING, f"{text}: {confirm}")]
 

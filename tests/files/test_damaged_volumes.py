@@ -134,7 +134,7 @@ def test_without_the_super_block_of_the_data_device_nothing_is_lost(killed: Devi
             for path, inode in walk(files):
                 assert described(files, inode, expected[path]) == expected_fields(expected[path]), path
     ((text, lost),) = killed.reports
-    assert "super block of the data device: " in text
+    assert "superblock of the data device: " in text
     assert not lost
 
 
@@ -151,5 +151,5 @@ def test_without_the_super_block_of_the_metadata_device_all_leaves_are_found(mer
 
 
 def test_the_devices_of_two_volumes_are_refused_although_damage_is_accepted(killed: Devices, merged: Devices) -> None:
-    with pytest.raises(VolumeError, match="the two devices are of different volumes"):
+    with pytest.raises(VolumeError, match="the two devices belong to different volumes"):
         Devices(killed.meta, merged.data).open()

@@ -126,7 +126,7 @@ def test_an_erased_super_block_is_damage():
     volume = Corruption("mkfs-v2")
     volume.meta.write(SUPER, bytes(4096))
     (finding,) = volume.check().report.findings()
-    assert finding.text == "meta: the super block fails verification: it has only zeros"
+    assert finding.text == "meta: the superblock fails verification: it contains only zeros"
 
 
 def test_a_later_format_version_is_refused():

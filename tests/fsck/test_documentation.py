@@ -1,4 +1,4 @@
-"""Tests that the table of findings in docs/fsck.md matches the program."""
+"""Tests that the table of findings in docs/reference/fsck-findings.md matches the program."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from scoutfs.fsck import messages_files, messages_metadata
 from scoutfs.fsck.kinds import Kind, Severity
 from tests.fsck.damage import DAMAGE
 
-TEXT = (Path(__file__).parents[2] / "docs" / "fsck.md").read_text()
+TEXT = (Path(__file__).parents[2] / "docs/reference/fsck-findings.md").read_text()
 
 
 def test_every_kind_is_documented_with_its_message_and_meaning():
@@ -28,7 +28,7 @@ def test_every_message_belongs_to_a_kind():
 
 
 def test_damage_with_several_findings_is_documented():
-    section = TEXT.partition("## What follows from what")[2]
+    section = TEXT.partition("## Related findings")[2]
     for damage in DAMAGE.values():
         row = f"| {damage.name.replace('_', ' ')} | " + ", ".join(f"`{code}`" for code in sorted(damage.errors)) + " |"
         assert (row in section) == (len(damage.errors) > 1)

@@ -56,7 +56,7 @@ def test_an_error_has_its_text_and_number(error: Exception, text: str, number: i
 
 
 def test_a_child_that_dies() -> None:
-    with pytest.raises(ScoutfsError, match=r"^x: the process that reads it has ended$"):
+    with pytest.raises(ScoutfsError, match=r"^x: the reader process has exited$"):
         Isolated("x", os.abort).result(soon())
 
 

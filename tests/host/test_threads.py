@@ -114,7 +114,7 @@ async def test_calls_that_were_left_behind_hold_up_only_those_of_their_function(
 
 def test_a_pool_without_its_reserve_is_an_error(limit: Limit) -> None:
     limit.left = 0
-    with pytest.raises(NoThread, match="limit of tasks"):
+    with pytest.raises(NoThread, match="task limit"):
         WorkerPool(1, print)
 
 

@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from tests.hosts.guests import NETWORKS, Guest, eventually
 
-GUIDE = Path(__file__).parents[2] / "docs" / "user-guide.md"
+GUIDE = Path(__file__).parents[2] / "docs/how-to/iscsi-cluster.md"
 
 _WWNS = tuple(f"6001405{lun:08}{0:017}" for lun in range(3))
 """Names that the target derives from the serial numbers of the devices."""
@@ -35,9 +35,8 @@ def on_all(hosts: Iterable[Guest], action: Callable[[Guest], _Result]) -> list[_
 
 
 def guide_blocks() -> list[str]:
-    """Return the indented blocks of the section "Several hosts"."""
-    section = GUIDE.read_text().partition("\n### Several hosts\n")[2].partition("\n#")[0]
-    return [textwrap.dedent(block).strip() for block in re.findall(r"(?<=\n\n)(?: {4,}.*\n)+", section)]
+    """Return the indented blocks of the guide."""
+    return [textwrap.dedent(block).strip() for block in re.findall(r"(?<=\n\n)(?: {4,}.*\n)+", GUIDE.read_text())]
 
 
 class Writer:

@@ -96,7 +96,7 @@ def test_set_up_needs_nothing_else(cluster: Cluster) -> None:
     first.run("mount -o remount /mnt")
 
     second_mount = f"mount -t scoutfs -o metadev_path={cluster.meta} {cluster.data} /srv"
-    assert "has only one key" in first.attempt(second_mount)[1]
+    assert "only one reservation key" in first.attempt(second_mount)[1]
     first.run(f"{second_mount} -o ro,wait; ls /srv/shared; umount /srv")
 
 
@@ -119,10 +119,10 @@ def test_tools_take_part(cluster: Cluster) -> None:
     for tool, refusal, left in (
         (
             f"fsck.scoutfs -y --offline {spare} || [ $? = 1 ]",
-            "a tool such as fsck.scoutfs has fenced this mount",
+            "a tool such as fsck.scoutfs has fenced this node",
             f"1 registered reservation key follows:\n    {PLACEHOLDER}",
         ),
-        (f"mkfs.scoutfs -ffA {slot} {spare}", "has another volume now", "NO registered"),
+        (f"mkfs.scoutfs -ffA {slot} {spare}", "now holds a different volume", "NO registered"),
     ):
         second.run(f"{mount}; echo text >/srv/file; scoutfs sync /srv")
         second.freeze()
@@ -205,7 +205,7 @@ def test_clone_with_the_initiator_name(cluster: Cluster, is_fenced: bool) -> Non
         raw = original.start(f"dd if=/dev/zero of={cluster.data} bs=4K seek=63 count=1 oflag=direct")
         leader.run(f"echo new | {overwrite}")
     with cluster.clone(identity=original.number, address=4) as clone:
-        assert f"test:{original} of mount {rid:016x} at 10.0.0.{original.number}" in refusal_at_boot(clone)
+        assert f"test:{original} of node {rid:016x} at 10.0.0.{original.number}" in refusal_at_boot(clone)
     if is_fenced:
         original.connect("cluster", "path1")
         with writer, raw:
@@ -226,7 +226,7 @@ def test_host_with_the_address_of_the_leader(cluster: Cluster, is_copy: bool) ->
     rids = on_all(cluster.hosts, cluster.rid)
     cluster.copy_disk(leader)
     with cluster.clone(identity=leader.number if is_copy else 4, address=leader.number) as clone:
-        assert f"mount {cluster.rid(leader):016x} is alive on another host" in refusal_at_boot(clone)
+        assert f"node {cluster.rid(leader):016x} is alive on another host" in refusal_at_boot(clone)
     assert on_all(cluster.hosts, cluster.rid) == rids
 
 
@@ -452,7 +452,7 @@ def test_multipath_fences_a_path_with_another_key(cluster: Cluster) -> None:
         waiting_write.settimeout(STEP_TIMEOUT)
         assert "Invalid exchange" in waiting_write.makefile().read()
     log = leader.run("journalctl -q -b -t scoutfs -o cat")
-    assert re.findall(rf"removed the key (\w+) .* {rid:016x}", log) == ["0xa2"]
+    assert re.findall(rf"also removed key (\w+) .* {rid:016x}", log) == ["0xa2"]
     lost.connect("cluster", "path1")
     lost.run("while multipath -ll | grep -E 'failed|faulty'; do sleep 1; done; umount /mnt; mount /mnt")
 

@@ -168,7 +168,7 @@ async def test_a_key_is_removed_only_if_each_client_has_another_and_ends_its_con
         ahead = await greet(await server.connect(), OLD, NEW)
         assert behind
         assert ahead
-        assert f"the mount at {KNOWN} has only key {OLD.id:016x}" in server.keys.take(NEW.text)
+        assert f"the node at {KNOWN} has only key {OLD.id:016x}" in server.keys.take(NEW.text)
         assert server.keys.ring == KeyRing((NEW, OLD))
         await behind.aclose()
         assert await server.refusal() == "closed by the peer"

@@ -44,7 +44,7 @@ def test_the_command_makes_and_changes_a_file(tmp_path: Path, capsys: pytest.Cap
     assert "has only one key" in refused("drop-old")
     new, kept = run("add")
     assert kept == old != new
-    assert "has a new key already" in refused("add")
+    assert "already has a new key" in refused("add")
     assert run("drop-old") == run("list") == [new]
 
 

@@ -125,7 +125,7 @@ async def test_a_stranger_cannot_depose(cluster: Cluster, keys: Keys, autojump_c
             cluster.inject(data, 2, leader.slot)
         await trio.sleep(TIMEOUT)
         assert ("stop" in leader.server.log) == (not keys)
-        assert sum("was not made with a key" in text for _, text in leader.lines) == len(keys)
+        assert sum("failed authentication" in text for _, text in leader.lines) == len(keys)
 
 
 @EITHER
@@ -219,7 +219,7 @@ def test_a_mount_needs_a_key_of_each_member_of_the_cluster(cluster: Cluster):
     with contextlib.closing(cluster.disk.open()) as volume:
         blocks = {0: begun(0, NEW, OLD, leads=True), 1: begun(1, NEW), 2: begun(2)}
         assert refusal(volume, blocks, [NEW.id]) == ""
-        assert f"slot 1 has key {NEW.id:016x}, and this mount has key {OLD.id:016x}" in refusal(
+        assert f"slot 1 has key {NEW.id:016x}, and this node has key {OLD.id:016x}" in refusal(
             volume, blocks, [OLD.id]
         )
         assert refusal(volume, blocks, []).endswith("confirm-dead -m DEVICE 0000000000000001 0000000000000002")
@@ -236,7 +236,7 @@ def test_only_a_kernel_module_that_leads_or_belongs_refuses_a_key(cluster: Clust
         cluster.disk.change(1, (Event.BEGIN, 0xB, 0), (Event.TERM, 0xB, 7))
         assert text(OLD) == "", "its mount was aborted, or waits in vain"
         cluster.disk.change(1, (Event.ELECT, 0xB, 7))
-        assert "the leader in slot 1 is a mount of the kernel module" in text(OLD)
+        assert "the leader in slot 1 runs the kernel module" in text(OLD)
         assert "without key_file" not in text(OLD)
         cluster.disk.change(1, (Event.STOP, 0xB, 7), (Event.END, 0xB, 7))
         assert text(OLD) == ""
@@ -252,7 +252,7 @@ async def test_a_member_with_a_key_warns_of_the_kernel_module(cluster: Cluster, 
         leader, _ = await elected(members)
         cluster.disk.change(2, (Event.BEGIN, 0xB, 0))
         await trio.sleep(5)
-        assert sum("slot 2 has a mount of the kernel module" in text for _, text in leader.lines) == len(keys)
+        assert sum("slot 2 runs the kernel module" in text for _, text in leader.lines) == len(keys)
 
 
 @EITHER

@@ -93,7 +93,7 @@ def test_a_second_mount_of_a_slot_is_refused(start: Start, disk: Disk) -> None:
     before = disk.raw()
     second = start(rid=RIDS[1])
     assert second.refused is not None
-    assert "another mount on this host uses the slot" in second.refused
+    assert "another node on this host uses the slot" in second.refused
     assert second.process.wait(timeout=10) == 0
     assert disk.raw() == before
     assert mount.facts()["leader"]
@@ -107,7 +107,7 @@ def test_an_absent_slot_is_refused_before_anything_is_started(start: Start) -> N
 
 def test_a_member_that_cannot_start_is_one_error(start: Start) -> None:
     refused = start(server="unbuildable").refused
-    assert refused == "the member process ended during its start"
+    assert refused == "the member process exited during startup"
 
 
 @pytest.mark.parametrize("attempt", range(5))
@@ -119,15 +119,15 @@ def test_a_member_with_a_damaged_block_is_refused_with_the_reason(start: Start, 
     assert refused is not None
     # the member must not report its start first
     assert re.match(
-        r"the member process failed: cannot read the own block of quorum slot 0: /.*: quorum block 17: ", refused
+        r"the member process failed: cannot read this node's block in quorum slot 0: /.*: quorum block 17: ", refused
     )
 
 
 def test_a_defect_ends_the_member_process_with_its_traceback_in_the_log(start: Start, disk: Disk) -> None:
     mount = start(server="broken")
-    mount.wait(lambda event: "(defect in the member: ZeroDivisionError: a defect)" in event.get("log", ""))
+    mount.wait(lambda event: "(internal error in the member: ZeroDivisionError: a defect)" in event.get("log", ""))
     assert any("in start" in line for line in mount.log())
-    mount.wait(lambda event: "has started again" in event.get("log", ""))
+    mount.wait(lambda event: "has restarted" in event.get("log", ""))
 
 
 def test_signals_to_the_group_leave_the_decision_to_the_mount(start: Start) -> None:
@@ -156,7 +156,7 @@ def test_a_killed_leader_starts_again_and_records_its_stop(start: Start, disk: D
     mount = start(0, free_config([0, 1]))
     mount.wait_for(event=3)
     os.kill(mount.member, signal.SIGKILL)
-    mount.wait(lambda event: "ended unexpectedly (killed by signal 9)" in event.get("log", ""))
+    mount.wait(lambda event: "exited unexpectedly (killed by signal 9)" in event.get("log", ""))
     facts = mount.wait_for(alive=True, event=3, term=2)
     assert disk.terms(0) == {"BEGIN": 1, "STOP": 1, "TERM": 2, "ELECT": 2, "FENCE": 2}
     (record,) = (tmp_path / "registrations").iterdir()
@@ -179,7 +179,7 @@ def test_the_mount_records_the_end_of_a_member_without_a_supervisor(start: Start
         block = os.pread(file.fileno(), 4096, 18 * 4096)
         os.pwrite(file.fileno(), b"XXXX", 18 * 4096 + 4)
         os.kill(supervisor, signal.SIGKILL)
-        mount.wait(lambda event: "cannot record the end of the member" in event.get("log", ""))
+        mount.wait(lambda event: "cannot record the member's exit" in event.get("log", ""))
         assert "END" not in disk.terms(0)
         os.pwrite(file.fileno(), block, 18 * 4096)
     wait_until(lambda: "END" in disk.terms(0))
@@ -225,7 +225,7 @@ def test_forced_unmount_writes_nothing_more(start: Start, disk: Disk) -> None:
     raw = disk.raw()
     mount.say("kill")
     mount.wait_for(alive=False)
-    assert not [line for line in mount.log() if "has ended" in line or "unexpectedly" in line]
+    assert not [line for line in mount.log() if "has exited" in line or "unexpectedly" in line]
     assert disk.raw() == raw
     assert disk.terms(0) == {"BEGIN": 0, "TERM": 1, "ELECT": 1, "FENCE": 1}
 

@@ -137,14 +137,14 @@ def test_fence():
     assert parse_options("").local_fencing
     assert not parse_options("fence=agent").local_fencing
     assert parse_options("fence=agent,fence=local").local_fencing
-    assert refusal("fence=never") == 'invalid fence value "never": allowed is local or agent'
+    assert refusal("fence=never") == 'invalid fence value "never": expected local or agent'
     assert "local or agent" in refusal("fence")
 
 
 def test_on_fence():
     assert parse_options("").rejoins
     assert not parse_options("on_fence=stay").rejoins
-    assert refusal("on_fence=panic") == 'invalid on_fence value "panic": allowed is rejoin or stay'
+    assert refusal("on_fence=panic") == 'invalid on_fence value "panic": expected rejoin or stay'
 
 
 def test_lost_lock_signal():

@@ -1,4 +1,4 @@
-"""The incremental backup of `docs/backup.md`, with the program and the command from there."""
+"""The incremental backup of `docs/how-to/backup.md`, with the program and the command from there."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from scoutfs.host.waiting import within
 from tests.budget import SEED, budget, soak
 from tests.mounted.cluster import Cluster
 
-DOCUMENT = Path(__file__).parents[2] / "docs" / "backup.md"
+DOCUMENT = Path(__file__).parents[2] / "docs/how-to/backup.md"
 
 
 def the_program() -> str:
@@ -30,7 +30,7 @@ def the_program() -> str:
 
 def the_command(source: Path, target: Path) -> list[str]:
     """Return the command of the document that copies what is in the file `list`."""
-    command = re.search(r"^    (rsync .*--files-from=list) /mnt/snap/ /backup/$", DOCUMENT.read_text(), re.MULTILINE)
+    command = re.search(r"^    (rsync .*--files-from=list) /snap/ /backup/$", DOCUMENT.read_text(), re.MULTILINE)
     assert command
     return [*shlex.split(command[1]), f"{source}/", f"{target}/"]
 

@@ -224,7 +224,7 @@ def test_read_only_devices(cluster: Cluster):
     for device, options in ((data, ""), (meta, "ro"), (meta, "")):
         with cluster.read_only(device):
             text = refused(cluster, data, volume.options(0, options))
-            assert f"{device}: the device is read-only: 'blockdev --setrw {device}' may change that" in text
+            assert f"{device}: the device is read-only: try 'blockdev --setrw {device}'" in text
     with cluster.read_only(data):
         # a read-only member does not write there
         cluster.mount(volume, 0, "ro,wait=20").umount()
@@ -243,7 +243,7 @@ def test_a_mount_without_room_is_refused_and_the_others_continue(cluster: Cluste
     while not (done := cluster.try_mount(image, "rw", f"c{len(directories)}")).returncode:
         directories.append(cluster.directory / f"c{len(directories)}")
         assert len(directories) < 5
-    assert (done.returncode, "too little free metadata for another mount" in done.stderr) == (32, True)
+    assert (done.returncode, "too little free metadata for another read-write node" in done.stderr) == (32, True)
     assert len(cluster.mounted()) == len(directories)
     cluster.mount(volume, None, "ro", "wait=20", name="reader")
     for directory in directories:

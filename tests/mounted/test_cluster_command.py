@@ -126,7 +126,7 @@ def its_hosts_have_faults(cluster: Cluster, directory: Path) -> None:
 def its_members_are_paused_and_killed(cluster: Cluster, directory: Path) -> None:
     without_rights = ("setpriv", "--bounding-set=-net_admin", "--inh-caps=-net_admin")
     done = cluster.run(*without_rights, "scoutfs", "cluster", "up", "-o", SLOW, "2", str(directory), timeout=100)
-    assert done.stderr.startswith("scoutfs: no separate hosts, all members are on this one: ")
+    assert done.stderr.startswith("scoutfs: cannot create separate hosts, so all members run on this one: ")
     table = done.stdout.splitlines()
     assert [line.split()[0] for line in table] == ["DIRECTORY", f"{directory}/0", f"{directory}/1", "volume:"]
     assert "this needs separate hosts" in command(cluster, "cut", directory, "0", status=1)
@@ -135,7 +135,7 @@ def its_members_are_paused_and_killed(cluster: Cluster, directory: Path) -> None
     before = members(cluster, directory)
     command(cluster, "pause", directory, "0", "1")
     assert [member["state"] for member in members(cluster, directory)] == ["paused", "paused"]
-    assert "there is no leader at present" in command(cluster, "kill", directory, "leader", status=1)
+    assert "there is no leader at the moment" in command(cluster, "kill", directory, "leader", status=1)
     command(cluster, "resume", directory, "0", "1")
     command(cluster, "kill", directory, "0")
     found = members(cluster, directory)

@@ -88,7 +88,7 @@ def test_a_mount_whose_supervisor_is_killed_goes_on_as_a_client(patient: Hosts, 
     client = patient.mounts[members.pop(0 if role == "leader" else 1)]
     (client.directory / "file").write_text("not synced")
     client.kill(signal.SIGKILL, "supervisor")
-    wait_until(lambda: "the end of the member is recorded" in client.log(), "the record")
+    wait_until(lambda: "the member's exit is recorded" in client.log(), "the record")
     while members:
         leader = patient.await_leader(*members)
         mount = patient.mounts[leader]
@@ -104,7 +104,7 @@ def test_a_member_process_that_dies_starts_again(patient: Hosts):
     for mount in (follower, leader):
         (mount.directory / mount.rid).write_text("not synced")
         mount.kill(signal.SIGKILL, "member")
-        wait_until(lambda mount=mount: "the member has started again" in mount.log(), "the next member process")
+        wait_until(lambda mount=mount: "the member has restarted" in mount.log(), "the next member process")
         mount.note_pids()
     patient.await_leader(*patient.mounts)
     for mount in patient.mounts.values():
@@ -170,7 +170,7 @@ def test_a_member_whose_port_is_in_use_logs_it_once_and_another_one_leads(cluste
         elected = first.control("counters/quorum_elected")
         wait_until(lambda: int(elected.read_text()) >= 3, "three elections of a member that cannot serve")
         lines = [line for line in first.log().splitlines() if ": server " in line]
-        assert [line for line in lines if "another program has this TCP port, end it" in line] == lines[1:2]
+        assert [line for line in lines if "another program is using this TCP port: stop it" in line] == lines[1:2]
         assert len(lines) == 4, "and that it was started and stopped, once"
         second = cluster.mount(volume, 1, FAST, "wait=20")
         cluster.await_usable([first, second])
@@ -295,7 +295,7 @@ def test_a_mount_waits_for_the_last_writes_of_a_killed_one(cluster: Cluster, fro
     started = cluster.start("mount.scoutfs", "-o", volume.options(0, "wait=20"), str(image), str(killed.directory))
     assert started.stderr is not None
     line = within(20.0, started.stderr.readline)
-    assert "quorum_slot_nr=0: waiting for the last writes of a killed mount, process" in line
+    assert "quorum_slot_nr=0: waiting for the last writes of a killed node, process" in line
     assert not killed.processes_gone()
     subprocess.run(["fsfreeze", "--unfreeze", str(frozen_later)], check=True, timeout=30)
     _, errors = started.communicate(timeout=30)

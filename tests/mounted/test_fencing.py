@@ -146,7 +146,7 @@ def a_client_of_this_host(cluster: Cluster) -> None:
     rid = client.rid
     client.kill()
     # the server and its own mount both look at the record
-    proofs = ("no process holds its lock", f"mount {member.rid} of its host has proof of its death")
+    proofs = ("no process holds its lock", f"node {member.rid} on the same host has proved it dead")
     wait_until(
         lambda: any(f"fenced rid {rid}: {proof}" in member.log() for proof in proofs),
         "fencing by the host",
@@ -173,7 +173,7 @@ def nobody_can_fence(hosts: Hosts) -> None:
         return found[0]
 
     def failures(error: str) -> int:
-        text = f"server failed to fence previous leaders: mount {rid} {error}"
+        text = f"server failed to fence previous leaders: node {rid} {error}"
         return sum(mount.log().count(text) for mount in rest)
 
     leader.umount("-f")

@@ -1,4 +1,4 @@
-"""The kernel gets the size of a growing file in time, without harm to its pages (docs/decisions/file-sizes.md)."""
+"""The kernel gets the size of a growing file in time, without harm to its pages (docs/design.md#file-sizes)."""
 
 from __future__ import annotations
 

@@ -99,12 +99,12 @@ def test_a_mount_without_a_cluster_detects_another_writer(built: Built):
     built.commit()
     mount = built.mount("ro", "norecovery")
     assert os.listdir(mount.directory) == ["d"]
-    assert "another mount writes" not in mount.log()
+    assert "another node is writing to" not in mount.log()
     built.builder.add(directory, b"f", REGULAR)
     built.commit()
     wipe(built)
     wait_until(lambda: os.listdir(mount.directory / "d") == ["f"], "the new name")
-    assert mount.log().count("another mount writes the volume") == 1
+    assert mount.log().count("another node is writing to the volume") == 1
     assert mount.read("errors") == ""
 
 

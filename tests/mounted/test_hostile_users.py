@@ -1,4 +1,4 @@
-"""No user makes a mount, or the programs of others, wait (docs/decisions/waits-and-users.md)."""
+"""No user makes a mount, or the programs of others, wait (spec 05 §10.7)."""
 
 from __future__ import annotations
 

@@ -402,7 +402,7 @@ def _check_out_of_reach(directory: Path, copy: Path) -> None:
     scoutfs("stage", "-V", version, copy, directory / "file")
     assert scoutfs("get-attr-x", "-f", directory / "file") == "0\n"
     assert (directory / "file").read_bytes() == data
-    assert "out of reach" in scoutfs("set-attr-x", "-p", "7", directory, status=1)
+    assert "inaccessible" in scoutfs("set-attr-x", "-p", "7", directory, status=1)
 
 
 def test_a_read_only_mount_answers_queries(mounts: list[Mount], top: Path):
@@ -441,7 +441,7 @@ def test_commands_need_only_the_ioctls_of_the_kernel_module(
     os.setxattr(file, "scoutfs.hide.one", b"")
     (top / "new").touch()
     ino = file.stat().st_ino
-    assert "another data version" in scoutfs("release", "-V", "9", file, status=1)
+    assert "a different data version" in scoutfs("release", "-V", "9", file, status=1)
     scoutfs("release", "-V", "2", file)
     reader = started(file.read_bytes)
     wait_until(lambda: "read(" in mounts[0].read("requests"), "a blocked read")
@@ -481,7 +481,7 @@ def test_ctrl_c_ends_a_command_that_waits_in_an_ioctl(mounts: list[Mount], top: 
 
 @pytest.mark.parametrize("language", ["c", "python"])
 def test_the_examples_of_the_guide(top: Path, tmp_path: Path, language: str):
-    chapter = (PROJECT / "docs/user-guide.md").read_text().partition("\n## Programs for ScoutFS\n")[2]
+    chapter = (PROJECT / "docs/reference/archive-interfaces.md").read_text()
     code = textwrap.dedent(re.search(rf"```{language}\n(.*?)```", chapter, re.DOTALL)[1])
     command = [BIN / "python", "-c", code]
     if language == "c":

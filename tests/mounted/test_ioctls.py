@@ -228,7 +228,7 @@ def test_readers_block_until_data_is_staged_and_get_the_right_bytes(mounts: list
     file.write_bytes(contents)
     before = file.stat()
     version = scoutfs("get-attr-x", "-v", file).strip()
-    assert "has contents of version" in scoutfs("release", "-V", "99", file, status=1)
+    assert "has data version" in scoutfs("release", "-V", "99", file, status=1)
     scoutfs("release", "-V", version, file)
     assert scoutfs("get-attr-x", "-n", "-f", second.directory / "released") == "online_blocks: 0\noffline_blocks: 701\n"
     readers = [first.cluster.start("sha256sum", str(mount.directory / "released")) for mount in mounts]
@@ -287,7 +287,7 @@ def test_pages_are_invalidated_when_a_request_changes_a_file(mounts: list[Mount]
             version = scoutfs("get-attr-x", "-v", directory / "kept").strip()
             mapped[0] = 200
             # the store changes the data version, which the archive does not have
-            assert "has contents of version" in scoutfs("release", "-V", version, directory / "kept", status=1)
+            assert "has data version" in scoutfs("release", "-V", version, directory / "kept", status=1)
             assert mapped[:2] == b"\xc8\x01"
             os.truncate(directory / "kept", 0)
             os.truncate(directory / "kept", len(old))
@@ -486,7 +486,7 @@ def test_a_mounted_volume_can_grow(cluster: Cluster):
         os.truncate(device, 80 << 30)
     grown = "metadata: 80.00GB, was 30.00GB\ndata: 80.00GB, was 40.00GB\n"
     assert scoutfs("resize-devices", "-p", mount.directory) == grown
-    assert "uses the whole device already" in scoutfs("resize-devices", "-p", mount.directory)
+    assert "already uses the whole device" in scoutfs("resize-devices", "-p", mount.directory)
     assert int(scoutfs(*blocks)) == (80 << 30) // 4096
     for number in range(20):
         with open(mount.directory / str(number), "wb") as file:

@@ -37,11 +37,11 @@ def test_after_a_mount_of_the_module_clients_say_farewell_and_a_key_is_refused(m
     hosts.clusters[1].mount_command = "mount.scoutfs"
     client = hosts.mount(1, "wait=30")
     last = Umount(hosts.mounts[0])
-    assert "hosts with the kernel module belong to the volume" in last.held_back()
+    assert "the volume is shared with the kernel module" in last.held_back()
     (client.directory / "file").write_text("x")
     client.umount()
     last.returns()
-    assert "without a farewell" not in hosts.log_file(1).read_text()
+    assert "leaving without notifying" not in hosts.log_file(1).read_text()
 
     key, volume = key_option(hosts.directory, OLD), hosts.volumes[0]
     assert "change-kernel-hosts no" in hosts.clusters[0].try_mount(volume.device, volume.options(0, key)).stderr
@@ -56,7 +56,7 @@ def test_our_member_replaces_a_leader_of_the_module_and_locks_work(make_hosts: C
     with open(hosts.mount(2, "wait=30").directory / "file", "w") as file:
         with pytest.raises(OSError, match="No locks available"):
             fcntl.flock(file, fcntl.LOCK_EX)
-        assert "no member of mount.scoutfs runs in slot 1" in hosts.scoutfs(2, "member", "lead", "1").stderr
+        assert "no user-space member is running in slot 1" in hosts.scoutfs(2, "member", "lead", "1").stderr
         with writing(hosts, 0, 2):
             hosts.mount(1)
             assert member(hosts, 2, "lead", 1)["leader"] == 1

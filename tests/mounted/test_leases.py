@@ -1,4 +1,4 @@
-"""Leases on separate hosts: a mount without one pauses, and a fenced one ends (docs/decisions/leases.md)."""
+"""Leases on separate hosts: a mount without one pauses, and a fenced one ends (docs/design.md#leases)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from scoutfs.tools.cluster.storage import StorageFault
 from tests.mounted.cluster import Mount, Scenarios, at_once, wait_until, waits_for_answer
 from tests.mounted.hosts import Hosts
 
-PAUSED = "the lease has run out"
-FENCED = "error: this mount was fenced: all requests fail"
+PAUSED = "the lease has expired"
+FENCED = "error: this node was fenced: all requests fail"
 STAY = "on_fence=stay"
 SIZE = 1 << 20
 PATIENT = {"scoutfs.server.fencing.client_recovery.RECONNECT_TIMEOUT": 600}

@@ -153,12 +153,12 @@ def a_client_outlasts_the_last_member(make: MakeHosts) -> None:
     (client.directory / "file").write_text("contents")
     rid = client.rid
     Umount(leader).leaves()
-    wait_until(lambda: "the lease has run out" in client.log(), "the end of the lease")
+    wait_until(lambda: "the lease has expired" in client.log(), "the end of the lease")
     Umount(client).leaves()
     # no daemon runs: the confirmation of the client takes the place of its fence
     again = hosts.mount(0, "wait=20")
     assert (again.directory / "file").read_text() == "contents"
-    assert f"fenced rid {rid}: its death is confirmed" in again.log()
+    assert f"fenced rid {rid}: it is confirmed" in again.log()
     again.umount()
     hosts.clusters[0].assert_all_have_left(hosts.volume)
 
@@ -191,9 +191,9 @@ def members_do_not_wait_for_a_dead_client(make: MakeHosts) -> None:
 def an_interrupted_umount_goes_on_in_the_background(make: MakeHosts) -> None:
     hosts, leader, _, (client,) = started(make, 1, 1, timeout=600)
     held = Umount(leader)
-    assert "mount without a quorum slot" in held.held_back()
+    assert "node without a quorum slot" in held.held_back()
     held.process.send_signal(signal.SIGINT)
-    assert "interrupted; if it is detached, the mount continues to leave in the background" in held.returns(8)
+    assert "interrupted; if the directory is already detached, the unmount continues in the background" in held.returns(8)
     assert not leader.processes_gone()
     assert answers(client)
     Umount(client).leaves()

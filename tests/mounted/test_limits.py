@@ -1,4 +1,4 @@
-"""The limits that the user guide describes under "What a mount cannot do", and its advice."""
+"""The limits that docs/reference/limits.md describes, and its advice."""
 
 from __future__ import annotations
 

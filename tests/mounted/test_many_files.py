@@ -94,10 +94,10 @@ def test_release_keeps_what_has_changed_since_the_list_and_goes_on(top: Path, ru
         "new": "must be VERSION<tab>FILE",
         "written": ", not 1",
         "replaced": "it was replaced",
-        "emptied": "of version 2, not 1",
+        "emptied": "data version 2, not 1",
         "gone": "No such file or directory",
     }
-    assert errors.pop(2) == "scoutfs: release: written: 'x' is not a version, see scoutfs data-versions"
+    assert errors.pop(2) == "scoutfs: release: written: 'x' is not a version; see scoutfs data-versions FILE"
     for line, (name, reason) in zip(errors, reasons.items(), strict=True):
         assert line.startswith(f"scoutfs: release: {name}: ")
         assert reason in line
@@ -119,7 +119,7 @@ def test_stage_refuses_archives_that_do_not_fit(top: Path, tmp_path: Path, run):
         f"2\t{tmp_path}/long\tfile": "the archive has 12288 bytes",
         f"2\t{tmp_path}/pipe\tfile": "not a regular file",
         f"2\t{tmp_path}/missing\tfile": "missing: No such file",
-        f"1\t{tmp_path}/right\tfile": "of version 2, not 1",
+        f"1\t{tmp_path}/right\tfile": "data version 2, not 1",
         f"2\tfile\t{tmp_path}/right": "no ScoutFS volume is mounted here",
         "2\tfile\tfile": "the archive is the file itself",
         "2\tfile": "must be VERSION<tab>ARCHIVE<tab>FILE",

@@ -152,7 +152,7 @@ def kill_at(hosts: Hosts, change: str, step: str, role: str, part: str) -> Write
                 process.send_signal(signal.SIGKILL)
         reached.unlink()
         done = command.result()
-        lacks_host = doomed and re.search("running members, and . would run|no member runs in slot", done.stderr)
+        lacks_host = doomed and re.search("running members, and . would run|no member is running in slot", done.stderr)
         assert done.returncode == 0 or role == "asking" or lacks_host, done.stderr
     assert set(hosts.fenced()[fences:]) <= set(doomed)
     for nr in doomed:

@@ -45,7 +45,7 @@ def test_clients_become_members_and_members_clients(make_hosts: Callable[..., Ho
         assert "not a slot" in remount(hosts, 2, 2)
         assert member(hosts, 2, "add", address(hosts, 2))["new_slot"] == 1
         assert "need 2 running members, and 1 would run" in refusal(hosts, 2, "add", address(hosts, 1))
-        assert "no member runs in slot 1" in refusal(hosts, 2, "lead", "1")
+        assert "no member is running in slot 1" in refusal(hosts, 2, "lead", "1")
         assert "no interface" in remount(hosts, 1, 1)
         assert not remount(hosts, 2, 1)
         wait_until(lambda: roles(hosts, 0) == {0: "leader", 1: "member"}, "two members")
@@ -77,7 +77,7 @@ def test_a_lost_host_is_replaced_and_a_lost_majority_taken_over(make_hosts: Call
         assert hosts.fenced() == [lost]
         assert not remount(hosts, spare, "auto")
         await_slot(hosts, spare, lost)
-    assert "heartbeats arrive" in refusal(hosts, spare, "take-over")
+    assert "heartbeats are arriving" in refusal(hosts, spare, "take-over")
     hosts[leader].power_off()
     hosts[follower].cut()  # it still writes its quorum block
     assert [slot["slot"] for slot in member(hosts, spare, "take-over")["slots"]] == [lost]
@@ -96,8 +96,8 @@ def test_a_member_without_our_mark_prevents_changes_until_it_has_left(make_hosts
             update_block(volume, 1, event, 0xABC, 0)
 
     record(Event.BEGIN)
-    assert f"slot 1 at {address(hosts, 1)} is a mount of the kernel module" in refusal(hosts, 0, "remove", "1")
-    assert "is a mount of the kernel module" in remount(hosts, 0, "none")
+    assert f"slot 1 at {address(hosts, 1)} runs the kernel module" in refusal(hosts, 0, "remove", "1")
+    assert "runs the kernel module" in remount(hosts, 0, "none")
     record(Event.END)
     assert [slot["slot"] for slot in member(hosts, 0, "remove", "1")["slots"]] == [0]
 
@@ -123,7 +123,7 @@ def test_a_client_takes_no_slot_in_which_it_would_be_fenced(make_hosts: Callable
     hosts.clusters[2].run("ip", "address", "add", "192.168.9.4/24", "dev", "eth0")
     member(hosts, 0, "add", "192.168.9.4")
     wait_until(lambda: "stays a client: no common key" in client.log(), "the refusal for the key")
-    assert "the key file is loaded, but the slot is not changed: the leader at" in remount(hosts, 2, f"auto,{both}")
+    assert "the key file was loaded, but the slot was not changed: the leader at" in remount(hosts, 2, f"auto,{both}")
     assert client.read("mount_options/quorum_slot_nr") == "-1\n"
     member(hosts, 2, "replace", "2", address(hosts, 2))
     await_slot(hosts, 2, 2)
@@ -133,5 +133,5 @@ def test_a_client_takes_no_slot_in_which_it_would_be_fenced(make_hosts: Callable
 def test_a_member_that_cannot_write_is_offered_the_leadership_only_twice(hosts: Hosts):
     leader, sick, _ = hosts.start()
     hosts[sick].storage.set_fault(StorageFault.FAILS_WRITES)
-    assert "does not take the leadership" in refusal(hosts, leader, "lead", str(sick), "--timeout", "40")
-    assert sum(hosts.log_file(nr).read_text().count("handing the leadership over") for nr in hosts.mounts) == 2
+    assert "did not take over as leader" in refusal(hosts, leader, "lead", str(sick), "--timeout", "40")
+    assert sum(hosts.log_file(nr).read_text().count("handing over leadership") for nr in hosts.mounts) == 2

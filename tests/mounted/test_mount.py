@@ -465,7 +465,7 @@ def test_read_only_and_remount(cluster: Cluster):
         assert os.statvfs(mount.directory).f_flag & os.ST_RDONLY
     assert remount("ro,nosuid,quorum_slot_nr=0").returncode == 0
     assert os.statvfs(mount.directory).f_flag & os.ST_NOSUID
-    assert "it is 10000: unmount first" in remount("ro,orphan_scan_delay_ms=100").stderr
+    assert "(currently 10000): unmount first" in remount("ro,orphan_scan_delay_ms=100").stderr
     # mount(8) without its helper uses only the kernel, which does not refuse
     syscalls.remount(str(mount.directory), MountFlag.NONE)
     with pytest.raises(OSError, match=os.strerror(errno.EROFS)):
@@ -502,9 +502,9 @@ def test_a_remount_refuses_options_that_it_cannot_change(cluster: Cluster):
         )
 
     for option, present in {
-        "quorum_heartbeat_timeout_ms=3000": "5000: write to ",
-        "lock_idle_count=64": "10000: write to ",
-        "tcp_keepalive_timeout_ms=5000": "24000: unmount first",
+        "quorum_heartbeat_timeout_ms=3000": "5000): write to ",
+        "lock_idle_count=64": "10000): write to ",
+        "tcp_keepalive_timeout_ms=5000": "24000): unmount first",
         "acl": "noacl",
         "noallow_other": "allow_other",
         "fence=local": "fence=agent",
@@ -512,7 +512,7 @@ def test_a_remount_refuses_options_that_it_cannot_change(cluster: Cluster):
     }.items():
         refused = remount(option)
         assert (refused.returncode, refused.stdout) == (32, "")
-        assert refused.stderr.startswith(f"mount.scoutfs: {option} cannot be changed by a remount, it is {present}")
+        assert refused.stderr.startswith(f"mount.scoutfs: {option} cannot be changed by a remount (currently {present}")
         assert refused.stderr.count("\n") == 1
     # all options of a line in fstab, as mount(8) passes them
     mount.control("mount_options/quorum_heartbeat_timeout_ms").write_text("6000")

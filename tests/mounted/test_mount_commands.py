@@ -154,7 +154,7 @@ def test_a_user_mounts_an_image_and_writes_to_it(users_cluster: Cluster):
     users_cluster.run("stat", "-f", str(mount.directory))
     script = f"echo 3000 > {mount.control('mount_options/quorum_heartbeat_timeout_ms')}"
     users_cluster.run("sh", "-c", script)
-    assert "cannot register the mount" in users_cluster.run("cat", str(mount.control("log"))).stdout
+    assert "cannot register the node" in users_cluster.run("cat", str(mount.control("log"))).stdout
     mount.umount()
     assert not mount.is_mounted()
     assert mount.processes_gone()

@@ -1,4 +1,4 @@
-"""Deep queues of direct reads on a block device, while their lock is handed over (docs/decisions/parked-reads.md)."""
+"""Deep queues of direct reads on a block device, while their lock is handed over (docs/design.md#speed)."""
 
 from __future__ import annotations
 

@@ -92,7 +92,7 @@ def a_fenced_leader_ends_when_it_goes_on(cluster: Cluster) -> None:
     assert not leader.processes_gone()
 
     leader.kill(signal.SIGCONT)
-    wait_until(lambda: "this mount was fenced: all requests fail" in leader.read("waiting"), "the end of the mount")
+    wait_until(lambda: "this node was fenced: all requests fail" in leader.read("waiting"), "the end of the mount")
     wait_until(lambda: "member" not in leader.read("pids"), "the end of its member")
     assert not leader.is_leader
     assert cluster.await_leader(others) is successor
@@ -136,12 +136,12 @@ def whatever_is_asked_has_an_end(cluster: Cluster) -> None:
     def another_mount_in_its_place_is_refused() -> None:
         done = cluster.try_mount(volume.device, volume.options(), follower.directory.name)
         assert done.returncode == 32
-        assert "its process does not answer: unmount it with umount -f" in done.stderr
+        assert "its process is not responding: unmount it with umount -f" in done.stderr
 
     def its_slot_is_taken() -> None:
         done = cluster.try_mount(volume.device, volume.options(slot), "elsewhere")
         assert done.returncode == 32
-        assert f"quorum_slot_nr={slot} of this volume is mounted on this host already" in done.stderr
+        assert f"quorum_slot_nr={slot} of this volume is already mounted on this host" in done.stderr
 
     def who_waits_for_it_can_be_killed() -> None:
         waiting = cluster.start("stat", "-f", str(follower.directory))
@@ -152,7 +152,7 @@ def whatever_is_asked_has_an_end(cluster: Cluster) -> None:
     def the_fence_daemon_goes_on() -> None:
         done = daemon.once()
         assert done.returncode == 0
-        assert f"mount {name} does not respond: its fence requests are delayed" in done.stderr
+        assert f"node {name} is not responding: its fence requests are delayed" in done.stderr
 
     def unmounting_it_fails() -> None:
         done = follower.umount(check=False)

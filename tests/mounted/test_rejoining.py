@@ -1,4 +1,4 @@
-"""A fenced mount joins the cluster again in the same FUSE connection (docs/decisions/rejoining.md)."""
+"""A fenced mount joins the cluster again in the same FUSE connection (docs/design.md#rejoining)."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
     assert (top / "read").read_bytes() == b"d", "the end of the old inode was taken for that of the new one"
     assert mount.note_pids()["mount"] == pid
     wait_until(lambda: len(helpers & children_of(pid)) <= 1, "the end of all old children but the guardian")
-    lost = "it has lost the unsynced changes of 3 files, 3 open files, 1 file lock"
+    lost = "it lost the unsynced changes of 3 files, 3 open files, 1 file lock"
     assert mount.log().count(f"was fenced: all requests fail until it has rejoined the cluster; {lost}\n") == 1
     assert (fenced(mount)["count"], fenced(mount)["last"]["loss"], mount.read("errors")) == (1, lost, "")
     assert f" s ago; {lost}\n" in hosts.scoutfs(nr, "status", "--timeout", "60").stdout

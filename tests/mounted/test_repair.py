@@ -41,7 +41,7 @@ def test_a_repaired_volume_works(cluster: Cluster):
         file.seek(UNUSED_SLOT)
         file.write(bytes(4096))
     refused = cluster.run("fsck.scoutfs", "-y", volume.device, timeout=150.0, check=False)
-    assert (refused.returncode, "is recorded: unmount" in refused.stdout) == (4, True), refused.stdout
+    assert (refused.returncode, "is recorded as mounted: unmount" in refused.stdout) == (4, True), refused.stdout
     refused = cluster.run("fsck.scoutfs", "-y", "--offline", volume.device, check=False)
     assert (refused.returncode, "in use by a live mount" in refused.stderr) == (8, True), refused.stderr
     mount.umount()

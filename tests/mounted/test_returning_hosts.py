@@ -1,4 +1,4 @@
-"""A host that comes back is not fenced for its earlier mounts (docs/decisions/local-fencing.md).
+"""A host that comes back is not fenced for its earlier mounts (docs/design.md#proof-of-death).
 
 Servers would wait ten minutes for a lost mount here, so only a proof lets the others go on.
 """
@@ -66,7 +66,7 @@ def test_the_volume_goes_on_without_a_fence_daemon(make_hosts: Callable[..., Hos
     waiting = hosts.mounts[first].control("waiting")
     wait_until(lambda: f"scoutfs confirm-dead {rid}" in waiting.read_text(), "the advice", 60)
     done = hosts.clusters[first].run("scoutfs", "confirm-dead", hosts[second].address)
-    assert f"mount {rid} at {hosts[second].address} is confirmed dead" in done.stdout
+    assert f"node {rid} at {hosts[second].address} is confirmed dead" in done.stdout
     append(hosts, first)
     written = [first, members[0], second, first]
     assert (hosts.mounts[first].directory / "f").read_text().split() == list(map(str, written))

@@ -167,7 +167,7 @@ def test_a_stranger_with_recorded_traffic_changes_nothing(make_hosts: Callable[.
             done = hosts.clusters[3].try_mount(hosts.volumes[3].device, hosts.volumes[3].options(None, *options))
             (line,) = done.stderr.splitlines()
             assert done.returncode == 32
-            assert f"has key {OLD.id:016x}, and this mount has {has}: give key_file" in line
+            assert f"has key {OLD.id:016x}, and this node has {has}: set key_file" in line
         wait_until(lambda: stranger.connections > 4 * UNGREETED_MAX, "many connections")
         for nr in followers:
             wait_until(lambda nr=nr: int(mounts[nr].read("counters/quorum_recv_invalid")) > 10, "refused datagrams")
@@ -210,7 +210,7 @@ def test_the_key_changes_under_a_writer(cluster: Cluster):
             os.fsync(file.fileno())
 
     with repeating(write):
-        assert "one key must stay in each step" in remount(leader, new)
+        assert "each remount must keep one of the current keys" in remount(leader, new)
         # the client keeps the old key for its connection, until the leader removes it
         assert remount(client, both) == remount(leader, both) == ""
         assert keys_in_use() == {f"{OLD.id:016x}": ([0, 1], 4), f"{NEW.id:016x}": ([members.index(leader)], 2)}
@@ -233,7 +233,7 @@ def test_the_key_changes_under_a_writer(cluster: Cluster):
 
     # a member process that starts again has the new key, not that of the start of its mount
     follower.kill(signal.SIGKILL, "member")
-    wait_until(lambda: "the member has started again" in follower.log(), "the restart")
+    wait_until(lambda: "the member has restarted" in follower.log(), "the restart")
     await_heartbeats(follower, "recv", 3)
     assert (leader.is_leader, leader.term, leader.fences) == (True, term, [])
     cluster.umount_all([client, reader, *members])
@@ -265,7 +265,7 @@ def test_mounts_with_and_without_a_key_stay_apart(cluster: Cluster):
 
     keyed = cluster.mount(volume, 1, key, "wait=20")
     cluster.await_usable([early])
-    assert f"slot 1 has key {OLD.id:016x}, and this mount has no key" in refusal(0)
+    assert f"slot 1 has key {OLD.id:016x}, and this node has no key" in refusal(0)
 
     # the next leader would fence the client, which waits for it
     keyed.kill()

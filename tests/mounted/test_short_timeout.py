@@ -24,7 +24,7 @@ from tests.mounted.hosts import Hosts, hosts_in
 SECONDS = float(os.environ.get("SCOUTFS_OVERLOAD_SECONDS", "600"))
 FILLS_CORES = os.environ.get("SCOUTFS_OVERLOAD") != "memory"
 MEMORY = 256 << 20
-PAUSED = "the lease has run out"
+PAUSED = "the lease has expired"
 
 WRITER = 'while echo x >>"$0/shared" && sync "$0/shared"; do echo x >>"$1"; sleep 1; done'
 """Takes the lock of one file from the other hosts, so that they always wait for each other; counts its rounds."""

@@ -157,7 +157,7 @@ def test_the_state_of_separate_hosts(make_hosts: Callable[..., Hosts]) -> None:
         problems = "\n".join(problem["text"] for problem in view["problems"])
         return view["state"], [slot["slot"] for slot in view["slots"] if slot["missing"]], problems
 
-    assert "the volume waits for a second member" in hosts.mount(0).started.stderr
+    assert "the volume is waiting for a second member" in hosts.mount(0).started.stderr
     assert seen_by(0)[:2] == ("down", [1, 2])
     # each walk through the root directory waits for its lock, so the command must not walk for each file
     before = root_attributes_read(hosts.mounts[0])
@@ -169,7 +169,7 @@ def test_the_state_of_separate_hosts(make_hosts: Callable[..., Hosts]) -> None:
     follower, other = {0, 1, 2} - {leader}
     hosts[follower].pause()
     wait_until(lambda: seen_by(client)[:2] == ("degraded", [follower]), "the stopped follower", 60)
-    wait_until(lambda: "scoutfs-fenced does not run on the host of the leader" in seen_by(client)[2], "the warning")
+    wait_until(lambda: "scoutfs-fenced is not running on the leader's host" in seen_by(client)[2], "the warning")
     hosts[follower].resume()
     hosts[leader].freeze()
     wait_until(lambda: seen_by(other)[:2] == ("down", [leader]), "the frozen leader", 60)
@@ -185,15 +185,15 @@ def test_hanging_storage_and_the_last_fences(make_hosts: Callable[..., Hosts]) -
         shown = hosts.scoutfs(nr, "status", *PATIENT).stdout
         return all(part in shown for part in parts)
 
-    nodes = {nr: f"mount {mount.rid} at {hosts[nr].address}" for nr, mount in hosts.mounts.items()}
+    nodes = {nr: f"node {mount.rid} at {hosts[nr].address}" for nr, mount in hosts.mounts.items()}
     hosts[client].storage.set_fault(StorageFault.HANGS)
-    wait_until(lambda: shows(other, ": degraded", f"{nodes[client]}: an I/O has not returned"), "the stall", 60)
+    wait_until(lambda: shows(other, ": degraded", f"{nodes[client]}: an I/O has been pending"), "the stall", 60)
     assert f'scoutfs_node_stall_seconds{{address="{hosts[client].address}"' in hosts.scoutfs(other, "metrics").stdout
     hosts[client].storage.set_fault(None)
     wait_until(lambda: shows(other, ": fine"), "the end of the stall")
     assert hosts.fenced() == []
 
-    for nr, problem in ((client, "has not joined again"), (follower, "has no member: its mount was fenced")):
+    for nr, problem in ((client, "has not rejoined"), (follower, "has no member: its node was fenced")):
         (hosts.mounts[nr].directory / f"held by {nr}").mkdir()
         hosts[nr].freeze()
         hosts.clusters[leader].run("ls", str(hosts.mounts[leader].directory), timeout=120)

@@ -30,9 +30,9 @@ def test_a_follower_that_loses_its_network_does_not_fence_the_leader(make_hosts:
     for nr in range(TRIES):
         hosts[follower].cut()
         goal, storage = writes() + UNLED_WRITES, hosts[follower].storage
-        wait_until(lambda: "is alive, but is not heard" in hosts.mounts[follower].read("waiting"), "a waiting follower")
+        wait_until(lambda: "is alive, but unreachable" in hosts.mounts[follower].read("waiting"), "a waiting follower")
         if nr == 0:
-            assert "writes its quorum block" in hosts.scoutfs(follower, "member", "take-over").stderr
+            assert "is still writing its quorum block" in hosts.scoutfs(follower, "member", "take-over").stderr
         wait_until(lambda: writes() >= goal or storage.is_fenced, "the timeout of the follower")  # noqa: B023
         hosts[follower].connect()
         wait_until(lambda: hosts.mounts[follower].usable or storage.is_fenced, "the return of the follower")  # noqa: B023

@@ -242,7 +242,7 @@ def test_responses_to_the_same_server_survive_the_socket() -> None:
 @pytest.mark.parametrize(
     ("answer", "why"),
     [
-        (Greeting(FSID + 1, 2, 7, RID).build(), "of volume"),
+        (Greeting(FSID + 1, 2, 7, RID).build(), "belongs to volume"),
         (Greeting(FSID, 1, 7, RID).build(), "format version 1"),
         (Greeting(FSID, 2, 0, RID).build(), "invalid term 0"),
         (b"short", "greeting of 5 bytes"),

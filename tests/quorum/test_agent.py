@@ -62,7 +62,7 @@ def test_the_socket_is_bound_to_the_slot_exclusively(config: QuorumConfig) -> No
         assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR) == 0
         assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT) == 0
         assert not sock.get_inheritable()
-        with pytest.raises(ScoutfsError, match="another mount on this host uses the slot") as caught:
+        with pytest.raises(ScoutfsError, match="another node on this host uses the slot") as caught:
             bind_socket(0, config.slots[0])
         assert caught.value.errno == errno.EADDRINUSE
 

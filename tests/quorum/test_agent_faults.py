@@ -113,7 +113,7 @@ def check(disk: Disk, member: Member) -> None:
     else:
         assert "\n" not in member.result
         assert errors[-1].startswith(member.result)
-        assert errors[-1].endswith("This mount no longer takes part in quorum; remount it to restore that.")
+        assert errors[-1].endswith("This node no longer takes part in quorum; remount it to restore that.")
         # no server keeps running after its agent has ended
         assert member.server.log[-1:] in ([], ["stop"])
         assert not any("Traceback" in text for text in errors)
@@ -147,7 +147,7 @@ def test_every_disk_operation_may_fail(tmp_path: Path, kind: str, leads: bool) -
 
         member = trio.run(main, clock=Clock(autojump_threshold=0))
         ended += member.result is not None
-        assert member.result is None or "BEGIN" in member.result or "cannot read the own block" in member.result
+        assert member.result is None or "BEGIN" in member.result or "cannot read this node's block" in member.result
         if io.happened is None and delays.count < delays.n:
             break
     assert n > 4

@@ -50,7 +50,7 @@ def test_an_event_is_refused_once_another_mount_has_begun(disk: Disk, event: Eve
         update_block(volume, 2, Event.BEGIN, RID, 0)
         disk.change(2, (Event.BEGIN, 0xBEEF, 0))
         before = disk.raw()
-        with pytest.raises(QuorumBlockError, match="several mounts configured with this slot") as caught:
+        with pytest.raises(QuorumBlockError, match="several nodes configured with this slot") as caught:
             update_block(volume, 2, event, RID, 1)
         assert caught.value.errno == errno.EIO
         assert "000000000000beef" in str(caught.value)

@@ -88,10 +88,10 @@ def test_a_leader_hands_over_before_its_slot_is_removed_or_moved(wanted: dict[in
 @pytest.mark.parametrize(
     ("given", "text"),
     [
-        (situation({0: member(0, (FENCE, 3), (ELECT, OUR_TERM))}), "the server recovers"),
-        (situation({0: None}), "the server recovers"),
-        (situation(is_recovering=True), "the server recovers"),
-        (situation(connected={B, C}), "the mount of the leader is not connected"),
+        (situation({0: member(0, (FENCE, 3), (ELECT, OUR_TERM))}), "the server is recovering"),
+        (situation({0: None}), "the server is recovering"),
+        (situation(is_recovering=True), "the server is recovering"),
+        (situation(connected={B, C}), "the leader's node is disconnected"),
     ],
 )
 def test_a_leader_that_is_not_ready_lets_every_request_wait(given: Situation, text: str) -> None:
@@ -110,7 +110,7 @@ def test_a_leader_that_is_not_ready_lets_every_request_wait(given: Situation, te
         (
             situation({2: replace(member(2), mark=None)}),
             slots(0, 1),
-            "slot 2 at 10.0.0.3:5000 is a mount of the kernel",
+            "slot 2 at 10.0.0.3:5000 runs the kernel",
         ),
         (situation({3: member(3)}), slots(0, 1, 2, 3), "run 'scoutfs confirm-dead 000000000000000d'"),
     ],
@@ -121,7 +121,7 @@ def test_force_does_not_override_a_refusal(given: Situation, wanted: dict[int, S
 
 def test_a_request_for_another_version_is_refused() -> None:
     assert says(
-        change(situation(), slots(0, 1), version=VERSION - 1), MembersOutcome.REFUSED, "meanwhile, to version 4"
+        change(situation(), slots(0, 1), version=VERSION - 1), MembersOutcome.REFUSED, "concurrently, to version 4"
     )
 
 
@@ -185,7 +185,7 @@ def test_the_leadership_goes_only_to_a_running_member() -> None:
     assert lead(situation(), 0) == DONE
     assert lead(situation(), 2) == HandOver(2)
     assert says(lead(situation(), 3), MembersOutcome.REFUSED, "no slot 3, only 0,1,2")
-    assert says(lead(situation(connected={A, B}), 2), MembersOutcome.REFUSED, "no member runs in slot 2")
+    assert says(lead(situation(connected={A, B}), 2), MembersOutcome.REFUSED, "no member is running in slot 2")
     beside_module = situation({1: replace(member(1), mark=None)})
     assert lead(beside_module, 2) == HandOver(2)
     assert says(lead(beside_module, 1), MembersOutcome.REFUSED, "kernel module")
@@ -210,7 +210,7 @@ def test_the_blocks_show_a_change_in_progress() -> None:
     assert change_in_progress(config, blocks) == "no member has mounted slot 3 at 10.0.0.4:5000 yet"
     assert change_in_progress(replace(config, version=1), blocks) == ""
     assert change_in_progress(config, blocks | {3: member(3)}) == ""
-    assert change_in_progress(config, blocks | {0: leader(successor=3)}) == "the leadership is handed over to slot 3"
+    assert change_in_progress(config, blocks | {0: leader(successor=3)}) == "leadership is being handed over to slot 3"
 
 
 def test_a_loopback_address_is_refused_beside_those_of_other_hosts() -> None:
@@ -221,5 +221,5 @@ def test_a_loopback_address_is_refused_beside_those_of_other_hosts() -> None:
 def test_the_successor_has_a_key_of_every_connected_mount() -> None:
     blocks = {0: leader(key_ids=(2, 1)), 1: member(1, key_ids=(2,)), 2: member(2, key_ids=(2, 1))}
     given = situation(blocks, client_keys=[("10.0.0.9", (1,))])
-    assert says(lead(given, 1), MembersOutcome.REFUSED, "the mount at 10.0.0.9 has no key in common with slot 1")
+    assert says(lead(given, 1), MembersOutcome.REFUSED, "the node at 10.0.0.9 has no key in common with slot 1")
     assert resign(given, A) == HandOver(2)

@@ -1,4 +1,4 @@
-"""Rules in which our election is stricter than the original: behaviour with and without each one (docs/decisions)."""
+"""Rules in which our election is stricter than the original: behaviour with and without each one (spec 07 §10)."""
 
 from __future__ import annotations
 
@@ -323,7 +323,7 @@ def test_a_member_that_was_fenced_meanwhile_does_not_repeat_its_update(by_mark: 
     marked = block_with(1).updated(Event.BEGIN, OTHER, 1, 0, Mark(OTHER, fenced=frozenset({RID})))
     leader.blocks[1] = marked if by_mark else block_with(1, (Event.FENCE, OTHER, 2))
     leader.advance(5.0)
-    assert (leader.pending, leader.left) == (None, "the quorum blocks show that this mount was fenced")
+    assert (leader.pending, leader.left) == (None, "the quorum blocks show that this node was fenced")
 
 
 def test_a_member_that_leaves_gives_up_on_a_block_that_it_cannot_write() -> None:
@@ -479,7 +479,7 @@ def test_a_taken_slot_ends_the_agent() -> None:
     member.advance(1.2)
     assert "stop server" in member.taken()
     assert isinstance(member.left, str)
-    assert "two mounts with one slot" in member.left
+    assert "two nodes are using the same slot" in member.left
 
 
 def test_forced_unmount_sends_and_writes_nothing() -> None:
@@ -521,7 +521,7 @@ def test_an_agent_that_cannot_read_its_own_block_does_not_begin() -> None:
     machine = Machine(blocks={0: None})
     assert machine.taken() == []
     assert isinstance(machine.left, str)
-    assert "own block of quorum slot 0" in machine.left
+    assert "this node's block in quorum slot 0" in machine.left
 
 
 def test_a_member_that_cannot_reach_the_server_writes_its_block_again() -> None:

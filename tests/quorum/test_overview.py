@@ -77,7 +77,7 @@ def test_a_clean_end_leaves_an_old_leader_that_was_fenced() -> None:
     assert view.members == ()
     assert view.to_fence == ()
     assert [slot.state for slot in view.slots] == [SlotState.LEFT, SlotState.UNUSED, SlotState.LEFT]
-    assert view.slots[0].text == f"earlier mount {D:016x} led term 11, did not stop, was fenced; has left"
+    assert view.slots[0].text == f"earlier node {D:016x} led term 11, did not stop, was fenced; has left"
 
 
 def test_a_killed_leader_that_its_successor_fenced() -> None:
@@ -104,12 +104,12 @@ def test_a_killed_leader_that_is_not_yet_fenced() -> None:
     assert view.slots[0].text == "led term 1, did not stop, is not fenced; member"
     assert view.server == Leader(1, 2, B)
     assert view.to_fence == (Leader(0, 1, A),)
-    assert f"To fence: mount {A:016x} of slot 0, which led term 1 and did not stop" in leader_lines(view)
+    assert f"To fence: node {A:016x} of slot 0, which led term 1 and did not stop" in leader_lines(view)
 
 
 def test_a_slot_that_was_mounted_again_after_its_leader_was_killed() -> None:
     view = seen({1: [(ELECT, B, 5), (FENCE, B, 5), (BEGIN, C, 5)]})
-    assert view.slots[1].text == f"earlier mount {B:016x} leads term 5; member"
+    assert view.slots[1].text == f"earlier node {B:016x} leads term 5; member"
     assert view.slots[1].rid == C
 
 

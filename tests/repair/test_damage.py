@@ -150,7 +150,7 @@ def test_a_truncated_device_does_not_shrink_the_volume():
 def test_a_super_block_that_is_lost():
     c = Corruption("crash1-D_merge")
     c.meta.write(SUPER, c.meta.read(SUPER, 40) + bytes(4056))
-    assert repair(c).reason == "the super block of the metadata device cannot be recovered"
+    assert repair(c).reason == "the superblock of the metadata device cannot be recovered"
 
 
 @soak

@@ -115,6 +115,6 @@ def test_a_mount_that_begins_during_a_repair(monkeypatch, name):
         finish(mender)
 
     monkeypatch.setattr(InodeMender, "finish", begin)
-    with pytest.raises(ScoutfsError, match="a mount uses the volume since the check") as caught:
+    with pytest.raises(ScoutfsError, match="the volume was mounted after the check") as caught:
         repair(c)
     assert caught.value.errno == errno.EBUSY

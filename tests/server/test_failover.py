@@ -217,7 +217,7 @@ async def test_the_last_members_wait_for_recorded_mounts_during_the_recovery_tim
         await peer.ask(Command.FAREWELL)
         await trio.sleep(RECOVERY_TIME - 2)
         assert rids(world) == [1, 9]
-        assert "volume records" in world.clients.held_back(trio.current_time())[1]
+        assert "recorded nodes" in world.clients.held_back(trio.current_time())[1]
         await trio.sleep(3)
         assert rids(world) == [9], "the next server fences this mount"
 

@@ -100,7 +100,7 @@ def member() -> Iterator[Member]:
     member.server.stop()
     deadline = time.monotonic() + DEADLINE
     while [thread.name for thread in threading.enumerate() if thread.name.startswith("server-")]:
-        assert time.monotonic() < deadline, "the server does not stop"
+        assert time.monotonic() < deadline, "the server did not stop"
         time.sleep(0.01)
     assert member.server.status is DOWN
 
@@ -293,7 +293,7 @@ def test_a_failed_fence_ends_the_start(member: Member) -> None:
     member.server.answer_fence(THEM, "error")
     member.reaches(STOPPING, DOWN)
     assert member.log.errors[-1] == (
-        f"server failed to fence previous leaders: mount {THEM:016x} could not be fenced, error -5"
+        f"server failed to fence previous leaders: node {THEM:016x} could not be fenced, error -5"
     )
 
 
@@ -347,7 +347,7 @@ def test_a_port_in_use_is_logged_once(member: Member) -> None:
     (error,) = member.log.errors
     assert error.startswith(
         f"server failed to bind to {member.address}: Address already in use, error -{errno.EADDRINUSE}: "
-        "another program has this TCP port, end it"
+        "another program is using this TCP port: stop it"
     )
     steps = ["starting", "shutting down", "stopped"]
     assert [line for line in member.log.lines if line != error] == [f"server {s} at {member.address}" for s in steps]
@@ -369,7 +369,7 @@ def test_a_super_block_that_cannot_be_read(member: Member) -> None:
     member.start()
     member.reaches(STARTING, STOPPING, DOWN)
     assert member.log.errors == [
-        "server failed to read the super block: /dev/meta: reading: Input/output error, error -5"
+        "server failed to read the superblock: /dev/meta: reading: Input/output error, error -5"
     ]
     member.volume.super_error = None
     member.start(2)
@@ -433,7 +433,7 @@ async def test_a_fenced_leader_is_dropped(member: Member) -> None:
     member.reaches(STARTING, UP)  # the leader in slot 2 has fenced the one in slot 1, and stopped
     with pytest.raises(AssertionError, match="closed without an answer"):
         await member.client(THEM)
-    assert member.log.has(f"mount {THEM:016x} was fenced and must not reconnect")
+    assert member.log.has(f"node {THEM:016x} was fenced and must not reconnect")
 
 
 async def test_a_new_server_waits_for_running_members_only(member: Member) -> None:

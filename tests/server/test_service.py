@@ -311,7 +311,7 @@ async def test_a_failed_reclaim_does_not_block_other_mounts(
             await peers[1].ask(Command.FAREWELL)
         await trio.sleep(5 * RECLAIM_RETRY_INTERVAL)
         (line,) = [line for line in world.log.errors if "cannot be reclaimed" in line]
-        assert "mount 0000000000000002" in line
+        assert "node 0000000000000002" in line
         assert "btree block 7: crc is 1, expected 2" in line
         assert (await peers[0].call(Command.ALLOC_INODES, NetCount.build({"count": 1}))).error is NetError.NONE
         assert (await peers[0].call(Command.FAREWELL)).error is NetError.NONE
@@ -446,10 +446,10 @@ async def test_a_mount_that_does_not_release_a_lock_is_logged(autojump_clock: Mo
         assert (await hangs.call(Command.LOCK, wanted)).error == 0
         await waits.ask(Command.LOCK, wanted)
         await trio.sleep(REVOKE_WARNING - 1)
-        assert not world.log.has("does not release a lock")
+        assert not world.log.has("is not releasing a lock")
         await trio.sleep(2)
         address = world.clients.clients[hangs.rid].address
-        text = f"mount 0000000000001234 at {address} does not release a lock that other mounts need"
+        text = f"node 0000000000001234 at {address} is not releasing a lock that other nodes need"
         await trio.sleep(100)
         assert [line for line in world.log.lines if "lock" in line] == [
             f"{text}: if it hangs, run 'umount -f' on its host"

@@ -82,7 +82,7 @@ async def test_a_mount_that_cannot_write_is_fenced_and_its_lock_is_granted(secon
         sick, waiter = await contended(world)
         async with reporting(sick, lambda: 1000):
             assert await seconds_until_request(world) == about(seconds)
-        assert world.log.has("makes no progress while other mounts wait for it, fencing rid 0000000000000001")
+        assert world.log.has("is making no progress while other nodes are waiting for it, fencing rid 0000000000000001")
         world.fences.mark_fenced(SICK)
         assert await waiter.answer() is not None
 

@@ -41,7 +41,7 @@ def blocks_of(extent: Extent) -> range:
 
 def test_a_server_refuses_a_sequence_number_near_the_maximum() -> None:
     server = cluster().server
-    with pytest.raises(ScoutfsError, match=r"fsck\.scoutfs says where"):
+    with pytest.raises(ScoutfsError, match=r"check the volume with fsck\.scoutfs"):
         server.seqs.raise_to(2**64 - 1)
     server.next_seq()
     server.commit(1)

@@ -305,7 +305,7 @@ def test_slot_of_a_leader_taken_on_another_host(seed: int) -> None:
     second = scene.members[first.slot]
     assert second is not first
     scene.until(lambda: first.election is not None and first.election.finished, 1.0 + LOOK)
-    assert any("two mounts with one slot" in text for text in scene.texts(first.slot, "log"))
+    assert any("two nodes are using the same slot" in text for text in scene.texts(first.slot, "log"))
     scene.until(lambda: first.server.status is ServerStatus.DOWN, 0.5)
     scene.until(lambda: scene.serving_leader is not None, FAILOVER[1] + FENCE_WAIT)
     assert second.participates
@@ -318,7 +318,7 @@ def test_slot_of_a_follower_taken_on_another_host(seed: int) -> None:
     first, _ = scene.followers()
     scene.fault(FaultKind.REPLACE, first.slot, 1.0)
     scene.until(lambda: first.election is not None and first.election.finished, FAILOVER[1] + 1.0)
-    assert any("two mounts with one slot" in text for text in scene.texts(first.slot, "log"))
+    assert any("two nodes are using the same slot" in text for text in scene.texts(first.slot, "log"))
     assert scene.serving_leader is leader
     assert scene.elections == 1
 

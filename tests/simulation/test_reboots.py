@@ -1,4 +1,4 @@
-"""Hosts that reboot and prove that their mounts are dead (docs/decisions/local-fencing.md)."""
+"""Hosts that reboot and prove that their mounts are dead (docs/design.md#proof-of-death)."""
 
 from __future__ import annotations
 

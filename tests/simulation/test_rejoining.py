@@ -1,4 +1,4 @@
-"""Fenced members that rejoin by themselves, with a second fault at each step (docs/decisions/rejoining.md)."""
+"""Fenced members that rejoin by themselves, with a second fault at each step (docs/design.md#rejoining)."""
 
 from __future__ import annotations
 

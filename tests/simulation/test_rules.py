@@ -1,6 +1,6 @@
 """Rules of our election in a cluster: without a rule the fault that it prevents appears, with the rule it does not.
 
-`docs/decisions/election-rules.md` explains the rules.  A scenario returns True if the fault appears; a violated
+Spec 07 §10 explains the rules.  A scenario returns True if the fault appears; a violated
 invariant counts as well.
 """
 

@@ -121,7 +121,7 @@ def test_both_hosts_report_faulty_devices(
 
 def test_two_hosts_with_one_initiator_fail(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
     assert on_two_hosts(storage, ("a/1",)) == [2, 2]
-    assert "two hosts have one initiator" in capsys.readouterr().out
+    assert "two hosts share an initiator" in capsys.readouterr().out
 
 
 def test_keys_that_a_restart_loses(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -90,9 +90,9 @@ async def test_an_operation_waits_for_the_lease(name: str) -> None:
 def test_an_operation_fails_after_the_end_of_the_lease(name: str) -> None:
     disk = Disk()
     disk.lease.extend(1.0)
-    disk.lease.end("this mount was fenced")
+    disk.lease.end("this node was fenced")
     disk.lease.extend(2.0)
-    with pytest.raises(DeviceError, match="this mount was fenced") as caught:
+    with pytest.raises(DeviceError, match="this node was fenced") as caught:
         OPERATIONS[name](disk.device)
     assert (caught.value.errno, disk.calls) == (errno.EIO, 0)
 
@@ -118,7 +118,7 @@ def test_a_write_that_fails_late_is_not_repeated() -> None:
     disk.lease.extend(1.0)
 
     def fail() -> None:
-        disk.lease.end("this mount was fenced")
+        disk.lease.end("this node was fenced")
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     disk.during = fail

@@ -117,7 +117,7 @@ def test_a_mount_rejoins_unless_a_tool_has_fenced_it(
         first.prepared.volume.close()  # its claim on the shared files would refuse the tool
         assert change(storage, "reservations") == 0
         keys = storage.target.registered()
-        with pytest.raises(ScoutfsError, match=r"a tool .* has fenced this mount"):
+        with pytest.raises(ScoutfsError, match=r"a tool .* has fenced this node"):
             first.successor(request, print)
         assert storage.target.registered() == keys
     else:

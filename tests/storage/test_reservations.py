@@ -481,7 +481,7 @@ def test_a_host_has_one_mount_that_writes(storage: Storage, monkeypatch: pytest.
     monkeypatch.setattr("scoutfs.mount.cluster.device_key._CLOSING_TIMEOUT", 0)
     first, second = (storage.open(Initiator(storage.target, "a")) for _ in range(2))
     check_key(first, 0)
-    with pytest.raises(ScoutfsError, match="has only one key"):
+    with pytest.raises(ScoutfsError, match="only one reservation key"):
         check_key(second, 0)
     first.close()
     check_key(second, 0)

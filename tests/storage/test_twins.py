@@ -76,7 +76,7 @@ def test_a_clone_gets_no_key_while_its_original_may_write(storage: Storage, logi
     clone = storage.open(host := Initiator(storage.target, login))
     seen: set[int] = set()
     host.before = lambda: seen.update(storage.target.registered())
-    with pytest.raises(ScoutfsError, match=f"initiator name b of mount {2:016x} at {ELSEWHERE}.* confirm-dead -f"):
+    with pytest.raises(ScoutfsError, match=f"initiator name b of node {2:016x} at {ELSEWHERE}.* confirm-dead -f"):
         register_key(clone, 3, HERE)
     assert seen == storage.target.registered() == ({1} if is_fenced else {1, 2})
 
@@ -111,7 +111,7 @@ def test_a_lost_record_of_an_initiator_is_written_again(storage: Storage) -> Non
 
 def test_the_key_of_another_address_is_kept_on_a_path_without_a_name(storage: Storage) -> None:
     begin(Mount(storage, 2, "b1").volume, 1, 2)
-    with pytest.raises(ScoutfsError, match=f"has the initiator of mount {2:016x} at {ELSEWHERE}"):
+    with pytest.raises(ScoutfsError, match=f"has the initiator of node {2:016x} at {ELSEWHERE}"):
         register_key(storage.open(Initiator(storage.target, "b1", "b2")), 3, HERE)
     assert [disk.keys for disk in storage.target.disks.values()] == [{"b1": 2}] * 2
 
@@ -127,7 +127,7 @@ def test_a_clone_with_the_same_address_keeps_the_key_of_a_live_mount(
     copied.release(clean=False)
     with monkeypatch.context() as patch:
         answers(patch, original, 2)
-        with pytest.raises(ScoutfsError, match=f"mount {2:016x} is alive on another host"):
+        with pytest.raises(ScoutfsError, match=f"node {2:016x} is alive on another host"):
             mount(storage, 3, login)
     assert storage.target.registered() == {1, 2}
     mount(storage, 4, login)

@@ -175,18 +175,18 @@ REFUSALS: dict[str, tuple[Change, str]] = {
     "data crc": (field("d", 4000, b"\x01", reseal=False), r"d: block 16: crc is 0x\w+, expected 0x\w+: the block is"),
     "meta blkno": (field("m", 24, le64(5)), r"m: block 16: blkno is 5, expected 16: the block is damaged"),
     "data blkno": (field("d", 24, le64(17)), r"d: block 16: blkno is 17, expected 16: the block is damaged"),
-    "meta version 0": (field("m", 40, le64(0)), r"m: block 16: bad fmt_vers 0x0: this release knows 1 to 2"),
-    "meta version 3": (field("m", 40, le64(3)), r"m: block 16: bad fmt_vers 0x3: this release knows 1 to 2"),
-    "data version 3": (field("d", 40, le64(3)), r"d: block 16: bad fmt_vers 0x3: this release knows 1 to 2"),
+    "meta version 0": (field("m", 40, le64(0)), r"m: block 16: bad fmt_vers 0x0: this release supports 1 to 2"),
+    "meta version 3": (field("m", 40, le64(3)), r"m: block 16: bad fmt_vers 0x3: this release supports 1 to 2"),
+    "data version 3": (field("d", 40, le64(3)), r"d: block 16: bad fmt_vers 0x3: this release supports 1 to 2"),
     "versions differ": (
         field("d", 40, le64(1)),
-        r"d: block 16: fmt_vers: 1, but m has 2: .* run change-format-version again",
+        r"d: block 16: fmt_vers: 1, but m has 2: .* run 'scoutfs change-format-version --offline DEVICES' again",
     ),
     "meta flag": (field("m", 48, le64(0)), r"m: block 16: flags: this is not a metadata device"),
     "data flag": (field("d", 48, le64(1)), r"d: block 16: flags: this is a metadata device: the first argument"),
     "meta uuid": (
         field("m", 71, b"\0"),
-        r"d: block 16: uuid: 00112233-.*-8899-aabbccddeeff, but m has 0011.*ddee00: the two devices are of different",
+        r"d: block 16: uuid: 00112233-.*-8899-aabbccddeeff, but m has 0011.*ddee00: the two devices belong to different",
     ),
     "data uuid": (field("d", 56, b"\x01"), r"d: block 16: uuid: 01112233-.*, but m has 00112233-.*: the two devices"),
     "data fsid": (field("d", 8, le64(0x99)), r"d: block 16: fsid: 0x99, but m has 0x123456789abcdef: the two devices"),
@@ -244,14 +244,14 @@ def test_truncated_devices(images, name, size, text):
 
 def test_swapped_devices(images):
     with pytest.raises(
-        VolumeError, match=r"^d: block 16: flags: has the super block of a data device, m that of a meta"
+        VolumeError, match=r"^d: block 16: flags: has the superblock of a data device, m that of a meta"
     ):
         Volume.open("m", "d", io=MemoryIO(images))
 
 
 @pytest.mark.parametrize("name", ["m", "d"])
 def test_the_same_device_twice(images, name):
-    with pytest.raises(VolumeError, match=f"^{name}: is given both as data and as metadata device: leave metadev_path"):
+    with pytest.raises(VolumeError, match=f"^{name}: is given both as data and as metadata device: omit metadev_path"):
         Volume.open(name, name, io=MemoryIO(images))
 
 
@@ -265,10 +265,10 @@ def test_the_same_device_by_two_paths(tmp_path):
 def test_one_device_of_two(images):
     with pytest.raises(VolumeError, match=r"^d: block 16: flags: this is the data device of a volume on two devices"):
         Volume.open("d", io=MemoryIO(images))
-    with pytest.raises(VolumeError, match=r"^m: it has no room behind .* mount the data device with metadev_path=m$"):
+    with pytest.raises(VolumeError, match=r"^m: it has no room after .* mount the data device with metadev_path=m$"):
         Volume.open("m", io=MemoryIO(images))
     images["m"].size = META_SIZE + DATA_SIZE
-    with pytest.raises(VolumeError, match=r"^m: no super block of data at byte 134283264: .* with metadev_path=m$"):
+    with pytest.raises(VolumeError, match=r"^m: no data superblock at byte 134283264: .* with metadev_path=m$"):
         Volume.open("m", io=MemoryIO(images))
 
 

@@ -82,7 +82,7 @@ def test_a_command_that_succeeds_fences(host: Host, capsys: pytest.CaptureFixtur
     assert re.fullmatch(r"\[\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{9}\]", output[0].partition("] ")[0] + "]")
 
 
-@pytest.mark.parametrize(("body", "how"), [("exit 7", "ended with status 7"), ("kill -9 $$", "was killed by signal 9")])
+@pytest.mark.parametrize(("body", "how"), [("exit 7", "exited with status 7"), ("kill -9 $$", "was killed by signal 9")])
 def test_a_command_that_fails_is_an_error(host: Host, capsys: pytest.CaptureFixture[str], body: str, how: str) -> None:
     host.script(body)
     directory = host.request()
@@ -183,7 +183,7 @@ def test_a_hung_mount_does_not_block_others(
     daemon.service_all()
     daemon.service_all()
     assert flags(other) == "10"
-    assert capsys.readouterr().err.count("mount f.000000.r.000001 does not respond") == 1
+    assert capsys.readouterr().err.count("mount f.000000.r.000001 is not responding") == 1
     (stuck / "rid").write_text(RID)  # the reader gets its text, and the pipe is empty again
     (stuck / "rid").unlink()
     (stuck / "rid").write_text(RID)

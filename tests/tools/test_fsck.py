@@ -165,7 +165,7 @@ def test_a_volume_that_may_be_mounted_is_not_repaired(name, capsys):
         DAMAGE["inode_count"].do(_Given(io))
     before = io.images["/m"].copy()
     assert fsck.main(["-y", "/m", "/d"], io=io) == 4
-    assert "is recorded: unmount the volume on all hosts" in capsys.readouterr().out
+    assert "is recorded as mounted: unmount the volume on all hosts" in capsys.readouterr().out
     assert io.images["/m"] == before
     assert fsck.main(["-y", "--offline", "/m", "/d"], io=io) == 1
 
@@ -275,7 +275,7 @@ def test_a_device_without_a_volume(capsys):
     io = MemoryIO({"/m": images.load("v2-1slot", "meta")})
     io.images["/m"].pages.clear()
     assert fsck.main(["/m"], io=io) == 8
-    assert "there is no ScoutFS super block" in capsys.readouterr().err
+    assert "there is no ScoutFS superblock" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("error", "text"), [(MemoryError, "out of memory"), (AssertionError, "internal error")])

@@ -158,7 +158,7 @@ def test_unreadable_quorum_blocks(image: Image) -> None:
 
 @pytest.mark.parametrize("size", [0, 1, 32768, SUPER, SUPER + 4095])
 def test_no_super_block_to_read(size: int) -> None:
-    with pytest.raises(ScoutfsError, match=r"^super block: incomplete pread: m: "):
+    with pytest.raises(ScoutfsError, match=r"^superblock: incomplete pread: m: "):
         print_image(Image(size))
 
 
@@ -183,7 +183,7 @@ def test_trees_with_a_wrong_height_in_the_root(image: Image, height: int) -> Non
         assert problem == f"fs_root btree: height is {height}, greater than 20: skipped"
         assert printed.text.endswith(contents_of_logs(EXPECTED))
     else:
-        expected = f"level is 1, expected {height - 1}, what is below is left out"
+        expected = f"level is 1, expected {height - 1}, its children are skipped"
         assert problem == f"fs_root btree block 1102: {expected}"
         assert printed.text.count("fs_root btree") == 1
 
@@ -264,7 +264,7 @@ def test_devices_without_metadata() -> None:
         "flags: 0x0000000000000001", "flags: 0x0000000000000000"
     )
     assert "".join(pieces) == expected
-    with pytest.raises(ScoutfsError, match=r"^m: no super block, this is not a metadata device$"):
+    with pytest.raises(ScoutfsError, match=r"^m: no superblock, this is not a metadata device$"):
         print_image(Image(1 << 20))
 
 
@@ -292,7 +292,7 @@ def test_changed_blocks(changes: list[tuple[tuple[int, int], int, int, int]]) ->
         at = offset + min(position, size - 8)
         image.write(at, (number % 256**width).to_bytes(width, "little"))
     if not image.read(SUPER + 48, 1)[0] & 1:
-        with pytest.raises(ScoutfsError, match=r"is not allowed|no super block"):
+        with pytest.raises(ScoutfsError, match=r"is not allowed|no superblock"):
             print_image(image)
         return
     printed = print_image(image)

@@ -24,15 +24,15 @@ slot  address          mount             recorded
    1  127.0.0.1:19701  aa2e479194a91480  member
    2  127.0.0.1:19702  9885e826dd425832  member
 
-Terms of the events in each slot's block [number of the write]:
+Terms of the events in each slot's block [write number]:
 slot  begin   term  elect  fence  stop  end
    0  0 [1]  1 [2]  1 [3]  1 [4]     -    -
    1  0 [1]  1 [2]      -      -     -    -
    2  0 [1]  1 [2]      -      -     -    -
 
-Server:   mount 1e97e322913247ef of slot 0 at 127.0.0.1:19700, elected in term 1
+Server:   node 1e97e322913247ef of slot 0 at 127.0.0.1:19700, elected in term 1
 Members:  slots 0, 1, 2
-Terms:    the greatest is 1
+Terms:    the highest is 1
 
 This is what the members have recorded.  `scoutfs status` shows the live state.
 """
@@ -60,7 +60,7 @@ def test_an_unmounted_volume(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     assert "   0  0 [1]  1 [2]  1 [3]  1 [4]  1 [5]  1 [6]\n" in out
     assert "Server:   none recorded\n" in out
     # Slot 1 was force-unmounted, which writes nothing.
-    assert "Members:  slot 1: fewer than the 2 that can elect a leader\n" in out
+    assert "Members:  slot 1: fewer than the 2 needed to elect a leader\n" in out
 
 
 def test_json_output(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -89,7 +89,7 @@ def test_a_damaged_block(metadata: Path, capsys: pytest.CaptureFixture[str]) -> 
     assert f"   1  127.0.0.1:12346  -      unreadable: {metadata}: quorum block 18: crc is " in out
     assert "   1      ?     ?      ?      ?     ?    ?\n" in out
     assert "Server:   none recorded in the slots that can be read\n" in out
-    assert "Members:  none recorded; unknown for slot 1: fewer than the 2 that can elect a leader\n" in out
+    assert "Members:  none recorded; unknown for slot 1: fewer than the 2 needed to elect a leader\n" in out
     assert f"Problems:\n  slot 1: its block cannot be used ({metadata}: quorum block 18: crc is " in out
 
 
@@ -141,5 +141,5 @@ def test_help(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_a_directory_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["quorum", str(tmp_path)]) == 1
-    text = "is a directory: use `scoutfs quorum watch` for a mount, or give the metadata device"
+    text = "is a directory: use `scoutfs quorum watch DIR` for a mount, or give the metadata device"
     assert capsys.readouterr() == ("", f"scoutfs: quorum: {tmp_path}: {text}\n")

@@ -79,11 +79,11 @@ slot  address          mount             role      term  vote  votes  timeout
    1  127.0.0.1:19701  52f8960000000000  follower    11     0  -        9.9 s
    2  127.0.0.1:19702  24fa060000000000  follower    11     -  -        9.9 s
 
-Server:   mount c9e76d0000000000 of slot 0 at 127.0.0.1:19700, elected in term 11
+Server:   node c9e76d0000000000 of slot 0 at 127.0.0.1:19700, elected in term 11
 Members:  slot 0; unknown for slot 1
-Terms:    the greatest is 11
+Terms:    the highest is 11
 
-Mounts on this host
+Nodes on this host
 slot  mount             at                                 client
    0  c9e76d0000000000  /sys/fs/scoutfs/f.e55dd1.r.c9e76d  -
    1  52f8960000000000  /sys/fs/scoutfs/f.e55dd1.r.52f896  -
@@ -176,7 +176,7 @@ slot  late by  times  last ago
         first
         == """\
 Fence requests
-slot  mount to fence    address   reason                for  state
+slot  node to fence    address   reason                for  state
    0  000000000000000b  10.0.0.2  quorum_block_leader  12 s  waiting
    0  000000000000000c  10.0.0.3  client_recovery       3 s  fenced"""
     )
@@ -195,12 +195,12 @@ def test_a_small_terminal_shows_problems_slots_and_the_leader() -> None:
     text = "\n".join(lines)
     assert waiting in re.sub(r" *\n", " ", text)
     assert [line.split()[0] for line in lines if re.match(r" +[0-2]  127", line)] == ["0", "1", "2"]
-    assert "Server:   mount c9e76d" in text
+    assert "Server:   node c9e76d" in text
 
 
 def test_mounts_without_a_slot_or_a_status() -> None:
     text = plain_text(LiveCluster("/mnt", NOW, None, (leader(slot=-1, status=None, is_leader=False),)))
-    assert "This mount is not a quorum member" in text
+    assert "This node is not a quorum member" in text
     assert "   -  000000000000000a  /mnt  -\n" in text
     text = plain_text(LiveCluster("/mnt", NOW, None, (leader(status=None, is_leader=False),)))
     assert "   0  000000000000000a  starting     -     -  -            -\n" in text

@@ -148,7 +148,7 @@ def test_a_mount_that_does_not_respond(device: Path, run: Path, monkeypatch: pyt
     snapshot = Watcher(str(device), (run,)).first()
     assert len(snapshot.mounts) == 3
     [problem] = snapshot.problems
-    assert re.search(r": no response for \d\.\d s; its process may be stopped, or a device may hang$", problem)
+    assert re.search(r": no response for \d\.\d s; its process may be stopped, or a device may be hung$", problem)
     # Let the blocked thread continue.
     with (stuck / "rid").open("wb"):
         pass

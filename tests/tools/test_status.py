@@ -86,7 +86,7 @@ def test_the_processes_of_a_leader_of_this_host_have_ended(status: Status, busy:
     registration.release(clean=False)
     number, view = status(busy)
     assert (number, view["leader"]) == (2, None)
-    assert view["slots"][0]["missing"] == "the processes of its mount have ended"
+    assert view["slots"][0]["missing"] == "the processes of its node have exited"
 
 
 def test_unmounted_volumes(status: Status, tmp_path: Path) -> None:
@@ -226,7 +226,7 @@ FENCE = FenceRequest(7, "10.0.0.2", "client_reconnect", 12, fenced=False, error=
         ([HUNG, DEAD], ProblemSeverity.UNKNOWN, "/mnt/e: killed"),
         ([mounted(), DEAD], ProblemSeverity.DEGRADED, "/mnt/e: killed"),
         ([DEAD, READER], ProblemSeverity.DOWN, "/mnt/e: killed"),
-        ([mounted(stall={"hanging_secs": 6})], ProblemSeverity.DEGRADED, "/mnt/a: an I/O has not returned for 6 s"),
+        ([mounted(stall={"hanging_secs": 6})], ProblemSeverity.DEGRADED, "/mnt/a: an I/O has been pending for 6 s"),
         ([mounted(stall={"failing_secs": 16})], ProblemSeverity.DEGRADED, "/mnt/a: changes have been failing for 16 s"),
         ([mounted(waits={"lock_secs": 16})], ProblemSeverity.DEGRADED, "/mnt/a: waiting for a cluster lock for 16 s"),
         ([mounted(waits={"transaction_secs": 16})], ProblemSeverity.DEGRADED, "/mnt/a: waiting for a step of its"),
@@ -238,7 +238,7 @@ FENCE = FenceRequest(7, "10.0.0.2", "client_reconnect", 12, fenced=False, error=
         (
             [mounted(fences=(FENCE,))],
             ProblemSeverity.DEGRADED,
-            "fencing of mount 0000000000000007 at 10.0.0.2 waits for 12 s",
+            "fencing of node 0000000000000007 at 10.0.0.2 waits for 12 s",
         ),
         (
             [mounted(space=SPACE | {"writable_data_blocks": 0})],
@@ -304,7 +304,7 @@ def member(slot: int, role: Role, heard: dict[int, float], waiting: str = "", **
     return MountState("/mnt/a", "", view, True, "10.0.0.1:1", 1, waiting, metrics={"cluster": cluster})
 
 
-NO_LEASE = "waiting for a server for 1.0 s: the server at 10.0.0.1:1 does not renew the lease"
+NO_LEASE = "waiting for a server for 1.0 s: the server at 10.0.0.1:1 is not renewing the lease"
 
 
 @pytest.mark.parametrize(
@@ -351,19 +351,19 @@ def told(kind: NodeFaultKind, seconds: float, **flags: bool) -> MountState:
     return member(1, Role.FOLLOWER, {0: 0.1}, faults=[NodeFault(kind, 0x17, "10.0.0.9", seconds, **flags).fields()])
 
 
-NODE = "mount 0000000000000017 at 10.0.0.9"
+NODE = "node 0000000000000017 at 10.0.0.9"
 
 
 @pytest.mark.parametrize(
     ("mount", "verdict", "line"),
     [
-        (told(NodeFaultKind.HANGING, 7), "degraded", f"  {NODE}: an I/O has not returned for 7 s"),
+        (told(NodeFaultKind.HANGING, 7), "degraded", f"  {NODE}: an I/O has been pending for 7 s"),
         (told(NodeFaultKind.HANGING, 2), "fine", ""),
-        (told(NodeFaultKind.EVICTED, 30), "degraded", f"Fenced     {NODE}, 30 s ago: other mounts waited for it"),
+        (told(NodeFaultKind.EVICTED, 30), "degraded", f"Fenced     {NODE}, 30 s ago: it was blocking other nodes"),
         (told(NodeFaultKind.ABSENT, 600, is_back=True), "fine", f"Fenced     {NODE}, 10 min ago: it did not connect"),
         (told(NodeFaultKind.ABSENT, 36000), "fine", f"Fenced     {NODE}, 10 h ago"),
         (told(NodeFaultKind.LEADER, 30, is_member=True), "fine", f"Fenced     {NODE}, 30 s ago: it was the leader"),
-        (told(NodeFaultKind.DEAD, 30), "fine", f"Fenced     {NODE}, 30 s ago: its end was proved"),
+        (told(NodeFaultKind.DEAD, 30), "fine", f"Fenced     {NODE}, 30 s ago: it was proved"),
         (member(1, Role.FOLLOWER, {0: 0.1}, faults=[{"kind": "of a later version"}]), "fine", ""),
     ],
 )
@@ -389,7 +389,7 @@ def test_a_member_that_has_ended_is_told_from_an_unmount(busy: Path) -> None:
     assert trees is not None
     volume = VolumeState("meta", view, frozenset(), replace(trees, clients={0xA: "10.0.0.1"}))
     ended, unmounted, _ = judge(view.fsid, volume, (), Thresholds()).slots
-    assert ended.missing.startswith("its mount is only a client now: remount it")
+    assert ended.missing.startswith("its node is only a client now: remount it")
     assert unmounted.missing == "it was unmounted"
 
 

@@ -190,7 +190,7 @@ class Client:
             return ""
         overdue = self.lease.now() - self.lease.until
         lost = self.has_own_server and lost_address_text(self.server[0])
-        reason = lost or f"the server at {self.server[0]} does not renew the lease"
+        reason = lost or f"the server at {self.server[0]} is not renewing the lease"
         return f"waiting for a server for {overdue:.1f} s: {reason}"
 
     @property
@@ -215,7 +215,7 @@ class Client:
         if member != self._member:
             self._member = member
             if self._connection is not None:
-                self._connection.close("this mount has taken a quorum slot" if member else "this mount is a client now")
+                self._connection.close("this node has taken a quorum slot" if member else "this node is a client now")
 
     def share_file_locks(self) -> FileLocks:
         """Offer the extension FILE_LOCKS to all servers; call it before `run`."""
@@ -255,7 +255,7 @@ class Client:
             self._life.cancel()
             return
         self._leaving = True
-        self.renewals.end("the mount is leaving")  # the server reclaims it without waiting for its lease
+        self.renewals.end("the node is leaving")  # the server reclaims it without waiting for its lease
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._say_farewell)
             nursery.start_soon(self._explain, report_delay)
@@ -401,7 +401,7 @@ class Client:
                     await self._connect_until_left()
                     nursery.cancel_scope.cancel()
         finally:
-            self.renewals.end("the mount has ended")
+            self.renewals.end("the node has shut down")
             if self.file_locks is not None:
                 self.file_locks.server_changed(is_served=False)
 
@@ -417,11 +417,11 @@ class Client:
                 return
             delay = 0.0 if await self._connect_and_serve() else RETRY_DELAY
             if self._leaving and self.is_deserted and not await offload(has_left, self._volume, self._rid):
-                self._leave_unheard("no member leads")
+                self._leave_unheard("there is no leader")
                 return
 
     def _leave_unheard(self, reason: str) -> None:
-        self._log(logging.WARNING, f"{reason}: leaving without a farewell, all changes are committed")
+        self._log(logging.WARNING, f"{reason}: leaving without notifying a server; all changes are committed")
         self._stays_recorded = True
         self._left.set()
 
@@ -446,17 +446,17 @@ class Client:
     async def _check_fenced(self) -> None:
         """End the mount if a server has accepted it, and the volume does not record it any more."""
         if self._session.server_term and await offload(has_left, self._volume, self._rid) and not self._leaving:
-            self.end("this mount was fenced")
+            self.end("this node was fenced")
 
     async def _obey_confirmation(self, is_confirmed_dead: Callable[[], bool]) -> None:
         """End the mount if it is confirmed dead by mistake: no server would fence it at a later fault."""
         while not await offload(is_confirmed_dead):
             await trio.sleep(CONFIRMATION_INTERVAL)
-        self.end("this mount was confirmed dead")
+        self.end("this node was confirmed dead")
 
     def _conflict(self, token: trio.lowlevel.TrioToken, text: str) -> None:
         """End the mount after a reservation conflict; called in the thread of the I/O."""
-        reason = f"this mount was fenced ({text})"
+        reason = f"this node was fenced ({text})"
         self.lease.end(reason)
         with contextlib.suppress(trio.RunFinishedError):
             token.run_sync_soon(self.end, reason)
@@ -480,13 +480,13 @@ class Client:
             return False
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno else str(error)
-            text = f"the server of slot {server.leader.slot} at {server.address} does not answer: {reason}"
+            text = f"the server of slot {server.leader.slot} at {server.address} is not responding: {reason}"
             self._wait_for((server.leader.rid == self._rid and lost_address_text(server.address)) or text)
             return False
         refusal = self._peers.refusal_of_server(dialled.peer, dialled.local)
         if refusal:
             await trio.aclose_forcefully(dialled.stream)
-            self._wait_for(f"no server of this volume listens at {server.address}: {refusal}")
+            self._wait_for(f"no server of this volume is listening at {server.address}: {refusal}")
             return False
         self._unreached_since = None
         connection = Connection(dialled.stream, Side.CLIENT, self.counters, dialled.local, dialled.peer)
@@ -562,10 +562,10 @@ class Client:
             self._usable = trio.Event()
             why = "" if self._life.cancel_called or reason == "closed by the peer" else f": {reason}"
             self._log(logging.INFO, f"client disconnected {connection}{why}")
-            self._wait_for(f"the connection to {connection.peer} is lost: {reason}")
+            self._wait_for(f"the connection to {connection.peer} was lost: {reason}")
         else:
             if reason == "closed by the peer":
-                reason = "it closed the connection without a response, as it does if this mount was fenced"
+                reason = "it closed the connection without a response, which may mean that this node was fenced"
             self._wait_for(f"the server at {connection.peer} rejected the greeting: {reason}")
 
     def _wait_for(self, reason: str) -> None:
@@ -604,7 +604,7 @@ class Client:
                 oldest: float | None = connected
                 self._wait_for(f"the server at {connection.peer} has not answered the greeting yet")
                 if self._leaving and not self._session.server_term:
-                    connection.close("this mount is leaving")
+                    connection.close("this node is leaving")
             else:
                 oldest = self._requests.oldest(connected)
             if oldest is None or now - oldest < SERVER_TIMEOUT:
@@ -618,7 +618,7 @@ class Client:
                 continue
             later_since = now if later_since is None else later_since
             if self.renewals.is_paused or now - later_since >= SERVER_TIMEOUT:
-                connection.close(f"slot {found.leader.slot} has a later leader, of term {found.leader.term}")
+                connection.close(f"slot {found.leader.slot} has a newer leader, in term {found.leader.term}")
                 return
 
     async def _read_quorum(self) -> Quorum | ScoutfsError:

@@ -106,7 +106,7 @@ def lacking_members_text(quorum: Quorum) -> str:
     more = f"{lacking} {'more ' if mounted else ''}member{'s' if lacking > 1 else ''}"
     if (mounted, lacking) == (1, 1):
         more = "a second member"
-    return f"the volume waits for {more}: {config.votes_needed} of its {len(config.slots)} slots must be mounted"
+    return f"the volume is waiting for {more}: {config.votes_needed} of its {len(config.slots)} slots must be mounted"
 
 
 def refused_text(quorum: Quorum, server: FoundServer) -> str:
@@ -121,10 +121,10 @@ def refused_text(quorum: Quorum, server: FoundServer) -> str:
     earlier = previous_leaders(quorum.blocks, block.event(Event.BEGIN).rid if block else leader.rid, leader.term)
     if not earlier:
         return f"{name} does not answer: {os.strerror(errno.ECONNREFUSED)}"
-    mounts = ", ".join(f"mount {lost.rid:016x} of slot {lost.slot}" for lost in earlier)
+    mounts = ", ".join(f"node {lost.rid:016x} of slot {lost.slot}" for lost in earlier)
     rids = " ".join(f"{lost.rid:016x}" for lost in earlier)
-    remedy = f"if that lasts, make sure that it is dead, then run: scoutfs confirm-dead {rids}"
-    return f"{name} cannot start before the fencing of {mounts}; {remedy}"
+    remedy = f"if this persists, make sure that it is dead, then run: scoutfs confirm-dead {rids}"
+    return f"{name} cannot start until it has fenced {mounts}; {remedy}"
 
 
 def lost_address_text(address: SlotAddress) -> str:
@@ -166,21 +166,21 @@ def held_back_text(quorum: Quorum, rid: int, member: bool, waiting_for: str) -> 
     waiting_for: reason for having no server, empty while connected
     """
     if waiting_for:
-        return f"no server can be told that this mount leaves: {waiting_for}; 'umount -f' leaves without a farewell"
+        return f"cannot notify a server that this node is leaving: {waiting_for}; 'umount -f' leaves without doing so"
     if not member:
-        return "the server has not answered yet; if that lasts, its log says why"
+        return "the server has not answered yet; if this persists, see its log"
     others = quorum.mounted_slots(but_rid=rid)
     if not others and quorum.has_kernel_hosts:
-        text = "hosts with the kernel module belong to the volume, so the last quorum member leaves last"
-        return f"{text}: unmount every mount without a quorum slot; a lost one is fenced"
+        text = "the volume is shared with the kernel module, so the last quorum member must leave last"
+        return f"{text}: unmount every node without a quorum slot; failed nodes are fenced"
     if not others:
-        return "the last quorum member gives every mount without a quorum slot a few seconds to leave, even a lost one"
+        return "the last quorum member gives every node without a quorum slot a few seconds to leave, even a failed one"
     if Roster.of(quorum.blocks).hands_over:
-        return "the leader hands over to the members that stay; it may have to fence absent ones first"
+        return "the leader is handing over to the remaining members; it may have to fence absent ones first"
     needed = quorum.config.votes_needed
     slots = ", ".join(f"slot {slot} at {quorum.config.slots[slot].address}" for slot in others)
-    run = "it still runs" if len(others) == 1 else "they still run"
+    run = "it is still running" if len(others) == 1 else "they are still running"
     return (
-        f"the last {needed} quorum members leave together, after every mount without a quorum slot: "
-        f"unmount {slots} too, as far as {run}"
+        f"the last {needed} quorum members leave together, after every node without a quorum slot: unmount {slots}"
+        f" too, if {run}"
     )

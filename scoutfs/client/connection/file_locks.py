@@ -35,9 +35,9 @@ LIST_TIMEOUT = 3.0
 """Seconds after which a listing does without the mounts that have not answered."""
 
 _UNSERVED = (
-    "the server is a kernel mount or an older version, so flock and fcntl locks fail with ENOLCK until a member of "
-    "this version leads: one that is mounted replaces the kernel module within seconds; without one, give a mount a "
-    "quorum slot, or mount with local_lock for locks that exclude only the programs of one mount"
+    "the server runs the kernel module or an older version, so flock and fcntl locks fail with ENOLCK until a member"
+    " of this version leads; a mounted member takes over from the kernel module within seconds. If there is none,"
+    " give a node a quorum slot, or mount with local_lock for locks that apply to one mount only"
 )
 
 

@@ -1,4 +1,4 @@
-"""Proofs that earlier mounts of this host are dead, on their way to the server (docs/decisions/local-fencing.md)."""
+"""Proofs that earlier mounts of this host are dead, on their way to the server (docs/design.md#proof-of-death)."""
 
 from __future__ import annotations
 

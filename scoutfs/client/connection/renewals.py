@@ -1,4 +1,4 @@
-"""Renewal of the lease of a mount (docs/decisions/leases.md)."""
+"""Renewal of the lease of a mount (docs/design.md#leases)."""
 
 from __future__ import annotations
 
@@ -90,9 +90,9 @@ class Renewals:
                 if self._lease.ended:
                     return
                 since = self._lease.until
-                self._log(logging.INFO, "the lease has run out: requests wait until a server renews it")
+                self._log(logging.INFO, "the lease has expired: requests block until a server renews it")
                 await self._check_until_valid(check_fenced)
-                self._log(logging.INFO, f"the lease is renewed after a pause of {self._lease.now() - since:.1f} s")
+                self._log(logging.INFO, f"the lease was renewed after a pause of {self._lease.now() - since:.1f} s")
         except MountEnded:
             return
 

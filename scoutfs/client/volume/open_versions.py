@@ -1,4 +1,4 @@
-"""Data versions that this mount has opened, under which it overwrites blocks (docs/decisions/data-versions.md)."""
+"""Data versions that this mount has opened, under which it overwrites blocks (docs/design.md#data-versions)."""
 
 from __future__ import annotations
 

@@ -213,7 +213,7 @@ class MountTransaction:
         root = self._volume.read_super().raw.logs_root
         item = tree_of(self._volume, root).lookup(Key(Zone.LOG_TREES, self._parsed.rid, 0, self._parsed.nr).sort_bytes)
         if item is None:
-            raise ScoutfsError(f"log tree {self._parsed.nr} of this mount is not on the volume any more", errno.EIO)
+            raise ScoutfsError(f"log tree {self._parsed.nr} of this node is not on the volume any more", errno.EIO)
         return bool(LogTrees.parse(item.value).commit_trans_seq == self.seq)
 
     @property

@@ -42,8 +42,8 @@ FEW_BLOCKS = 64
 """Maximum number of dirty data blocks of a commit that the server prepares while the mount writes."""
 
 NO_ROOM = (
-    "the volume has too little free metadata for another mount that writes: unmount it elsewhere, delete files,"
-    " enlarge the metadata device ('scoutfs resize-devices'), or mount with -o ro"
+    "the volume has too little free metadata for another read-write node: unmount it elsewhere, delete files, enlarge"
+    " the metadata device ('scoutfs resize-devices'), or mount with -o ro"
 )
 """Reason for ENOSPC in the response to the first request for a transaction."""
 
@@ -278,7 +278,7 @@ class Transactions:
 
     def _check(self) -> None:
         if self._failure is not None:
-            raise ScoutfsError(f"the volume cannot be changed any more: {self._failure}", errno.EIO) from self._failure
+            raise ScoutfsError(f"the volume can no longer be modified: {self._failure}", errno.EIO) from self._failure
 
     def _is_unchanged(self) -> bool:
         return self.current is not None and self.data.is_stable and not self.current.has_changes(self._cache)
@@ -297,7 +297,7 @@ class Transactions:
             self._opened = trio.Event()
             self._wanted = trio.Event()  # this commit serves all requests up to now
             self._count_shortage(transaction)
-        self._begin_step(f"commit of transaction {transaction.seq} waits for a server")
+        self._begin_step(f"commit of transaction {transaction.seq} is waiting for a server")
         self._is_empty_commit = self._is_empty_commit_waiting = self._is_unchanged()
         await self._server.wait_usable()
         self._is_empty_commit_waiting = False
@@ -323,7 +323,7 @@ class Transactions:
             self._counters.add("trans_commit_dirty_meta_full")
 
     async def _commit_once(self, transaction: MountTransaction) -> None:
-        self._begin_step(f"commit of transaction {transaction.seq} writes blocks")
+        self._begin_step(f"commit of transaction {transaction.seq} is writing blocks")
         self._is_writing = True
         prepare = partial(transaction.prepare, self._cache)
         async with self._mutex.lock():
@@ -349,7 +349,7 @@ class Transactions:
         """Enter the last step of a commit whose blocks are written."""
         self._unwritten_since, self._is_writing = None, False
         await self.reads.ended()
-        self._begin_step(f"commit of transaction {transaction.seq} waits for the server")
+        self._begin_step(f"commit of transaction {transaction.seq} is waiting for the server")
 
     async def _is_committed_by_own_server(self, transaction: MountTransaction) -> bool:
         """Commit without a flush of the metadata device by this mount; return True if the transaction is committed.

@@ -31,8 +31,8 @@ TURN = 0.01
 """Seconds in which discards begin although a commit is wanted: frequent commits must not starve the trim."""
 
 NO_EXTENSION = (
-    "the leader runs the kernel module or an older version, which cannot trim a mounted volume:"
-    " let another member lead ('scoutfs member lead'), or unmount the volume and run 'scoutfs trim'"
+    "the leader runs the kernel module or an older version, which cannot trim a mounted volume: let another member"
+    " lead ('scoutfs member lead SLOT'), or unmount the volume and run 'scoutfs trim DEVICES'"
 )
 
 

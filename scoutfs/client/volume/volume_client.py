@@ -496,7 +496,7 @@ class VolumeClient:
             await commit_for_the_last_time(self.transactions, self.client, report_delay)
         else:
             await self.transactions.stop()  # the farewell must not overtake the request for the first one
-        self._writeback.stop(MountEnded("the mount is leaving"))
+        self._writeback.stop(MountEnded("the node is leaving"))
         await self.client.farewell(report_delay)
 
     # -- helpers ---------------------------------------------------------------------------------------------------

@@ -37,7 +37,7 @@ def release(batch: WriteBatch, ino: int, offset: int, length: int, data_version:
     if not length:
         return offset
     if _unaligned(offset, length):
-        raise Refused(f"{length} bytes from {offset} on are not whole blocks")
+        raise Refused(f"{length} bytes at {offset} are not whole blocks")
     _check_version(inode, data_version)
     block, end, behind = offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE, -(-inode.size // BLOCK_SIZE)
     for _ in range(EXTENTS_MAX):
@@ -97,7 +97,7 @@ def check_stage(inode: AnyInode, offset: int, length: int, data_version: int) ->
     _check_regular(inode)
     end = offset + length
     if offset < 0 or offset % BLOCK_SIZE or end > inode.size or (end % BLOCK_SIZE and end != inode.size):
-        raise Refused(f"{length} bytes from {offset} on are not whole blocks of inode {inode.ino}")
+        raise Refused(f"{length} bytes at {offset} are not whole blocks of inode {inode.ino}")
     _check_version(inode, data_version)
 
 
@@ -114,7 +114,7 @@ def punch_offline(
     if not length:
         return offset
     if _unaligned(offset, length):
-        raise BadRange(f"{length} bytes from {offset} on are not whole blocks")
+        raise BadRange(f"{length} bytes at {offset} are not whole blocks")
     _check_regular(inode)
     _check_version(inode, data_version)
     if inode.retention and not even_if_retained:
@@ -147,6 +147,6 @@ def _check_regular(inode: AnyInode) -> None:
 
 def _check_version(inode: AnyInode, data_version: int) -> None:
     if inode.data_version != data_version:
-        raise Stale(f"inode {inode.ino} has contents of version {inode.data_version}, not {data_version}")
+        raise Stale(f"inode {inode.ino} has data version {inode.data_version}, not {data_version}")
     if versions.is_open(inode):
         raise Stale(f"inode {inode.ino} has been overwritten since its version was last read")

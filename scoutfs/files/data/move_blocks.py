@@ -88,7 +88,7 @@ def _check_range(source: InodeItem, target: InodeItem, move: Move) -> None:
     if (move.from_offset | move.to_offset) % BLOCK_SIZE or (move.length % BLOCK_SIZE and end != source.size):
         raise Refused(f"{move.length} bytes from {move.from_offset} to {move.to_offset} are not whole blocks")
     if move.stage and target.data_version != move.data_version:
-        raise Stale(f"inode {target.ino} has contents of version {target.data_version}, not {move.data_version}")
+        raise Stale(f"inode {target.ino} has data version {target.data_version}, not {move.data_version}")
 
 
 def _check_files(source: InodeItem, target: InodeItem, move: Move) -> None:
@@ -140,6 +140,6 @@ def _vacate(batch: WriteBatch, ino: int, moved: DataExtent) -> None:
         raise NotFound(f"inode {ino} has no extent at block {moved.start}")
     inside = there.start <= moved.start and moved.end <= there.end
     if not inside or not there.flags & ExtentFlag.OFFLINE:
-        raise Refused(f"inode {ino}: blocks from {moved.start} on are not in one offline extent")
+        raise Refused(f"inode {ino}: blocks at {moved.start} are not in one offline extent")
     if there.blkno:
         batch.free(there.blkno + moved.start - there.start, moved.length)

@@ -102,7 +102,7 @@ def preallocate(
     inode = batch.open(ino)
     check_changeable(inode)
     if offset < 0 or length < 0:
-        raise Refused(f"{length} bytes from {offset} on")
+        raise Refused(f"{length} bytes at {offset}")
     end = offset + length
     if end > SIZE_MAX:
         raise FileTooLarge(f"inode {ino}: byte {end} exceeds the maximum file size")

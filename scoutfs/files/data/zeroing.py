@@ -34,7 +34,7 @@ def zero(batch: WriteBatch, ino: int, offset: int, length: int, caller: Caller, 
     inode, end = batch.open(ino), offset + length
     check_changeable(inode)
     if offset < 0 or length <= 0:
-        raise Refused(f"{length} bytes from {offset} on")
+        raise Refused(f"{length} bytes at {offset}")
     if end > SIZE_MAX:
         raise FileTooLarge(f"inode {ino}: byte {end} exceeds the maximum file size")
     if keep_blocks:

@@ -61,7 +61,7 @@ def check_absent(batch: WriteBatch, directory: InodeItem, name: bytes) -> None:
     check_name(name)
     check_directory(directory)
     if find_entry(batch, directory.ino, name) is not None:
-        raise Exists(f"directory {directory.ino} has {name!r} already")
+        raise Exists(f"directory {directory.ino} already contains {name!r}")
 
 
 def present(batch: WriteBatch, directory: InodeItem, name: bytes) -> DirEntry:

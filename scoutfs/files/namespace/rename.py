@@ -99,7 +99,7 @@ def rename(
     if target is not None:
         check_sticky(new_dir, target, checked_uid)
         if flags:
-            raise Exists(f"directory {new_dir.ino} has {names.new_name!r} already")
+            raise Exists(f"directory {new_dir.ino} already contains {names.new_name!r}")
     if kinship is not None and (moved.ino in kinship or (target is not None and target.ino in kinship)):
         raise Refused("a directory cannot be moved below itself or replace its parent")
     if target is moved:

@@ -52,12 +52,12 @@ def set_xattr(
     """
     tags, inode = _opened(batch, ino, name)
     if tags.totl and tags.indx:
-        raise BadTag(f"attribute {name!r}: the tags totl and indx exclude each other")
+        raise BadTag(f"attribute {name!r}: the tags totl and indx are mutually exclusive")
     _check_name(name)
     if len(value) > VALUE_MAX:
         raise ValueTooLarge(f"a value of {len(value)} bytes is too long: the maximum is {VALUE_MAX}")
     if create and replace:
-        raise Refused("the flags create and replace exclude each other")
+        raise Refused("the flags create and replace are mutually exclusive")
     _check_rights(batch, inode, name, tags, caller)
     found = locate_xattr(batch, ino, name)
     if found is None and replace:

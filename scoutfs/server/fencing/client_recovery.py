@@ -195,7 +195,7 @@ class ClientRecovery:
         """Reclaim absent mounts that are known to be dead or fenced; log mounts that do not release a revoked lock."""
         clients = self._clients
         if clients.recorded:
-            self._log(logging.INFO, f"waiting for {len(clients.recorded)} clients that the volume records")
+            self._log(logging.INFO, f"waiting for {len(clients.recorded)} recorded clients")
         requested = {view.rid for view in self._fences.pending()}
         for rid in (clients.refused & clients.recorded.keys()) - requested:
             self._give_up(rid, "was fenced, but not reclaimed")
@@ -205,7 +205,7 @@ class ClientRecovery:
                     self._give_up(rid, "is dead")
             late = self._locks.newly_late(trio.current_time())
             for client in [client for client in clients.clients.values() if client.rid in late]:
-                text = f"mount {client.rid:016x} at {client.address} does not release a lock that other mounts need"
+                text = f"node {client.rid:016x} at {client.address} is not releasing a lock that other nodes need"
                 self._log(logging.WARNING, f"{text}: if it hangs, run 'umount -f' on its host")
             await trio.sleep(UNRESPONSIVE_INTERVAL)
 
@@ -252,7 +252,7 @@ class ClientRecovery:
         self._fence(decision, now)
         others = (client for client in self._clients.clients.values() if client.rid != self._own_rid)
         if decision.step_down and any(client.member and _is_connected(client) for client in others):
-            return "other mounts wait because of the mount, the storage or the network of this host"
+            return "other nodes are blocked by this node, or by its storage or network"
         return ""
 
     # -- the state of the mounts -------------------------------------------------------------------------------------
@@ -338,7 +338,9 @@ class ClientRecovery:
             await self._surroundings.test_storage()
         except ScoutfsError as error:
             self._eviction.test_ended(trio.current_time(), works=False)
-            self._repeats.once("test", logging.WARNING, f"no mount is fenced while the storage fails here: {error}")
+            self._repeats.once(
+                "test", logging.WARNING, f"no node is fenced while this host's storage is failing: {error}"
+            )
         else:
             self._eviction.test_ended(trio.current_time(), works=True)
             self._repeats.clear("test")
@@ -356,14 +358,14 @@ class ClientRecovery:
         for rid, rule in decision.fence.items():
             client = clients.clients.get(rid)
             if rule is EvictionRule.ABSENT and rid not in self._given_up:
-                text = "recovery of locks" if client is not None else "recovery"
+                text = "lock recovery" if client is not None else "recovery"
                 is_parked = client is not None and client.parked_since is not None
                 self._give_up(rid, f"{'reconnect' if is_parked else text} timed out")
             elif rid not in requested:
                 # The mount is served until it is fenced: if that fails and the mount recovers, nothing is lost.
                 if rule is not EvictionRule.ABSENT:
-                    text = "is silent" if rule is EvictionRule.SILENT else "makes no progress"
-                    self._log_fencing(rid, logging.WARNING, f"{text} while other mounts wait for it")
+                    text = "is silent" if rule is EvictionRule.SILENT else "is making no progress"
+                    self._log_fencing(rid, logging.WARNING, f"{text} while other nodes are waiting for it")
                 reason = FenceReason.CLIENT_RECOVERY if client is None else FenceReason.CLIENT_EVICTED
                 self._fences.start(rid, self._address(rid).address, self._given_up.get(rid, reason))
 

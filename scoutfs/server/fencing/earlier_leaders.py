@@ -57,7 +57,10 @@ def read_all_blocks(volume: Volume, slots: Iterable[int]) -> Blocks:
         if isinstance(block, (ScoutfsError, BlockError)):
             text = f"error reading quorum block of slot {slot}: {block}"
             if isinstance(block, BlockError):
-                text += ": unmount the volume on all hosts, then 'scoutfs change-quorum-config' replaces the block"
+                text += (
+                    ": unmount the volume on all hosts, then 'scoutfs change-quorum-config --offline -Q"
+                    " NR,ADDRESS,PORT META-DEVICE' replaces the block"
+                )
             raise ScoutfsError(text, errno.EIO) from block
         blocks[slot] = block
     return blocks
@@ -178,8 +181,8 @@ class _LeaderRequests:
         names = ", ".join(f"{leader.rid:016x} of term {leader.term}" for leader in hidden)
         self._log(
             logging.ERROR,
-            f"{error}: retrying, because an earlier mount of this slot, rid {names}, may still lead and giving up "
-            "would hide it from later leaders: make sure that it is dead, then run 'scoutfs confirm-dead' with its rid",
+            f"{error}: retrying, because an earlier node of this slot, rid {names}, may still lead and giving up would"
+            " hide it from later leaders: make sure that it is dead, then run 'scoutfs confirm-dead RID'",
         )
         self._retry_at = self._deadline - LEADERS_TIMEOUT + RETRY_INTERVAL
 

@@ -1,4 +1,4 @@
-"""Decision of a serving server to fence mounts that may be alive (docs/decisions/eviction.md).  Pure.
+"""Decision of a serving server to fence mounts that may be alive (docs/design.md#eviction).  Pure.
 
 Three rules give a mount a deadline:
 

@@ -137,7 +137,7 @@ class LockServer:
         """Handle a request for a lock in `new_mode`, NULL to release it; `old_mode` is ignored."""
         lock = self._locks.setdefault(message.key, _Lock())
         if any(request.rid == rid for request in lock.requested):
-            raise SessionError(f"mount {rid:016x} repeated its request for lock {_name(message.key)}")
+            raise SessionError(f"node {rid:016x} repeated its request for lock {_name(message.key)}")
         lock.requested.append(_Requested(rid, id, message.new_mode))
         return self._process(message.key, lock)
 
@@ -146,7 +146,7 @@ class LockServer:
         lock = self._locks.get(message.key)
         revoked = lock.invalidated.get(rid) if lock is not None else None
         if lock is None or revoked is None or revoked.new_mode != message.new_mode:
-            raise SessionError(f"mount {rid:016x} was not asked to release lock {_name(message.key)}")
+            raise SessionError(f"node {rid:016x} was not asked to release lock {_name(message.key)}")
         del lock.invalidated[rid]
         if revoked.new_mode != LockMode.NULL:
             lock.granted[rid] = _Held(revoked.new_mode, revoked.held.id)
@@ -164,14 +164,14 @@ class LockServer:
     def recovered(self, rid: int, locks: Sequence[LockMessage]) -> list[Send]:
         """Handle a recover response: locks in the order of their names, none after the last one."""
         if rid not in self._recovering:
-            raise SessionError(f"mount {rid:016x} was not asked for its locks")
+            raise SessionError(f"node {rid:016x} was not asked for its locks")
         if not locks:
             return self._recovery_ended(rid)
         for message in locks:
             if message.key < self._recovering[rid]:
-                raise SessionError(f"mount {rid:016x} reported lock {_name(message.key)} out of order")
+                raise SessionError(f"node {rid:016x} reported lock {_name(message.key)} out of order")
             if message.key == _KEY_AFTER_ALL:
-                raise SessionError(f"mount {rid:016x} reported a lock with the greatest possible key")
+                raise SessionError(f"node {rid:016x} reported a lock with the greatest possible key")
             self._recovering[rid] = _after(message.key)
             lock = self._locks.setdefault(message.key, _Lock())
             lock.granted[rid] = _Held(message.new_mode, 0)

@@ -51,7 +51,7 @@ def commit_compaction(volume: ServerVolume, rid: int, result: Any) -> None:
     key = srch_key(SrchType.BUSY, rid, result.id)
     item = volume.srch_root.lookup(key)
     if item is None:
-        raise Declined(f"mount {rid:016x} reported compaction {result.id}, which is not assigned to it", errno.ENOENT)
+        raise Declined(f"node {rid:016x} reported compaction {result.id}, which is not assigned to it", errno.ENOENT)
     stored = parsed(SrchCompact, item, volume)
     flags = result.flags
     volume.srch_root.delete(key)

@@ -90,7 +90,7 @@ def get_log_trees(
     if current is None:
         _check_room(volume, rid, clients)
     if current is not None and current.get_trans_seq < current.commit_trans_seq:
-        text = f"transaction {current.get_trans_seq} of mount {rid:016x} was committed as {current.commit_trans_seq}"
+        text = f"transaction {current.get_trans_seq} of node {rid:016x} was committed as {current.commit_trans_seq}"
         raise Declined(text, errno.EINVAL)
     if current is not None and not is_finalized(current) and is_open(current):
         return Opened(Next.ANSWER, LogTrees.build(current), not current.data_freed.total_len)
@@ -165,7 +165,7 @@ def _check_room(volume: ServerVolume, rid: int, clients: int) -> None:
     """
     has_room = volume.allocator.free_blocks >= volume.targets.needed_to_join(clients)
     if not (has_room or clients == 1 or is_member(volume, rid)):
-        raise NoBlocks(f"too few metadata blocks are free for another mount, beside the {clients - 1} that write")
+        raise NoBlocks(f"too little free metadata for another node in addition to the {clients - 1} read-write nodes")
 
 
 def _is_large(volume: ServerVolume, trees: Any, clients: int) -> bool:

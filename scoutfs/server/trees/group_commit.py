@@ -48,7 +48,7 @@ class NotWritten(ScoutfsError):
     """A mount has not written its blocks in time (ETIMEDOUT): the changes that refer to them are undone."""
 
     def __init__(self) -> None:
-        super().__init__(f"a mount has not written its blocks within {WRITE_TIMEOUT:.0f} s", errno.ETIMEDOUT)
+        super().__init__(f"a node has not written its blocks within {WRITE_TIMEOUT:.0f} s", errno.ETIMEDOUT)
 
 
 class BlocksOfMount:
@@ -204,7 +204,7 @@ class OpenTransactions:
             try:
                 probe_writes(self._volume.meta)
             except DeviceError:
-                raise VolumeLost(f"the metadata device fails: {error}", error.errno) from error
+                raise VolumeLost(f"the metadata device is failing: {error}", error.errno) from error
 
     def _read_back(self, failure: ScoutfsError) -> SuperBlock:
         """Return the super block on the device after a failed commit: the old one or the new one."""
@@ -215,10 +215,10 @@ class OpenTransactions:
                 # A page cache below may return data that it failed to write, and does not retry the write.
                 self._volume.meta.write(SUPER_OFFSET, found.build(), durable=True)
         except ScoutfsError as error:
-            text = f"a commit failed, and the super block cannot be read back: {failure}; {error}"
+            text = f"a commit failed, and the superblock cannot be read back: {failure}; {error}"
             raise VolumeLost(text, failure.errno) from error
         if found.raw.hdr.seq not in (self.stable.raw.hdr.seq, self.stable.raw.hdr.seq + 1):
-            text = f"a commit failed, and another server has written the super block: {failure}"
+            text = f"a commit failed, and another server has written the superblock: {failure}"
             raise VolumeLost(text, failure.errno) from failure
         return found
 

@@ -129,7 +129,7 @@ def complete(volume: ServerVolume, rid: int, completed: Any) -> None:
     key = merge_key(Zone.LOG_MERGE_REQUEST, rid, completed.seq)
     item = None if status is None else volume.log_merge.lookup(key)
     if status is None or item is None:
-        text = f"mount {rid:016x} reported merge part {completed.seq}, which is not assigned to it"
+        text = f"node {rid:016x} reported merge part {completed.seq}, which is not assigned to it"
         raise Declined(text, errno.ENOENT)
     request = parsed(LogMergeRequest, item, volume)
     fits = not request.flags & MergeRequestFlag.SUBTREE or completed.root.height == 2
@@ -137,7 +137,7 @@ def complete(volume: ServerVolume, rid: int, completed: Any) -> None:
         _cancel(volume, status, key, request)
     else:
         if (completed.rid, completed.start, completed.end) != (rid, request.start, request.end):
-            text = f"mount {rid:016x} reported merge part {completed.seq} with other keys than assigned"
+            text = f"node {rid:016x} reported merge part {completed.seq} with keys other than those assigned"
             raise Declined(text, errno.EINVAL)
         volume.log_merge.delete(key)
         value = LogMergeComplete.build(completed)

@@ -50,7 +50,7 @@ class SequenceNumbers:
         there would be none left.
         """
         if number > SEQ_MAX:
-            text = f"{number} is said to be a sequence number, which no volume ever comes to: fsck.scoutfs says where"
+            text = f"sequence number {number} is impossibly large: check the volume with fsck.scoutfs(8)"
             raise ScoutfsError(text, errno.EIO)
         with self._lock:
             self.last = max(self.last, number)

@@ -58,7 +58,7 @@ def resize(volume: ServerVolume, meta_blocks: int, data_blocks: int, data_size: 
         text = f"it has {old_meta} metadata and {old_data} data blocks, which is more than {new_meta} and {new_data}"
         raise Declined(f"the volume cannot shrink: {text}", errno.EINVAL)
     if new_meta > meta_size // LARGE_BLOCK_SIZE or new_data > data_size // SMALL_BLOCK_SIZE:
-        text = f"{meta_size} and {data_size} bytes are too few for {new_meta} and {new_data} blocks"
+        text = f"{meta_size} and {data_size} bytes are not enough for {new_meta} and {new_data} blocks"
         raise Declined(f"the volume cannot be larger than its devices: {text}", errno.EINVAL)
     if new_meta > old_meta:
         # The metadata device may be the whole of a single device, whose data part is mounted through a mapping.

@@ -26,23 +26,23 @@ from scoutfs.tools.reading.problems import Problems
 from scoutfs.tools.status.archive import archive_rows
 
 _DESCRIPTION = """\
-Keep more files on a volume than its disk holds.  Files are copied to S3 or to a directory when they are at rest,
-released when space runs short, and recalled when a program reads them.  See scoutfs-archive(8).
+Keep more files on a volume than its disk holds.  Files are copied to S3 or to a directory once they are idle,
+released when space runs low, and recalled when a program reads them.  See scoutfs-archive(8).
 """
 _SETTINGS = """\
 settings, with their defaults:
   copy-after=10m        copy a file when it has not changed for this long
-  release-above=80%     begin to release files when this much of the data device is used
-  release-to=70%        and stop at this much
+  release-above=80%     start releasing files when this much of the data device is used
+  release-to=70%        stop releasing at this level
   release-min-size=64K  leave smaller files online
   keep-deleted=30d      keep the copies of deleted and overwritten files for this long
   endpoint-url=URL      server of an S3 target, if it is not AWS
-  target=TARGET         new place of the archive, after you have moved it
+  target=TARGET         new location of the archive, after you have moved it
 """
 _FOR_FILES = (
     ("ls", "print the state of files: new, copied, offline, lost, failed, skipped or empty"),
     ("copy", "copy files to the target now"),
-    ("release", "free the blocks of files, after a copy of those that have none"),
+    ("release", "free the blocks of files, copying them first if necessary"),
     ("recall", "bring files back online"),
     ("verify", "read the copies of files, and compare them with the online data"),
     ("pin", "recall files and trees, and keep them online"),
@@ -53,23 +53,21 @@ _FOR_FILES = (
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status.  Raises ScoutfsError."""
     actions = Actions("scoutfs archive", _DESCRIPTION)
-    parser = actions.add(
-        "init", "try a target, and begin to archive to it", "/mnt s3://bucket/prefix", _init, _SETTINGS
-    )
+    parser = actions.add("init", "test a target and start archiving to it", "/mnt s3://bucket/prefix", _init, _SETTINGS)
     _add_target(parser)
     parser.add_argument("settings", metavar="NAME=VALUE", nargs="*", default=[], help="a setting")
     parser.add_argument("-f", "--force", action="store_true", help="replace an archive that no offline file needs")
-    parser = actions.add("set", "change settings, and print all", "/mnt copy-after=1h", _set, _SETTINGS)
+    parser = actions.add("set", "change and print the settings", "/mnt copy-after=1h", _set, _SETTINGS)
     parser.add_argument("settings", metavar="NAME=VALUE", nargs="*", default=[], help="a setting")
     add_json(parser)
     add_json(actions.add("status", "show the oldest data without a copy, waiters and problems", "/mnt", _status))
     for name, text in _FOR_FILES:
-        more = "A directory stands for all files below it."
+        more = "Directories are processed recursively."
         _add_paths(parser := actions.add(name, text, "/mnt/films", files.run, more, has_mount=False))
         if name in ("pin", "skip"):
             parser.add_argument("--remove", action="store_true", help="remove the rule instead")
     example = "--at '2026-05-01 12:00' --to /mnt/old /mnt/films"
-    parser = actions.add("undelete", "bring back deleted files and trees", example, _undelete, has_mount=False)
+    parser = actions.add("undelete", "restore deleted files and trees", example, _undelete, has_mount=False)
     _add_paths(parser)
     _add_time(parser)
     parser.add_argument("--to", metavar="DIR", help="put them into this directory of the volume")
@@ -77,10 +75,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     _add_target(parser)
     _add_time(parser)
     add_json(parser)
-    parser = actions.add("adopt", "let a restored volume write to its archive, in place of any other", "/mnt", _adopt)
+    parser = actions.add("adopt", "make a restored volume the only writer of its archive", "/mnt", _adopt)
     parser.add_argument("-f", "--force", action="store_true", help="even if the archive has later changes")
-    add_json(actions.add("collect", "look for copies that nothing refers to now, and not weekly", "/mnt", _collect))
-    parser = actions.add("serve", "run the service of this host in the foreground", "", _serve, has_mount=False)
+    add_json(actions.add("collect", "look for unreferenced copies now instead of at the weekly run", "/mnt", _collect))
+    parser = actions.add("serve", "run the archive service in the foreground", "", _serve, has_mount=False)
     parser.add_argument("mounts", metavar="DIR", nargs="*", default=[], help="serve only these mounts")
     return actions.run(argv)
 
@@ -156,7 +154,10 @@ def _restore(args: argparse.Namespace) -> int:
             args, volume.name, partial(restore.restore, volume, args.target, args.endpoint_url, args.at)
         )
     if not args.json:
-        print(f"The volume only reads the archive.  If the old one is gone, run scoutfs archive adopt {volume.name}")
+        print(
+            "The volume has read-only access to the archive.  If the old volume is gone, run scoutfs archive adopt"
+            f" {volume.name}"
+        )
     return status
 
 

@@ -85,7 +85,7 @@ def _results(action: str, batch: list[_Found], progress: copier.Progress) -> Ite
     """Yield each file of one mount with its fields for `--json`."""
     root = mount_point(batch[0][0])
     if os.stat(root).st_dev != batch[0][1].st_dev:
-        raise ScoutfsError(f"{batch[0][0]} was replaced meanwhile", errno.ESTALE)
+        raise ScoutfsError(f"{batch[0][0]} was replaced concurrently", errno.ESTALE)
     if action == "ls" or (os.geteuid() and action in ("release", "recall")):
         yield from _without_target(action, root, batch)
         return

@@ -17,7 +17,7 @@ from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.mount_table import mount_of, mount_table
 from scoutfs.tools.arguments import CommandParser
 
-_STATUS = "exit status: 0 on success, 1 if anything fails or status finds a problem, 64 for a wrong command line"
+_STATUS = "exit status: 0 on success, 1 if anything fails or status finds a problem, 64 for a usage error"
 
 
 class Actions:
@@ -47,7 +47,7 @@ class Actions:
         parser.epilog = f"{_STATUS}\n\nexamples:{example}"
         parser.set_defaults(run=run, action=name)
         if has_mount:
-            parser.add_argument("mount", metavar="DIR", help="mount of the volume")
+            parser.add_argument("mount", metavar="DIR", help="mount point of the volume")
         return parser
 
     def run(self, argv: Sequence[str] | None) -> int:
@@ -69,7 +69,7 @@ class Actions:
 def as_root() -> None:
     """Raise ScoutfsError for any other user."""
     if os.geteuid():
-        raise ScoutfsError("this needs root; users can run scoutfs archive ls, release and recall", errno.EPERM)
+        raise ScoutfsError("this needs root; other users can only run the actions ls, release and recall", errno.EPERM)
 
 
 def mount_point(path: str) -> str:
@@ -97,7 +97,7 @@ def opened(path: str, *, needs_archive: bool = True) -> ArchivedVolume:
 
     def on_wait() -> None:
         if sys.stderr.isatty():
-            print("scoutfs: archive: waiting for other work on the archive, see scoutfs locks", file=sys.stderr)
+            print("scoutfs: archive: waiting for other work on the archive; see scoutfs locks DIR", file=sys.stderr)
 
     as_root()
     if os.statvfs(root := mount_point(path)).f_flag & os.ST_RDONLY:

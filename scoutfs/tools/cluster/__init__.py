@@ -25,40 +25,40 @@ from scoutfs.tools.mounted.arguments import size
 
 _SUMMARIES = MappingProxyType(
     {
-        "up": "make a volume, and mount it N times; return when all mounts are usable",
-        "add": "make one more host, and mount it; `scoutfs member` gives it a slot",
+        "up": "create a volume and mount it N times; return when all nodes are ready",
+        "add": "add a host and mount the volume on it; `scoutfs member add HOST` gives it a slot",
         "status": "show roles, processes, faults and connections of the members",
         "run": "run a command on the host of a member",
         "kill": "kill the processes of members with SIGKILL",
         "pause": "stop the processes of members, as on an overloaded host",
-        "freeze": "stop the processes and the network of hosts, as of paused virtual machines",
-        "resume": "end `pause` and `freeze`",
-        "power-off": "end all processes of hosts, without a word to the others",
+        "freeze": "stop the processes and the network of hosts, as in a paused virtual machine",
+        "resume": "undo `pause` and `freeze`",
+        "power-off": "kill all processes of hosts without notifying the others",
         "reboot": "power hosts off, boot them with a new boot ID, and mount them again",
         "cut": "disconnect the network of hosts",
         "drop-large": "drop the large packets of hosts, as a switch with a wrong MTU does",
-        "storage": "let the devices of hosts fail, hang or be read-only, or work again",
-        "heal": "undo all of these; reboot hosts that were fenced, and mount those again that have ended",
-        "down": "kill all mounts of the volume, and delete everything",
+        "storage": "make the devices of hosts fail, hang, become read-only or work again",
+        "heal": "clear all faults, reboot fenced hosts and restart nodes that have shut down",
+        "down": "kill all nodes of the volume, and delete everything",
     }
 )
 _DESCRIPTION = """\
-Make a throw-away cluster on this machine, and break it on purpose.  The volume is in two sparse image files in DIR.
+Create a disposable cluster on this machine and inject faults.  The volume is in two sparse image files in DIR.
 The members are mounted at DIR/0, DIR/1 and so on.  Needs root and FUSE.
 
 Each member gets a separate host: a network namespace, state directories, loop devices, and a fence daemon that makes
-the devices of other hosts read-only.  With --one-host, or without the rights for that, all members are on this host.
-Then the only faults are `kill` and `pause`, and a leader fences a member by killing it.
+the devices of other hosts read-only.  With --one-host, or without the necessary privileges, all members are on this
+host.  Then the only faults are `kill` and `pause`, and a leader fences a member by killing it.
 
 commands:
 {summaries}
 
-N is the number of a member, `leader` for the present leader, or `all`.  The other members elect a new leader 10 seconds
+N is the number of a member, `leader` for the current leader, or `all`.  The other members elect a new leader 10 seconds
 after the leader is lost; -o quorum_heartbeat_timeout_ms=2000 shortens that.  The new leader fences the old one, and
-`heal` mounts it again.  Separate hosts mount with quorum_slot_nr=auto, so they follow `scoutfs member`.
+`heal` mounts it again.  Separate hosts mount with quorum_slot_nr=auto, so they follow membership changes.
 """
 _EPILOG = """\
-exit status: 0 on success, 1 on failure, 64 for a wrong command line, 130 if interrupted; a failed or interrupted `up`
+exit status: 0 on success, 1 on failure, 64 for a usage error, 130 if interrupted; a failed or interrupted `up`
 leaves nothing behind
 
 examples:
@@ -124,7 +124,9 @@ def _up(args: argparse.Namespace) -> int:
                     raise
                 new.remove()
                 undo.pop_all()
-                print(f"scoutfs: no separate hosts, all members are on this one: {error}", file=sys.stderr)
+                print(
+                    f"scoutfs: cannot create separate hosts, so all members run on this one: {error}", file=sys.stderr
+                )
                 return create(separate=False)
             return new
 
@@ -160,7 +162,7 @@ def _members(cluster: LocalCluster, words: Sequence[str]) -> list[int]:
         if word == _LEADER:
             nr = leader_of(read_state(cluster))
             if nr is None:
-                text = f"there is no leader at present, see `scoutfs cluster status {cluster.directory}`"
+                text = f"there is no leader at the moment; see `scoutfs cluster status {cluster.directory}`"
                 raise ScoutfsError(f"{cluster.directory}: {text}", errno.EAGAIN)
         else:
             nr = int(word) if word.isdecimal() else -1
@@ -252,7 +254,7 @@ def _parser() -> argparse.ArgumentParser:
             hosts.add_argument("--one-host", action="store_true", help="put all members on this host")
             action.add_argument("--ipv6", action="store_true", help="give the members IPv6 addresses")
             action.add_argument(
-                "--clients", metavar="N", type=_clients, default=0, help="add N mounts that have no quorum slot"
+                "--clients", metavar="N", type=_clients, default=0, help="add N nodes that have no quorum slot"
             )
             action.add_argument(
                 "-o", dest="options", metavar="OPTIONS", default="", help="mount options of all members"
@@ -262,7 +264,7 @@ def _parser() -> argparse.ArgumentParser:
                 metavar="SIZE",
                 type=_data_size,
                 default=IMAGE_SIZE,
-                help="make the data device this small",
+                help="size of the data device",
             )
             action.add_argument("count", metavar="N", type=_count, help=f"number of members, up to {QUORUM_MAX_SLOTS}")
         if name in ("up", "add", "status"):
@@ -273,7 +275,7 @@ def _parser() -> argparse.ArgumentParser:
             action.add_argument("program", metavar="PROGRAM", help="program to run")
             action.add_argument("words", metavar="ARGUMENT", nargs=argparse.REMAINDER, help="its arguments")
         if name == "storage":
-            action.add_argument("fault", choices=[*map(str, StorageFault), _WORKS], help="what the devices do")
+            action.add_argument("fault", choices=[*map(str, StorageFault), _WORKS], help="behavior of the devices")
         if name in _ACTIONS or name == "storage":
             action.add_argument("members", metavar="N", nargs="+", help="number of a member, `leader`, or `all`")
     return parser

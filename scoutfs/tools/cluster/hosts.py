@@ -86,7 +86,7 @@ class SeparateHosts:
         if self.fence_config.exists():
             for host in hosts:
                 host.start_fence_daemon()
-            failure = f"{self.directory}: a fence daemon does not start: see fenced.log in the directory of its host"
+            failure = f"{self.directory}: a fence daemon failed to start: see fenced.log in the directory of its host"
             wait_for(lambda: all(daemon.is_running(host.run_directory) for host in hosts), failure)
 
     def fences(self) -> list[FenceRun]:
@@ -203,7 +203,7 @@ class SeparateHost:
             self.storage.set_fault(StorageFault.FAILS)
         # The guardians go last: a mount process that waits for its own mount ends only with their help.
         self._continue()
-        failure = f"{self.directory}: its processes have not ended {_TIMEOUT:.0f} s after SIGKILL"
+        failure = f"{self.directory}: its processes have not exited {_TIMEOUT:.0f} s after SIGKILL"
         wait_for(lambda: not self._kill(self._mount_processes()) and not self._has_live_mounts(), failure)
         wait_for(lambda: not self._kill(self.processes()), failure)
         if hangs:

@@ -102,7 +102,7 @@ class LocalCluster:
         with reported(directory):
             directory.mkdir(parents=True, exist_ok=True)
             if description.exists():
-                text = f"there is a cluster already: `scoutfs cluster down {directory}` removes it"
+                text = f"a cluster already exists: `scoutfs cluster down {directory}` removes it"
                 raise ScoutfsError(f"{directory}: {text}", errno.EEXIST)
             if os.listdir(directory):
                 raise ScoutfsError(f"{directory}: is not empty: name a new or an empty directory", errno.ENOTEMPTY)
@@ -120,12 +120,12 @@ class LocalCluster:
             network = str(fields["network"]) if fields["network"] else None
             return cls(directory, slots, int(fields["clients"]), str(fields["options"]), network)
         except FileNotFoundError as error:
-            text = f"there is no cluster here: `scoutfs cluster up 3 {directory}` makes one"
+            text = f"there is no cluster here: `scoutfs cluster up 3 {directory}` creates one"
             raise ScoutfsError(f"{directory}: {text}", errno.ENOENT) from error
         except OSError as error:
             raise _failed(directory, error) from error
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            text = "is damaged: end the mounts in this directory with umount.scoutfs -f, and delete it"
+            text = "is damaged: run 'umount.scoutfs -f DIR' for each mount in this directory, then delete it"
             raise ScoutfsError(f"{directory / _DESCRIPTION}: {text}", errno.EINVAL) from error
 
     def mount_point(self, nr: int) -> Path:
@@ -135,7 +135,7 @@ class LocalCluster:
     def host(self, nr: int) -> SeparateHost:
         """Return the host of a mount.  Raises ScoutfsError if all mounts are on this host."""
         if self.separate is None:
-            text = "this needs separate hosts, but all mounts of the cluster are on one: see `scoutfs cluster --help`"
+            text = "this needs separate hosts, but all nodes of the cluster are on one: see `scoutfs cluster --help`"
             raise ScoutfsError(f"{self.directory}: {text}", errno.EOPNOTSUPP)
         return self.separate.hosts[nr]
 
@@ -163,7 +163,9 @@ class LocalCluster:
         description = self.directory / _DESCRIPTION
         fields = json.loads(description.read_text())
         if fields["clients"] >= CLIENTS_MAX:
-            raise ScoutfsError(f"{self.directory}: has the most mounts possible: make another cluster", errno.ENOSPC)
+            raise ScoutfsError(
+                f"{self.directory}: already has the maximum number of nodes: create another cluster", errno.ENOSPC
+            )
         new = description.with_suffix(".new")
         new.write_text(json.dumps(fields | {"clients": fields["clients"] + 1}))
         new.replace(description)
@@ -322,7 +324,7 @@ class LocalCluster:
 
     @property
     def _not_ended(self) -> str:
-        return f"{self.directory}: its processes have not ended after SIGKILL: a device may hang"
+        return f"{self.directory}: its processes have not exited after SIGKILL: a device may be hung"
 
 
 def make_volume(

@@ -171,9 +171,7 @@ def _limit_files() -> list[Path]:
         files = [_CGROUPS / name for name in (names if controllers else [f".{group}/io.max"])]
         if controllers in ("blkio", "") and all(os.access(file, os.W_OK) for file in files):
             return files
-    text = (
-        "storage cannot hang without I/O limits of control groups: try `systemd-run --scope -p IOAccounting=yes bash`"
-    )
+    text = "storage cannot hang without cgroup I/O limits: try `systemd-run --scope -p IOAccounting=yes bash`"
     raise ScoutfsError(text, errno.EOPNOTSUPP)
 
 

@@ -21,7 +21,7 @@ from scoutfs.repair.repair import Repaired, repair_volume
 from scoutfs.storage import SystemIO, read_super_block
 from scoutfs.storage.identity import DataDeviceOnly
 from scoutfs.storage.reservations import exclude_mounts
-from scoutfs.tools.arguments import Option, output_lost, scan
+from scoutfs.tools.arguments import Option, expand_devices, output_lost, scan
 from scoutfs.tools.fsck.devices import mount_points, open_devices, reason_not_to_accept, reason_not_to_repair
 from scoutfs.tools.fsck.output import ProgressBar, json_text, repair_lines, text
 
@@ -52,17 +52,17 @@ _HELP = """\
 Check a ScoutFS volume: all metadata blocks and trees, that each block of both devices has exactly one
 owner, and that inodes, names, links, attributes, indexes and totals agree.  Then repair the damage, if
 no host has the volume mounted.  DEVICE is the metadata device, or the only device of a volume on one
-device.  Two devices can be given in any order.  A DEVICE can be a regular file.
+device.  Two devices can be given in any order, or as -m META DATA.  A DEVICE can be a regular file.
 
   -n           check only, and change nothing
-  -p, -a       repair without questions what has one right result and no user data
+  -p, -a       automatically make the repairs that are safe for user data
   -y           repair everything
                without these options: ask at a terminal, otherwise like -n
-      --undo FILE  save what is overwritten to a new FILE, for `scoutfs undo`
-      --offline    repair although mounts are recorded: confirm that none of them runs on any host.
-                   If one does, the repair destroys the volume.  No server will fence them afterwards
+      --undo FILE  save what is overwritten to a new FILE, for `scoutfs undo FILE DEVICES`
+      --offline    repair even if nodes are recorded as mounted; you confirm that none is running on any host.
+                   If one is, the repair destroys the volume.  No server will fence them afterwards
       --accept-data-device
-                   take a data device without a super block, or an earlier copy of either device
+                   accept a data device without a superblock, or an earlier copy of either device
   -f           do not warn if the volume seems to be in use
   -v           show all findings, not only the first of each kind
   -C[FD]       show progress even if standard error is not a terminal; with FD, write lines
@@ -71,8 +71,8 @@ device.  Two devices can be given in any order.  A DEVICE can be a regular file.
   -V           print the version
   -h, --help   print this help
 
-exit status: 0 no damage, 1 damage repaired, 4 damage left, 8 check or repair failed, 16 wrong usage,
-32 interrupted; 5 if a part of the damage was repaired
+exit status: 0 no damage, 1 damage repaired, 4 damage left, 8 check or repair failed, 16 usage error,
+32 interrupted; 5 if part of the damage was repaired
 
 examples:
   {program} /dev/meta /dev/data
@@ -129,7 +129,7 @@ def main(argv: Sequence[str] | None = None, *, io: SystemIO | None = None) -> in
         print(f"{program}: interrupted; the check is incomplete", file=sys.stderr)
         return CANCELLED
     except MemoryError:
-        print(f"{program}: out of memory: check the volume again on a host with more", file=sys.stderr)
+        print(f"{program}: out of memory: check the volume again on a host with more memory", file=sys.stderr)
         return OPERATIONAL
     except Exception:  # noqa: BLE001 (Python's status 1 would mean "damage repaired")
         traceback.print_exc()
@@ -145,7 +145,7 @@ def _parse(arguments: list[str]) -> _Request:
             request.progress = int(match[1] or 0)
         else:
             words.append(word)
-    for option, value in scan(words, _OPTIONS):
+    for option, value in scan(expand_devices(words), _OPTIONS):
         if option is None:
             request.paths.append(value)
         elif option.name in _MODES:

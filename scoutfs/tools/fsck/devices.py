@@ -37,13 +37,16 @@ def reason_not_to_accept(found: Identity, *, automatic: bool) -> str:
         return ""
     options = "-y" if found.proof is Proof.SIZE else "-y --accept-data-device"
     text = f"nothing proves that {found.data.path} has the data of this volume"
-    return f"{text}: look at some files with 'scoutfs cat'; if they are right, repair with {options}"
+    return (
+        f"{text}: inspect some files with 'scoutfs cat [-m META] DEVICE PATH'; if they are correct, repair with"
+        f" {options}"
+    )
 
 
 def reason_not_to_repair(outcome: Outcome) -> str:
     """Return the reason why a mount of any host may use the volume, or an empty string."""
     if outcome.super_block is None:
-        text = "the super block is damaged, and with it the record of mounts"
+        text = "the superblock is damaged, so the list of mounted nodes is lost"
         return f"{text}: if no host has the volume mounted, use --offline"
     fencer = LocalFencer(fsid=outcome.super_block.fsid, own_rid=0)
     for finding in outcome.report.findings():
@@ -51,11 +54,12 @@ def reason_not_to_repair(outcome: Outcome) -> str:
             rid = finding.details["rid"]
             if not fencer.fence(rid, given_up=lambda: True).dead:
                 text = (
-                    f"mount {rid:016x} is recorded: unmount the volume on all hosts. If that mount has crashed, mount"
+                    f"node {rid:016x} is recorded as mounted: unmount the volume on all hosts. If that node has"
+                    " crashed, mount"
                 )
                 return f"{text} and unmount the volume, or use --offline if that fails: see fsck.scoutfs(8)"
         elif finding.where == "mounted_clients":
-            return "the records of mounts are damaged: if no host has the volume mounted, use --offline"
+            return "the records of mounted nodes are damaged: if no host has the volume mounted, use --offline"
     return ""
 
 

@@ -31,10 +31,10 @@ _COUNTS = {
 }
 _REASONS = {
     Reason.LOST: "the file is lost, unless it was deleted",
-    Reason.OLDER: "the file may be older, incomplete or back from deletion, or have blocks of a lost file",
+    Reason.OLDER: "the file may be stale, incomplete or previously deleted, or contain blocks of a lost file",
     Reason.LOST_DATA: "parts of the file read as zeros",
-    Reason.SHARED_DATA: "blocks had another owner too: the file may have contents of another one",
-    Reason.LOST_ATTRIBUTES: "the file belongs to root now, and has the time of the repair",
+    Reason.SHARED_DATA: "blocks were shared with another owner: the file may contain another file's data",
+    Reason.LOST_ATTRIBUTES: "the file is now owned by root, and its timestamps are those of the repair",
     Reason.CHANGED_ATTRIBUTES: "damaged attributes were changed or removed",
     Reason.CHANGED_NAME: "a name of the file was changed or removed",
     Reason.LOST_FOUND: "the file had no name",
@@ -86,7 +86,7 @@ def repair_lines(path: str, result: Repaired) -> Iterator[str]:
     if not result.changed:
         lines.append(f"{path}: nothing was changed")
     elif not found:
-        lines.append(f"{path}: the records of all mounts were removed")
+        lines.append(f"{path}: the records of all nodes were removed")
     elif left:
         lines.append(f"{path}: {max(found - left, 0)} of {found} {errors} repaired, {left} left")
     else:

@@ -16,7 +16,7 @@ from scoutfs.tools.reading.arguments import Parser, add_json, add_path_option, m
 from scoutfs.tools.reading.names import literal, quoting
 
 _DESCRIPTION = """\
-Print the paths of an inode, one a line, relative to the root of the volume and without a leading slash.  The root and
+Print the paths of an inode, one per line, relative to the root of the volume and without a leading slash.  The root and
 unlinked inodes have no paths.
 """
 _EXAMPLES = """\

@@ -9,7 +9,7 @@ from scoutfs.tools.json_output import json_line
 from scoutfs.tools.reading.arguments import Parser, add_json, add_path_option, open_volume
 
 _DESCRIPTION = """\
-Print the sum and the number of the attributes with the tag totl, for each three numbers at the end of their names:
+Print the sum and the number of the attributes with the tag totl, for each triple of numbers at the end of their names:
 `a.b.c = TOTAL, COUNT`.  Both are signed.
 """
 _EXAMPLES = """\

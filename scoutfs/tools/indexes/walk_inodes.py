@@ -15,7 +15,7 @@ List the inodes of an index from FIRST to LAST, sorted by the seq of the transac
 for any change, `data_seq` for changes of contents.  FIRST and LAST are `major[.minor[.ino]]`, where major is a seq and
 -1 is the greatest number.  A LAST without ino is before all inodes with that seq.
 
-The list shows committed changes.  While mounts write, an open transaction with a lower seq may be committed later:
+The list shows committed changes.  While nodes are writing, an open transaction with a lower seq may be committed later:
 --stable stops before the first open transaction.  This is always the case if a mount is given.
 """
 _EXAMPLES = """\

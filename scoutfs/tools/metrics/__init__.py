@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
 _DESCRIPTION = """\
-Print numbers about ScoutFS for Prometheus: requests by kind with their latencies, commits, locks, elections, caches,
+Print ScoutFS metrics for Prometheus: requests by kind with their latencies, commits, locks, elections, caches,
 the space of both devices, errors, missing members.
 
-DIR is a mount of this host: the command covers all mounts of its volume here.  Without an argument, it covers all
+DIR is a mount point on this host: the command covers all mounts of its volume here.  Without an argument, it covers all
 mounts of this host.  Run it as root: other users cannot read the devices, and so see neither missing members nor log
 trees.
 """
@@ -116,7 +116,7 @@ def _serve(place: tuple[str, int], collector: Collector) -> int:
     try:
         server = make_server(address, port, make_wsgi_app(collector), kind, _Handler)
     except OSError as error:
-        raise ScoutfsError(f"cannot listen at {address} port {port}: {error.strerror}", error.errno or 0) from error
+        raise ScoutfsError(f"cannot listen on {address} port {port}: {error.strerror}", error.errno or 0) from error
     with server:
         try:
             server.serve_forever()
@@ -138,9 +138,14 @@ def _parser() -> argparse.ArgumentParser:
     )
     how.add_argument("--listen", type=_address, metavar="ADDR:PORT", help="serve the metrics over HTTP until stopped")
     parser.add_argument(
-        "-t", "--timeout", type=float, default=5.0, metavar="SECONDS", help="maximum time to read all mounts (5)"
+        "-t",
+        "--timeout",
+        type=float,
+        default=5.0,
+        metavar="SECONDS",
+        help="maximum time to read all mounts (default 5)",
     )
-    parser.add_argument("directory", metavar="DIR", nargs="?", help="mount of a volume")
+    parser.add_argument("directory", metavar="DIR", nargs="?", help="mount point of a volume")
     return parser
 
 

@@ -93,9 +93,9 @@ def families(reports: Iterable[StatusReport]) -> Families:
             _add_mount(found, mount, labels)
             mounts += 1
     for fsid, state in states.items():
-        text = "State as of 'scoutfs status': 0 fine, 1 degraded, 2 nobody can write, 3 unknown."
+        text = "State reported by 'scoutfs status': 0 fine, 1 degraded, 2 nobody can write, 3 unknown."
         found.gauge("scoutfs_status", text, {"fsid": fsid}, state)
-    found.gauge("scoutfs_mounts", "Number of mounts on this host.", {}, mounts)
+    found.gauge("scoutfs_mounts", "Number of nodes on this host.", {}, mounts)
     return found
 
 
@@ -132,11 +132,11 @@ def _add_faults(found: Families, report: StatusReport) -> None:
     """Add what the leader knows about the nodes of all hosts."""
     for stall in told_stalls(report.mounts):
         labels = {"fsid": _fsid(report), "address": stall.address, "rid": json_id(stall.rid)}
-        text = "Time for which the I/O of a node has been hanging or failing, as the leader knows it; from 1 s on."
+        text = "Time for which a node's I/O has been hanging or failing, as known to the leader; reported from 1 s."
         found.gauge("scoutfs_node_stall_seconds", text, labels | {"state": stall.kind.name.lower()}, stall.seconds)
     fences = [fence for fence in reversed(told_fences(report.mounts)) if fence.kind is not NodeFaultKind.DEAD]
     for address, age in {fence.address: fence.seconds for fence in fences}.items():
-        text = "Time since the present leader has last fenced a node of a host."
+        text = "Time since the current leader last fenced a node on the host."
         found.gauge("scoutfs_last_fence_age_seconds", text, {"fsid": _fsid(report), "address": address}, age)
 
 
@@ -165,11 +165,11 @@ def _add_archive(found: Families, archive: ArchiveStatus, labels: dict[str, str]
 
 
 def _add_mount(found: Families, mount: MountState, labels: Mapping[str, str]) -> None:
-    found.gauge("scoutfs_mount_up", "1 if the mount answers.", labels, not mount.error)
+    found.gauge("scoutfs_mount_up", "1 if the node answers.", labels, not mount.error)
     if mount.view is None:
         return
-    found.gauge("scoutfs_mount_usable", "1 if the mount has a server and its commits succeed.", labels, mount.is_usable)
-    found.gauge("scoutfs_mount_leader", "1 if the mount is the leader.", labels, mount.view.is_leader)
+    found.gauge("scoutfs_mount_usable", "1 if the node has a server and its commits succeed.", labels, mount.is_usable)
+    found.gauge("scoutfs_mount_leader", "1 if the node is the leader.", labels, mount.view.is_leader)
     for state in ("waiting", "fenced", "failed"):
         count = sum(fence.state == state for fence in mount.view.fences)
         text = "Number of fence requests of the leader."
@@ -179,12 +179,12 @@ def _add_mount(found: Families, mount: MountState, labels: Mapping[str, str]) ->
         text = "Heartbeats of the leader that were late by a second or more."
         found.counter("scoutfs_quorum_late_heartbeats", text, labels, late)
     for state in ("hanging", "failing"):
-        text = "Age of the oldest I/O of the mount, and the time for which its changes have been failing."
+        text = "Age of the oldest I/O of the node, and the time for which its changes have been failing."
         found.gauge("scoutfs_stall_seconds", text, {**labels, "state": state}, mount.number("stall", f"{state}_secs"))
     if (fences := mount.number("fenced", "count")) is not None:
-        found.counter("scoutfs_mount_fences", "Times that the mount was fenced.", labels, fences)
+        found.counter("scoutfs_mount_fences", "Times that the node was fenced.", labels, fences)
     for kind in ("unsynced_files", "open_files", "file_locks"):
-        text = "Numbers of the things that the mount has lost at its last fence."
+        text = "Number of items, by kind, that the node lost when it was last fenced."
         found.gauge("scoutfs_last_fence_losses", text, {**labels, "kind": kind}, mount.last_fence.get(kind))
     _add_requests(found, mount, labels)
     _add_work(found, mount, labels)
@@ -195,11 +195,11 @@ def _add_mount(found: Families, mount: MountState, labels: Mapping[str, str]) ->
 
 
 _COUNTERS = (
-    ("scoutfs_quorum_elections_won", "quorum_elected", "Elections that the member of this mount has won."),
+    ("scoutfs_quorum_elections_won", "quorum_elected", "Elections that this node has won."),
     (
         "scoutfs_quorum_vote_requests",
         "quorum_send_request",
-        "Vote requests that the member of this mount has sent.",
+        "Vote requests that this node has sent.",
     ),
     ("scoutfs_network_receive_bytes", "net_recv_bytes", "Bytes received from servers and clients."),
     ("scoutfs_network_transmit_bytes", "net_send_bytes", "Bytes sent to servers and clients."),
@@ -210,7 +210,7 @@ _COUNTERS = (
 def _add_requests(found: Families, mount: MountState, labels: Mapping[str, str]) -> None:
     requests = mount.metrics.get("requests") or {}
     for kind, seen in sorted(requests.get("kinds", {}).items()):
-        text = "Time from the arrival of a request of the kernel to its reply."
+        text = "Time from the arrival of a kernel request to its reply."
         found.histogram(
             "scoutfs_request_duration_seconds",
             text,
@@ -225,29 +225,29 @@ def _add_requests(found: Families, mount: MountState, labels: Mapping[str, str])
     text = "Time for which the oldest blocked request has waited."
     found.gauge("scoutfs_blocked_request_oldest_seconds", text, labels, longest)
     for reason in ("damage", "internal"):
-        text = "Requests that failed because of damage of the volume or internal errors."
+        text = "Requests that failed because of volume damage or internal errors."
         found.counter("scoutfs_request_errors", text, {**labels, "reason": reason}, mount.number("errors", reason))
 
 
 def _add_work(found: Families, mount: MountState, labels: Mapping[str, str]) -> None:
     commits = mount.metrics.get("commits")
     if commits is not None:
-        text = "Duration of the commits of the mount."
+        text = "Duration of the commits of the node."
         found.summary("scoutfs_commit_duration_seconds", text, labels, commits["count"], commits["total_secs"])
-        text = "Time of the last commit of the mount, in seconds since 1970."
+        text = "Time of the last commit of the node, in seconds since 1970."
         found.gauge("scoutfs_last_commit_timestamp_seconds", text, labels, mount.read_at - commits["age_secs"])
     for name in ("lock", "transaction"):
-        text = "Time for which the mount has been waiting for a cluster lock, or for a step of its transaction."
+        text = "Time for which the node has been waiting for a cluster lock, or for a step of its transaction."
         found.gauge("scoutfs_wait_seconds", text, {**labels, "for": name}, mount.number("waits", f"{name}_secs"))
-    text = "Cluster locks that the mount holds."
+    text = "Cluster locks that the node holds."
     found.gauge("scoutfs_locks", text, labels, mount.number("locks", "held"))
-    text = "Cluster locks that the server has granted to the mount."
+    text = "Cluster locks that the server has granted to the node."
     found.counter("scoutfs_lock_grants", text, labels, mount.number("locks", "grants"))
-    text = "Cluster locks that the mount had to give up to other mounts, or to share with them."
+    text = "Cluster locks that the node had to give up to other nodes, or to share with them."
     found.counter("scoutfs_lock_revocations", text, labels, mount.number("locks", "revocations"))
     caches = mount.metrics.get("caches") or {}
     for name in ("metadata_blocks", "dirty_data", "dirty_items"):
-        text = "Memory of the caches of the mount."
+        text = "Memory of the caches of the node."
         found.gauge("scoutfs_cache_bytes", text, {**labels, "cache": name}, caches.get(f"{name}_bytes"))
     for name in ("items", "inodes"):
         text = "Number of objects in the caches of the mount; inodes are those in the cache of the kernel."

@@ -15,7 +15,7 @@ MOUNT_HELP = """\
 The volume must be mounted on this host, by mount.scoutfs or by the kernel module.
 """
 
-_STATUS = "0 on success, 1 if the request fails or the mount cannot be reached, 64 for a wrong command line"
+_STATUS = "0 on success, 1 if the request fails or the mount cannot be reached, 64 for a usage error"
 
 _NANOSECONDS = 1_000_000_000
 
@@ -49,7 +49,7 @@ def add_mount(parser: argparse.ArgumentParser, *, operand: bool = False) -> None
 
 def add_version(parser: argparse.ArgumentParser, *, required: bool = True) -> None:
     """Add the option `-V`."""
-    text = "expected version of the contents, see get-attr-x -v"
+    text = "expected data version; see get-attr-x -v"
     parser.add_argument("-V", "--data-version", metavar="VERSION", type=_version, required=required, help=text)
 
 

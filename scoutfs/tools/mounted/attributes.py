@@ -15,12 +15,12 @@ class Attribute(NamedTuple):
 
 ATTRIBUTES = (
     Attribute("meta_seq", "m", "transaction of the last change"),
-    Attribute("data_seq", "d", "transaction of the last change of the contents"),
-    Attribute("data_version", "v", "version of the contents"),
-    Attribute("online_blocks", "n", "blocks of 4 KiB on the volume"),
-    Attribute("offline_blocks", "f", "offline blocks of 4 KiB"),
+    Attribute("data_seq", "d", "transaction of the last data change"),
+    Attribute("data_version", "v", "data version"),
+    Attribute("online_blocks", "n", "number of online 4 KiB blocks"),
+    Attribute("offline_blocks", "f", "number of offline 4 KiB blocks"),
     Attribute("ctime", "c", "time of the last change"),
-    Attribute("crtime", "r", "time of creation"),
+    Attribute("crtime", "r", "creation time"),
     Attribute("size", "s", "size in bytes"),
     Attribute("retention", "t", "1 if the file cannot be changed or deleted"),
     Attribute("project_id", "p", "project, 0 for none"),

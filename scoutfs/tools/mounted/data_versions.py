@@ -17,7 +17,7 @@ from scoutfs.tools.mounted.many_files import STATUS, ListedFile, add_list, for_e
 from scoutfs.tools.progress import Advance
 
 _DESCRIPTION = """\
-Print a line VERSION@INODE<tab>FILE for each file: the list that release and stage take.  Make it before the files are
+Print a line VERSION@INODE<tab>FILE for each file: the list that release and stage take.  Create it before the files are
 copied to the archive.  Those commands then refuse each file that has changed or was replaced since.
 """
 _EXAMPLES = """\

@@ -14,8 +14,8 @@ from scoutfs.tools.mounted.attributes import ATTRIBUTES, TIMES
 from scoutfs.tools.reading.arguments import add_json
 
 _DESCRIPTION = """\
-Print the attributes of a file, one a line: those whose options are given, or all.  For a single attribute only the
-value is printed.  Times are seconds, a dot, and nanoseconds without leading zeros, as in the original.
+Print the attributes of a file, one per line: those whose options are given, or all.  For a single attribute only the
+value is printed.  Times are seconds, a dot, and nanoseconds without leading zeros, as in Versity's scoutfs tool.
 """
 _EXAMPLES = """\
   scoutfs get-attr-x /mnt/scoutfs/file

@@ -23,7 +23,7 @@ from scoutfs.tools.progress import Advance, shown_progress
 from scoutfs.tools.reading.arguments import Parser, add_json
 from scoutfs.tools.reading.problems import Problems
 
-STATUS = "0 on success, 1 if any file fails, 64 for a wrong command line, 130 if interrupted"
+STATUS = "0 on success, 1 if any file fails, 64 for a usage error, 130 if interrupted"
 
 _VERSION = re.compile(r"(0|[1-9][0-9]{0,19})(?:@([1-9][0-9]{0,19}))?")
 _FIELD_MAX = 1 << 16
@@ -52,7 +52,7 @@ def add_list(parser: argparse.ArgumentParser) -> None:
 
 def add_any_version(parser: Parser) -> None:
     """Add the option `--any-version`."""
-    text = "trust that the archive has the present contents; LIST then has no VERSION"
+    text = "trust that the archive has the current contents; LIST then has no VERSION"
     parser.add_argument("--any-version", action="store_true", help=text)
 
 
@@ -65,7 +65,7 @@ def is_single(parser: Parser, args: argparse.Namespace, operands: Sequence[str])
             parser.error("-o and -l need -V: without it, whole files are processed")
         return False
     if args.any_version or args.files_from is not None or args.null or args.json or getattr(args, "archive_dir", None):
-        parser.error("-V is for one file, and goes only with -o and -l")
+        parser.error("-V applies to one file, and can be combined only with -o and -l")
     if len(args.operands) != len(operands):
         parser.error(f"-V needs exactly {' and '.join(operands)}: each file has its own version, see --files-from")
     return True
@@ -122,7 +122,7 @@ def _entry(row: Sequence[str], names: Sequence[str]) -> ListedFile:
         return entry
     found = _VERSION.fullmatch(fields["VERSION"])
     if not found or int(found[1]) > NUMBER_MAX:
-        raise ScoutfsError(f"{fields['VERSION']!r} is not a version, see scoutfs data-versions", errno.EINVAL)
+        raise ScoutfsError(f"{fields['VERSION']!r} is not a version; see scoutfs data-versions FILE", errno.EINVAL)
     return entry._replace(version=int(found[1]), ino=int(found[2]) if found[2] else None)
 
 
@@ -143,4 +143,4 @@ def listed_rows(path: str, width: int, *, null: bool) -> Iterator[list[str]]:
     # a name that is cut off could be that of another file
     if rest or row:
         end = "a zero byte after each field" if null else "a newline, or the list needs -0"
-        raise ScoutfsError(f"{path}: the last entry is incomplete, and was left out: it lacks {end}", errno.EINVAL)
+        raise ScoutfsError(f"{path}: the last entry is incomplete, and was skipped: it lacks {end}", errno.EINVAL)

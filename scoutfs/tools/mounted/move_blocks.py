@@ -13,7 +13,7 @@ from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import mount_parser, size
 
 _DESCRIPTION = """\
-Move blocks of 4 KiB from one file into a hole of another file, or beyond its end.  FROM keeps its size and gets a hole.
+Move blocks of 4 KiB from one file into a hole of another file, or past its EOF.  FROM keeps its size and gets a hole.
 The range must be aligned to blocks, except at the end of FROM.
 """
 _EXAMPLES = """\

@@ -37,7 +37,7 @@ def quota_del(argv: Sequence[str]) -> int:
 
 def quota_list(argv: Sequence[str]) -> int:
     """Run `quota-list`, which prints in the original's format; return the exit status."""
-    description = "Print all quota rules, one a line, those of highest priority first."
+    description = "Print all quota rules, one per line, those of highest priority first."
     examples = "  scoutfs quota-list -p /mnt/scoutfs\n  scoutfs quota-list -p /mnt/scoutfs > rules"
     return _for_all_rules("quota-list", description, examples, _list, argv)
 
@@ -61,7 +61,7 @@ def quota_restore(argv: Sequence[str]) -> int:
 def _change_rule(command: str, verb: str, change: Callable[[MountedVolume, Rule], None], argv: Sequence[str]) -> int:
     parser = mount_parser(
         f"scoutfs {command}",
-        description=f"{verb} a quota rule.  The change takes effect immediately on all mounts.\n\n{_RULE_HELP}",
+        description=f"{verb} a quota rule.  The change takes effect immediately on all nodes.\n\n{_RULE_HELP}",
         examples=f"  scoutfs {command} -p /mnt/scoutfs -r '1 7,L,- 0,U,- 0,L,- D 1000000000 -'",
     )
     parser.add_argument("-r", "--rule", metavar="RULE", required=True, help="quota rule")

@@ -14,8 +14,8 @@ from scoutfs.tools.mounted.arguments import add_mount, mount_parser, size
 from scoutfs.tools.sizes import size_text
 
 _DESCRIPTION = """\
-Grow a mounted volume.  Without a size it takes all space on its devices.  Requires root.  Let all hosts see the new
-size of a device first: the others wait until they do.  A volume cannot shrink.
+Grow a mounted volume.  Without a size it takes all space on its devices.  Requires root.  Rescan the devices on all
+hosts first: a host blocks until it sees the new size.  A volume cannot shrink.
 """
 _EXAMPLES = """\
   scoutfs resize-devices -p /mnt/scoutfs
@@ -46,7 +46,7 @@ def _run(args: argparse.Namespace) -> int:
         except ScoutfsError as error:
             if error.errno != errno.ENOTTY:
                 raise
-            text = "this is a mount of the kernel module: give the new sizes with -m and -d"
+            text = "this mount uses the kernel module: give the new sizes with -m and -d"
             raise ScoutfsError(text, error.errno) from error
         after = volume.call(abi.STATFS_MORE).fields
     for what, name, block_size in (
@@ -54,7 +54,7 @@ def _run(args: argparse.Namespace) -> int:
         ("data", "total_data_blocks", SMALL_BLOCK_SIZE),
     ):
         old, new = size_text(before[name] * block_size), size_text(after[name] * block_size)
-        print(f"{what}: {new}, " + (f"was {old}" if new != old else "uses the whole device already"))
+        print(f"{what}: {new}, " + (f"was {old}" if new != old else "already uses the whole device"))
     return 0
 
 

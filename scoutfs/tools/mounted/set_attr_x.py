@@ -32,7 +32,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         elif name == "retention":
             kind, metavar = _switch, "0|1"
         elif name in READ_ONLY:
-            what = "accepted and ignored, as in the original"
+            what = "accepted for compatibility and ignored"
         parser.add_argument(f"-{letter}", f"--{name.replace('_', '-')}", metavar=metavar, type=kind, help=what)
     parser.add_argument("file", metavar="FILE", help="a file or directory on the mount")
     return parser.run(argv, _run)

@@ -22,10 +22,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "-t", "--ctime", metavar="SEC.NSEC", type=time, default=0, help="time of the last status change"
     )
-    parser.add_argument("-r", "--crtime", metavar="SEC.NSEC", type=time, default=0, help="time of creation")
-    parser.add_argument(
-        "-V", "--data-version", metavar="VERSION", type=number, default=0, help="version of the contents"
-    )
+    parser.add_argument("-r", "--crtime", metavar="SEC.NSEC", type=time, default=0, help="creation time")
+    parser.add_argument("-V", "--data-version", metavar="VERSION", type=number, default=0, help="data version")
     parser.add_argument("-s", "--size", metavar="SIZE", type=size, default=0, help="size")
     parser.add_argument("-o", "--offline", action="store_true", help="mark the contents as offline")
     parser.add_argument("file", metavar="FILE", help="a file on the mount")

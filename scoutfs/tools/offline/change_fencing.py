@@ -16,8 +16,8 @@ from scoutfs.tools.offline.fencing_method import DAEMON, RESERVATIONS, no_reserv
 from scoutfs.tools.offline.super_blocks import changed_super, check_unused, is_dead_here, read_super
 
 _DESCRIPTION = """\
-Choose how the hosts of a volume that is not mounted are fenced: by the persistent reservations of its devices, or by
-scoutfs-fenced.  Mounts of the kernel module need the daemon."""
+Choose how the hosts of an unmounted volume are fenced: by the persistent reservations of its devices, or by
+scoutfs-fenced.  The kernel module requires the daemon."""
 
 _EXAMPLES = """\
 examples:
@@ -33,10 +33,10 @@ def add_parser(subparsers: Any) -> None:
         epilog=_EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("method", choices=(RESERVATIONS, DAEMON), help="method of fencing")
+    parser.add_argument("method", choices=(RESERVATIONS, DAEMON), help="fencing method")
     parser.add_argument("device", metavar="DEVICE", help="device of the volume")
     parser.add_argument("other", metavar="DEVICE", nargs="?", help="its second device, if it has two")
-    parser.add_argument("-f", "--force", action="store_true", help="ignore the records of crashed mounts")
+    parser.add_argument("-f", "--force", action="store_true", help="ignore the records of crashed nodes")
 
 
 def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
@@ -51,8 +51,10 @@ def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
         meta_super = read_super(meta, "meta")
         data_super = read_super(data, "data", fsid=meta_super.fsid)
         if args.method == RESERVATIONS and meta_super.has_kernel_hosts:
-            text = "hosts with the kernel module belong to the volume, and reservations would exclude them"
-            raise ScoutfsError(f"{meta.path}: {text}: first run 'scoutfs change-kernel-hosts no'", errno.EINVAL)
+            text = "the volume is shared with the kernel module, which reservations would lock out"
+            raise ScoutfsError(
+                f"{meta.path}: {text}: first run 'scoutfs change-kernel-hosts no META-DEVICE'", errno.EINVAL
+            )
         if not args.force:
             check_unused(meta, meta_super, "change its fencing", is_dead_here)
         exclude_mounts(meta, data, meta_super.fsid, release=args.method == DAEMON)
@@ -64,5 +66,5 @@ def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
             flags = old.raw.flags & ~flag | (flag if args.method == RESERVATIONS else 0)
             device.write(SUPER_OFFSET, changed_super(old, {"flags": flags}), durable=True)
     by = "persistent reservations" if args.method == RESERVATIONS else "scoutfs-fenced"
-    print(f"{meta.path}: the hosts of the volume are fenced by {by} now")
+    print(f"{meta.path}: the hosts of the volume are now fenced by {by}")
     return 0

@@ -137,7 +137,7 @@ def _change(meta: Device, data: Device, wanted: int, is_dead: IsDead) -> None:
         except DeviceError as error:
             if not written:
                 raise
-            text = "the other device has the new version already: run this command again before the next mount"
+            text = "the other device already has the new version: run this command again before the next mount"
             raise ScoutfsError(f"{error}\n{text}", error.errno) from error
         written += 1
     print(

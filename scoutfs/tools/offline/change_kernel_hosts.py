@@ -26,11 +26,11 @@ from scoutfs.tools.offline.super_blocks import (
 )
 
 _DESCRIPTION = """\
-Record whether hosts with the kernel module belong to a volume that is not mounted.  If they do, the last member waits
-for all clients to leave, and mounts with key_file are refused.  A leader without a key records it by itself when it
-finds a mount of the module.
+Record whether hosts running the kernel module share a volume, which must be unmounted.  If they do, the last member
+waits for all clients to leave, and mounts with key_file are refused.  A leader without a key sets the flag
+automatically when it sees a node that runs the module.
 
-A member that has crashed counts as mounted until 'scoutfs confirm-dead' has named it."""
+A member that has crashed counts as mounted until you run 'scoutfs confirm-dead -m META RID'."""
 
 _EXAMPLES = """\
 examples:
@@ -46,7 +46,7 @@ def add_parser(subparsers: Any) -> None:
         epilog=_EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("answer", choices=("yes", "no"), help="whether such hosts belong to the volume")
+    parser.add_argument("answer", choices=("yes", "no"), help="whether such hosts share the volume")
     parser.add_argument("device", metavar="DEVICE", help="metadata device of the volume, or its only device")
 
 
@@ -68,7 +68,7 @@ def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
             _forget_members(meta, old)
         flags = old.raw.flags & ~int(SuperFlag.KERNEL_HOSTS) | SuperFlag.KERNEL_HOSTS * belong
         meta.write(SUPER_OFFSET, changed_super(old, {"flags": flags}), durable=True)
-    print(f"{meta.path}: {'' if belong else 'no '}hosts with the kernel module belong to the volume now")
+    print(f"{meta.path}: {'' if belong else 'no '}hosts with the kernel module share the volume now")
     return 0
 
 

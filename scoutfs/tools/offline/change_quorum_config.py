@@ -43,7 +43,7 @@ _HELP = """\
 
 Replace all quorum slots of a volume with the given ones.  For a volume on one device, META-DEVICE is
 that device.  Without --offline, the volume must be mounted on this host, META-DEVICE may be a mount
-point, and the change is that of 'scoutfs member'.
+point, and the change is made online, as by the member command.
 
   -F, --offline                      confirm that no host has the volume mounted
       --force                        without --offline: accept too few running members
@@ -52,8 +52,8 @@ point, and the change is that of 'scoutfs member'.
   -n, --dry-run                      with --offline: check and print the result, but change nothing
   -h, --help                         print this help
 
-With --offline, the command fails if a mount may still be running, or has crashed and was not
-recovered.  To recover it, mount a majority of the present slots again, and unmount them.
+With --offline, the command fails if a node may still be running, or has crashed and was not
+recovered.  To recover it, mount a majority of the current slots again, and unmount them.
 
 examples:
   scoutfs change-quorum-config -Q 0,10.0.0.1,6000 -Q 1,10.0.0.2,6000 /mnt/scoutfs
@@ -111,7 +111,9 @@ def _change(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
         old = read_meta_super(device)
         identify_for_writing([device])
         if old.has_kernel_hosts and (obstacle := module_obstacle(request.slots, uses_reservations=False)):
-            raise ScoutfsError(f"{path}: {obstacle}, or first run 'scoutfs change-kernel-hosts no'", errno.EINVAL)
+            raise ScoutfsError(
+                f"{path}: {obstacle}, or first run 'scoutfs change-kernel-hosts no META-DEVICE'", errno.EINVAL
+            )
         damaged = check_unused(device, old, "change the quorum config", is_dead)
         config = QuorumConfig(old.raw.qconf.version + 1, request.slots)
         block = changed_super(old, {"qconf": config_to_struct(config)})

@@ -28,15 +28,15 @@ _STEP_TIMEOUT = 60.0
 """Seconds for a step of the other host once it has arrived, and for storage that was restarted."""
 
 _DESCRIPTION = """\
-Try whether devices can fence a host by persistent reservations.  Run the command on two hosts at the same time.
+Test whether devices can fence a host by persistent reservations.  Run the command on two hosts at the same time.
 
 Each host registers a key through each path, reserves the devices, removes the key of the other host, and checks that
-the devices refuse its own writes while it has no key.  Devices that are in use are refused.  No contents change, and no
-key stays."""
+the devices refuse its own writes while it has no key.  Devices that are in use are refused.  No data is changed, and no
+keys are left behind."""
 
 _EPILOG = """\
 exit status: 0 if the devices can fence, 1 if the check could not be made, 2 if they cannot,
-3 if they can but lose the keys at a restart, 64 for a wrong command line
+3 if they can but lose the keys at a restart, 64 for a usage error
 
 examples:
   scoutfs check-fencing /dev/meta /dev/data              # on two hosts
@@ -96,7 +96,7 @@ def run(args: argparse.Namespace, io: SystemIO | None = None, sleep: Callable[[f
             trial.run()
             verdict, text = _check_persistence(trial, units, sleep, restart=args.restart)
         except (NoReservations, ReservationError) as error:
-            remedy = "correct that, or use 'mkfs.scoutfs --fencing daemon' and scoutfs-fenced(8)"
+            remedy = "fix that, or create the volume with --fencing daemon and use scoutfs-fenced(8)"
             verdict, text = _Verdict.FAILS, f"Fencing by reservations does NOT work: {error}: {remedy}."
         except Undecided as error:
             verdict, text = _Verdict.UNDECIDED, f"No result: {error}."
@@ -117,8 +117,13 @@ def _refuse_used(devices: Sequence[Device], units: Sequence[TrialUnit]) -> None:
             device.visitor.leave()
         state = unit.read()
         if state.reserved is not Reserved.NOT or not all(map(is_trial_key, state.keys)):
-            text = "the device has keys or a reservation, so it may be in use: see 'sg_persist --read-full-status'"
-            remedy = "if no host needs them, remove them with 'sg_persist --out --clear'"
+            text = (
+                "the device has keys or a reservation, so it may be in use: see 'sg_persist --read-full-status DEVICE'"
+            )
+            remedy = (
+                "if no host needs them, remove them with 'sg_persist --out --register-ignore --param-sark=1 DEVICE'"
+                " and 'sg_persist --out --clear --param-rk=1 DEVICE'"
+            )
             raise ScoutfsError(f"{device.path}: {text}; {remedy}", errno.EBUSY)
 
 
@@ -132,10 +137,10 @@ def _check_persistence(
         keeps, how = _is_reserved_again(trial, sleep), "The keys have survived a restart of the storage"
     else:
         keeps = all(unit.promises_to_keep_keys() for unit in units)
-        how = "The storage says that it keeps the keys over a restart; --restart tries that"
+        how = "The storage reports that it keeps the keys across a restart; --restart tests that"
     if keeps:
-        return _Verdict.WORKS, f"Fencing by reservations works: go on with mkfs.scoutfs. {how}."
-    risk = "a fenced host can write from then until a mount notices it: make the storage keep reservations (APTPL)"
+        return _Verdict.WORKS, f"Fencing by reservations works: continue with mkfs.scoutfs. {how}."
+    risk = "a fenced host can then write until a node notices: make the storage keep reservations (APTPL)"
     return _Verdict.LOSES_KEYS, f"Fencing by reservations works, but the storage loses the keys at a restart; {risk}."
 
 

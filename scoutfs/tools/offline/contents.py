@@ -45,7 +45,7 @@ def refuse_signatures(device: Device) -> None:
     except ScoutfsError as error:
         if error.errno != errno.EPERM:
             raise
-        text = "check the name of the device; if it is right, and these contents are not needed"
+        text = "check the device name; if it is right and these contents are not needed"
         advice = f"{text}, erase their signature with 'wipefs -a {device.path}' and run this command again"
         raise ScoutfsError(f"{error}: nothing was changed: {advice}", errno.EPERM) from error
 
@@ -127,12 +127,12 @@ def running_mounts(device: Device) -> list[str]:
         return []
     lines = []
     if super_block.raw.mounted_clients.ref.blkno:
-        lines.append(f"{device.path}: there are recorded mounts that were not unmounted")
+        lines.append(f"{device.path}: some nodes are still recorded as mounted")
     for slot in sorted(super_block.quorum_config.slots):
         try:
             block = read_quorum_block(device, super_block.fsid, slot)
         except (DeviceError, BlockError):
             continue
         if block.agent_may_run:
-            lines.append(f"{device.path}: a mount in quorum slot {slot} could still be running")
+            lines.append(f"{device.path}: a node in quorum slot {slot} could still be running")
     return lines

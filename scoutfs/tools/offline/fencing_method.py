@@ -29,7 +29,7 @@ def choose_method(
                 text = "hosts have reserved the device: if none of them needs its contents, -f removes their keys"
                 raise ScoutfsError(f"{visitor.unit.name}: {text}", errno.EBUSY)
             visitor.exclude_others()
-            text = "hosts had reserved the device: their keys are removed, and mounts that still use it fail"
+            text = "hosts had reserved the device: their keys are removed, and nodes that still use it will fail"
             print(f"warning: {visitor.unit.name}: {text}", file=sys.stderr)
     if wanted == DAEMON:
         return DAEMON, ""

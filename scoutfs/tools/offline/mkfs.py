@@ -26,6 +26,7 @@ from scoutfs.tools.arguments import (
     BadValue,
     Information,
     Option,
+    expand_devices,
     parse_number,
     parse_size,
     run_command,
@@ -45,7 +46,7 @@ SIZE_MIN = 64 << 30
 """Minimum size of each device in bytes, unless -A is given."""
 
 SERVER_META_SIZE_MIN = 256 << 20
-"""Minimum size of the metadata in bytes for servers of mount.scoutfs, see docs/decisions/small-volumes.md."""
+"""Minimum size of the metadata in bytes for servers of mount.scoutfs, see docs/design.md#free-space."""
 
 KERNEL_META_SIZE_MIN = (1031 + 2 * (34681 + 2 * 8185)) * LARGE_BLOCK_SIZE
 """Minimum size of the metadata in bytes for servers of the kernel module, about 6.3 GiB.
@@ -86,16 +87,17 @@ usage: {program} [OPTION...] -Q NR,ADDRESS,PORT... META-DEVICE DATA-DEVICE
 _HELP = """\
 
 Create a ScoutFS volume on one or two devices.  A device can be a block device or a regular file.
+As in the other commands, two devices can also be given as -m META-DEVICE DATA-DEVICE.
 
   -Q, --quorum-slot NR,ADDRESS,PORT  a quorum slot, 0 to 14, and the address and port of its member;
-                                     at least one, three or five survive the loss of members
+                                     at least one; use three or five to tolerate failures
   -f, --force                        overwrite existing contents; twice: even a volume that other hosts
                                      may have mounted; a device that is in use on this host is refused
   -A, --allow-small-size             allow devices smaller than 64 GiB, with a warning
   -m, --max-meta-size SIZE           use at most SIZE for metadata, rounded down to 64 KiB
   -d, --max-data-size SIZE           use at most SIZE for data, rounded down to 4 KiB
       --metadata-size SIZE           on one device: SIZE for metadata, rounded down to 64 KiB
-  -z, --data-alloc-zone-blocks NR    size of the zones in which mounts allocate data, in 4 KiB blocks
+  -z, --data-alloc-zone-blocks NR    size of the zones in which nodes allocate data, in 4 KiB blocks
   -V, --format-version 1|2           format version (default 2)
       --root-owner UID:GID           owner of the root directory (default 0:0)
       --fencing METHOD               reservations: built in, by the persistent reservations of SCSI or
@@ -108,7 +110,7 @@ Create a ScoutFS volume on one or two devices.  A device can be a block device o
   -h, --help                         print this help
       --version                      print the version, like -V without other arguments
 
-ADDRESS is an IPv4 or IPv6 address, or a host name that is resolved now.  All slots have one family.
+ADDRESS is an IPv4 or IPv6 address, or a host name that is resolved now.  All slots use the same family.
 SIZE is in bytes, or has a suffix K, M, G, T or P (powers of 1024).
 
 On one device, the metadata is at the start and the data follows.  The size of the metadata is 64 GiB or
@@ -168,7 +170,7 @@ def _parse(arguments: Sequence[str], program: str) -> _Request:
     request = _Request()
     if list(arguments) == ["-V"]:
         arguments = ["--version"]
-    for option, value in scan(arguments, _OPTIONS):
+    for option, value in scan(expand_devices(arguments, ambiguous=True), _OPTIONS):
         _take(request, option.name if option else "", value, program)
     request.slots = resolve_slots(request.slots)
     if not request.paths:
@@ -247,11 +249,11 @@ def _size_warnings(meta_size: int, members: int) -> list[str]:
     """Return a warning if the metadata is too small for a server of some kind while all `members` are mounted."""
     prefix, kernel_min = f"warning: {size_text(meta_size)} of metadata is", size_text(KERNEL_META_SIZE_MIN)
     if meta_size < SERVER_META_SIZE_MIN:
-        needed = f"{size_text(SERVER_META_SIZE_MIN)}, servers of the kernel module about {kernel_min}"
-        return [f"{prefix} too small: servers of mount.scoutfs need {needed}"]
+        needed = f"{size_text(SERVER_META_SIZE_MIN)}, the kernel module about {kernel_min}"
+        return [f"{prefix} too small: user-space servers need {needed}"]
     if meta_size < KERNEL_META_SIZE_MIN + (members - 1) * KERNEL_META_SIZE_PER_MOUNT:
-        needed = f"about {kernel_min} and {size_text(KERNEL_META_SIZE_PER_MOUNT)} more for each mount after the first"
-        text = f"too small for servers of the kernel module, which need {needed}"
+        needed = f"about {kernel_min} and {size_text(KERNEL_META_SIZE_PER_MOUNT)} more for each node after the first"
+        text = f"too small for the kernel module, which needs {needed}"
         return [f"{prefix} {text}: with less, every create fails with ENOSPC"]
     return []
 
@@ -271,7 +273,7 @@ def _make(request: _Request, io: SystemIO, environment: Mapping[str, str]) -> No
         warnings += _size_warnings(meta_size, len(request.slots))
         warnings += slot_warnings(request.slots)
         if request.root_owner is None and os.geteuid():
-            text = "only root can write to this volume: its root directory can belong to you with --root-owner"
+            text = "only root can write to this volume: to own its root directory, use --root-owner"
             warnings.append(f"warning: {text} {os.geteuid()}:{os.getegid()}")
         if request.force == 1:
             refuse_mounted(whole, "give -f twice")
@@ -358,7 +360,7 @@ def _open(name: str, path: str, io: SystemIO) -> Device:
         if error.errno in (errno.EBUSY, errno.ENOTBLK):
             text += f": {str(error).removeprefix(f'{path}: ')}"
         if error.errno == errno.ENOENT and not path.startswith("/dev/"):
-            text += f"\nhint: 'truncate -s 160G {path}' makes an image file, which needs no space at first"
+            text += f"\nhint: 'truncate -s 160G {path}' creates a sparse image file"
         raise ScoutfsError(text, error.errno) from error
 
 
@@ -386,7 +388,7 @@ def _usable_size(kind: str, size: int, limit: int, least: int, request: _Request
     if size < SIZE_MIN:
         text = f"{size_text(size)} too small for min {size_text(SIZE_MIN)} {kind} device"
         if not request.allow_small:
-            hint = "hint: -A allows smaller devices for tests, and a sparse image file needs no space: truncate -s 160G"
+            hint = "hint: -A allows smaller devices for tests, and a sparse file needs no space: truncate -s 160G FILE"
             raise ScoutfsError(f"{text}\n{hint}", errno.EINVAL)
         print(f"{text}, allowing with -A", file=sys.stderr)
     if size < least:

@@ -39,7 +39,7 @@ usage: scoutfs {_COMMAND} [-f] META-DEVICE NEW-DATA-DEVICE
 
 _HELP = f"""\
 
-Replace the data device of a volume by a new one.  This keeps all names and attributes.  No file may have
+Replace the data device of a volume with a new one.  This keeps all names and attributes.  No file may have
 data on the old device: archive and release the files first.  No host may have the volume mounted.  The new
 device must be at least as large as the old one.
 
@@ -118,7 +118,9 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
             with open_device(request.paths[1], "data", io, read_only=request.check) as data:
                 _check_new(meta, data, super_block, request)
                 if super_block.uses_reservations and not is_image(meta):
-                    require_reservations([data], "use another device, or run 'scoutfs change-fencing daemon' first")
+                    require_reservations(
+                        [data], "use another device, or run 'scoutfs change-fencing daemon DEVICES' first"
+                    )
                 if not request.check:
                     data.write(SUPER_OFFSET, _data_super(super_block), durable=True)
                     print(_summary(meta, data, super_block))
@@ -138,7 +140,7 @@ def _check_new(meta: Device, data: Device, super_block: SuperBlock, request: _Re
     found = intact_super_block(data)
     if found is not None and (found.is_meta or (found.fsid, found.uuid) != (super_block.fsid, super_block.uuid)):
         role = "metadata" if found.is_meta else "data"
-        text = f"this is the {role} device of the volume {uuid.UUID(bytes=found.uuid)}: check the name of the device"
+        text = f"this is the {role} device of the volume {uuid.UUID(bytes=found.uuid)}: check the device name"
         erase = f"dd if=/dev/zero of={data.path} bs=128K count=1 conv=notrunc"
         raise ScoutfsError(f"{data.path}: {text}; if it is not needed any more, '{erase}' releases it", errno.EINVAL)
     # An earlier copy of the data device may be prepared again.
@@ -160,7 +162,7 @@ def _data_super(super_block: SuperBlock) -> bytes:
     kept = {name: raw[name] for name in _KEPT}
     header = {**raw.hdr, "seq": 1}
     fields = {**empty, **kept, "hdr": header, "flags": raw.flags & ~int(SuperFlag.IS_META_BDEV)}
-    return seal(build(SuperBlockStruct, fields, "super block"), SMALL_BLOCK_SIZE)
+    return seal(build(SuperBlockStruct, fields, "superblock"), SMALL_BLOCK_SIZE)
 
 
 def _summary(meta: Device, data: Device, super_block: SuperBlock) -> str:

@@ -82,7 +82,7 @@ def read_super(device: Device, role: str, *, fsid: int | None = None) -> SuperBl
     try:
         super_block = SuperBlock.parse(device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
         if fsid is not None and super_block.fsid != fsid:
-            raise BlockError("super block", "fsid", super_block.fsid, fsid)
+            raise BlockError("superblock", "fsid", super_block.fsid, fsid)
     except DeviceError as error:
         raise _unreadable(str(error), role, error.errno) from error
     except BlockError as error:
@@ -115,7 +115,7 @@ def changed_super(super_block: SuperBlock, fields: Mapping[str, Any]) -> bytes:
     """Return the super block with the given fields, and with its write counter reset."""
     raw = super_block.raw
     return seal(
-        build(SuperBlockStruct, {**raw, "hdr": {**raw.hdr, "seq": 1}, **fields}, "super block"), SMALL_BLOCK_SIZE
+        build(SuperBlockStruct, {**raw, "hdr": {**raw.hdr, "seq": 1}, **fields}, "superblock"), SMALL_BLOCK_SIZE
     )
 
 
@@ -127,15 +127,16 @@ def check_unused(device: Device, super_block: SuperBlock, purpose: str, is_dead:
     purpose: ends the sentence "The filesystem must be ... unmounted to"
     """
     how_to_recover = (
-        f"The filesystem must be fully recovered and cleanly unmounted to {purpose}\n"
-        "warning: if no host has it mounted, one has crashed: mount a majority of the present slots again, and"
-        " unmount them"
+        f"The filesystem must be fully recovered and cleanly unmounted to {purpose}\nwarning: if no host has it"
+        " mounted, one has crashed: mount a majority of the current slots again, and unmount them"
     )
     if super_block.raw.mounted_clients.ref.blkno:
         text = f"meta superblock mounted clients btree is not empty.\n{how_to_recover}"
         for block in _read_blocks(device, super_block).values():
             if isinstance(block, BlockError):
-                text += f"\n{block}: no server can start until 'fsck.scoutfs --offline' has repaired the block"
+                text += (
+                    f"\n{block}: no server can start until 'fsck.scoutfs -y --offline DEVICES' has repaired the block"
+                )
         raise ScoutfsError(text, errno.EBUSY)
     found = _read_blocks(device, super_block)
     blocks = {slot: block for slot, block in found.items() if isinstance(block, QuorumBlock)}
@@ -198,7 +199,7 @@ def _read_blocks(device: Device, super_block: SuperBlock) -> dict[int, QuorumBlo
         except BlockError as error:
             found[slot] = error
         except DeviceError as error:
-            text = f"cannot tell whether a mount in quorum slot {slot} is still running"
+            text = f"cannot tell whether a node in quorum slot {slot} is still running"
             raise ScoutfsError(f"{error}\n{text}", error.errno) from error
     return found
 

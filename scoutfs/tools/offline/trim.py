@@ -32,10 +32,10 @@ from scoutfs.tools.sizes import size_text
 _DESCRIPTION = """\
 Discard the free blocks of a volume that is not mounted on any host, so that image files and thin devices shrink.  The
 volume is checked first, as by fsck.scoutfs; nothing is discarded if it is damaged, or was not unmounted cleanly.
-Afterwards a repair cannot be undone any more.  Sizes are bytes, or have a suffix K, M, G, T or P."""
+Afterwards a repair can no longer be undone.  Sizes are bytes, or have a suffix K, M, G, T or P."""
 
 _EPILOG = """\
-exit status: 0 on success, 1 if the volume is refused or no device supports discards, 64 for a wrong command line
+exit status: 0 on success, 1 if the volume is refused or no device supports discards, 64 for a usage error
 
 examples:
   scoutfs trim volume.img
@@ -99,7 +99,7 @@ def add_parser(subparsers: Any) -> None:
     sizes: dict[str, Any] = {"metavar": "SIZE", "type": _size}
     parser.add_argument("-o", "--offset", default=0, help="begin at this byte of each device", **sizes)
     parser.add_argument("-l", "--length", default=2**64, help="end this many bytes after the offset", **sizes)
-    parser.add_argument("-m", "--minimum", default=0, help="skip free ranges that are smaller", **sizes)
+    parser.add_argument("-m", "--minimum", default=0, help="skip free ranges smaller than SIZE", **sizes)
     output = parser.add_mutually_exclusive_group()
     output.add_argument("-v", "--verbose", action="store_true", help="print each range too")
     output.add_argument("-q", "--quiet", action="store_true", help="print only errors and warnings")
@@ -147,7 +147,9 @@ def _free_space(found: Identity, progress: Callable[[Progress], None]) -> list[_
     outcome = check_volume(meta, data, progress=progress)
     if outcome.report.errors or outcome.super_block is None or outcome.evidence is None:
         damage = f"the volume is damaged ({outcome.report.findings()[0].text})"
-        text = f"{damage}: nothing was discarded, because a repair may need free blocks: run fsck.scoutfs first"
+        text = (
+            f"{damage}: nothing was discarded, because a repair may need free blocks: run 'fsck.scoutfs DEVICES' first"
+        )
         raise ScoutfsError(f"{meta.path}: {text}", errno.EIO)
     if found.meta_super is None or outcome.super_block.build() != found.meta_super.build():
         raise ScoutfsError(f"{meta.path}: the volume has changed during the check: it is in use", errno.EBUSY)

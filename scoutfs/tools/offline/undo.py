@@ -12,8 +12,8 @@ from scoutfs.storage import SystemIO
 from scoutfs.tools.fsck.devices import open_devices
 
 _DESCRIPTION = """\
-Take back a repair that fsck.scoutfs --undo FILE has made.  This works as long as nothing else has written to the
-volume since."""
+Undo a repair, using the file saved by the --undo option of fsck.scoutfs(8).  This works as long as nothing else has
+written to the volume since."""
 
 _EXAMPLES = """\
 examples:
@@ -29,7 +29,7 @@ def add_parser(subparsers: Any) -> None:
         epilog=_EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("file", metavar="FILE", type=Path, help="file that --undo has made")
+    parser.add_argument("file", metavar="FILE", type=Path, help="file saved by --undo")
     parser.add_argument("devices", metavar="DEVICE", nargs="+", help="devices of the volume, one or two")
 
 
@@ -37,12 +37,12 @@ def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
     """Run the command and return its exit status; raises ScoutfsError."""
     writes = read_undo(args.file)
     if len(args.devices) > 2:
-        raise ScoutfsError("give one or two devices: a volume has no more")
+        raise ScoutfsError("a volume has at most two devices")
     # The file is better proof than the generations, which differ after an interrupted repair or undo.
     with open_devices(args.devices, io, writable=True, accept_outdated=True) as found:
         meta, data = found.meta, found.data
         if data is None:
             raise ScoutfsError(f"{meta.path}: this is a metadata device: give its data device as well")
         take_back({"meta": meta, "data": data}, writes)
-    print(f"{meta.path}: the repair was taken back")
+    print(f"{meta.path}: the repair was undone")
     return 0

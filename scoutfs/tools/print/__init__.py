@@ -13,9 +13,9 @@ from scoutfs.tools.print.volume import print_volume
 __all__ = ["Output", "add_parser", "print_volume", "run"]
 
 _DESCRIPTION = """\
-Print the super block, the quorum blocks, and all lists, trees and search files of a metadata device, or of a volume on
-one device.  The device can be a regular file.  The command only reads, and verifies nothing: of a damaged volume it
-prints all readable parts.  The volume may be mounted; the output may then be out of date.
+Print the superblock, the quorum blocks, and all lists, trees and search files of a metadata device, or of a volume on
+one device.  The device can be a regular file.  The command only reads, and verifies nothing: if the volume is damaged,
+it prints all readable parts.  The volume may be mounted; the output may then be out of date.
 """
 _EPILOG = """\
 Unreadable parts are reported on standard error and skipped; the exit status is then 1.

@@ -104,7 +104,7 @@ def print_tree(blocks: UnverifiedBlocks, output: Output, name: str, root: Any, i
             if block.nr_items > _ITEMS_MAX:
                 output.problem(f"{what}: nr_items is {block.nr_items}, only {_ITEMS_MAX} fit")
             if block.level != level:
-                below = ", what is below is left out" if level else ""
+                below = ", its children are skipped" if level else ""
                 output.problem(f"{what}: level is {block.level}, expected {level}{below}")
 
 

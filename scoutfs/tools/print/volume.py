@@ -57,13 +57,13 @@ def _read_super(blocks: UnverifiedBlocks) -> tuple[bytes, Any]:
     try:
         raw = blocks.small(SUPER_BLKNO)
     except DeviceError as error:
-        raise ScoutfsError(f"super block: incomplete pread: {error}", error.errno) from error
+        raise ScoutfsError(f"superblock: incomplete pread: {error}", error.errno) from error
     return raw, SuperBlockStruct.parse(raw)
 
 
 def _no_metadata(path: str, parsed: Any) -> str:
     if parsed.hdr.magic != Magic.SUPER:
-        return f"{path}: no super block, this is not a metadata device"
+        return f"{path}: no superblock, this is not a metadata device"
     return f"{path}: Printing from data device is not allowed, name the metadata device"
 
 

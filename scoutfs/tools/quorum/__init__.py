@@ -20,7 +20,7 @@ Print the quorum slots of a volume, the last recorded state of each member, the 
 The command only reads the metadata device, and works while the volume is mounted on any host.
 
 The recorded state may be out of date: a member that lost power looks like one that is running.  On a host that has the
-volume mounted, `scoutfs quorum watch` shows the live state.
+volume mounted, `scoutfs quorum watch DIR` shows the live state.
 """
 _EPILOG = """\
 exit status: 0 on success, 1 if the volume or the block of a slot could not be read
@@ -55,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     args = parser.parse_args(arguments)
     if os.path.isdir(args.device):
         raise ScoutfsError(
-            f"{args.device}: is a directory: use `scoutfs quorum watch` for a mount, or give the metadata device"
+            f"{args.device}: is a directory: use `scoutfs quorum watch DIR` for a mount, or give the metadata device"
         )
     with Device.open(args.device) as device:
         view = read_overview(device)

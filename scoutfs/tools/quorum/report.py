@@ -70,20 +70,20 @@ def slot_table(view: Overview) -> Table:
         (str(slot.slot), str(slot.address), f"{slot.rid:016x}" if slot.rid else "-", slot.text) for slot in view.slots
     )
     styles = tuple(str(slot.state) for slot in view.slots)
-    return Table("", (">slot", "address", "mount", "recorded"), rows, styles)
+    return Table("", (">slot", "address", "node", "recorded"), rows, styles)
 
 
 def event_table(view: Overview) -> Table:
     """Return a table with the term of each event of each slot, and in brackets the number of the write."""
     header = (">slot", *(f">{event.name.lower()}" for event in Event))
     rows = tuple((str(slot.slot), *_event_cells(slot)) for slot in view.slots)
-    return Table("Terms of the events in each slot's block [number of the write]:", header, rows)
+    return Table("Terms of the events in each slot's block [write number]:", header, rows)
 
 
 def leader_lines(view: Overview) -> list[str]:
     """Return the lines about the server, the members, and earlier leaders that must be fenced."""
     lines = [f"Server:   {_server(view)}", f"Members:  {_members(view)}"]
-    terms = f"the greatest is {view.greatest_term}"
+    terms = f"the highest is {view.greatest_term}"
     if view.fenced_below > 1:
         terms += f"; leaders of terms below {view.fenced_below} have been fenced"
     lines.append(f"Terms:    {terms}")
@@ -91,7 +91,7 @@ def leader_lines(view: Overview) -> list[str]:
         label = "To fence:" if index == 0 else " " * 9
         lines.append(f"{label} {_mount(leader)}, which led term {leader.term} and did not stop")
     if view.mounts_recorded and view.server is None:
-        lines.append("Mounts:   recorded; they wait for a leader, or were not unmounted cleanly")
+        lines.append("Nodes:    recorded; they are waiting for a leader, or were not unmounted cleanly")
     return lines
 
 
@@ -126,7 +126,7 @@ def _members(view: Overview) -> str:
     if unreadable:
         text = f"{text}; unknown for {_slots(unreadable)}"
     possible = len(members) + len(unreadable)
-    return f"{text}: fewer than the {needed} that can elect a leader" if 0 < possible < needed else text
+    return f"{text}: fewer than the {needed} needed to elect a leader" if 0 < possible < needed else text
 
 
 def _slots(slots: Sequence[int]) -> str:
@@ -134,7 +134,7 @@ def _slots(slots: Sequence[int]) -> str:
 
 
 def _mount(leader: Leader) -> str:
-    return f"mount {leader.rid:016x} of slot {leader.slot}"
+    return f"node {leader.rid:016x} of slot {leader.slot}"
 
 
 def _counted(count: int, noun: str) -> str:

@@ -60,7 +60,7 @@ def _leader_lines(snapshot: LiveCluster) -> list[str]:
     if snapshot.volume:
         return leader_lines(snapshot.volume)
     if snapshot.mounts and all(mount.slot < 0 for mount in snapshot.mounts):
-        return ["This mount is not a quorum member: watch the metadata device, or the mount of a member"]
+        return ["This node is not a quorum member: watch the metadata device, or the mount of a member"]
     return []
 
 
@@ -72,7 +72,7 @@ def _slot_table(snapshot: LiveCluster) -> Table:
     for mount in members.values():
         if mount.status:
             slots |= set(mount.status.last_send) | set(mount.status.last_recv)
-    header: tuple[str, ...] = (">slot", "mount", "role", ">term", ">vote", "votes", ">timeout")
+    header: tuple[str, ...] = (">slot", "node", "role", ">term", ">vote", "votes", ">timeout")
     if volume:
         header = (">slot", "address", *header[1:])
     rows: list[tuple[str, ...]] = []
@@ -147,7 +147,7 @@ def _fence_table(snapshot: LiveCluster) -> Table:
         for mount in snapshot.mounts
         for fence in mount.fences
     )
-    header = (">slot", "mount to fence", "address", "reason", ">for", "state")
+    header = (">slot", "node to fence", "address", "reason", ">for", "state")
     return Table("Fence requests", header, rows, tuple(row[-1] for row in rows))
 
 
@@ -156,7 +156,7 @@ def _mount_table(snapshot: LiveCluster) -> Table:
         (_slot_text(mount), f"{mount.rid:016x}", mount.path, "; ".join(mount.notes) or _NONE)
         for mount in snapshot.mounts
     )
-    return Table("Mounts on this host", (">slot", "mount", "at", "client"), rows)
+    return Table("Nodes on this host", (">slot", "node", "at", "client"), rows)
 
 
 def _slot_text(mount: LiveMount) -> str:

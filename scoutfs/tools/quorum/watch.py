@@ -24,9 +24,9 @@ _DESCRIPTION = """\
 Show the live state of the quorum of a volume: slots, roles, terms, votes, the age of the last message in each
 direction, late heartbeats and fence requests.
 
-DIR is a mount point of the volume on this host, DEV is its metadata device.  The output shows the state of all mounts
+DIR is a mount point of the volume on this host, DEV is its metadata device.  The output shows the state of all nodes
 of the volume on this host, and what the members have recorded on the device, if it is readable.  Problems come first.
-The command changes nothing.  Press q or Ctrl-C to end it.
+The command changes nothing.  Press q or Ctrl-C to quit.
 """
 _EPILOG = """\
 Colours need the Python package rich.  They are off with --no-color, with NO_COLOR in the environment, and if standard

@@ -74,7 +74,7 @@ class Poller(Generic[_Result]):
             outcome = self._outcomes.get(timeout=max(0.0, deadline - time.monotonic()))
         except queue.Empty:
             waited = time.monotonic() - started
-            text = f"{self._name}: no response for {waited:.1f} s; its process may be stopped, or a device may hang"
+            text = f"{self._name}: no response for {waited:.1f} s; its process may be stopped, or a device may be hung"
             raise ReadTimeout(text, errno.ETIMEDOUT) from None
         self._started = None
         if outcome is None:

@@ -27,7 +27,7 @@ CACHE_BYTES = 32 << 20
 VOLUME_HELP = """\
 The command only reads the volume, which may be mounted on any host; it sees committed changes.  DEVICE is the device or
 image file of the volume.  For a volume on two devices, give the data device as DEVICE and the metadata device with -m.
-DEVICE can also be a path on a mount of the volume on this host; if all operands are, each of them is a file.
+DEVICE can also be a path on a mount of the volume on this host; if all operands are such paths, each names a file.
 """
 
 _NUMBER = re.compile(r"-[0-9]")
@@ -48,7 +48,7 @@ class Parser(CommandParser):
         where: str = VOLUME_HELP,
         **settings: Any,
     ) -> None:
-        status = status or "0 on success, 1 if something could not be read, 64 for a wrong command line"
+        status = status or "0 on success, 1 if something could not be read, 64 for a usage error"
         super().__init__(
             prog=program,
             description=f"{description}\n{where}",
@@ -126,7 +126,7 @@ def add_operand(parser: argparse.ArgumentParser, dest: str, metavar: str, text: 
 
 def add_json(parser: argparse.ArgumentParser) -> None:
     """Add the option `--json`."""
-    parser.add_argument("--json", action="store_true", help="print JSON, one object a line")
+    parser.add_argument("--json", action="store_true", help="print JSON, one object per line")
 
 
 class Location(NamedTuple):

@@ -16,7 +16,7 @@ from scoutfs.tools.sizes import size_text
 
 _DESCRIPTION = """\
 Show the total, used and free metadata and data blocks of a volume.  Metadata blocks that are reserved for the server
-and its clients count as used, as in the original.
+and its clients count as used, as in the kernel module.
 """
 _EXAMPLES = """\
   scoutfs df /mnt/scoutfs

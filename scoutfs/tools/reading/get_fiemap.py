@@ -21,7 +21,7 @@ from scoutfs.tools.reading.names import shown
 from scoutfs.tools.reading.problems import reason
 
 _DESCRIPTION = """\
-Print the extents of a file, including those beyond its end: offset in the file, offset on the data device, length, and
+Print the extents of a file, including those past EOF: offset in the file, offset on the data device, length, and
 the flags O (offline: not on the volume), U (unwritten: reads as zeros) and L (last).  The unit is a block of 4 KiB.
 """
 _EXAMPLES = """\

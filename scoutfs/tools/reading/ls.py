@@ -24,7 +24,7 @@ from scoutfs.tools.reading.problems import Problems
 
 _DESCRIPTION = """\
 List directories, or files with their attributes.  The options are those of ls(1).  Names are sorted by their bytes and
-printed one a line; on a terminal they are quoted as by ls, otherwise they are printed unchanged.
+printed one per line; on a terminal they are quoted as by ls, otherwise they are printed unchanged.
 """
 _EXAMPLES = """\
   scoutfs ls -la /dev/scoutfs
@@ -71,7 +71,7 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     ]
     for letter, name, text in flags:
         parser.add_argument(letter, name, action="store_true", help=text)
-    parser.add_argument("-1", dest="one", action="store_true", help="one name a line (always the case)")
+    parser.add_argument("-1", dest="one", action="store_true", help="one name per line (always the case)")
     parser.add_argument("-S", dest="order", action="store_const", const="size", help="sort by size, largest first")
     parser.add_argument("-t", dest="order", action="store_const", const="time", help="sort by mtime, newest first")
     parser.add_argument("-U", dest="order", action="store_const", const="none", help="do not sort")

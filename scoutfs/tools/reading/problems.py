@@ -11,9 +11,9 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import FileError, OfflineError
 from scoutfs.tools.reading.names import shown
 
-MAY_BE_OLDER = "the file may be older than the last commit, incomplete, or back from deletion"
+MAY_BE_OLDER = "the file may be older than the last commit, incomplete, or previously deleted"
 """Problem of a file for which `Filesystem.may_be_older` is True."""
-OVERWRITTEN = "the data device has lost contents of the file, or may have"
+OVERWRITTEN = "the data device may have lost contents of the file"
 UNPROVEN = "the identity of the data device is unproven: the file may have contents of another volume"
 
 _T = TypeVar("_T")

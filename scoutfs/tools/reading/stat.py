@@ -27,8 +27,8 @@ from scoutfs.tools.reading.names import quoting
 from scoutfs.tools.reading.problems import Problems
 
 _DESCRIPTION = """\
-Print all fields of the inodes of files, one field a line: first the fields of stat(2), then meta_seq to crtime as the
-original's stat prints them, then the others.  Symbolic links are not followed.
+Print all fields of the inodes of files, one field per line: first the fields of stat(2), then meta_seq to crtime as
+Versity's scoutfs stat prints them, then the others.  Symbolic links are not followed.
 """
 _EXAMPLES = """\
   scoutfs stat /dev/scoutfs /archive/file

@@ -15,19 +15,19 @@ from scoutfs.tools.status.output import fields, plugin_line, text
 from scoutfs.tools.status.report import ProblemSeverity, Thresholds, worst
 
 _DESCRIPTION = """\
-Show the state of a volume: who leads, which members are missing, what waits and why, the space of both devices, log
+Show the state of a volume: the leader, missing members, blocked requests, the space of both devices, log
 trees that wait for merges, the last commit, hosts whose storage hangs, the last fences, and damage that was found.
 
-DIR is a mount of the volume on this host.  DEV is its metadata device, also of a volume that is not mounted here.
+DIR is a mount point of the volume on this host.  DEV is its metadata device, even if the volume is not mounted here.
 Both show all mounts of the volume on this host.  Without an argument, the command shows the volumes of all mounts of
-this host.  It changes nothing, and it ends within the timeout even if a mount or a device hangs.
+this host.  It changes nothing, and it exits within the timeout even if a mount or a device hangs.
 """
 _EPILOG = """\
 exit status:
   0  fine
-  1  degraded: a member is missing, space is short, a mount fails, damage was found ...
-  2  nobody can write, or no mount of this host works
-  3  the state is unknown: a mount or a device has not answered within the timeout
+  1  degraded: a member is missing, space is low, a node is failing, damage was found ...
+  2  nobody can write, or no node on this host is working
+  3  the state is unknown: a node or a device did not respond within the timeout
   With --check these are OK, WARNING, CRITICAL and UNKNOWN of monitoring plugins.
 
 examples:
@@ -85,17 +85,34 @@ def _parser() -> _Parser:
     )
     shown = parser.add_mutually_exclusive_group()
     shown.add_argument("--json", action="store_true", help="print one JSON object for each volume")
-    shown.add_argument("--check", action="store_true", help="print one line with performance data, as a plugin")
-    parser.add_argument(
-        "-w", "--warning", type=_percent, default=90.0, metavar="PERCENT", help="used space that is a problem (90)"
+    shown.add_argument(
+        "--check", action="store_true", help="print one line with performance data, as a monitoring plugin"
     )
     parser.add_argument(
-        "-c", "--critical", type=_percent, default=100.0, metavar="PERCENT", help="used space that counts as full (100)"
+        "-w",
+        "--warning",
+        type=_percent,
+        default=90.0,
+        metavar="PERCENT",
+        help="warning threshold for used space (default 90)",
     )
     parser.add_argument(
-        "-t", "--timeout", type=_seconds, default=5.0, metavar="SECONDS", help="maximum duration of the command (5)"
+        "-c",
+        "--critical",
+        type=_percent,
+        default=100.0,
+        metavar="PERCENT",
+        help="critical threshold for used space (default 100)",
     )
-    parser.add_argument("target", metavar="DIR|DEV", nargs="?", help="mount of a volume, or its metadata device")
+    parser.add_argument(
+        "-t",
+        "--timeout",
+        type=_seconds,
+        default=5.0,
+        metavar="SECONDS",
+        help="maximum duration of the command (default 5)",
+    )
+    parser.add_argument("target", metavar="DIR|DEV", nargs="?", help="mount point of a volume, or its metadata device")
     return parser
 
 

@@ -9,14 +9,14 @@ from scoutfs.format.faults import NodeFault, NodeFaultKind
 from scoutfs.tools.status.mounts import MountState
 
 _STALLS = MappingProxyType(
-    {NodeFaultKind.HANGING: "an I/O has not returned for", NodeFaultKind.FAILING: "changes have been failing for"}
+    {NodeFaultKind.HANGING: "an I/O has been pending for", NodeFaultKind.FAILING: "changes have been failing for"}
 )
 _CAUSES = MappingProxyType(
     {
-        NodeFaultKind.DEAD: "its end was proved or confirmed",
+        NodeFaultKind.DEAD: "it was proved or confirmed dead",
         NodeFaultKind.LEADER: "it was the leader, and did not stop",
         NodeFaultKind.ABSENT: "it did not connect in time",
-        NodeFaultKind.EVICTED: "other mounts waited for it",
+        NodeFaultKind.EVICTED: "it was blocking other nodes",
     }
 )
 
@@ -58,7 +58,7 @@ def fence_text(fence: NodeFault) -> str:
 
 
 def _node(fault: NodeFault) -> str:
-    return f"mount {fault.rid:016x} at {fault.address}"
+    return f"node {fault.rid:016x} at {fault.address}"
 
 
 def _told(mounts: Sequence[MountState]) -> list[NodeFault]:

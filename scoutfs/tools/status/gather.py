@@ -189,7 +189,7 @@ def _state(place: Place, reading: Isolated[MountState], deadline: float) -> Moun
     try:
         return reading.result(deadline)
     except NoAnswer as error:
-        text = f"{error}: this host may be busy, the process of the mount stopped, or a device may hang"
+        text = f"{error}: this host may be busy, the mount process stopped, or a device hung"
         return MountState(place.directory, text, is_offline=place.is_offline, is_late=True)
     except ScoutfsError as error:
         text = f"{place.directory}: {str(error).removeprefix(f'{place.control}: ')}"

@@ -156,7 +156,7 @@ def _volume_lines(report: StatusReport) -> list[str]:
         there = f"{len(present)} of {len(report.slots)} slots" + (f": {', '.join(present)}" if present else "")
         if present and not any(mount.is_served for mount in report.mounts):
             there += ", as recorded on the device"
-        rows.append(("Members", f"{there}; {needed} can elect a leader"))
+        rows.append(("Members", f"{there}; {needed} needed to elect a leader"))
         if (quorum := report.volume.quorum).config.version > 1 or quorum.change:
             change = quorum.change and f"; change in progress: {quorum.change}"
             rows.append(("Slots", f"version {quorum.config.version}{change}"))
@@ -169,10 +169,10 @@ def _volume_lines(report: StatusReport) -> list[str]:
     if report.volume is not None and report.volume.trees is not None:
         trees = report.volume.trees
         merging = "; a merge is running" if trees.merging else ""
-        rows.append(("Log trees", f"{trees.log_trees}, {trees.finalized} of them wait for a merge{merging}"))
+        rows.append(("Log trees", f"{trees.log_trees}, {trees.finalized} of them waiting for a merge{merging}"))
     if any(mount.view and mount.view.is_leader for mount in report.mounts):
         # only the leader has them
-        fences = [f"mount {fence.rid:016x} at {fence.address}: {fence.state}" for fence in report.fences]
+        fences = [f"node {fence.rid:016x} at {fence.address}: {fence.state}" for fence in report.fences]
         rows.append(("Fencing", "; ".join(fences) or "no requests"))
     rows += [("" if nr else "Fenced", fence_text(fence)) for nr, fence in enumerate(told_fences(report.mounts))]
     rows += archive_rows(report.archive) if report.archive else []
@@ -200,7 +200,7 @@ def _mount_lines(mounts: Sequence[MountState]) -> list[str]:
 
 def _role(mount: MountState) -> str:
     if mount.view is None:
-        return "does not answer"
+        return "is not responding"
     if mount.is_offline:
         return "without a cluster"
     if mount.view.slot < 0:

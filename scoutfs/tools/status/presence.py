@@ -29,9 +29,9 @@ def silent_slots(quorum: Overview, mounts: Sequence[MountState]) -> dict[int, st
     ended = {mount.view.rid for mount in mounts if mount.view and mount.cluster.get("member_runs") is False}
     for slot in quorum.slots:
         if slot.rid in absent:
-            found[slot.slot] = "its mount has no contact with the leader"
+            found[slot.slot] = "its node has no contact with the leader"
         if slot.rid in ended:
-            found[slot.slot] = "the member process of its mount has ended: mount it again if that lasts"
+            found[slot.slot] = "its member process has exited: mount it again if this persists"
     return found
 
 

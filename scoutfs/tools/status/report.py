@@ -203,11 +203,14 @@ def judge(
         *_problems_of_the_cluster(volume, mounts),
     ]
     if volume is not None and volume.damage:
-        problems.append(Problem(ProblemSeverity.DEGRADED, f"{volume.damage}: run fsck.scoutfs"))
+        problems.append(Problem(ProblemSeverity.DEGRADED, f"{volume.damage}: run 'fsck.scoutfs DEVICES'"))
     if failure is not None:
         problems.append(failure)
     if volume is not None and volume.quorum.members and all(mount.error or mount.is_offline for mount in mounts):
-        notes = (*notes, "whether the recorded members still run, and can fence: only a mount of this host can tell")
+        notes = (
+            *notes,
+            "whether the recorded members are still running and can fence: this requires a mount on this host",
+        )
     problems.sort(key=lambda problem: -problem.severity.rank)
     return StatusReport(fsid, volume, mounts, leader, slots, space, fences, tuple(problems), notes)
 
@@ -240,19 +243,19 @@ def _missing(volume: VolumeState, view: SlotView, silent: Collection[int]) -> st
     if view.state is SlotState.UNUSED:
         return "it was never mounted"
     if view.rid in volume.dead:
-        return "the processes of its mount have ended"
+        return "the processes of its node have exited"
     if _is_fenced(volume, view):
-        return "its mount was fenced"
+        return "its node was fenced"
     if not view.agent_may_run:
         is_mounted = volume.trees is not None and view.rid in volume.trees.clients
-        as_client = f"its mount is only a client now: remount it with quorum_slot_nr={view.slot}, or remove the slot"
+        as_client = f"its node is only a client now: remount it with quorum_slot_nr={view.slot}, or remove the slot"
         return as_client if is_mounted else "it was unmounted"
     if any(lost.rid == view.rid for lost in volume.quorum.to_fence):
-        return "its mount has lost the leadership without stopping, and has to be fenced"
+        return "its node lost leadership without stopping, and must be fenced"
     server = volume.quorum.server
     is_recorded = volume.trees is None or view.rid in volume.trees.clients
     follows = server is None or server.slot in (view.slot, *silent) or is_recorded
-    return "" if follows else "the leader does not record its mount, which is joining or leaving, or was fenced"
+    return "" if follows else "the leader has no record of its node, which is joining, leaving or fenced"
 
 
 def _is_fenced(volume: VolumeState, view: SlotView) -> bool:
@@ -275,10 +278,10 @@ def _problems_of_the_quorum(
     )
     remedy = "check their hosts, the network and the storage" if are_mounted else "mount more slots"
     if leader is None:
-        why = "an election should end within seconds"
+        why = "an election should finish within seconds"
         if present < needed:
-            why = f"{present} of {len(slots)} slots have members, and {needed} can elect a leader: {remedy}"
-        yield Problem(ProblemSeverity.DOWN, f"no mount leads: {why}")
+            why = f"{present} of {len(slots)} slots have members, {needed} needed to elect a leader: {remedy}"
+        yield Problem(ProblemSeverity.DOWN, f"there is no leader: {why}")
     elif present < needed:
         text = f"{present} of {len(slots)} slots have members, too few to elect another leader: {remedy}"
         yield Problem(ProblemSeverity.DEGRADED, text)
@@ -303,7 +306,7 @@ def _problems_of_mounts(mounts: tuple[MountState, ...]) -> Iterator[Problem]:
         elif mount.error:
             yield Problem(if_offline if mount.is_offline else severity, mount.error)
         elif not mount.is_offline and not mount.is_usable:
-            yield Problem(severity, f"{mount.directory}: {mount.waiting or 'the mount has no server'}")
+            yield Problem(severity, f"{mount.directory}: {mount.waiting or 'the node has no server'}")
     for mount in mounts:
         age = mount.number("commits", "age_secs")
         if age is not None and age > LATE_COMMIT:
@@ -312,7 +315,10 @@ def _problems_of_mounts(mounts: tuple[MountState, ...]) -> Iterator[Problem]:
             if mount.is_usable and (waited := mount.number("waits", name) or 0) >= LONG_WAIT:
                 yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: waiting for {what} for {waited:.0f} s")
         if damage := mount.number("errors", "damage"):
-            text = f"{damage:.0f} requests have failed because of damage: see .scoutfs/errors, and run fsck.scoutfs"
+            text = (
+                f"{damage:.0f} requests have failed because of damage: see .scoutfs/errors, and run 'fsck.scoutfs"
+                " DEVICES'"
+            )
             yield Problem(ProblemSeverity.DEGRADED, f"{mount.directory}: {text}")
         if internal := mount.number("errors", "internal"):
             text = f"{internal:.0f} requests have failed with internal errors: see .scoutfs/errors"
@@ -330,7 +336,7 @@ def _problems_of_nodes(mounts: tuple[MountState, ...]) -> Iterator[Problem]:
             and not (fence.is_member or fence.is_back)
             and fence.seconds < RECENT_FENCE
         ):
-            text = f"the client at {fence.address} was fenced, and has not joined again: see the log of its host"
+            text = f"the client at {fence.address} was fenced, and has not rejoined: see the log of its host"
             yield Problem(ProblemSeverity.DEGRADED, text)
 
 
@@ -370,8 +376,8 @@ def _problems_of_space(
 def _problems_of_fencing(fences: tuple[FenceRequest, ...]) -> Iterator[Problem]:
     for fence in fences:
         if fence.state != "fenced":
-            state = "has failed" if fence.error else f"waits for {fence.elapsed} s"
-            text = f"fencing of mount {fence.rid:016x} at {fence.address} {state}: see scoutfs-fenced(8)"
+            state = "has failed" if fence.error else f"has been pending for {fence.elapsed} s"
+            text = f"fencing of node {fence.rid:016x} at {fence.address} {state}: see scoutfs-fenced(8)"
             text += f"; if its host is off, run: scoutfs confirm-dead {fence.rid:016x}"
             yield Problem(ProblemSeverity.DEGRADED, text)
 
@@ -380,16 +386,16 @@ def _problems_of_the_cluster(volume: VolumeState | None, mounts: tuple[MountStat
     """Yield missing means of fencing, absent mounts that no slot shows, and leaders that hold up a server."""
     lacking = [name for name in ("member", "leader") if any(m.cluster.get(f"{name}_lacks_fencing") for m in mounts)]
     if lacking:
-        where = "this host" if lacking[0] == "member" else "the host of the leader"
-        text = f"no fencing: the mounts use no persistent reservations, and scoutfs-fenced does not run on {where}"
-        yield Problem(ProblemSeverity.DEGRADED, f"{text}: the volume stops if another host fails")
+        where = "this host" if lacking[0] == "member" else "the leader's host"
+        text = f"no fencing: the nodes do not use persistent reservations, and scoutfs-fenced is not running on {where}"
+        yield Problem(ProblemSeverity.DEGRADED, f"{text}: the volume blocks if another host fails")
     in_slots = set() if volume is None else {slot.rid for slot in volume.quorum.slots}
     addresses = volume.trees.clients if volume is not None and volume.trees is not None else {}
     for rid in sorted(absent_mounts(mounts) - in_slots):
         at = f" at {addresses[rid]}" if rid in addresses else ""
-        text = f"mount {rid:016x}{at} has no contact with the leader: other mounts may wait for its locks"
+        text = f"node {rid:016x}{at} has no contact with the leader: other nodes may wait for its locks"
         yield Problem(ProblemSeverity.DEGRADED, text)
     if volume is not None and not any(mount.is_served for mount in mounts):
         for lost in volume.quorum.to_fence:
-            text = f"no server can start before the fencing of mount {lost.rid:016x}, the leader of term {lost.term}"
+            text = f"no server can start until node {lost.rid:016x}, the leader of term {lost.term}, is fenced"
             yield Problem(ProblemSeverity.DOWN, text)

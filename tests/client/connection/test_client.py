@@ -166,7 +166,7 @@ async def test_a_long_wait_for_a_server_is_logged_once_and_at_its_end(autojump_c
         await trio.sleep(0.9)
         assert cluster.log.lines == []
         await trio.sleep(60)
-        lacking = "the volume waits for 2 members: 2 of its 3 slots must be mounted"
+        lacking = "the volume is waiting for 2 members: 2 of its 3 slots must be mounted"
         assert cluster.log.lines == [f"waiting for a server: no quorum slot has a leader; {lacking}"]
         async with cluster.server(1, B, 5):
             await cluster.client.wait_usable()
@@ -192,7 +192,7 @@ async def test_attempts_are_a_tenth_of_a_second_apart(autojump_clock: MockClock)
         await trio.sleep(2)
         assert 18 <= len(cluster.dials) <= 21
         assert cluster.client.waiting_for == (
-            "the server of slot 1 at 127.0.0.2:23450 does not answer: Connection refused"
+            "the server of slot 1 at 127.0.0.2:23450 is not responding: Connection refused"
         )
 
 
@@ -203,18 +203,18 @@ async def test_a_server_blocked_by_fencing_is_reported(autojump_clock: MockClock
             cluster.volume.record(2, event, C, 6)
         await trio.sleep(2)
         assert cluster.client.waiting_for == (
-            "the server of slot 2 at 127.0.0.3:23450 cannot start before the fencing of mount 00000000000000b2 of "
-            "slot 1; if that lasts, make sure that it is dead, then run: scoutfs confirm-dead 00000000000000b2"
+            "the server of slot 2 at 127.0.0.3:23450 cannot start until it has fenced node 00000000000000b2 of "
+            "slot 1; if this persists, make sure that it is dead, then run: scoutfs confirm-dead 00000000000000b2"
         )
         # it completed the fencing, and died
         cluster.volume.record(2, Event.FENCE, C, 6)
         await trio.sleep(2)
-        assert cluster.client.waiting_for.endswith("does not answer: Connection refused")
+        assert cluster.client.waiting_for.endswith("is not responding: Connection refused")
         # a new mount of the slot leads, and its ELECT names the dead leader
         cluster.volume.record(2, Event.BEGIN, 0xD4, 6)
         cluster.volume.record(2, Event.ELECT, C, 7)
         await trio.sleep(2)
-        assert f"before the fencing of mount {C:016x} of slot 2" in cluster.client.waiting_for
+        assert f"until it has fenced node {C:016x} of slot 2" in cluster.client.waiting_for
 
 
 async def test_w11_an_unreadable_block_does_not_hide_the_server_of_another_slot(autojump_clock: MockClock) -> None:
@@ -290,7 +290,7 @@ async def test_a_fenced_mount_logs_the_probable_cause(autojump_clock: MockClock)
         world.service._connections[US].close("fenced")
         await trio.sleep(5)
         assert not cluster.client.connected
-        assert "as it does if this mount was fenced" in cluster.log.lines[-1]
+        assert "which may mean that this node was fenced" in cluster.log.lines[-1]
 
 
 class Frozen:
@@ -439,7 +439,7 @@ async def test_the_reason_for_a_pending_farewell_is_reported(autojump_clock: Moc
             await trio.sleep(60)
             (text,) = cluster.held_back
             assert text.startswith("the last 2 quorum members leave together")
-            assert text.endswith("unmount slot 1 at 127.0.0.2 too, as far as it still runs")
+            assert text.endswith("unmount slot 1 at 127.0.0.2 too, if it is still running")
             assert not cluster.left.is_set()
             await other.ask(Command.FAREWELL)
             await cluster.left.wait()
@@ -455,7 +455,7 @@ async def test_a_farewell_without_a_server_is_reported_as_pending(autojump_clock
             nursery.start_soon(cluster.leave)
             await trio.sleep(30)
             assert not cluster.left.is_set()
-            assert "no server can be told that this mount leaves: " in cluster.held_back[-1]
+            assert "cannot notify a server that this node is leaving: " in cluster.held_back[-1]
             assert "'umount -f'" in cluster.held_back[-1]
             async with cluster.server(2, C, 6, votes_needed=1):
                 await cluster.left.wait()

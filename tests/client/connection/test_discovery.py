@@ -78,13 +78,13 @@ def test_reasons_for_a_pending_farewell() -> None:
     volume.record(2, Event.END, C, 1)
     quorum = quorum_of(volume)
     assert held_back_text(quorum, US, True, "") == (
-        "the last 2 quorum members leave together, after every mount without a quorum slot: "
-        "unmount slot 1 at 10.0.0.2 too, as far as it still runs"
+        "the last 2 quorum members leave together, after every node without a quorum slot: "
+        "unmount slot 1 at 10.0.0.2 too, if it is still running"
     )
     assert "the server has not answered yet" in held_back_text(quorum, 0x99, False, "")
     assert "no quorum slot has a leader" in held_back_text(quorum, US, True, "no quorum slot has a leader")
     volume.record(1, Event.END, B, 1)
-    assert "the last quorum member gives every mount" in held_back_text(quorum_of(volume), US, True, "")
+    assert "the last quorum member gives every node" in held_back_text(quorum_of(volume), US, True, "")
 
 
 def test_beside_hosts_with_the_kernel_module_a_client_waits_for_a_server() -> None:
@@ -104,4 +104,4 @@ def test_fenced_mounts_are_not_listed_for_unmounting() -> None:
     volume.elected(2, C, 3)
     volume.record(2, Event.FENCE, C, 3)
     text = held_back_text(quorum_of(volume), US, True, "")
-    assert text.endswith("unmount slot 2 at 10.0.0.3 too, as far as it still runs")
+    assert text.endswith("unmount slot 2 at 10.0.0.3 too, if it is still running")

@@ -31,7 +31,7 @@ async def test_the_lease_lasts_as_long_as_there_is_a_server(autojump_clock: Mock
             await renewals.wait_valid()
             with trio.move_on_after(60):
                 await renewals.wait_expired()
-                pytest.fail("the lease has run out")
+                pytest.fail("the lease has expired")
             assert world.count("net_recv_messages") < 70
         with trio.fail_after(LENGTH):
             await renewals.wait_expired()
@@ -102,7 +102,7 @@ async def test_a_mount_without_its_record_ends(autojump_clock: MockClock) -> Non
         await cluster.leave()
         (line,) = cluster.log.errors
         assert line == client.lease_text
-        assert line.startswith("this mount was fenced: ")
+        assert line.startswith("this node was fenced: ")
         assert len(cluster.dials) == dials
 
 
@@ -119,4 +119,4 @@ async def test_a_reservation_conflict_ends_the_mount(autojump_clock: MockClock) 
         assert not cluster.client.lease.is_valid()
         await cluster.client.ended.wait()
         (line,) = cluster.log.errors
-        assert line.startswith("this mount was fenced (disk reports a reservation conflict): ")
+        assert line.startswith("this node was fenced (disk reports a reservation conflict): ")

@@ -123,4 +123,4 @@ async def test_files_that_share_blocks_can_be_deleted(commits_between: int) -> N
         assert (await mount.client.statfs()).free_data_blocks == free + 32
         reports = [*cluster.errors(), *at_server]
         assert len(reports) == 1
-        assert f"blocks {part.blkno}+25 are freed, and were free already" in reports[0]
+        assert f"blocks {part.blkno}+25 were freed twice" in reports[0]

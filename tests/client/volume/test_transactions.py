@@ -178,7 +178,7 @@ async def test_a_commit_in_progress_is_sufficient(autojump_clock: MockClock) -> 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.transactions.commit)
             await trio.sleep(5)
-            assert "waits for the server for 5 s" in world.transactions.waiting_for
+            assert "is waiting for the server for 5 s" in world.transactions.waiting_for
             world.answering.set()
         assert world.is_committed(ino)
         await world.transactions.wait_open()

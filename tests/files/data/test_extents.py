@@ -65,7 +65,7 @@ def test_reading_offline_data(blkno: int, flags: int) -> None:
     files = file(10 * 4096, (0, 2, 100, 0), (2, 4, blkno, flags), (6, 4, 102, 0)).filesystem()
     assert len(files.read(5, 0, 8192)) == 8192
     assert len(files.read(5, 6 * 4096, 99999)) == 4 * 4096
-    with pytest.raises(OfflineError, match="inode 5: 4096 bytes from 8192 on are offline") as raised:
+    with pytest.raises(OfflineError, match="inode 5: 4096 bytes at 8192 are offline") as raised:
         files.read(5, 8191, 2)
     assert (raised.value.ino, raised.value.offset, raised.value.length) == (5, 8192, 4096)
     with pytest.raises(OfflineError) as raised:

@@ -145,7 +145,7 @@ def test_counters_and_times() -> None:
     assert world.run(preallocate, ino, 0, 10 * BLOCK, ROOT) == 10 * BLOCK
     ahead = world.inode(ino)
     assert ahead == written._replace(meta_seq=7, data_version=2, version=3, size=10 * BLOCK, mtime=now, ctime=now), (
-        "the times differ from the original's, see docs/conformance.md"
+        "the times differ from the original's, see spec 06 §11.4"
     )
     world.run(preallocate, ino, 10 * BLOCK, BLOCK + 5, ROOT, keep_size=True)
     assert world.inode(ino) == ahead

@@ -1,6 +1,6 @@
 """Registry of damage: functions that damage a real volume with valid checksums, and the findings that must follow.
 
-The expected findings include the documented consequences of each damage (docs/fsck.md).
+The expected findings include the documented consequences of each damage (docs/reference/fsck-findings.md).
 """
 
 from __future__ import annotations

@@ -161,9 +161,9 @@ def test_unmounting_a_busy_directory_fails(monkeypatch: pytest.MonkeyPatch):
 @pytest.mark.parametrize(
     ("binding", "text"),
     [
-        ("raise ModuleNotFoundError('No module', name='pyfuse3')", "pyfuse3 is not installed: install the package"),
+        ("raise ModuleNotFoundError('No module', name='pyfuse3')", "pyfuse3 is not installed: install the ScoutFS package"),
         ("raise ImportError('libfuse3.so.4: not found')", "libfuse3.so.4: not found: install libfuse3"),
-        ("__version__ = '3.5.0'", "pyfuse3 3.5.0 lacks the patch of ScoutFS: install the package"),
+        ("__version__ = '3.5.0'", "pyfuse3 3.5.0 lacks the ScoutFS patch: install the ScoutFS package"),
     ],
 )
 def test_a_missing_binding_is_one_line(tmp_path, binding, text, where):

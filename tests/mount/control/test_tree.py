@@ -238,7 +238,7 @@ async def test_zone_blocks():
         with pytest.raises(OSError) as caught:
             await file.write(0, data, Request())
         assert caught.value.errno == errno.EINVAL
-    assert "allowed is a number from 1048576" in mount.logged[0][1]
+    assert "expected a number from 1048576" in mount.logged[0][1]
     await file.write(0, b"\n", Request())
     assert await file.read(0, 4096) == b""
 

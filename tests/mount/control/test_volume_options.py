@@ -42,7 +42,7 @@ async def test_no_server_responds(volume: Volume, autojump_clock: trio.testing.M
         return b""
 
     start = trio.current_time()
-    with pytest.raises(ScoutfsError, match="no server has responded") as caught:
+    with pytest.raises(ScoutfsError, match="no server responded") as caught:
         await LiveVolumeOptions(volume, ask).set_zone_blocks(2097152)
     assert caught.value.errno == errno.ETIMEDOUT
     assert trio.current_time() - start == CHANGE_TIMEOUT

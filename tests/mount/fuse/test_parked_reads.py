@@ -1,4 +1,4 @@
-"""Reads that wait for the device without a task (docs/decisions/parked-reads.md), on a scripted device."""
+"""Reads that wait for the device without a task (docs/design.md#speed), on a scripted device."""
 
 from __future__ import annotations
 

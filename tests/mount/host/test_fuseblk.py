@@ -26,5 +26,5 @@ def test_kernels_that_pass_on_sync(release: str, supported: bool):
 
 def test_the_reason_for_a_refusal(monkeypatch, tmp_path):
     monkeypatch.setattr(fuseblk, "FIRST_RELEASE", (99, 18))
-    with pytest.raises(ScoutfsError, match=r"this needs Linux 99\.18"):
+    with pytest.raises(ScoutfsError, match=r"this requires Linux 99\.18"):
         fuseblk.attach("/dev/x", str(tmp_path), parse_options(""), root_mode=0o40755, fsid=1)

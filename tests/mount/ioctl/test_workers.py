@@ -24,7 +24,7 @@ async def test_a_killed_worker_is_an_io_error(has_job: bool):
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(kill)
-        with pytest.raises(OSError, match="has ended") as caught:
+        with pytest.raises(OSError, match="has exited") as caught:
             await worker.run("describe", 1, 0, "")
     assert caught.value.errno == errno.EIO
     worker.kill((ended := trio.Event()).set)

@@ -239,7 +239,7 @@ async def test_the_kernel_gets_the_mode_of_a_file_that_has_grown(file: File, req
     assert (file.linux.size, file.linux.access[0] & 0o777) == (20_000, 0o600)
 
 
-# -- orders that are too rare for the search: one for each rule (docs/decisions/file-sizes.md) ------------------------
+# -- orders that are too rare for the search: one for each rule (spec 05 §10.6) ---------------------------------------
 
 
 async def test_an_append_from_a_stale_size_exposes_no_page_past_eof(file: File, autojump_clock):

@@ -98,7 +98,7 @@ async def test_a_change_of_a_volume_without_a_cluster_is_logged_once(autojump_cl
         await world.root()
     assert (world.reader.timeout, world.reader.unchanging, world.reader.generation) == (LOOK_INTERVAL, False, 2)
     [line] = world.log.lines
-    assert line.startswith("another mount writes the volume")
+    assert line.startswith("another node is writing to the volume")
 
 
 def stale(roots: Roots) -> Roots:

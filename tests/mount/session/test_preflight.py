@@ -86,7 +86,7 @@ def test_an_image_without_direct_io_is_refused_for_several_hosts(images, tmp_pat
     member = request(images, tmp_path, "quorum_slot_nr=1")
     prepare(member, silent, io=Cached()).volume.close()
     monkeypatch.setattr("scoutfs.mount.session.preflight.is_local", lambda address: False)
-    with pytest.raises(ScoutfsError, match=f"{images[1]}: its filesystem has no O_DIRECT"):
+    with pytest.raises(ScoutfsError, match=f"{images[1]}: its filesystem does not support O_DIRECT"):
         prepare(member, silent, io=Cached())
     prepare(request(images, tmp_path, "ro,norecovery"), silent, io=Cached()).volume.close()
 
@@ -101,7 +101,7 @@ def test_a_client_without_any_member(images, tmp_path):
     said: list[str] = []
     prepare(request(images, tmp_path), said.append).volume.close()
     [text] = said
-    assert text.startswith("no member of this volume is mounted, so operations on files wait until one is")
+    assert text.startswith("no member of this volume is mounted, so file operations will block until one is")
     assert ", slots: 0 at " in text
     prepare(request(images, tmp_path, "ro,norecovery"), silent).volume.close()
 
@@ -118,7 +118,7 @@ def test_a_member_warns_if_another_host_has_a_slot_and_no_fence_daemon_runs(imag
     assert warnings("quorum_slot_nr=1") == 0  # all slots of this volume belong to this host
     monkeypatch.setattr(daemon, "is_needed", lambda own, members: True)
     assert warnings("quorum_slot_nr=1") == 1
-    assert "scoutfs-fenced does not run on this host" in said[0]
+    assert "scoutfs-fenced is not running on this host" in said[0]
     assert warnings("") == 0
     fd = daemon.announce()
     assert warnings("quorum_slot_nr=1") == 0
@@ -135,7 +135,7 @@ def test_a_member_finds_its_slot_by_its_address(images, tmp_path, monkeypatch):
         return prepared.request.options.slot
 
     assert (slot(False, True), slot()) == (1, -1)
-    with pytest.raises(ScoutfsError, match="the slots 0, 1 have addresses of this host"):
+    with pytest.raises(ScoutfsError, match="slots 0, 1 all have addresses of this host"):
         slot(True, True)
 
 

@@ -73,7 +73,7 @@ def test_small_files_share_requests_and_large_ones_are_cut(site: Site, proxy: Pr
         (drop, "check the server and the network"),
         (partial(refuse_puts, 507, "QuotaExceeded"), "enlarge the target"),
         (partial(refuse_puts, 403, "AccessDenied"), "check the permissions"),
-        (partial(falsify, "GET"), "returns other bytes"),
+        (partial(falsify, "GET"), "returned different data"),
     ],
 )
 def test_nothing_is_released_without_a_good_copy(site: Site, proxy: Proxy, tmp_path: Path, fault, text: str):

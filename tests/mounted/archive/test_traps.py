@@ -81,7 +81,7 @@ def test_a_partly_offline_file_is_compared_too(site: Site):
         site.archive("release", path)
         assert inode_of(path).online_blocks == 0
         volume.stage(path.stat().st_ino, 0, b"N" * 4096, inode_of(path).data_version)
-    assert "other contents" in site.refusal("release", path)
+    assert "different contents" in site.refusal("release", path)
     assert read(path) == b"N" * 4096 + data[4096:]
 
 
@@ -191,9 +191,9 @@ def test_readers_wait_for_an_unmounted_target(site: Site):
     site.target.mkdir()
     try:
         reader = site.cluster.start("cp", str(path), str(away.with_name("read")))
-        site.await_problem("programs wait for the target")
-        assert "mount the storage" in site.refusal("release", new)
-        assert "mount the storage" in site.cluster.run("scoutfs", "status", str(site.root), check=False).stdout
+        site.await_problem("programs are waiting for the target")
+        assert "mount the archive storage" in site.refusal("release", new)
+        assert "mount the archive storage" in site.cluster.run("scoutfs", "status", str(site.root), check=False).stdout
     finally:
         away.rename(site.target)  # fails if anything was written there
     assert (reader.wait(60), read(away.with_name("read"))) == (0, data)

@@ -178,7 +178,7 @@ def test_every_configured_slot_is_checked(capsys):
             "  begin event: write_nr 1 timestamp 1754300001.00000005\n"
             "    end event: write_nr 0 timestamp 0.00000000\n"
             "The filesystem must be fully recovered and cleanly unmounted to change the quorum config\n"
-            "warning: if no host has it mounted, one has crashed: mount a majority of the present slots again, and "
+            "warning: if no host has it mounted, one has crashed: mount a majority of the current slots again, and "
             "unmount them\n"
             "scoutfs: change-quorum-config failed: Device or resource busy (16)\n"
         )
@@ -361,9 +361,9 @@ def test_a_damaged_quorum_block_is_not_replaced_while_mounts_are_recorded(capsys
     [
         (
             SUPER,
-            "m: reading 4096 bytes at 65536: Input/output error\nfailed to read meta super block: Input/output err",
+            "m: reading 4096 bytes at 65536: Input/output error\nfailed to read meta superblock: Input/output err",
         ),
-        (17 * 4096, "m: reading 4096 bytes at 69632: Input/output error\ncannot tell whether a mount in quorum slot 0"),
+        (17 * 4096, "m: reading 4096 bytes at 69632: Input/output error\ncannot tell whether a node in quorum slot 0"),
     ],
 )
 def test_unreadable_sectors(bad, text, capsys):

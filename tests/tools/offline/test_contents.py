@@ -193,7 +193,7 @@ def test_running_mounts():
     running(image, 0, Event.BEGIN, Event.END)
     running(image, 2, Event.BEGIN, Event.TERM)
     running(image, 3, Event.BEGIN)
-    assert running_mounts(Device.open("m", io=io)) == ["m: a mount in quorum slot 2 could still be running"]
+    assert running_mounts(Device.open("m", io=io)) == ["m: a node in quorum slot 2 could still be running"]
     image.write(19 * 4096, b"garbage")
     assert running_mounts(Device.open("m", io=io)) == []
     assert has_super_block(Device.open("m", io=io))
@@ -213,5 +213,5 @@ def test_the_refusal_of_a_volume_names_running_mounts(tmp_path):
     text, _ = refusal(path)
     assert text.splitlines() == [
         f"{path}: appears to contain an existing ScoutFS superblock",
-        f"{path}: a mount in quorum slot 1 could still be running",
+        f"{path}: a node in quorum slot 1 could still be running",
     ]

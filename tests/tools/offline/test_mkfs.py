@@ -327,7 +327,7 @@ def test_a_limit_below_one_block(capsys):
 
 
 NOT_FOR_THE_KERNEL = (
-    "too small for servers of the kernel module, which need about 6.29GB and 2.24GB more for each mount after the "
+    "too small for the kernel module, which needs about 6.29GB and 2.24GB more for each node after the "
     "first: with less, every create fails with ENOSPC\n"
 )
 
@@ -337,7 +337,7 @@ NOT_FOR_THE_KERNEL = (
     [
         (
             256 * MIB - 65536,
-            "too small: servers of mount.scoutfs need 256.00MB, servers of the kernel module about 6.29GB\n",
+            "too small: user-space servers need 256.00MB, the kernel module about 6.29GB\n",
         ),
         (256 * MIB, NOT_FOR_THE_KERNEL),
         (KERNEL_META_SIZE_MIN - 65536, NOT_FOR_THE_KERNEL),
@@ -510,7 +510,7 @@ def test_errno_of_a_missing_device(capsys):
     _, err = mkfs_runs(capsys, *SLOT, "nonexist", status=1)
     assert err == (
         f"failed to open device 'nonexist': {os.strerror(errno.ENOENT)} (2)\n"
-        "hint: 'truncate -s 160G nonexist' makes an image file, which needs no space at first\n"
+        "hint: 'truncate -s 160G nonexist' creates a sparse image file\n"
         "scoutfs: mkfs failed: No such file or directory (2)\n"
     )
 

@@ -143,7 +143,7 @@ def test_the_nth_failure(case, kind, capsys):
             assert volume is not None
             assert _covers(images, expected)
         else:
-            assert re.search(r"[mdv]\b.*(Input/output error|No space left on device|it ended|were taken)", err)
+            assert re.search(r"[mdv]\b.*(Input/output error|No space left on device|it ended|were written)", err)
             assert re.search(r"scoutfs: mkfs failed: (Input/output error \(5\)|No space left on device \(28\))\n$", err)
         if volume is not None:
             assert _covers(images, expected) or images == before

@@ -93,7 +93,7 @@ def test_a_volume_that_may_be_mounted_elsewhere(capsys):
     _, err = mkfs_runs(capsys, "-A", *SLOT, "m", "d", status=1)
     assert err == (
         "m: appears to contain an existing ScoutFS superblock\n"
-        "m: a mount in quorum slot 1 could still be running\n"
+        "m: a node in quorum slot 1 could still be running\n"
         "scoutfs: mkfs failed: Invalid argument (22)\n"
     )
     os.truncate("d", os.path.getsize("m"))
@@ -101,7 +101,7 @@ def test_a_volume_that_may_be_mounted_elsewhere(capsys):
         _, err = mkfs_runs(capsys, "-A", "-f", *SLOT, *devices, status=1)
         assert "may be mounted on other hosts (0000000000001122 at " in err
     _, err = mkfs_runs(capsys, "-A", "-ff", *SLOT, "m", "d")
-    assert "warning: m: a mount in quorum slot 1 could still be running\n" in err
+    assert "warning: m: a node in quorum slot 1 could still be running\n" in err
     _, err = mkfs_runs(capsys, "-A", "-f", *SLOT, "m", "d")
     assert "could still be running" not in err
 

@@ -164,7 +164,7 @@ def test_a_version_change_is_finished_by_repeating_it(kind, capsys):
         if Image.of_file(Path("m")) == whole[0] and Image.of_file(Path("d")) != whole[1]:
             halves += 1
             assert "run this command again" in err
-            with pytest.raises(VolumeError, match="run change-format-version again"):
+            with pytest.raises(VolumeError, match="run 'scoutfs change-format-version --offline DEVICES' again"):
                 Volume.open("d", "m")
         assert change_format_version.main(["-F", "m", "d"]) == 0
         assert (Image.of_file(Path("m")), Image.of_file(Path("d"))) == whole

@@ -177,7 +177,7 @@ def test_a_damaged_volume_is_refused(path, offset):
     make("meta", "data")
     write(path, offset + 200, b"damage")
     before = Image.of_file(Path("meta"))
-    with pytest.raises(ScoutfsError, match=r"is damaged .* run fsck\.scoutfs first"):
+    with pytest.raises(ScoutfsError, match=r"is damaged .* run 'fsck\.scoutfs first"):
         run(io := Discards(), "meta", "data")
     assert (io.ranges, Image.of_file(Path("meta"))) == ([], before)
 
@@ -210,7 +210,7 @@ def test_a_repair_cannot_be_undone_after_its_old_trees_were_discarded(capsys):
     assert cli.main(["fsck", "-y", "--undo", "undo", "meta", "data"]) == 1
     assert cli.main(["trim", "meta", "data"]) == 0
     assert cli.main(["undo", "undo", "meta", "data"]) == 1
-    assert "cannot be taken back" in capsys.readouterr().err
+    assert "can no longer be undone" in capsys.readouterr().err
 
 
 def test_metadata_that_is_one_mount_old_is_refused():

@@ -50,5 +50,5 @@ def test_a_repair_is_not_taken_back_after_writes_to_free_blocks(
     then()
     before = Image.of_file(Path("meta"))
     assert cli.main(["undo", "first", "meta", "data"]) == 1
-    assert "cannot be taken back" in capsys.readouterr().err
+    assert "can no longer be undone" in capsys.readouterr().err
     assert Image.of_file(Path("meta")) == before

@@ -40,7 +40,7 @@ def test_without_a_filter_and_the_super_block_of_the_data_device_everything_is_c
         done = killed.on_paths("cp", "-r", "/", str(target))
     assert _copied(target) == _expected()
     assert f"bloom block {FILTERS[0]}" in done.err
-    assert "super block of the data device" in done.err
+    assert "superblock of the data device" in done.err
     assert "mkfs" not in done.err
 
 

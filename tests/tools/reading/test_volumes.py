@@ -61,7 +61,7 @@ def test_devices_of_two_volumes(rich: Commands, on_volume: Callable[[str], Comma
     other = on_volume("fresh-v2")
     done = rich.run("ls", "-m", str(other.meta), str(rich.data))
     assert done.status == 1
-    assert "the two devices are of different volumes" in done.err
+    assert "the two devices belong to different volumes" in done.err
 
 
 def test_a_volume_on_one_device(rich: Commands, tmp_path: Path) -> None:

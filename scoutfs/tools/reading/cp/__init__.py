@@ -32,10 +32,10 @@ are copied into TARGET.  TARGET is created if it does not exist.  A single file 
 is a directory.
 
 Only a full or read-only target stops the copy.  A file with offline or damaged contents is skipped.  All errors are
-listed in the file of --errors, with the values of attributes that could not be set, and summarized at the end.
+listed in the --errors file, with the values of attributes that could not be set, and summarized at the end.
 
-Of a damaged volume, everything is copied that can be read.  Files whose names are lost get into `lost+found`, under
-their inode numbers.  The list also has all files and directories that may be older than the last commit or
+If the volume is damaged, everything readable is copied.  Files whose names are lost are placed in `lost+found`, under
+their inode numbers.  The list also includes all files and directories that may be older than the last commit or
 incomplete, and the files whose contents the data device may have lost.
 
 Run the same command again to continue an interrupted copy or to retry failed files.  A file gets its final name only
@@ -47,7 +47,7 @@ _EXAMPLES = """\
   scoutfs cp -r --errors lost.json -m meta.img data.img /archive /rescue
   scoutfs cp -m meta.img data.img etc/motd motd
   scoutfs cp -r /mnt/scoutfs/a /mnt/scoutfs/b /backup"""
-_STATUS = "0 if everything was copied, 1 if not, 64 for a wrong command line, 130 if interrupted"
+_STATUS = "0 if everything was copied, 1 if not, 64 for a usage error, 130 if interrupted"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -102,7 +102,7 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "-T", "--no-target-directory", action="store_true", help="copy SOURCE to TARGET itself, not into it"
     )
-    parser.add_argument("--errors", metavar="FILE", help="list all errors in FILE, one JSON object a line")
+    parser.add_argument("--errors", metavar="FILE", help="list all errors in FILE, one JSON object per line")
     parser.add_argument("--no-owner", action="store_true", help="do not set owners and groups")
     parser.add_argument(
         "--partial", action="store_true", help="copy the readable parts of damaged and offline files, as NAME.partial"

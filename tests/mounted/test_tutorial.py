@@ -1,0 +1,60 @@
+"""The `console` blocks of the README and of the tutorial, each page in one shell.
+
+Every command must succeed, and print what the page shows.  `...` stands for any text.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from scoutfs.tools.cluster.local import LocalCluster
+from tests.mounted.cluster import Cluster, Scenarios
+
+ROOT = Path(__file__).parents[2]
+PAGES = (ROOT / "README.md", ROOT / "docs/tutorial.md")
+
+
+@pytest.mark.slow
+def test_the_commands_of_the_pages(clusters: Callable[[str], Cluster], scenarios: Scenarios):
+    scenarios({page.stem: partial(follow, page, clusters(page.stem)) for page in PAGES})
+
+
+def follow(page: Path, cluster: Cluster) -> None:
+    (tmp := cluster.directory / "tmp").mkdir(parents=True)
+    session = "".join(re.findall(r"```console\n(.*?)```", page.read_text(), re.DOTALL)).replace("/tmp/", f"{tmp}/")
+    steps = re.findall(r"^# (.*)\n((?:(?!# ).*\n)*)", session, re.MULTILINE)
+    assert len(steps) > 10
+    try:
+        output = run("".join(f"{command}\nprintf '\\0%d\\0' $?\n" for command, _ in steps), cluster)
+        results = re.findall(r"([^\0]*)\0(\d+)\0", output)
+        for (command, shown), (printed, status) in zip(steps, results):
+            assert status == "0", f"{command}: {printed}"
+            assert re.fullmatch(".*".join(map(re.escape, shown.split("..."))), printed, re.DOTALL), command
+        assert len(results) == len(steps), f"{steps[len(results)][0]} hangs"
+        assert list(tmp.iterdir()) == []
+    finally:
+        for left in tmp.glob("*/cluster.json"):
+            LocalCluster.at(left.parent).remove()
+
+
+def run(script: str, cluster: Cluster) -> str:
+    """Return what a script prints until it ends or times out, and kill its background jobs."""
+    log = cluster.directory / "output"
+    with log.open("w") as output:
+        streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+        shell = subprocess.Popen(["bash", "-c", script], env=cluster.environment, start_new_session=True, **streams)
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        shell.wait(240)
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(shell.pid, signal.SIGKILL)
+    shell.wait(30)
+    return log.read_text()

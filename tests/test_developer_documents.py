@@ -1,0 +1,57 @@
+"""References between the code and the documents for developers."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from scoutfs.quorum.actions import Rules
+
+ROOT = Path(__file__).parents[1]
+DOCS = ROOT / "docs"
+
+
+def _cited(pattern: str) -> set[tuple[str, ...]]:
+    """Return the file name and the groups of each match in the code."""
+    paths = [ROOT / "pyproject.toml", *(path for path in (ROOT / "scripts").iterdir() if path.is_file())]
+    for folder in ("format", "scoutfs", "mount", "tests"):
+        paths += [*(ROOT / folder).rglob("*.py"), *(ROOT / folder).rglob("*.py[xi]")]
+    return {(path.name, *match.groups("")) for path in paths for match in re.finditer(pattern, path.read_text())}
+
+
+def _exists(document: Path, anchor: str) -> bool:
+    if not document.is_file():
+        return False
+    titles = re.findall(r"^#+ (.*)$", document.read_text(), re.MULTILINE)
+    return not anchor or anchor in {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
+
+
+def test_the_code_cites_existing_documents_and_sections() -> None:
+    cited = _cited(r"((?:docs/[\w/-]+|CONTRIBUTING)\.md)(?:#([\w-]+))?")
+    assert len(cited) > 40
+    assert [(name, path, anchor) for name, path, anchor in cited if not _exists(ROOT / path, anchor)] == []
+
+
+def test_links_in_the_specification_are_valid() -> None:
+    text = "".join(path.read_text() for path in DOCS.glob("spec/*.md"))
+    links = re.findall(r"\]\(([\w./-]+\.md)(?:#([\w-]+))?\)", text)
+    assert links
+    assert [(path, anchor) for path, anchor in links if not _exists(DOCS / "spec" / path, anchor)] == []
+
+
+@pytest.mark.parametrize("page", ["architecture.md", "glossary.md"])
+def test_the_maps_name_existing_source_files(page: str) -> None:
+    """A name without a folder is in the folder of the name before it."""
+    names = re.findall(r"`([\w/]+\.pyx?|\w+/[\w/]*)`", (DOCS / page).read_text())
+    assert len(names) > 40
+    path = ROOT
+    for name in names:
+        path = ROOT / name if "/" in name else path.parent / name
+        assert path.exists(), name
+
+
+def test_the_specification_has_every_election_rule() -> None:
+    section = (DOCS / "spec/07-extensions.md").read_text().partition("## 10. Election rules")[2].partition("\n#")[0]
+    assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == list(Rules._fields)
