@@ -10,7 +10,7 @@ import trio
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.writing import write
-from scoutfs.files.errors import NoDataSpace, NotPermitted, OfflineError, TruncatePending
+from scoutfs.files.errors import NotPermitted, OfflineError, TruncatePending
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.protocol import Request
@@ -41,7 +41,7 @@ class Write:
         self.direct = not self.pages and (direct_io or request.flags & os.O_DIRECT != 0)
         self._has_hidden = self._is_misplaced = self._announces = False
         self._answered: trio.Event | None = None
-        self._done, self._goes_on = 0, True
+        self._done = 0
         if not self.direct:
             self.cache.pages.will_cache(ino)
 
@@ -82,13 +82,12 @@ class Write:
                 self._answered.set()
 
     async def _with_waits(self) -> int:
-        """Write the bytes; a wait for the archiver does not make it a short write, which programs take for ENOSPC."""
+        """Write the bytes; no wait or revocation makes it a short write, which programs take for ENOSPC."""
         pages = None if self.direct else whole_blocks(self.offset, len(self.data))
         locks = KernelLocks(self.request.pid, pages, not self.pages)
         attempt = self._past_the_cache if self.direct else self._through_the_cache
         try:
-            while self._goes_on:
-                self._goes_on = False
+            while self._done < len(self.data):
                 self._done = await self.runner.staging.once_staged(Waits.WRITE, locks, attempt, self.ino)
         except (ScoutfsError, OSError, trio.Cancelled):
             if not self._done:
@@ -181,9 +180,8 @@ class Write:
             try:
                 await self.runner.client.wait_for_room()
                 old_size, found, length = await self.runner.run_through(through, _write_next, self, done)
-            except (ScoutfsError, OSError, trio.Cancelled) as error:
+            except (ScoutfsError, OSError, trio.Cancelled):
                 if done > self._done and not self.pages:
-                    self._goes_on = isinstance(error, NoDataSpace | OfflineError)
                     break
                 raise
             self._written(old_size, self.offset + done, found, length)

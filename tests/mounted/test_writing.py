@@ -508,3 +508,20 @@ def test_requests_blocked_on_a_server_are_listed_and_end_with_their_caller(clust
     assert "lookup(1, b'd')" in line
     process.send_signal(signal.SIGTERM)
     assert process.wait(20) == -signal.SIGTERM
+
+
+def test_a_revocation_does_not_cut_a_write_short(cluster: Cluster, volume: Volume):
+    """Each write needs many operations, and a commit between them."""
+    cluster.constants["scoutfs.files.data.writing.RUNS_MAX"] = 1
+    cluster.constants["scoutfs.client.volume.data_space.DATA_COMMIT_LOW"] = 1 << 60
+    here, there = (cluster.mount(volume, slot, "wait=60,data_prealloc_blocks=1").directory for slot in (0, None))
+    with (here / "file").open("w+b", buffering=0) as file:
+        reader = cluster.start("sh", "-c", f"while stat {there}/file >/dev/null; do :; done")
+        counts = set()
+        for number in range(8):
+            for block in range(0, 16, 2):
+                os.posix_fallocate(file.fileno(), (16 * number + block) * 4096, 4096)
+            counts.add(file.write(bytes(16 * 4096)))
+    (here / "file").unlink()
+    reader.communicate(timeout=60)
+    assert counts == {16 * 4096}

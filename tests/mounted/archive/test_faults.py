@@ -45,13 +45,13 @@ def change(path: Path, way: str, seed: float) -> None:
     with open(os.open(other if way == "replace" else path, os.O_RDWR | os.O_CREAT | flags), "rb") as file:
         fd, size = file.fileno(), os.fstat(file.fileno()).st_size
         if way in ("replace", "rewrite"):
-            os.write(fd, dice.randbytes(2 * offset))
+            assert os.write(fd, dice.randbytes(2 * offset)) == 2 * offset
         elif way in ("overwrite", "append"):
             assert size > SIZE_MAX or os.pwrite(fd, data, offset) == len(data)
         elif way == "direct":
             with mmap.mmap(-1, 65536) as aligned:
                 aligned[:] = dice.randbytes(65536)
-                os.pwrite(fd, aligned, offset & -4096)
+                assert os.pwrite(fd, aligned, offset & -4096) == 65536
         elif way == "map" and size:
             # in another process: a page fault here would stop the proxy, which the recall needs
             store = "import mmap, sys; m = mmap.mmap(0, 0); at = int(sys.argv[1]); m[at] ^= 255; m[at // 2] ^= 1"
