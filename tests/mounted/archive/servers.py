@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -54,7 +55,9 @@ class SeaweedFS:
 
     def __init__(self, directory: Path) -> None:
         self._directory, self._host = directory, f"127.{random.randrange(1, 255)}.{random.randrange(256)}.250"
-        self.address = f"{self._host}:8333"
+        # it also listens on /tmp/seaweedfs-*-PORT.sock, through which servers with equal ports would meet
+        self._ports = dict(zip(("s3", "master", "volume", "filer"), count(random.randrange(10_000, 20_000, 4))))
+        self.address = f"{self._host}:{self._ports['s3']}"
         self.client = s3_client(self.address)
         directory.mkdir(exist_ok=True)
         user = {"name": KEY, "credentials": [{"accessKey": KEY, "secretKey": SECRET}], "actions": ["Admin"]}
@@ -64,6 +67,7 @@ class SeaweedFS:
     def start(self) -> None:
         options = f"-dir=. -ip={self._host} -ip.bind={self._host} -s3 -s3.config=s3.json -master.peers=none"
         options += " -master.telemetry=false -volume.max=1000 -master.volumeSizeLimitMB=1024 -volume.minFreeSpace=0"
+        options += "".join(f" -{name}.port={port}" for name, port in self._ports.items())
         with (self._directory / "log").open("a") as log:
             command = ["setpriv", "--pdeathsig=KILL", conda_program("seaweedfs", "weed"), "server", *options.split()]
             self._process = subprocess.Popen(command, cwd=self._directory, stdout=log, stderr=log)
@@ -73,6 +77,9 @@ class SeaweedFS:
         self._process.kill()
         self._process.wait()
         self.client.close()
+        for port in self._ports.values():  # that of gRPC is 10,000 higher
+            for path in Path("/tmp").glob(f"seaweedfs-*-[12]{port % 10_000:04}.sock"):
+                path.unlink(missing_ok=True)
 
     def _works(self) -> bool:
         from botocore.exceptions import BotoCoreError, ClientError
