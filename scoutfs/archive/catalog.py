@@ -139,8 +139,11 @@ class CatalogKeeper:
                 append(volume, ())
         if self._may_have_deletions and (now := time.monotonic()) >= self._sweep_at:
             live = self._live()
-            self._sweep_at, self._may_have_deletions = now + (time.monotonic() - now) / SWEEP_SHARE, False
-            self._put(_inos({at: bits & ~live[at] for at, bits in self._known.items()}), is_strict=False)
+            self._sweep_at = now + (time.monotonic() - now) / SWEEP_SHARE
+            gone = _inos({at: bits & ~live[at] for at, bits in self._known.items()})
+            # first the files that have replaced them, or a restore would know neither
+            self._may_have_deletions = self._put(chain.from_iterable(self._feed.poll()), is_strict=False)
+            self._put(gone, is_strict=False)
         volume.set_note("catalog", volume=head.volume, cursor=self._feed.cursor, time=begun)
 
     def write_full(self) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Collection, Iterator
 
@@ -18,6 +19,8 @@ URGENT_PERCENT = 90
 """Used space down to which a waiter has files released that are not at rest yet."""
 ROOM_MIN = 4 << 20
 """Free bytes with which a waiter can go on: other nodes keep a few blocks."""
+
+_log = logging.getLogger(__name__)
 
 
 def copy_resting(volume: ArchivedVolume, queue: WorkQueue) -> None:
@@ -42,7 +45,7 @@ def make_room(volume: ArchivedVolume, kept: Collection[int]) -> bool:
 
     Raises a TargetError that may pass.
     """
-    policy = volume.policy
+    policy, refusal = volume.policy, ""
 
     def candidates(queue: WorkQueue, is_wanted: Callable[[Inode], object]) -> Iterator[Inode]:
         return (inode for inode in _queued(volume, queue) if inode.ino not in kept and is_wanted(inode))
@@ -66,10 +69,13 @@ def make_room(volume: ArchivedVolume, kept: Collection[int]) -> bool:
             except TargetError as error:
                 if not error.refuses_writes:
                     raise
+                refusal = str(error)
             if freed >= ROOM_MIN:
                 return True
         if freed or volume.data_space()[0] >= ROOM_MIN:
             return True
+    if refusal:
+        _log.error("%s: files cannot be copied to make room: %s", volume.name, refusal)
     return False
 
 
