@@ -51,7 +51,7 @@ def set_attributes(
     changes_owner = new.uid is not None or new.gid is not None or new == NO_ATTRIBUTES
     if mode is None and changes_owner and not inode.is_directory:
         mode = without_privileges(inode, caller)
-    if checked_uid not in (None, inode.uid) and not _allowed_for_others(inode, new, mode):
+    if checked_uid is not None and checked_uid != inode.uid and not _allowed_for_others(inode, new, mode):
         raise NotPermitted(f"inode {ino} belongs to user {inode.uid}")
     if inode.retention:
         raise NotPermitted(f"inode {ino} is retained")
