@@ -11,7 +11,9 @@ from functools import partial
 from os import O_ACCMODE, O_APPEND, O_RDONLY, O_RDWR, O_WRONLY
 
 from scoutfs.client.volume.held_locks import HeldLock
+from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extent_map import KnownExtents, Piece, read_map
+from scoutfs.files.data.extents import check_online
 from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items, fs_key
@@ -21,10 +23,13 @@ from scoutfs.mount.fuse.buffers import ZEROS
 from scoutfs.mount.fuse.prefetch import FileView
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.kernel_cache.inode_state import CACHES, CHANGES, MAPS
-from scoutfs.mount.readwrite import page_faults
+from scoutfs.mount.readwrite.backed_pages import Unprepared
 from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 from scoutfs.mount.readwrite.write import Write, whole_blocks
+
+_BLOCKS, _ONLINE = 1, 2
+"""Needs of the write-back of a page: it has a block, and its whole file is online."""
 
 
 class ReadWriteOpenFile:
@@ -66,7 +71,7 @@ class ReadWriteOpenFile:
         self._cache.opened(ino, self._use, inode)
         if not self.direct_io and access != O_WRONLY:
             found.pages().add_reader(request.pid, request.uid)
-        self._may_have_archive = True
+        self._prepares = True
         self._known: tuple[bytes, int] | None = None
         # both are set with the first read
         self._inode: Inode
@@ -76,6 +81,8 @@ class ReadWriteOpenFile:
         """Release the file in the kernel cache state, and drop prefetched data."""
         if self._known is not None:
             self._runner.prefetcher.forget(self)
+        if self.may_be_mapped:
+            self._runner.backed.closing(self.ino)
         self._cache.closed(self.ino, self._use)
 
     async def read(self, offset: int, size: int, *, pages: bool = False, pid: int = 0, uid: int = 0) -> Buffer:
@@ -96,7 +103,16 @@ class ReadWriteOpenFile:
             return await self._read_pages(offset, size, pid)
         locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None)
         attempt = partial(self._read_pages, offset, size, pid) if pages else partial(self._read_direct, offset, size)
-        return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)
+        while True:
+            try:
+                return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)
+            except (OSError, ScoutfsError) as error:
+                # nothing can be released: a page fault fails, but holes stay readable
+                if not (pages and self._prepares and error.errno == errno.ENOSPC and not self._inode.offline_blocks):
+                    raise
+                if await self._runner.backed.is_mapped_by(pid, self.ino):
+                    raise
+                self._prepares = False
 
     def write(self, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
         """Write bytes as `Write.run` does."""
@@ -104,31 +120,35 @@ class ReadWriteOpenFile:
 
     async def _read_direct(self, offset: int, size: int) -> Buffer:
         async with self._cache.pages.reading(self.ino) as held:
-            return await self._read(offset, size, False, held, None) or b""
+            return await self._read(offset, size, 0, held, None) or b""
 
     async def _read_pages(self, offset: int, size: int, pid: int) -> Buffer:
-        start, end = whole_blocks(offset, size)
-        for_stores = self._may_have_archive and self._cache.known(self.ino).writers > 0
+        runner, ino, (start, end), needs = self._runner, self.ino, whole_blocks(offset, size), _BLOCKS | _ONLINE
         while True:
             try:
-                read = partial(self._read, offset, size, for_stores)
-                return await self._cache.sizes.read_pages(self.ino, start, end, pid, read)
-            except page_faults.Unprepared:
-                for_stores = False
-            self._may_have_archive = await page_faults.prepare(self._runner, self.ino, start, end, pid)
+                read = partial(self._read, offset, size, needs if self._prepares else 0)
+                return await self._cache.sizes.read_pages(ino, start, end, pid, read)
+            except Unprepared:
+                needs = _BLOCKS
+            with self._cache.pages.staging(ino, start, end):
+                if not await runner.staging.has_archiver():
+                    self._prepares = False
+                    continue
+                if self._inode.offline_blocks and await runner.backed.is_mapped_by(pid, ino):
+                    async with self._cache.pages.reading(ino) as held:
+                        await held.ask(check_online, self._inode, runner.client.total_data_blocks)
+                await runner.backed.lend(ino, start, end)
 
     async def _read(
-        self, offset: int, size: int, for_stores: bool, held: HeldLock, accepts: Callable[[int], bool] | None
+        self, offset: int, size: int, needs: int, held: HeldLock, accepts: Callable[[int], bool] | None
     ) -> Buffer | None:
         """Return the data, or None if it is not accepted; the reply must follow without a checkpoint.
 
-        for_stores: raise `Unprepared` for pages that a mapping cannot safely store to
+        needs: what pages must have if a mapping could store to them; raises Unprepared otherwise
         accepts: returns True if the kernel may get pages of a file with this size; None for a direct read
         """
         while True:
-            pieces, length, view = await held.ask(self._pieces, offset, size, accepts is not None)
-            if for_stores and (self._inode.offline_blocks or 0 in [piece.blkno for piece in pieces]):
-                raise page_faults.Unprepared
+            pieces, length, view = await held.ask(self._pieces, offset, size, accepts is not None, needs)
             if accepts is not None and not accepts(self._inode.size):
                 return None
             if view is None:
@@ -149,7 +169,9 @@ class ReadWriteOpenFile:
                 return buffer[skipped : skipped + length]
             # a concurrent truncation or move on this mount has taken some of the blocks: look up the extents again
 
-    def _pieces(self, items: Items, offset: int, size: int, pages: bool) -> tuple[list[Piece], int, FileView | None]:
+    def _pieces(
+        self, items: Items, offset: int, size: int, pages: bool, needs: int
+    ) -> tuple[list[Piece], int, FileView | None]:
         """Return the pieces of a byte range, the number of bytes that the file has in it, and a view if there are any.
 
         The cached extents are valid while the inode item is unchanged and this mount has moved no blocks.  A move may
@@ -174,6 +196,12 @@ class ReadWriteOpenFile:
         if extents is None:
             extents = read_map(items, self.ino, client.total_data_blocks, first, last, self._extents.ahead(first))
             self._extents.add(extents)
+        pieces = extents.pieces(first, last)
+        if needs and self._cache.known(self.ino).writers and not self._inode.retention:
+            if needs & _ONLINE and self._inode.offline_blocks:
+                raise Unprepared
+            if 0 in [it.blkno for it in pieces] and not self._runner.backed.claim(items, self.ino, offset, stop):
+                raise Unprepared
         # a lock that is being revoked has no generation
         version = known, client.generation(self.ino) or object()
-        return extents.pieces(first, last), stop - offset, FileView(version, extents, self._inode.size)
+        return pieces, stop - offset, FileView(version, extents, self._inode.size)

@@ -21,6 +21,7 @@ from scoutfs.log import Log
 from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
+from scoutfs.mount.readwrite.backed_pages import BackedPages
 from scoutfs.mount.readwrite.staging import StagingWaits
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 
@@ -52,7 +53,8 @@ class OperationRunner:
         preallocation: Callable[[], Preallocation] = Preallocation,
         device: str = "",
     ) -> None:
-        self.client, self.cache, self.preallocation, self.device = client, cache, preallocation, device
+        self.client, self.cache, self.preallocation = client, cache, preallocation
+        self.backed = BackedPages(client, cache, self.upkeep, device)
         self.staging, self.buffers = StagingWaits(client, cache, log), ReplyBuffers()
         self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read)
 
@@ -122,6 +124,7 @@ class OperationRunner:
     async def preallocate(self, ino: int, offset: int, length: int, caller: Caller, *, keep_size: bool) -> None:
         """Allocate blocks for a range of bytes, as fallocate(2) does."""
         begin, end, found = offset, offset + length, self.cache.known(ino)
+        self.backed.keep(ino, offset, end)
         try:
             while offset < end:
                 if offset > begin:

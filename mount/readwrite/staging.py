@@ -118,7 +118,7 @@ class StagingWaits:
                 except OfflineError as error:
                     waiter = self.waiters.add(error, op, locks, waiter)
                 except NoDataSpace:
-                    if op is Waits.WRITE and not locks.inode:  # write-back must not wait: see `page_faults`
+                    if op is Waits.WRITE and not locks.inode:  # write-back must not wait: see `backed_pages`
                         raise
                     waiter = self.waiters.add(OfflineError(ino, 0, 0), Waits.SPACE, locks, waiter)
                 # staging through another mount needs the lock, whose revocation must not block on these pages

@@ -219,9 +219,7 @@ def test_a_mount_needs_a_key_of_each_member_of_the_cluster(cluster: Cluster):
     with contextlib.closing(cluster.disk.open()) as volume:
         blocks = {0: begun(0, NEW, OLD, leads=True), 1: begun(1, NEW), 2: begun(2)}
         assert refusal(volume, blocks, [NEW.id]) == ""
-        assert f"slot 1 has key {NEW.id:016x}, and this node has key {OLD.id:016x}" in refusal(
-            volume, blocks, [OLD.id]
-        )
+        assert f"slot 1 has key {NEW.id:016x}, and this node has key {OLD.id:016x}" in refusal(volume, blocks, [OLD.id])
         assert refusal(volume, blocks, []).endswith("confirm-dead -m DEVICE 0000000000000001 0000000000000002")
         confirm(volume.meta, volume.fsid, volume.super.quorum_config, [1, 2])
         assert refusal(volume, blocks, []) == ""

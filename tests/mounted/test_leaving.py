@@ -193,7 +193,9 @@ def an_interrupted_umount_goes_on_in_the_background(make: MakeHosts) -> None:
     held = Umount(leader)
     assert "node without a quorum slot" in held.held_back()
     held.process.send_signal(signal.SIGINT)
-    assert "interrupted; if the directory is already detached, the unmount continues in the background" in held.returns(8)
+    assert "interrupted; if the directory is already detached, the unmount continues in the background" in held.returns(
+        8
+    )
     assert not leader.processes_gone()
     assert answers(client)
     Umount(client).leaves()

@@ -180,7 +180,9 @@ def test_a_file_whose_loop_device_is_in_use_by_the_kernel(file):
     with loop_device(file) as path:
         fd = os.open(path, os.O_RDONLY | os.O_EXCL)
         try:
-            refused(file, Sharing.EXCLUSIVE, f"is the backing file of {path}, which is in use by the kernel of this host")
+            refused(
+                file, Sharing.EXCLUSIVE, f"is the backing file of {path}, which is in use by the kernel of this host"
+            )
         finally:
             os.close(fd)
         opened(file, Sharing.EXCLUSIVE).close()

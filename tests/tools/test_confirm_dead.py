@@ -51,7 +51,9 @@ def test_a_confirmation_changes_only_the_end_of_an_unused_block(meta: Path, caps
         assert [is_confirmed(device, FSID, config, rid) for rid in (LEADER, other, last)] == [True, True, False]
 
 
-@pytest.mark.parametrize(("name", "text"), [(f"{LEADER:016x}", "is running on this host"), ("192.0.2.1", "is recorded")])
+@pytest.mark.parametrize(
+    ("name", "text"), [(f"{LEADER:016x}", "is running on this host"), ("192.0.2.1", "is recorded")]
+)
 def test_live_and_unknown_mounts_are_refused(
     meta: Path, capsys: pytest.CaptureFixture[str], name: str, text: str
 ) -> None:

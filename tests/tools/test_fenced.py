@@ -82,7 +82,9 @@ def test_a_command_that_succeeds_fences(host: Host, capsys: pytest.CaptureFixtur
     assert re.fullmatch(r"\[\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{9}\]", output[0].partition("] ")[0] + "]")
 
 
-@pytest.mark.parametrize(("body", "how"), [("exit 7", "exited with status 7"), ("kill -9 $$", "was killed by signal 9")])
+@pytest.mark.parametrize(
+    ("body", "how"), [("exit 7", "exited with status 7"), ("kill -9 $$", "was killed by signal 9")]
+)
 def test_a_command_that_fails_is_an_error(host: Host, capsys: pytest.CaptureFixture[str], body: str, how: str) -> None:
     host.script(body)
     directory = host.request()

@@ -113,39 +113,10 @@ def preallocate(
         check_online(batch, inode, batch.space.total_blocks)  # its copy is of the present version
     batch.need_space()
     written_by(batch, inode, caller)
-    block = _fill_holes(batch, inode, offset, end)
-    size = min(block * BLOCK_SIZE, end)
-    if not keep_size and size > inode.size:
-        clear_behind_end(batch, inode)
-        inode.size = size
-        inode.next_data_version()
-        inode.modified(batch.now)
-    batch.set(inode)
-    return max(block * BLOCK_SIZE, offset)
-
-
-def prepare_stores(batch: WriteBatch, ino: int, offset: int, end: int) -> int:
-    """Preallocate the holes in a byte range of an online file, for a mapping; its times and versions stay.
-
-    Returns the offset at which to continue.  Raises OfflineError, NoSpace, CommitNeeded, and as `WriteBatch` does.
-    """
-    inode = batch.open(ino)
-    if offset >= inode.size or inode.retention:
-        return end
-    check_changeable(inode)
-    check_online(batch, inode, batch.space.total_blocks)
-    batch.need_space()
-    block = _fill_holes(batch, inode, offset, min(end, inode.size))
-    batch.set(inode)
-    return block * BLOCK_SIZE
-
-
-def _fill_holes(batch: WriteBatch, inode: InodeItem, offset: int, end: int) -> int:
-    """Give unwritten blocks to a byte range, as far as one transaction allows; return the next block to process."""
     block, last = offset // BLOCK_SIZE, (end - 1) // BLOCK_SIZE
     allocated = 0
     while block <= last and allocated < ALLOCATED_EXTENTS_MAX:
-        found = extent_at(batch, inode.ino, block)
+        found = extent_at(batch, ino, block)
         here = found if found is not None and found.start <= block else None
         if here is not None and here.blkno:
             block = here.end
@@ -161,7 +132,14 @@ def _fill_holes(batch: WriteBatch, inode: InodeItem, offset: int, end: int) -> i
         set_extent(batch, inode, DataExtent(block, got, blkno, flags))
         block += got
         allocated += 1
-    return block
+    size = min(block * BLOCK_SIZE, end)
+    if not keep_size and size > inode.size:
+        clear_behind_end(batch, inode)
+        inode.size = size
+        inode.next_data_version()
+        inode.modified(batch.now)
+    batch.set(inode)
+    return max(block * BLOCK_SIZE, offset)
 
 
 def check_changeable(inode: InodeItem) -> None:

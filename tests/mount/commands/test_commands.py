@@ -161,7 +161,10 @@ def test_unmounting_a_busy_directory_fails(monkeypatch: pytest.MonkeyPatch):
 @pytest.mark.parametrize(
     ("binding", "text"),
     [
-        ("raise ModuleNotFoundError('No module', name='pyfuse3')", "pyfuse3 is not installed: install the ScoutFS package"),
+        (
+            "raise ModuleNotFoundError('No module', name='pyfuse3')",
+            "pyfuse3 is not installed: install the ScoutFS package",
+        ),
         ("raise ImportError('libfuse3.so.4: not found')", "libfuse3.so.4: not found: install libfuse3"),
         ("__version__ = '3.5.0'", "pyfuse3 3.5.0 lacks the ScoutFS patch: install the ScoutFS package"),
     ],

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs.api import MountedVolume
 from tests.mounted.archive.site import MIB, Site, inode_of, read
 from tests.mounted.cluster import Cluster, at_once, wait_until
 
@@ -113,12 +114,35 @@ def test_stores_to_a_mapping_wait_for_space_and_for_the_whole_file(cluster: Clus
     assert store(20 * MIB, 3) == -signal.SIGBUS
 
 
-def test_holes_that_are_only_read_use_no_space(cluster: Cluster):
+def test_holes_that_were_cached_before_the_mapping_take_stores_on_a_full_volume(cluster: Cluster):
     site = Site(cluster, size="16M").init()
-    with (site.root / "image").open("w+b") as file:
-        file.truncate(40 * MIB)
-        with mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ):
-            assert len(file.read()) == 40 * MIB
+    site.serve()
+    with (path := site.root / "mapped").open("w+b") as file:
+        file.truncate(4 * MIB)
+        read(path)
+        cluster.run("fallocate", "-l", "7M", str(site.root / "first"))
+        cluster.run("fallocate", "-l", "7M", str(site.root / "second"))
+        with mmap.mmap(file.fileno(), 0) as mapping:
+            mapping[:] = data = os.urandom(4 * MIB)
+            mapping.flush()
+    site.archive("release", path)
+    assert read(path) == data
+
+
+def test_a_sparse_mapping_keeps_only_the_blocks_that_it_stores_to(cluster: Cluster):
+    cluster.constants["scoutfs.mount.readwrite.staging.ARCHIVER_GRACE"] = 0.5
+    site = Site(cluster, size="48M").init()
+    with (path := site.root / "sparse").open("w+b") as file:
+        file.truncate(100 * MIB)
+        program = "import mmap; mmap.mmap(0, 0)[:: 1 << 20] = bytes(range(1, 101))"
+        subprocess.run([sys.executable, "-ISc", program], stdin=file, check=True, timeout=200)
+    with MountedVolume(site.root) as volume:
+        wait_until(lambda: sum(it.length for it in volume.extents(path.stat().st_ino)) == 100, "the end of the loans")
+    cluster.run("dd", "if=/dev/zero", f"of={site.root}/filler", "bs=1M", check=False)
+    with path.open("r+b"):  # on a full volume
+        assert read(path)[::MIB] == bytes(range(1, 101))
+    site.mount.umount()
+    cluster.run("fsck.scoutfs", "-n", str(site.volume.metadev), site.volume.device)
 
 
 def test_only_the_largest_writer_fails_if_their_files_do_not_fit_together(cluster: Cluster):
