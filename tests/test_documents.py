@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import re
+import runpy
 import tomllib
 from pathlib import Path
-
-import pytest
 
 from scoutfs.cli import COMMANDS
 from scoutfs.counters import COUNTER_NAMES
@@ -73,13 +73,11 @@ def test_the_figures_of_the_readme_are_those_of_the_reports() -> None:
     assert [row for row in checks if not any(result.startswith(row[1]) for result in results)] == []
 
 
-@pytest.mark.parametrize(
-    "row", _rows(PERFORMANCE.partition("## Targets")[2].partition("\n## ")[0])[1:], ids=lambda row: row[0]
-)
-def test_missed_targets_are_marked(row: list[str]) -> None:
-    ratio = min(map(float, re.findall(r"[\d.]+", row[2])))
-    target = float(re.findall(r"[\d.]+", row[3])[0])
-    assert ("missed" in row[3]) == (ratio < target)
+def test_the_figures_are_those_of_the_last_benchmark() -> None:
+    generated = runpy.run_path(str(ROOT / "scripts/bench/documents.py"))["generated"]()
+    assert [path for path, text in generated.items() if path.read_text() != text] == []
+    results = json.loads((ROOT / "docs/bench/results.json").read_text())
+    assert PERFORMANCE.count("**missed**") == sum(not row["ok"] for each in results.values() for row in each["rows"])
 
 
 def test_the_changelog_has_the_version() -> None:
