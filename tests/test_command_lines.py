@@ -26,6 +26,7 @@ ADVICE = re.compile(rf"['`]({COMMAND}[^'`]*)['`]|\b(?:run:?|use|see|with|one:) (
 VALUES = {
     "confirm-dead {}": "confirm-dead RID",
     "-m {} {}": "-m META RID",
+    "-m DEVICE {}": "-m META RID",
     "archive {} --remove": "archive pin --remove",
     "[-m META]": "-m META",
     "NR,ADDRESS,PORT": SLOT,

@@ -32,7 +32,8 @@ class CannotMount(ScoutfsError):
 def check_installation() -> None:
     """Import the code of a mount; raises CannotMount."""
     if sys.byteorder != "little":
-        raise CannotMount("the host is big-endian", "mount on another host, or read the volume with `scoutfs cp`")
+        remedy = "mount on another host, or read the volume with `scoutfs cp -r [-m META] DEVICE / TARGET`"
+        raise CannotMount("the host is big-endian", remedy)
     try:
         import pyfuse3
     except ModuleNotFoundError:

@@ -203,7 +203,7 @@ def test_one_member_waits_for_all_mounts_without_a_slot() -> None:
     mounted(clients, 1)
     mounted(clients, 11, 12, flags=NONE)
     assert leave(clients, 1) == []
-    assert clients.held_back(1000.0) == {1: "2 mounts without a quorum slot must leave first"}
+    assert clients.held_back(1000.0) == {1: "2 nodes without a quorum slot must leave first"}
     assert leave(clients, 11) == [11]
     assert leave(clients, 12) == [12, 1]
     assert not clients.clients
@@ -234,7 +234,7 @@ def test_the_last_two_of_three_also_wait_for_mounts_without_a_slot() -> None:
     mounted(clients, 1, 2, 3)
     mounted(clients, 11, flags=NONE)
     assert leave(clients, 1, 2, 3) == [1]
-    assert clients.held_back(1000.0)[3] == "1 mount without a quorum slot must leave first"
+    assert clients.held_back(1000.0)[3] == "1 node without a quorum slot must leave first"
     assert leave(clients, 11) == [11, 2, 3]
 
 
@@ -402,7 +402,7 @@ def test_the_last_member_does_not_wait_for_a_successor_whose_member_has_ended() 
     assert leave(clients, 3) == [3]
     clients.roster = lambda: Roster(frozenset({1}), 3, True, frozenset({2, 3}))
     assert leave(clients, 1) == []
-    assert clients.held_back(1000.0) == {1: "1 mount without a quorum slot must leave first"}
+    assert clients.held_back(1000.0) == {1: "1 node without a quorum slot must leave first"}
     assert [farewell.rid for farewell in clients.leaving(1000.0 + LAST_MEMBER_TIMEOUT, (), [2])] == [1]
 
 

@@ -186,7 +186,10 @@ REFUSALS: dict[str, tuple[Change, str]] = {
     "data flag": (field("d", 48, le64(1)), r"d: block 16: flags: this is a metadata device: the first argument"),
     "meta uuid": (
         field("m", 71, b"\0"),
-        r"d: block 16: uuid: 00112233-.*-8899-aabbccddeeff, but m has 0011.*ddee00: the two devices belong to different",
+        (
+            r"d: block 16: uuid: 00112233-.*-8899-aabbccddeeff, but m has 0011.*ddee00: "
+            "the two devices belong to different"
+        ),
     ),
     "data uuid": (field("d", 56, b"\x01"), r"d: block 16: uuid: 01112233-.*, but m has 00112233-.*: the two devices"),
     "data fsid": (field("d", 8, le64(0x99)), r"d: block 16: fsid: 0x99, but m has 0x123456789abcdef: the two devices"),

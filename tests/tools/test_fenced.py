@@ -185,7 +185,7 @@ def test_a_hung_mount_does_not_block_others(
     daemon.service_all()
     daemon.service_all()
     assert flags(other) == "10"
-    assert capsys.readouterr().err.count("mount f.000000.r.000001 is not responding") == 1
+    assert capsys.readouterr().err.count("node f.000000.r.000001 is not responding") == 1
     (stuck / "rid").write_text(RID)  # the reader gets its text, and the pipe is empty again
     (stuck / "rid").unlink()
     (stuck / "rid").write_text(RID)

@@ -19,7 +19,7 @@ M2_KILLED = """\
 ScoutFS volume 8a9e71ae9a3e07db, uuid 87c05cfe-4980-47cd-9f8f-df74ef760ec0, on {path}
 3 quorum slots, configuration version 1; 2 votes elect a leader
 
-slot  address          mount             recorded
+slot  address          node              recorded
    0  127.0.0.1:19700  1e97e322913247ef  leads term 1
    1  127.0.0.1:19701  aa2e479194a91480  member
    2  127.0.0.1:19702  9885e826dd425832  member
@@ -86,7 +86,7 @@ def test_a_damaged_block(metadata: Path, capsys: pytest.CaptureFixture[str]) -> 
         file.write(b"x")
     assert cli.main(["quorum", str(metadata)]) == 1
     out = capsys.readouterr().out
-    assert f"   1  127.0.0.1:12346  -      unreadable: {metadata}: quorum block 18: crc is " in out
+    assert f"   1  127.0.0.1:12346  -     unreadable: {metadata}: quorum block 18: crc is " in out
     assert "   1      ?     ?      ?      ?     ?    ?\n" in out
     assert "Server:   none recorded in the slots that can be read\n" in out
     assert "Members:  none recorded; unknown for slot 1: fewer than the 2 needed to elect a leader\n" in out
@@ -119,7 +119,7 @@ def test_a_volume_on_one_device(tmp_path: Path, capsys: pytest.CaptureFixture[st
     with Device.open(path, writable=True) as device:
         write_volume(device.part(0, 2048 * 65536), device.part(2048 * 65536, 1024 * 65536), new)
     assert cli.main(["quorum", str(path)]) == 0
-    assert "   3  10.0.0.1:4000  -      never used\n" in capsys.readouterr().out
+    assert "   3  10.0.0.1:4000  -     never used\n" in capsys.readouterr().out
 
 
 @needs_loop_devices

@@ -74,7 +74,7 @@ ScoutFS quorum of /dev/m0 at {TIME}
 
 Problem:  slot 1: its block cannot be used ({unusable}): until that is repaired no server starts, and clients find none
 
-slot  address          mount             role      term  vote  votes  timeout
+slot  address          node              role      term  vote  votes  timeout
    0  127.0.0.1:19700  c9e76d0000000000  leader      11     -  0,1      0.0 s
    1  127.0.0.1:19701  52f8960000000000  follower    11     0  -        9.9 s
    2  127.0.0.1:19702  24fa060000000000  follower    11     -  -        9.9 s
@@ -84,7 +84,7 @@ Members:  slot 0; unknown for slot 1
 Terms:    the highest is 11
 
 Nodes on this host
-slot  mount             at                                 client
+slot  node              at                                 client
    0  c9e76d0000000000  /sys/fs/scoutfs/f.e55dd1.r.c9e76d  -
    1  52f8960000000000  /sys/fs/scoutfs/f.e55dd1.r.52f896  -
    2  24fa060000000000  /sys/fs/scoutfs/f.e55dd1.r.24fa06  -
@@ -112,7 +112,7 @@ def test_remote_members_are_shown_by_their_messages() -> None:
     assert plain_text(follower).startswith(f"""\
 ScoutFS quorum of /mnt at {TIME}
 
-slot  mount             role              term  vote  votes  timeout
+slot  node              role              term  vote  votes  timeout
    0  -                 leader 0.1 s ago    11     -  -            -
    1  52f8960000000000  follower            11     0  -        9.9 s
 
@@ -176,7 +176,7 @@ slot  late by  times  last ago
         first
         == """\
 Fence requests
-slot  node to fence    address   reason                for  state
+slot  node to fence     address   reason                for  state
    0  000000000000000b  10.0.0.2  quorum_block_leader  12 s  waiting
    0  000000000000000c  10.0.0.3  client_recovery       3 s  fenced"""
     )

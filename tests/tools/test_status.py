@@ -238,7 +238,7 @@ FENCE = FenceRequest(7, "10.0.0.2", "client_reconnect", 12, fenced=False, error=
         (
             [mounted(fences=(FENCE,))],
             ProblemSeverity.DEGRADED,
-            "fencing of node 0000000000000007 at 10.0.0.2 waits for 12 s",
+            "fencing of node 0000000000000007 at 10.0.0.2 has been pending for 12 s",
         ),
         (
             [mounted(space=SPACE | {"writable_data_blocks": 0})],

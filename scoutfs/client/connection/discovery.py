@@ -120,7 +120,7 @@ def refused_text(quorum: Quorum, server: FoundServer) -> str:
     # ELECT names an earlier leader of the slot until that one is fenced; the server is that of the slot's last mount
     earlier = previous_leaders(quorum.blocks, block.event(Event.BEGIN).rid if block else leader.rid, leader.term)
     if not earlier:
-        return f"{name} does not answer: {os.strerror(errno.ECONNREFUSED)}"
+        return f"{name} is not responding: {os.strerror(errno.ECONNREFUSED)}"
     mounts = ", ".join(f"node {lost.rid:016x} of slot {lost.slot}" for lost in earlier)
     rids = " ".join(f"{lost.rid:016x}" for lost in earlier)
     remedy = f"if this persists, make sure that it is dead, then run: scoutfs confirm-dead {rids}"

@@ -102,7 +102,7 @@ def test_a_client_without_any_member(images, tmp_path):
     prepare(request(images, tmp_path), said.append).volume.close()
     [text] = said
     assert text.startswith("no member of this volume is mounted, so file operations will block until one is")
-    assert ", slots: 0 at " in text
+    assert "; slots: 0 at " in text
     prepare(request(images, tmp_path, "ro,norecovery"), silent).volume.close()
 
 

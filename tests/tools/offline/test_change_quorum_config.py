@@ -361,7 +361,7 @@ def test_a_damaged_quorum_block_is_not_replaced_while_mounts_are_recorded(capsys
     [
         (
             SUPER,
-            "m: reading 4096 bytes at 65536: Input/output error\nfailed to read meta superblock: Input/output err",
+            "m: reading 4096 bytes at 65536: Input/output error\nfailed to read meta super block: Input/output err",
         ),
         (17 * 4096, "m: reading 4096 bytes at 69632: Input/output error\ncannot tell whether a node in quorum slot 0"),
     ],

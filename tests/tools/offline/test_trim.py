@@ -177,7 +177,7 @@ def test_a_damaged_volume_is_refused(path, offset):
     make("meta", "data")
     write(path, offset + 200, b"damage")
     before = Image.of_file(Path("meta"))
-    with pytest.raises(ScoutfsError, match=r"is damaged .* run 'fsck\.scoutfs first"):
+    with pytest.raises(ScoutfsError, match=r"is damaged .* run 'fsck\.scoutfs DEVICES' first"):
         run(io := Discards(), "meta", "data")
     assert (io.ranges, Image.of_file(Path("meta"))) == ([], before)
 
