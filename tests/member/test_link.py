@@ -219,7 +219,7 @@ async def test_a_closed_outbox_sends_all_and_ends() -> None:
 async def test_the_end_of_the_other_side_is_an_error_for_both() -> None:
     async with pair() as (one, two):
         await one.aclose()
-        with pytest.raises(LinkError, match="ended"):
+        with pytest.raises(LinkError, match="was closed"):
             await receive(two, LinkDecoder())
         outbox = LinkOutbox()
         outbox.append("log", [20, "x"])

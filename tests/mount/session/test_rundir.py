@@ -40,7 +40,7 @@ def test_unusable_rids_are_replaced():
     rundir.publish_link(FSID, RID, "/mnt/x")
     draws = iter([0, 2**64 - 1, RID | 0xFFFF, 0xAAAA00 << 40])
     assert rundir.draw_rid(FSID, lambda bits: next(draws)) == 0xAAAA00 << 40
-    with pytest.raises(ScoutfsError, match="100 draws"):
+    with pytest.raises(ScoutfsError, match="100 attempts"):
         rundir.draw_rid(FSID, lambda bits: 0)
 
 
