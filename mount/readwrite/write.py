@@ -88,6 +88,8 @@ class Write:
         attempt = self._past_the_cache if self.direct else self._through_the_cache
         try:
             while self._done < len(self.data):
+                if self._done:
+                    await trio.lowlevel.checkpoint_if_cancelled()
                 self._done = await self.runner.staging.once_staged(Waits.WRITE, locks, attempt, self.ino)
         except (ScoutfsError, OSError, trio.Cancelled):
             if not self._done:
