@@ -11,6 +11,7 @@ import trio
 
 from scoutfs.files.acl import Access
 from scoutfs.files.attributes import has_privileges
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Capability
 from scoutfs.files.data import archive
 from scoutfs.files.data.move_blocks import Move, move_blocks
@@ -34,10 +35,19 @@ async def release(call: Call, offset: int, length: int, data_version: int) -> in
         return 0
     runner, ino, end = await _open_for_writing(call), call.ino, offset + length
     await _check_file(call)
+    found, is_begun = runner.cache.known(ino), False
+    additions = found.pages().additions
+
+    def step(batch: WriteBatch, ino: int) -> int:
+        if call.is_by_number and not is_begun and found.writers and found.pages().additions != additions:
+            raise Stale(f"inode {ino} is in use")  # the write-back of these pages would need a recall
+        return archive.release(batch, ino, offset, end - offset, data_version)
+
     # dirty pages of a mapping change the data version when they are written back
     await runner.cache.pages.drop(ino)
     async with _changing(runner, ino):
-        while (offset := await call.change(archive.release, offset, end - offset, data_version)) < end:
+        while (offset := await call.change(step)) < end:
+            is_begun = True
             await trio.lowlevel.checkpoint()  # lets other tasks run
         while not await call.change(archive.release_behind_end):
             await trio.lowlevel.checkpoint()

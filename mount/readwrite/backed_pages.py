@@ -4,6 +4,7 @@ Write-back must not wait for space: a revocation waits for it, and the archiver 
 neither mmap(2) nor the first store to a page.  So on a volume with an archive, while a file is open for reading and
 writing, a hole gets blocks *on loan* before it enters the page cache, and it is the READ that waits.  A loan ends with
 the last such handle, or when the file has too many: its pages are dropped, and the blocks still unwritten are freed.
+For the same reason, such a file gets pages only while all of it is online.
 """
 
 from __future__ import annotations

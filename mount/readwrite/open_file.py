@@ -7,6 +7,7 @@ import errno
 import mmap
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from os import O_ACCMODE, O_APPEND, O_RDONLY, O_RDWR, O_WRONLY
 
@@ -14,6 +15,7 @@ from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extent_map import KnownExtents, Piece, read_map
 from scoutfs.files.data.extents import check_online
+from scoutfs.files.errors import NoDataSpace
 from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items, fs_key
@@ -27,9 +29,6 @@ from scoutfs.mount.readwrite.backed_pages import Unprepared
 from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 from scoutfs.mount.readwrite.write import Write, whole_blocks
-
-_BLOCKS, _ONLINE = 1, 2
-"""Needs of the write-back of a page: it has a block, and its whole file is online."""
 
 
 class ReadWriteOpenFile:
@@ -71,7 +70,8 @@ class ReadWriteOpenFile:
         self._cache.opened(ino, self._use, inode)
         if not self.direct_io and access != O_WRONLY:
             found.pages().add_reader(request.pid, request.uid)
-        self._prepares = True
+        self._has_archive: bool | None = None
+        self._is_full = False
         self._known: tuple[bytes, int] | None = None
         # both are set with the first read
         self._inode: Inode
@@ -103,16 +103,13 @@ class ReadWriteOpenFile:
             return await self._read_pages(offset, size, pid)
         locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None)
         attempt = partial(self._read_pages, offset, size, pid) if pages else partial(self._read_direct, offset, size)
-        while True:
-            try:
-                return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)
-            except (OSError, ScoutfsError) as error:
-                # nothing can be released: a page fault fails, but holes stay readable
-                if not (pages and self._prepares and error.errno == errno.ENOSPC and not self._inode.offline_blocks):
-                    raise
-                if await self._runner.backed.is_mapped_by(pid, self.ino):
-                    raise
-                self._prepares = False
+        try:
+            return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)
+        except (OSError, ScoutfsError) as error:
+            if not pages or error.errno != errno.ENOSPC:
+                raise
+        self._is_full = True
+        return await attempt()
 
     def write(self, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
         """Write bytes as `Write.run` does."""
@@ -120,35 +117,37 @@ class ReadWriteOpenFile:
 
     async def _read_direct(self, offset: int, size: int) -> Buffer:
         async with self._cache.pages.reading(self.ino) as held:
-            return await self._read(offset, size, 0, held, None) or b""
+            return await self._read(offset, size, False, held, None) or b""
 
     async def _read_pages(self, offset: int, size: int, pid: int) -> Buffer:
-        runner, ino, (start, end), needs = self._runner, self.ino, whole_blocks(offset, size), _BLOCKS | _ONLINE
+        runner, ino, (start, end), needs_blocks = self._runner, self.ino, whole_blocks(offset, size), True
         while True:
-            try:
-                read = partial(self._read, offset, size, needs if self._prepares else 0)
+            with suppress(Unprepared):
+                read = partial(self._read, offset, size, needs_blocks)
                 return await self._cache.sizes.read_pages(ino, start, end, pid, read)
-            except Unprepared:
-                needs = _BLOCKS
             with self._cache.pages.staging(ino, start, end):
-                if not await runner.staging.has_archiver():
-                    self._prepares = False
+                if self._has_archive is None:
+                    self._has_archive = await runner.staging.has_archiver()
                     continue
-                if self._inode.offline_blocks and await runner.backed.is_mapped_by(pid, ino):
-                    async with self._cache.pages.reading(ino) as held:
-                        await held.ask(check_online, self._inode, runner.client.total_data_blocks)
-                await runner.backed.lend(ino, start, end)
+                try:
+                    await runner.backed.lend(ino, start, end)
+                    self._is_full = False
+                except NoDataSpace:
+                    # if the archiver can free nothing, a page fault fails, but holes stay readable
+                    if not self._is_full or await runner.backed.is_mapped_by(pid, ino):
+                        raise
+                    needs_blocks = False
 
     async def _read(
-        self, offset: int, size: int, needs: int, held: HeldLock, accepts: Callable[[int], bool] | None
+        self, offset: int, size: int, needs_blocks: bool, held: HeldLock, accepts: Callable[[int], bool] | None
     ) -> Buffer | None:
         """Return the data, or None if it is not accepted; the reply must follow without a checkpoint.
 
-        needs: what pages must have if a mapping could store to them; raises Unprepared otherwise
+        needs_blocks: raise Unprepared for holes that a mapping could store to
         accepts: returns True if the kernel may get pages of a file with this size; None for a direct read
         """
         while True:
-            pieces, length, view = await held.ask(self._pieces, offset, size, accepts is not None, needs)
+            pieces, length, view = await held.ask(self._pieces, offset, size, accepts is not None, needs_blocks)
             if accepts is not None and not accepts(self._inode.size):
                 return None
             if view is None:
@@ -170,7 +169,7 @@ class ReadWriteOpenFile:
             # a concurrent truncation or move on this mount has taken some of the blocks: look up the extents again
 
     def _pieces(
-        self, items: Items, offset: int, size: int, pages: bool, needs: int
+        self, items: Items, offset: int, size: int, pages: bool, needs_blocks: bool
     ) -> tuple[list[Piece], int, FileView | None]:
         """Return the pieces of a byte range, the number of bytes that the file has in it, and a view if there are any.
 
@@ -197,10 +196,12 @@ class ReadWriteOpenFile:
             extents = read_map(items, self.ino, client.total_data_blocks, first, last, self._extents.ahead(first))
             self._extents.add(extents)
         pieces = extents.pieces(first, last)
-        if needs and self._cache.known(self.ino).writers and not self._inode.retention:
-            if needs & _ONLINE and self._inode.offline_blocks:
+        if pages and self._has_archive is not False and self._cache.known(self.ino).writers:
+            has_zeros = needs_blocks and 0 in [it.blkno for it in pieces] and not self._inode.retention
+            if self._has_archive is None and (has_zeros or self._inode.offline_blocks):
                 raise Unprepared
-            if 0 in [it.blkno for it in pieces] and not self._runner.backed.claim(items, self.ino, offset, stop):
+            check_online(items, self._inode, client.total_data_blocks)
+            if has_zeros and not self._runner.backed.claim(items, self.ino, offset, stop):
                 raise Unprepared
         # a lock that is being revoked has no generation
         version = known, client.generation(self.ino) or object()

@@ -129,6 +129,18 @@ def test_holes_that_were_cached_before_the_mapping_take_stores_on_a_full_volume(
     assert read(path) == data
 
 
+def test_a_file_that_can_be_mapped_gets_no_page_while_it_is_partly_offline(cluster: Cluster):
+    site = Site(cluster).init()
+    path, _ = site.file("file")
+    os.truncate(path, 20 * MIB)
+    site.archive("release", path)
+    site.serve()
+    for flags, stays_offline in (os.O_RDONLY, True), (os.O_RDWR, False):
+        with open(os.open(path, flags), "rb") as file:
+            assert os.pread(file.fileno(), 1, 19 * MIB) == b"\0"
+            assert bool(inode_of(path).offline_blocks) == stays_offline
+
+
 def test_a_sparse_mapping_keeps_only_the_blocks_that_it_stores_to(cluster: Cluster):
     cluster.constants["scoutfs.mount.readwrite.staging.ARCHIVER_GRACE"] = 0.5
     site = Site(cluster, size="48M").init()
@@ -141,6 +153,10 @@ def test_a_sparse_mapping_keeps_only_the_blocks_that_it_stores_to(cluster: Clust
     cluster.run("dd", "if=/dev/zero", f"of={site.root}/filler", "bs=1M", check=False)
     with path.open("r+b"):  # on a full volume
         assert read(path)[::MIB] == bytes(range(1, 101))
+    with path.open("r+b") as file:
+        os.pread(file.fileno(), 1, 99 * MIB + 8192)
+        program = "import mmap; mmap.mmap(0, 0)[:4 << 20] = bytes(4 << 20)"
+        assert subprocess.run([sys.executable, "-ISc", program], stdin=file, timeout=200).returncode == -signal.SIGBUS
     site.mount.umount()
     cluster.run("fsck.scoutfs", "-n", str(site.volume.metadev), site.volume.device)
 
