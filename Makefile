@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test soak lint format docs bench install uninstall deb test-deb test-hosts test-preempt test-apps rpm clean
+.PHONY: help setup demo test test-all soak lint format docs bench install uninstall deb test-deb test-hosts test-preempt test-apps rpm clean
 
 PREFIX ?= /usr/local
 DESTDIR ?=
@@ -15,6 +15,7 @@ BENCH ?=
 export PYTHONDONTWRITEBYTECODE :=
 
 bin := .venv/bin
+pytest := $(bin)/pytest -n auto --dist loadfile --no-loadscope-reorder
 installed := .venv/.setup-done
 quick := .venv/.quick-done
 recipes := pyproject.toml scripts/setup scripts/install-binding scripts/pyfuse3.patch
@@ -43,11 +44,14 @@ $(ready): $(installed) $(compiled)
 demo: $(if $(wildcard $(installed)),$(ready),$(quick)) ## Mount a cluster of three on this host, kill its leader, and replace it (root)
 	@scripts/demo
 
-test: $(ready) ## Run all tests (as root for those with real mounts); ARGS="-k quorum" picks some
-	@$(bin)/pytest -n auto --dist loadfile --no-loadscope-reorder $(ARGS)
+test: $(ready) ## Run all but the slow tests (as root for those with real mounts); ARGS="-k quorum" picks some
+	@$(pytest) -m "not slow" $(ARGS)
 
-soak: $(ready) ## Run all randomised tests with large budgets (several hours); SCOUTFS_SEED=2 varies them, ARGS picks some
-	@SCOUTFS_SOAK=1 $(bin)/pytest -n auto --dist worksteal -o faulthandler_timeout=0 -m "soak or hypothesis" $(ARGS)
+test-all: $(ready) ## Run the slow tests too (root, a quarter of an hour)
+	@$(pytest) $(ARGS)
+
+soak: $(ready) ## Run the slow tests, and the randomised ones with large budgets (several hours); SCOUTFS_SEED=2 varies them, ARGS picks some
+	@SCOUTFS_SOAK=1 $(bin)/pytest -n auto --dist worksteal -o faulthandler_timeout=0 -m "slow or soak or hypothesis" $(ARGS)
 
 lint: $(ready) ## Check style and types
 	@$(bin)/ruff check $(sources)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import os
 import signal
-from collections import Counter
 
 import pytest
 from hypothesis import settings
@@ -48,13 +47,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the files with slow tests first, then the others that wait for processes.  Soak runs have no time limit.
+    """Run the files first that wait for processes.  Soak runs have no time limit.
 
     `make test` gives the next file to each worker that is free.  So the run ends with short tests that keep all
     processors busy, and not with one worker that waits for timeouts.
     """
-    slow = Counter(item.path for item in items if item.get_closest_marker("slow"))
-    items.sort(key=lambda item: (-slow[item.path], item.path.parent.name not in ("mounted", "member")))
+    items.sort(key=lambda item: {"mounted", "member"}.isdisjoint(item.nodeid.split("/")))
     items.sort(key=lambda item: item.get_closest_marker("last") is not None)
     if SOAK:
         for item in items:
@@ -68,5 +66,5 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
-    """Return four workers more than processors: tests with real mounts mostly wait."""
-    return (os.cpu_count() or 1) + 4
+    """Return two workers more than processors: tests with mounts often wait, but time out on an overloaded host."""
+    return (os.cpu_count() or 1) + 2

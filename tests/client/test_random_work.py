@@ -140,6 +140,7 @@ async def prepared(cluster: Cluster, seed: int) -> Table:
 
 @soak
 @pytest.mark.parametrize("seed", range(budget(1, 3)))
+@pytest.mark.slow
 async def test_random_operations_during_server_crashes(seed: int, tmp_path: Path) -> None:
     async with mounted(tmp_path, 3) as cluster:
         table = await prepared(cluster, seed)

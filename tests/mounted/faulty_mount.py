@@ -30,7 +30,7 @@ LONGEST = 30.0
 RUNS_MAX = 200
 
 OPENED = 18
-"""Number of the first operation after the start of the member; only every second of these fails in `make test`."""
+"""Number of the first operation after the start of the member; only every second of these fails without soak."""
 
 
 class Noted(NthFails):

@@ -42,6 +42,7 @@ def aged(volumes: dict[str, Aged], request: pytest.FixtureRequest) -> Aged:
 
 
 @pytest.mark.parametrize("part", range(budget(1, 8)))
+@pytest.mark.slow
 def test_after_a_repair_each_file_is_right_or_named(aged: Aged, part: int):
     name = str(aged.directory)
     before, leaves = files_before(name), leaves_of_inodes(Corruption(name))
@@ -88,6 +89,7 @@ def test_without_inner_blocks_and_free_lists_older_leaves_bring_back_no_unlisted
         _rescue(aged, {blkno * LARGE: bytes(LARGE) for blkno in (root.ref.blkno, *lists)}, tmp_path, "")
 
 
+@pytest.mark.slow
 def test_without_the_super_block_all_files_are_rescued(aged: Aged, tmp_path: Path):
     assert _rescue(aged, {SUPER: bytes(4096)}, tmp_path, "")[1] == set()
 

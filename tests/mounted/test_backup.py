@@ -77,6 +77,7 @@ def tree(root: Path) -> dict[str, tuple[int, bytes, str]]:
 
 
 @soak
+@pytest.mark.slow
 def test_incremental_backups_follow_all_changes(cluster: Cluster) -> None:
     if not shutil.which("rsync"):
         pytest.skip("needs rsync")

@@ -66,6 +66,7 @@ def test_the_root_keeps_the_changes_of_this_mount_while_its_lock_is_late(cluster
 
 @soak
 @pytest.mark.parametrize("rewriter", [0, 1], ids=["this mount", "another mount"])
+@pytest.mark.slow
 def test_readers_get_no_zeros_beside_an_appender_while_the_file_is_rewritten(cluster: Cluster, rewriter: int):
     """At the end of an append the kernel extends its size from its own offset, which is stale after the rewrite."""
     volume = cluster.volume(1, loop=False)
@@ -110,6 +111,7 @@ while b"." not in (data := os.pread(file, 1 << 16, offset)):
 
 @soak
 @pytest.mark.usefixtures("each_type")
+@pytest.mark.slow
 def test_followers_of_a_log_get_no_zeros(cluster: Cluster):
     """More followers than processors: they are preempted within their system calls."""
     log = cluster.mount(cluster.volume(1, loop=False), 0, "wait=30").directory / "log"

@@ -36,6 +36,7 @@ def test_a_file_returns_the_written_data(cluster: Cluster):
 @pytest.mark.timeout(FSX_TIMEOUT + 120)
 @pytest.mark.parametrize("fstat", [[], ["--fstat"]], ids=["without fstat", "with fstat"])
 @pytest.mark.parametrize(("count", "switch_every"), budget([(300, 5)], [(20_000, 2), (1_000_000, 50)]))
+@pytest.mark.slow
 def test_two_mounts_return_the_same_file_contents(cluster: Cluster, count: int, switch_every: int, fstat: list[str]):
     volume = cluster.volume(1, loop=False)
     first = cluster.mount(volume, 0, "quorum_heartbeat_timeout_ms=2000", "wait=30")
@@ -50,6 +51,7 @@ def test_two_mounts_return_the_same_file_contents(cluster: Cluster, count: int, 
     first.umount()
 
 
+@pytest.mark.slow
 def test_a_completed_change_is_visible_through_all_mounts(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     first = cluster.mount(volume, 0, "quorum_heartbeat_timeout_ms=2000", "wait=30")
@@ -62,6 +64,7 @@ def test_a_completed_change_is_visible_through_all_mounts(cluster: Cluster):
     first.umount()
 
 
+@pytest.mark.slow
 def test_concurrent_changes_of_names_by_two_mounts_are_consistent(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     first = cluster.mount(volume, 0, "quorum_heartbeat_timeout_ms=2000", "wait=30")

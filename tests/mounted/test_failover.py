@@ -33,7 +33,6 @@ def patient(make_hosts: Callable[..., Hosts]) -> Hosts:
     return make_hosts("patient", options=[SLOW], fence_daemons=False)
 
 
-@pytest.mark.slow
 def test_the_leader_is_killed(clusters: Callable[[str], Cluster], scenarios: Scenarios):
     kinds = (("mount", "member"), ("mount",))
     scenarios({"+".join(roles): partial(kill_the_leader, clusters("+".join(roles)), roles) for roles in kinds})
@@ -82,6 +81,7 @@ def kill_the_leader(cluster: Cluster, roles: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.slow
 def test_a_mount_whose_supervisor_is_killed_goes_on_as_a_client(patient: Hosts, role: str):
     """No timeout runs out, and no host can be fenced."""
     members = patient.start()

@@ -177,6 +177,7 @@ def ranges_count_from_the_present_eof(here: Path, there: Path) -> None:
 
 
 @soak
+@pytest.mark.slow
 def test_locks_end_with_the_close_or_the_exit_in_spite_of_transfers(cluster: Cluster, subtests: pytest.Subtests):
     volume = cluster.volume(1, loop=False)
     here, there = (cluster.mount(volume, slot, "wait=30").directory / "file" for slot in (0, None))

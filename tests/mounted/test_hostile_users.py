@@ -233,6 +233,7 @@ for _ in range(60):
 """
 
 
+@pytest.mark.slow
 def test_a_reader_that_exits_with_dirty_pages_while_a_file_grows(scene: Scene):
     assert scene.run(EXIT_WHILE_WATCHED).wait(4 * DEADLINE) == 0
 

@@ -302,6 +302,7 @@ def test_bind_mounts_are_unmounted_separately(cluster: Cluster):
     assert waiting.wait(timeout=20) == 0
 
 
+@pytest.mark.slow
 def test_umount_waits_for_the_mount_with_mount_propagation(cluster: Cluster):
     """Shared mounts propagate, which is the default with systemd."""
     volume = cluster.volume(1, loop=False)

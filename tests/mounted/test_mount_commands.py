@@ -37,6 +37,7 @@ def installed(cluster: Cluster) -> list[str]:
     return [*in_mount_namespace(cluster.directory, prepare), "sh"]
 
 
+@pytest.mark.slow
 def test_through_mount_and_fstab(cluster: Cluster, installed: list[str]):
     volume = cluster.volume(1)
     directory = cluster.directory / "m"
@@ -140,6 +141,7 @@ def users_cluster() -> Iterator[Cluster]:
         shutil.rmtree(directory, ignore_errors=True)
 
 
+@pytest.mark.slow
 def test_a_user_mounts_an_image_and_writes_to_it(users_cluster: Cluster):
     volume = users_cluster.volume(1, loop=False)
     slot = f"0,{volume.slots[0]}"
@@ -160,6 +162,7 @@ def test_a_user_mounts_an_image_and_writes_to_it(users_cluster: Cluster):
     assert mount.processes_gone()
 
 
+@pytest.mark.slow
 def test_a_user_mounts_again_after_a_crash(users_cluster: Cluster):
     del users_cluster.environment["SCOUTFS_STATE_DIR"]
     users_cluster.environment["XDG_STATE_HOME"] = str(users_cluster.directory / "runtime" / "state")
@@ -171,6 +174,7 @@ def test_a_user_mounts_again_after_a_crash(users_cluster: Cluster):
     users_cluster.mount(volume, 0, "wait=20").umount()
 
 
+@pytest.mark.slow
 def test_a_user_gets_the_reason_for_a_refusal(users_cluster: Cluster):
     volume = users_cluster.volume(1, loop=False)
     directory = users_cluster.directory / "m"

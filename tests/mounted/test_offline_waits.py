@@ -105,6 +105,7 @@ def archive(cluster: Cluster) -> Iterator[Archive]:
             process.poll()
 
 
+@pytest.mark.slow
 def test_other_programs_go_on_and_waiters_can_be_killed(archive: Archive):
     for number, waiter in enumerate(WAITERS):
         first = archive.start(waiter)
@@ -123,6 +124,7 @@ def test_other_programs_go_on_and_waiters_can_be_killed(archive: Archive):
 
 @soak
 @pytest.mark.timeout(budget(300, 1200))
+@pytest.mark.slow
 def test_the_file_and_its_names_can_be_changed_beside_a_waiter(archive: Archive):
     table = [(waiter, change, mount) for waiter in WAITERS for change in CHANGES for mount in (0, 1)]
     random.Random(SEED).shuffle(table)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 
+import pytest
+
 from tests.mounted.cluster import Cluster
 
 READS = """
@@ -26,6 +28,7 @@ while not os.waitpid(-1, os.WNOHANG)[0]:
 """
 
 
+@pytest.mark.slow
 def test_the_mount_does_not_wait_for_a_page_whose_invalidation_waits_for_the_mount(cluster: Cluster) -> None:
     mount = cluster.mount(cluster.volume(1), 0, "wait=20")
     cluster.run(sys.executable, "-c", READS, str(mount.directory), timeout=120)

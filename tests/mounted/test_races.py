@@ -90,6 +90,7 @@ def waiting_mount(cluster: Cluster, volume: Volume) -> tuple[Mount, subprocess.P
     return mount, process
 
 
+@pytest.mark.slow
 def test_a_mount_killed_while_it_waits_does_not_block_later_ones(cluster: Cluster):
     volume = cluster.volume(loop=False)
     for number, roles, status in (

@@ -6,6 +6,8 @@ import os
 import random
 from pathlib import Path
 
+import pytest
+
 from scoutfs.format.superblock import SuperBlock
 from tests.budget import SEED, budget, soak
 from tests.conformance.fsx import Exerciser
@@ -30,6 +32,7 @@ def _spoil(device: str) -> None:
 
 
 @soak
+@pytest.mark.slow
 def test_a_repaired_volume_works(cluster: Cluster):
     volume = cluster.volume(1, loop=False)
     mount = cluster.mount(volume, 0, *FAST)

@@ -18,6 +18,8 @@ from itertools import count, cycle
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
+
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.net import Command, Greeting, Header
 from scoutfs.keys.files import write_key_file
@@ -130,6 +132,7 @@ class Stranger:
             sock.close()
 
 
+@pytest.mark.slow
 def test_a_stranger_with_recorded_traffic_changes_nothing(make_hosts: Callable[..., Hosts], tmp_path: Path):
     hosts = make_hosts("hosts", 3, 1)
     key = key_option(tmp_path, OLD)
@@ -184,6 +187,7 @@ def test_a_stranger_with_recorded_traffic_changes_nothing(make_hosts: Callable[.
     assert hosts.fenced() == [leader]
 
 
+@pytest.mark.slow
 def test_the_key_changes_under_a_writer(cluster: Cluster):
     volume = cluster.volume(3)
     old, both, new = (key_option(cluster.directory, *keys) for keys in ([OLD], [NEW, OLD], [NEW]))

@@ -84,6 +84,7 @@ def remounted(cluster: Cluster, volume: Volume, mount: Mount) -> Mount:
 
 
 @on_each_type
+@pytest.mark.slow
 def test_file_trees_persist_over_a_remount(cluster: Cluster, volume: Volume):
     mount = cluster.mount(volume, 0, *FAST)
     top = mount.directory / "top"
@@ -408,6 +409,7 @@ def test_a_mapped_file_is_truncated_while_another_mount_wants_it(cluster: Cluste
 
 
 @on_each_type
+@pytest.mark.slow
 def test_repeated_writes_of_one_page_with_concurrent_syncs_and_reads(cluster: Cluster):
     """Like a database.  The kernel keeps the page locked while a write is blocked on a commit or the lock."""
     volume = cluster.volume(1, loop=False)

@@ -87,6 +87,7 @@ def _repaired(capsys, *arguments: str) -> dict[str, list[str]]:
         [(layout, erased) for layout in ("one", "two") for erased in ERASED],
     ),
 )
+@pytest.mark.slow
 def test_the_start_of_the_metadata(original, layout, erased, capsys):
     devices = ["m", "d"] if layout == "two" else ["m"]
     if layout == "one":

@@ -148,6 +148,7 @@ async def test_a_compaction_that_fails_or_is_not_answered(autojump_clock: MockCl
         assert server.search_files(SrchType.BLOCKS) == [sorted(set().union(*batches))]
 
 
+@pytest.mark.slow
 async def test_a_mount_dies_while_it_merges_a_large_file_in_parts(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -196,6 +197,7 @@ async def test_blocks_of_inputs_are_freed_in_several_steps(
 
 
 @pytest.mark.parametrize("freed", ["below", "root"])
+@pytest.mark.slow
 async def test_a_mount_continues_to_free_inputs_after_a_kernel_mount(freed: str, autojump_clock: MockClock) -> None:
     """After all blocks below the parents of a level are freed, `pos` is the next level (spec 06 §8.3)."""
     async with Server(images()).running() as server:

@@ -32,6 +32,7 @@ def _use_up(volume: ServerVolume) -> None:
 
 @soak
 @pytest.mark.parametrize("pieces", budget([12000], [1000, 12000]))
+@pytest.mark.slow
 async def test_a_merge_starts_with_fragmented_free_data(pieces, autojump_clock):
     async with Server(new_images(128 << 20, GIB // 8)).running() as server:
         found = await server.volume.change(lambda volume: volume.data_alloc.allocate(1 << 30))

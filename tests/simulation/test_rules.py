@@ -583,6 +583,7 @@ def test_a_leader_is_fenced_even_if_the_next_mount_of_its_slot_crashes_first(see
 # -- all rules ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_an_isolated_member_that_returns_deposes_the_originals_leader_and_never_ours() -> None:
     """W8; spec 02 §13.2 has 60 of 60 for the original."""
     seeds = range(50)

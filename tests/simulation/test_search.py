@@ -34,6 +34,7 @@ def assert_is_readable(path: tuple[str, ...], violation: str) -> None:
         *budget([], [pytest.param(Bounds(term=3, deaths=0, restarts=0, server_ends=0), id="three-terms")]),
     ],
 )
+@pytest.mark.slow
 def test_no_interleaving_gives_two_leaders_of_a_term_or_takes_a_term_back(bounds: Bounds) -> None:
     result = search(bounds=bounds)
     assert result.violation is None, "\n".join(result.path)

@@ -17,8 +17,6 @@ from scoutfs.api import MountedVolume
 from tests.mounted.archive.site import MIB, Site, inode_of, read
 from tests.mounted.cluster import cluster_in, wait_until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:

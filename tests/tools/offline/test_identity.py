@@ -113,6 +113,7 @@ def _may_write(command: str, paths: tuple[str, ...]) -> set[str]:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.slow
 def test_every_writing_command_on_every_pairing(devices, command, capsys):
     before = dict(devices)
     if command == "undo":
