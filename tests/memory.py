@@ -25,7 +25,7 @@ class Image:
     def of_file(cls, path: Path) -> Image:
         """Return an image of a file, with its holes."""
         image = cls(path.stat().st_size)
-        with path.open("rb") as file:
+        with path.open("rb", buffering=0) as file:  # data_segments moves the offset
             for offset, length in data_segments(file.fileno()):
                 file.seek(offset)
                 image.write(offset, file.read(length))

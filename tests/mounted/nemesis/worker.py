@@ -78,7 +78,7 @@ def opened(path: str, flags: int) -> Iterator[int]:
 
 def database(path: str, timeout: float) -> contextlib.closing[sqlite3.Connection]:
     """Return a connection to the database, with a rollback journal; it waits `timeout` seconds for locks."""
-    return contextlib.closing(sqlite3.connect(path, timeout, isolation_level=None))
+    return contextlib.closing(sqlite3.connect(path, timeout=timeout, isolation_level=None))
 
 
 class Worker:
