@@ -125,7 +125,7 @@ _DEVICE_FORMS: Mapping[str, str] = MappingProxyType(
         "confirm-dead": "-m META",
     }
 )
-"""What `-m META DATA` stands for, in the commands that take devices and do not parse these words themselves."""
+"""Expansion of `-m META DATA`, for the commands that take devices and do not parse these words themselves."""
 
 _AMBIGUOUS = frozenset({"trim", "member", "confirm-dead", *_INDEX_QUERIES})
 """Commands in which the two words after -m need not be devices."""

@@ -36,7 +36,7 @@ VALUES = {
     "INO": "1",
     "{}": "1",
 }
-"""What a reader puts in for the placeholders of a message; {} is a value that the message fills in."""
+"""Sample values for the placeholders of a message; {} is a value that the message fills in."""
 
 
 class Parsed(BaseException):
