@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
@@ -195,7 +196,7 @@ def judge(
     space = _space(volume, mounts)
     fences = tuple(fence for mount in mounts if mount.view for fence in mount.view.fences)
     problems = [
-        *_problems_of_the_quorum(volume, leader, slots),
+        *_problems_of_the_quorum(volume, leader, slots, mounts),
         *_problems_of_mounts(mounts),
         *_problems_of_nodes(mounts),
         *_problems_of_space(space, mounts, thresholds),
@@ -264,7 +265,7 @@ def _is_fenced(volume: VolumeState, view: SlotView) -> bool:
 
 
 def _problems_of_the_quorum(
-    volume: VolumeState | None, leader: Leading | None, slots: tuple[SlotReport, ...]
+    volume: VolumeState | None, leader: Leading | None, slots: tuple[SlotReport, ...], mounts: tuple[MountState, ...]
 ) -> Iterator[Problem]:
     if volume is None:
         return
@@ -277,6 +278,8 @@ def _problems_of_the_quorum(
         for view in volume.quorum.slots
     )
     remedy = "check their hosts, the network and the storage" if are_mounted else "mount more slots"
+    if waiting := [mount.directory for mount in mounts if mount.lacks_server and mount.view and mount.view.status]:
+        remedy += f"; if the other hosts cannot return, run: scoutfs member take-over {shlex.quote(waiting[0])}"
     if leader is None:
         why = "an election should finish within seconds"
         if present < needed:
