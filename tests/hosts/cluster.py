@@ -18,7 +18,8 @@ from typing import TypeVar
 
 from tests.hosts.guests import NETWORKS, Guest, eventually
 
-GUIDE = Path(__file__).parents[2] / "docs/how-to/iscsi-cluster.md"
+README = Path(__file__).parents[2] / "README.md"
+GUIDE = README.parent / "docs/how-to/iscsi-cluster.md"
 
 _WWNS = tuple(f"6001405{lun:08}{0:017}" for lun in range(3))
 """Names that the target derives from the serial numbers of the devices."""
@@ -34,9 +35,9 @@ def on_all(hosts: Iterable[Guest], action: Callable[[Guest], _Result]) -> list[_
         return list(pool.map(action, hosts))
 
 
-def guide_blocks() -> list[str]:
-    """Return the indented blocks of the guide."""
-    return [textwrap.dedent(block).strip() for block in re.findall(r"(?<=\n\n)(?: {4,}.*\n)+", GUIDE.read_text())]
+def indented_blocks(page: Path) -> list[str]:
+    """Return the indented blocks of a document."""
+    return [textwrap.dedent(block).strip() for block in re.findall(r"(?<=\n\n)(?: {4,}.*\n)+", page.read_text())]
 
 
 class Writer:
@@ -129,7 +130,7 @@ class Cluster:
         self.meta, self.data, self.spare = (f"/dev/disk/by-id/{prefix}{wwn}" for wwn in _WWNS)
         login, package, check, mkfs, fstab, mount, multipath_conf = (
             block.replace("/dev/disk/by-id/META", self.meta).replace("/dev/disk/by-id/DATA", self.data)
-            for block in guide_blocks()
+            for block in indented_blocks(GUIDE)
         )
         self.target.run("true")
         if multipath:

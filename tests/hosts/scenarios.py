@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts.cluster import Cluster, Writer, empty_directory, on_all
+from tests.hosts.cluster import README, Cluster, Writer, empty_directory, indented_blocks, on_all
 from tests.hosts.guests import STEP_TIMEOUT, Guest, eventually, make_networks
 
 pytestmark = pytest.mark.timeout(1800)
@@ -385,6 +385,32 @@ def test_client_leaves_last(cluster: Cluster) -> None:
     client.run("umount /mnt")
     has_no_keys(cluster)
     cluster.run_on_all("systemctl start /mnt")
+
+
+def test_archive_as_in_the_readme(cluster: Cluster, tmp_path: Path) -> None:
+    """A directory of this machine takes the place of NFS."""
+    on_every_host, on_one_host = indented_blocks(README)[-2:]
+    leader, second, third = cluster.leader_first()
+    cluster.run_on_all(f"echo 'none /nfs/archive hostfs {tmp_path} 0 0' >>/etc/fstab; mount --mkdir /nfs/archive")
+    cluster.run_on_all(f"{on_every_host}\nsync")
+    leader.run(on_one_host)
+    digest = leader.run("head -c 5M /dev/urandom | tee /mnt/cold | md5sum")
+
+    def release(host: Guest) -> None:
+        assert host.run("scoutfs archive release /mnt/cold; scoutfs archive ls /mnt/cold").startswith("offline")
+
+    release(leader)
+    leader.power_off()
+    assert second.run("md5sum </mnt/cold") == digest
+    release(third)
+    cluster.boot(leader)
+    assert leader.run("md5sum </mnt/cold") == digest
+
+    on_all(cluster.hosts, cluster.shut_down)
+    has_no_keys(cluster)
+    cluster.boot(*cluster.hosts)
+    release(second)
+    assert third.run("md5sum </mnt/cold") == digest
 
 
 def test_volume_is_clean(cluster: Cluster) -> None:
