@@ -77,7 +77,7 @@ uninstall: ## Remove what install has put there
 deb: ## Build a Debian package into dist/, for the release of this host
 	@scripts/packages/deb
 
-test-deb: ## Install the Debian package in a new chroot, use a volume there, and purge it (root, some minutes)
+test-deb: deb ## Install the Debian package in a new chroot, use a volume there, and purge it (root, some minutes)
 	@scripts/packages/test-deb
 
 test-hosts: $(ready) deb ## Follow the guide on three hosts with iSCSI, and break them (root, half an hour); ARGS="-k freeze" picks some
