@@ -26,9 +26,9 @@ cython := $(shell find format scoutfs mount -name '*.pyx' -o -name '*.pxd')
 compiled := $(cython) $(wildcard $(cython:.pxd=.py))
 
 help: ## Show this list
-	@sed -nE 's/^([a-z-]+):.*## (.*)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 18
+	@sed -nE 's/^([a-z-]+):.*## (.*)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 21
 
-setup: $(ready) ## Install the Debian packages that are missing (as root) and make .venv
+setup: $(ready) ## Install missing Debian packages (as root) and create .venv
 	@echo "setup: done; the commands are in $(bin)"
 
 $(quick): $(recipes) $(compiled)
@@ -41,16 +41,16 @@ $(ready): $(installed) $(compiled)
 	@$(bin)/python scripts/compile
 	@touch $@
 
-demo: $(if $(wildcard $(installed)),$(ready),$(quick)) ## Mount a cluster of three on this host, kill its leader, and replace it (root)
+demo: $(if $(wildcard $(installed)),$(ready),$(quick)) ## Mount a three-node cluster on this host, kill its leader, and replace it (root)
 	@scripts/demo
 
-test: $(ready) ## Run all but the slow tests (as root for those with real mounts); ARGS="-k quorum" picks some
+test: $(ready) ## Run all but the slow tests (those that mount need root); ARGS="-k quorum" selects tests
 	@$(pytest) -m "not slow" $(ARGS)
 
-test-all: $(ready) ## Run the slow tests too (root, a quarter of an hour)
+test-all: $(ready) ## Run the slow tests too (root, 15 minutes)
 	@$(pytest) $(ARGS)
 
-soak: $(ready) ## Run the slow tests, and the randomised ones with large budgets (several hours); SCOUTFS_SEED=2 varies them, ARGS picks some
+soak: $(ready) ## Run the slow tests, and the randomized ones with large budgets (several hours); SCOUTFS_SEED=2 varies them, ARGS selects tests
 	@SCOUTFS_SOAK=1 $(bin)/pytest -n auto --dist worksteal -o faulthandler_timeout=0 -m "slow or soak or hypothesis" $(ARGS)
 
 lint: $(ready) ## Check style and types
@@ -58,40 +58,40 @@ lint: $(ready) ## Check style and types
 	@$(bin)/ruff format --check $(sources)
 	@$(bin)/mypy
 
-format: $(ready) ## Lay the code out as lint wants it
+format: $(ready) ## Format the code
 	@$(bin)/ruff check --fix $(sources)
 	@$(bin)/ruff format $(sources)
 
-docs: ## Build the documentation as a site in build/site; ARGS=serve shows it, with search
+docs: ## Build the documentation as a site in build/site; ARGS=serve serves it, with search
 	@scripts/docs $(ARGS)
 
-bench: $(ready) ## Measure, and update the figures in the documents (root, an idle machine); BENCH=read runs one part
+bench: $(ready) ## Run the benchmarks and update the figures in the documents (root, an idle machine); BENCH=read runs one part
 	@$(bin)/python scripts/bench/run $(if $(BENCH),--only $(BENCH)) $(ARGS)
 
 install: ## Install for mount -t scoutfs: PREFIX=/usr/local, DESTDIR= for packagers
 	@PYTHON="$(PYTHON)" PREFIX="$(PREFIX)" DESTDIR="$(DESTDIR)" scripts/install
 
-uninstall: ## Remove what install has put there
+uninstall: ## Remove the installed files
 	@PREFIX="$(PREFIX)" DESTDIR="$(DESTDIR)" scripts/uninstall
 
-deb: ## Build a Debian package into dist/, for the release of this host
+deb: ## Build a Debian package into dist/, for this host's release
 	@scripts/packages/deb
 
-test-deb: deb ## Install the Debian package in a new chroot, use a volume there, and purge it (root, some minutes)
+test-deb: deb ## Install the Debian package in a new chroot, use a volume there, and purge it (root, a few minutes)
 	@scripts/packages/test-deb
 
-test-hosts: $(ready) deb ## Follow the guide on three hosts with iSCSI, and break them (root, half an hour); ARGS="-k freeze" picks some
+test-hosts: $(ready) deb ## Set up an iSCSI cluster of three virtual hosts, and inject faults (root, 30 minutes); ARGS="-k freeze" selects tests
 	@scripts/test-hosts $(ARGS)
 
-test-preempt: $(ready) ## Check coherence on a kernel that preempts, emulated by QEMU (root); ARGS go to pytest
+test-preempt: $(ready) ## Check coherence on a preemptible kernel, emulated by QEMU (root); ARGS go to pytest
 	@scripts/test-preempt $(ARGS)
 
-test-apps: $(ready) ## Run databases and other applications under the nemesis (root, 20 minutes); ARGS="sqlite git" picks some
+test-apps: $(ready) ## Run databases and other applications under random faults (root, 20 minutes); ARGS="sqlite git" selects tests
 	@scripts/test-apps $(ARGS)
 
 rpm: ## Build an RPM package into dist/
 	@scripts/packages/rpm
 
-clean: ## Remove what was built, .venv too
+clean: ## Remove all build output, including .venv
 	rm -rf .venv build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -88,7 +88,7 @@ GROUPS: Mapping[str, Mapping[str, str]] = MappingProxyType(
             "data-wait-err": "return an error to tasks that are waiting for offline data",
         },
         "Quotas": {
-            "quota": "set limits for usagers, groups and projects, and report their use",
+            "quota": "set limits for users, groups and projects, and report their usage",
             "quota-add": "add a quota rule",
             "quota-del": "delete a quota rule",
             "quota-list": "list all quota rules",

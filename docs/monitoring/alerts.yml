@@ -9,7 +9,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} cannot write to ScoutFS volume {{ $labels.fsid }}"
-          description: "No mount leads, the volume is full, or no mount of the host works. Run: scoutfs status"
+          description: "There is no leader, the volume is full, or no node on the host is working. Run: scoutfs status"
 
       - alert: ScoutfsMountDown
         expr: scoutfs_mount_up == 0
@@ -17,8 +17,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} does not answer"
-          description: "The mount process has ended, is stopped or overloaded, or a device hangs. Run: scoutfs status {{ $labels.mountpoint }}"
+          summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} is not responding"
+          description: "The mount process has exited, is stopped or overloaded, or a device is hung. Run: scoutfs status {{ $labels.mountpoint }}"
 
       - alert: ScoutfsMetricsMissing
         expr: scoutfs_mounts == 0
@@ -26,7 +26,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "No ScoutFS is mounted on {{ $labels.instance }}"
+          summary: "No ScoutFS volume is mounted on {{ $labels.instance }}"
           description: "The host is monitored, so a mount is expected. Run: findmnt -t fuseblk.scoutfs,fuse.scoutfs"
 
       - alert: ScoutfsMemberMissing
@@ -44,8 +44,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "A lost mount of ScoutFS volume {{ $labels.fsid }} is not fenced"
-          description: "Its locks block other mounts. See scoutfs-fenced(8), and the files in {{ $labels.mountpoint }}/.scoutfs/fence on {{ $labels.instance }}."
+          summary: "A failed node of ScoutFS volume {{ $labels.fsid }} is not fenced"
+          description: "Its locks block other nodes. See scoutfs-fenced(8), and the files in {{ $labels.mountpoint }}/.scoutfs/fence on {{ $labels.instance }}."
 
       - alert: ScoutfsStorageStalls
         expr: max by (fsid, address, state) (scoutfs_node_stall_seconds) > 20
@@ -53,7 +53,7 @@ groups:
           severity: critical
         annotations:
           summary: "I/O of {{ $labels.address }} on ScoutFS volume {{ $labels.fsid }} is {{ $labels.state }}"
-          description: "The leader fences the host if other mounts wait for it. Check its paths to the storage, and its log."
+          description: "The leader fences the host if other nodes are waiting for it. Check its paths to the storage, and its log."
 
       - alert: ScoutfsMountWaits
         expr: scoutfs_stall_seconds > 60 or scoutfs_wait_seconds > 60
@@ -76,7 +76,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Requests on {{ $labels.mountpoint }} of {{ $labels.instance }} fail because of damage"
+          summary: "Requests on {{ $labels.mountpoint }} of {{ $labels.instance }} are failing because of damage"
           description: "{{ $labels.mountpoint }}/.scoutfs/errors names the blocks. Run fsck.scoutfs, which also works while the volume is mounted."
 
       - alert: ScoutfsInternalErrors
@@ -84,7 +84,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Requests on {{ $labels.mountpoint }} of {{ $labels.instance }} fail with internal errors"
+          summary: "Requests on {{ $labels.mountpoint }} of {{ $labels.instance }} are failing with internal errors"
           description: "Report the contents of {{ $labels.mountpoint }}/.scoutfs/errors and log."
 
       - alert: ScoutfsSpaceLow
@@ -93,7 +93,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the {{ $labels.device }} device of ScoutFS volume {{ $labels.fsid }} are free"
+          summary: "{{ $value | humanizePercentage }} of the {{ $labels.device }} device of ScoutFS volume {{ $labels.fsid }} is free"
           description: "Delete or release files, or grow the volume with scoutfs resize-devices."
 
       - alert: ScoutfsFullInThreeDays
@@ -103,7 +103,7 @@ groups:
           severity: warning
         annotations:
           summary: "The {{ $labels.device }} device of ScoutFS volume {{ $labels.fsid }} will be full within three days"
-          description: "The forecast continues the trend of the last six hours."
+          description: "The forecast extrapolates the trend of the last six hours."
 
       - alert: ScoutfsCommitsLate
         expr: time() - scoutfs_last_commit_timestamp_seconds > 60
@@ -111,8 +111,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} does not commit its changes"
-          description: "The last commit was {{ $value | humanizeDuration }} ago; a healthy mount commits every ten seconds. {{ $labels.mountpoint }}/.scoutfs/waiting has the reason."
+          summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} is not committing its changes"
+          description: "The last commit was {{ $value | humanizeDuration }} ago; a healthy node commits every ten seconds. {{ $labels.mountpoint }}/.scoutfs/waiting has the reason."
 
       - alert: ScoutfsManyElections
         expr: max by (fsid) (changes(scoutfs_quorum_term[1h])) > 3
@@ -146,7 +146,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The archive service does not work on {{ $labels.instance }}"
+          summary: "The archive service is not working on {{ $labels.instance }}"
           description: "See systemctl status scoutfs-archive."
 
       - alert: ScoutfsArchiveFailing
@@ -155,7 +155,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The archiver of ScoutFS volume {{ $labels.fsid }} fails"
+          summary: "The archiver of ScoutFS volume {{ $labels.fsid }} is failing"
           description: "scoutfs archive status on {{ $labels.instance }} has the reason."
 
       - alert: ScoutfsArchiveFilesWithoutCopy

@@ -171,7 +171,7 @@ class RunningOptions:
             # one newline at the end is allowed, as in the original
             value = option.parse(data.decode("ascii", "backslashreplace").removesuffix("\n"))
         except OptionError as error:
-            self._log(logging.ERROR, f"{error}, it stays {self._values[option.name]}")
+            self._log(logging.ERROR, f"{error}; keeping {self._values[option.name]}")
             raise OSError(errno.EINVAL, str(error)) from error
         self.set(option.name, value)
 
@@ -374,7 +374,7 @@ def _zone_blocks_file(mount: ShownMount) -> File:
             text = data.decode("ascii", "backslashreplace").removesuffix("\n")
             await options.set_zone_blocks(None if data.startswith(b"\n") else _ZONE_BLOCKS.parse(text))
         except ScoutfsError as error:
-            mount.log(logging.ERROR, f"volume_options/{_ZONE_BLOCKS.name} is not changed: {error}")
+            mount.log(logging.ERROR, f"volume_options/{_ZONE_BLOCKS.name} was not changed: {error}")
             raise OSError(error.errno or errno.EIO, str(error)) from error
 
     return File(read, write, options.refresh)

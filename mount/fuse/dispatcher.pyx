@@ -505,7 +505,7 @@ cdef class Dispatcher:
     cdef int _check_handle(self, uint64_t fh) except -1:
         """Refuse a handle of an earlier life, in a request that Linux sends even for a bad inode."""
         if 0 < fh <= self.last_retired:
-            raise OSError(errno.EIO, "the file was open when the mount was fenced")
+            raise OSError(errno.EIO, "the file was open when the node was fenced")
         return 0
 
     cdef tuple _decode_write(self, fuse_write_in* write, Request request):

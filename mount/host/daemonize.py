@@ -356,5 +356,5 @@ def _await_child(program: str, child: int, reading: int, received: _ReceivedSign
         return int(ExitCode.INTERRUPTED)
     end = os.waitstatus_to_exitcode(status)
     how = f"was killed by signal {-end}" if end < 0 else f"exited with status {end}"
-    print(f"{program}: the mount process {how} before it had mounted anything", file=sys.stderr)
+    print(f"{program}: the mount process {how} before mounting the volume", file=sys.stderr)
     return int(ExitCode.INTERNAL)

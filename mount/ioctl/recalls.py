@@ -84,7 +84,9 @@ class RecallRelay:
                         self.waiters.fail(entry.ino, 0, NUMBER_MAX, Waits.OFFLINE, entry.error)
             if (posted := wanted) and trio.current_time() - served_at > ABSENT_AFTER:
                 served_at = float("inf")
-                text = "a request is blocked until the data is staged, and no host's scoutfs-archive answers"
+                text = (
+                    "a request is blocked until the data is staged, and scoutfs-archive is not responding on any host"
+                )
                 self._log(logging.WARNING, f"inode {next(iter(wanted))} is offline: {text}")
             if self._has_listener():
                 failed, self._failed = self._failed, []

@@ -135,7 +135,7 @@ def parse_object(number: int, data: bytes) -> tuple[CatalogHeader, Iterator[Cata
         raise DamagedCatalog(number, error) from error
     file.seek(0)
     if last != b"\n{}\n" or (header := _parse(CatalogHeader, number, file.readline())).number != number:
-        raise DamagedCatalog(number, "it is incomplete, or has another number")
+        raise DamagedCatalog(number, "it is incomplete, or has the wrong number")
     return header, (_parse(CatalogRow, number, line) for line in file if line != b"{}\n")
 
 

@@ -134,7 +134,7 @@ class _Background:
 
     def _lead(self) -> NoReturn:
         volume, noted, noted_at = self._volume, None, 0.0
-        _log.info("%s: this host runs the background jobs", volume.name)
+        _log.info("%s: this host is running the background jobs", volume.name)
         _start(volume, partial(self._repeat, "counting", self._scan, lambda: TICK, needs_archive=False))
         jobs: dict[str, tuple[Callable[[], None], Callable[[], float]]] = {
             "copying": (partial(space.copy_resting, volume, WorkQueue.NEW), lambda: volume.policy.copy_after / 4),
@@ -165,7 +165,7 @@ class _Background:
                 job()
                 pause = 0.0
                 if self._errors.pop(name, None):
-                    _log.info("%s: %s works again", volume.name, name)
+                    _log.info("%s: %s is working again", volume.name, name)
             except (ScoutfsError, OSError) as error:
                 volume.refresh()  # fails after a fence
                 if not pause:
@@ -224,7 +224,7 @@ def _fatally(name: str, work: Callable[[], object]) -> NoReturn:
     try:
         work()
     except (ScoutfsError, OSError) as error:
-        _log.warning("%s: starting again: %s", name, str(error).removeprefix(f"{name}: "))
+        _log.warning("%s: restarting: %s", name, str(error).removeprefix(f"{name}: "))
     except Exception:
         _log.exception("%s: internal error", name)
         raise

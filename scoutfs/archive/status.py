@@ -64,7 +64,7 @@ class ArchiveStatus(NamedTuple):
     def problems(self) -> Iterator[str]:
         """Yield all that needs an administrator."""
         if not self.worker:
-            yield f"no host {'copies files' if self.policy else 'tracks quota usage'}: {START}"
+            yield f"no host {'is copying files' if self.policy else 'is tracking quota usage'}: {START}"
         elif self.policy and self.has_recaller is False:
             yield f"the archive service is not running on this host: {START}"
         for text, name in {text: name for name, text in self.errors.items()}.items():

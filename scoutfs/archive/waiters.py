@@ -139,6 +139,6 @@ class WaiterService:
         is_cold = isinstance(error, ColdObject)
         with self._changed:
             if not is_cold and not any(it.is_fault for it in self._delays.values()):
-                _log.warning("%s: programs wait: %s", self._volume.name, error)
+                _log.warning("%s: programs are waiting: %s", self._volume.name, error)
             pause = min(2 * self._delays.get(ino, _Delay("")).pause, COLD_PAUSE_MAX if is_cold else PAUSE_MAX)
             self._delays[ino] = _Delay(f"the target: {error}", pause, time.monotonic() + pause, not is_cold)

@@ -236,7 +236,7 @@ class InodeItems:
             if stored.start >= DATA_START_BLKNO and stored.last < self._data_total:
                 self._space.claim(stored, f"{self._where}, its blocks {place}")
             else:
-                text = f"it refers to device blocks {extent_text(stored)}, valid are {DATA_START_BLKNO} to"
+                text = f"it refers to device blocks {extent_text(stored)}; valid blocks are {DATA_START_BLKNO} to"
                 self._add(Kind.EXTENT_RANGE, extent=place, problem=f"{text} {self._data_total - 1}")
         if blkno and not flags & ExtentFlag.UNWRITTEN:
             self._blocks["online_blocks"] += extent.length

@@ -278,7 +278,7 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
             "A newer release may have written them; this release does not know how to handle the tree.",
         ),
         "log-unfinalized": error(
-            "the tree is not finalized, though the mount has a later tree, nr {later}",
+            "the tree is not finalized, though the node has a later tree, nr {later}",
             "The tree is never merged: its items may hide newer changes.",
         ),
         "log-finalized-space": error(

@@ -112,8 +112,8 @@ def bind_socket(slot: int, address: SlotAddress) -> socket.socket:
         if sock is not None:
             sock.close()
         hint = {
-            errno.EADDRINUSE: ": another node on this host uses the slot, or another program the port",
-            errno.EADDRNOTAVAIL: ": no interface of this host has that address, is this the slot of another host?",
+            errno.EADDRINUSE: ": another node on this host uses the slot, or another program uses the port",
+            errno.EADDRNOTAVAIL: ": no interface of this host has that address; is this the slot of another host?",
         }.get(error.errno or 0, "")
         text = f"quorum slot {slot}: cannot bind UDP {address}: {error.strerror}{hint}"
         raise ScoutfsError(text, error.errno or errno.EIO) from error

@@ -72,7 +72,7 @@ def address_fault(address: str) -> str:
     if fault := next((fault for network, fault in _UNUSABLE if ip in network), ""):
         return fault
     plain = str(ipaddress.ip_address(ip.packed))
-    return "" if address == plain else f"must be written {plain}"
+    return "" if address == plain else f"must be written as {plain}"
 
 
 def verify_slots(config: QuorumConfig, slot: int) -> SlotAddress:

@@ -84,7 +84,7 @@ class StartError(ScoutfsError):
 
 _BIND_REMEDIES = {
     errno.EADDRINUSE: "another program is using this TCP port: stop it (ss -ltnp shows which)",
-    errno.EADDRNOTAVAIL: "no interface of this host has this address any more, configure it again",
+    errno.EADDRNOTAVAIL: "no interface of this host has this address any more: configure it again",
 }
 
 
@@ -366,7 +366,7 @@ class ServerRun:
         # R1 of spec 07 §4: with other slots, there may be a leader that this one has not fenced
         self._check_version(transactions.stable.quorum_config)
         transactions.reader.report_damage = DamageLog(server.log)
-        recorded = await self._step("read what the volume records", offload(_read_recorded, transactions))
+        recorded = await self._step("read the volume's records", offload(_read_recorded, transactions))
         self._volume = GroupCommit(transactions)
         of_module = [slot for slot, block in blocks.items() if block.is_of_module and slot != own.slot]
         if of_module and not server.keys.ring.keys:  # a stray mount must not lock out the holders of the key

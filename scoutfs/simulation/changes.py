@@ -95,7 +95,7 @@ class MemberChanges:
 
     def take_over(self, member: SimulatedMember) -> Command:
         """Make a member the leader unless one lives, and remove the slots without a running member."""
-        cluster, began, evidence = self._cluster, member.now, "it is this mount" * (member.role is Role.LEADER)
+        cluster, began, evidence = self._cluster, member.now, "it is this node" * (member.role is Role.LEADER)
         if not evidence:
             member.take_over(True)
             for pause in self._attempts():
@@ -104,7 +104,7 @@ class MemberChanges:
                 yield pause
             member.take_over(False)
         if evidence:
-            return MembersReply(MembersOutcome.REFUSED, f"the leader lives: {evidence}")
+            return MembersReply(MembersOutcome.REFUSED, f"the leader is alive: {evidence}")
         if member not in cluster.leaders:
             return MembersReply(MembersOutcome.AGAIN, "the member was not elected")
         reply = yield from self.lead(member.slot)
@@ -156,7 +156,7 @@ class MemberChanges:
         cluster = self._cluster
         leader = next((each for each in cluster.servers if (each, each.server.term) not in self._busy), None)
         if leader is None:
-            return MembersReply(MembersOutcome.AGAIN, "no server answers")
+            return MembersReply(MembersOutcome.AGAIN, "no server is responding")
         server, term, steps = leader.server, leader.server.term, self._answer(leader, rid, request)
         self._busy.add((leader, term))
         while server.status is not ServerStatus.DOWN and server.term == term:
@@ -165,7 +165,7 @@ class MemberChanges:
             except StopIteration as end:
                 reply: MembersReply = end.value
                 return reply
-        return MembersReply(MembersOutcome.AGAIN, "the server has ended")
+        return MembersReply(MembersOutcome.AGAIN, "the server has stopped")
 
     def _answer(self, leader: SimulatedMember, rid: int, request: MembersRequest) -> Command:
         cluster, server = self._cluster, leader.server
@@ -177,7 +177,7 @@ class MemberChanges:
         step = next_step(situation, rid, request)
         if isinstance(step, HandOver):
             leader.hand_over(step.slot)
-            return MembersReply(MembersOutcome.AGAIN, f"slot {step.slot} takes the leadership")
+            return MembersReply(MembersOutcome.AGAIN, f"slot {step.slot} is taking over as leader")
         if isinstance(step, Commit):
             for write in self._writes(leader, step):
                 yield cluster.update_time(leader.slot)
@@ -221,5 +221,5 @@ def _leader_lives(member: SimulatedMember, since: float) -> str:
     assert member.election is not None
     status = member.election.status
     if any(heard.type == MessageType.HEARTBEAT and heard.time > since for heard in status.last_recv.values()):
-        return "its heartbeats arrive"
-    return "it writes its quorum block" if status.unheard_leader >= 0 else ""
+        return "its heartbeats are arriving"
+    return "it is still writing its quorum block" if status.unheard_leader >= 0 else ""

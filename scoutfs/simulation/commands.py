@@ -134,7 +134,7 @@ _CONDITIONS: Mapping[str, Callable[[SimulatedCluster], Callable[[], bool]]] = Ma
 def _mount(console: Console, words: list[str]) -> None:
     for slot in console.slots(words):
         if slot in console.cluster.members:
-            raise CommandError(f"slot {slot} is mounted already")
+            raise CommandError(f"slot {slot} is already mounted")
         if slot not in console.cluster.disk.config.slots:
             raise CommandError(f"slot {slot} is not configured")
         console.cluster.start(slot)

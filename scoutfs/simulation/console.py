@@ -84,7 +84,7 @@ class Console:
     def make(self, config: ClusterConfig, seed: int, without: tuple[str, ...]) -> None:
         """Create the cluster, once."""
         if self._cluster is not None:
-            raise CommandError("the cluster exists already")
+            raise CommandError("the cluster already exists")
         self._without = without
         self._cluster = SimulatedCluster(config, seed, self._tell)
 

@@ -127,11 +127,11 @@ _TEXT: Mapping[FaultKind, str] = MappingProxyType(
         FaultKind.SERVER_FAILURE: "the server of slot {slot} fails",
         FaultKind.FENCE_ERROR: "the fence agent of slot {slot} reports errors for {s:.3f} s",
         FaultKind.FENCE_ABSENT: "the fence agent of slot {slot} is not running for {s:.3f} s",
-        FaultKind.REPLACE: "slot {slot} is mounted elsewhere while its mount is paused for {s:.3f} s",
+        FaultKind.REPLACE: "slot {slot} is mounted elsewhere while its node is paused for {s:.3f} s",
         FaultKind.ADD: "command: give slot {slot} to its host {peer}",
         FaultKind.REMOVE: "command: remove slot {slot}",
         FaultKind.LEAD: "command: let slot {slot} lead",
-        FaultKind.RESIGN: "command: make the mount of slot {slot} a client",
+        FaultKind.RESIGN: "command: make the node in slot {slot} a client",
         FaultKind.TAKE_OVER: "command: let slot {slot} take over",
     }
 )
@@ -201,7 +201,7 @@ CHANGES = {
 SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
     {
         "faulty": Scenario("occasional faults of every kind", _ALL),
-        "storm": Scenario("permanent faults of every kind", _ALL, gap=0.7),
+        "storm": Scenario("constant faults of every kind", _ALL, gap=0.7),
         "calm": Scenario("no faults", {}),
         "network": Scenario("cut links; lost, late and duplicate datagrams", _NETWORK, gap=2.0),
         "mounts": Scenario("nodes start, leave, pause and crash", _MOUNTS, gap=2.0),
@@ -250,14 +250,14 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
             writers=2,
         ),
         "changes": Scenario(
-            "slots are added, moved and removed, leaders hand over and members take over, among faults of every kind",
+            "slots are added, moved and removed, leaders hand over and members take over, amid faults of every kind",
             {**_ALL, **CHANGES, FaultKind.REBOOT: 2.0},
             gap=1.2,
             evicts=True,
             spares=2,
         ),
         "leases": Scenario(
-            "servers grant leases; clocks, heartbeat timeouts and versions differ, among faults and changes",
+            "servers grant leases; clocks, heartbeat timeouts and versions differ, amid faults and changes",
             {**_ALL, **CHANGES, FaultKind.CRASH: 12.0, FaultKind.PAUSE: 12.0, FaultKind.OUTAGE: 4.0},
             gap=1.5,
             heartbeat_timeouts=(10.0,),
@@ -267,7 +267,7 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
             leases=True,
         ),
         "rejoins": Scenario(
-            "members are fenced and rejoin by themselves, among faults and changes",
+            "members are fenced and rejoin by themselves, amid faults and changes",
             {**_ALL, FaultKind.ISOLATE: 16.0, FaultKind.PAUSE: 16.0, FaultKind.REBOOT: 2.0}
             | {kind: weight / 8 for kind, weight in CHANGES.items()},
             gap=3.0,

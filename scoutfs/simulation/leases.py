@@ -48,7 +48,7 @@ class SimulatedAuthority:
 
     def _reclaim(self, _: None, __: None) -> None:
         if self._ends == float("inf"):
-            self._cluster.tell(self._member, "server", "may reclaim mounts of earlier servers")
+            self._cluster.tell(self._member, "server", "may reclaim nodes of earlier servers")
             self._cluster.invariants.reclaiming(self._member, self._term, GRACE / (1 + DRIFT) - 1e-6)
 
     def _begin_read(self, _: None, __: None) -> None:

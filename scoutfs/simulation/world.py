@@ -35,7 +35,7 @@ class Fencing(Enum):
     WORKS = "works"
     FAILS = "reports errors"
     ABSENT = "is not running"
-    LIES = "reports success without killing the mount"
+    LIES = "reports success without killing the node"
 
 
 class FenceResult(Enum):

@@ -222,7 +222,7 @@ class _Port:
         buffer = bytearray(argument)
         # a refusal is a positive result, whose meaning differs between kernels
         if result := fcntl.ioctl(self._fd, request, buffer):
-            raise OSError(errno.EIO, f"the device has refused the command with the result {result:#x}")
+            raise OSError(errno.EIO, f"the device refused the command with result {result:#x}")
         return bytes(buffer)
 
     def register(self, key: int, *, replace: bool) -> None:
@@ -250,7 +250,7 @@ class _Port:
         status, _, _, _, host_status, driver_status = _SG_HEADER.unpack(self.control(_SG_IO, header))[13:19]
         if status or host_status or driver_status:
             codes = f"status {status:#x}, host status {host_status:#x}, sense data {sense.raw[:14].hex()}"
-            raise OSError(errno.EIO, f"the command has failed with {codes}")
+            raise OSError(errno.EIO, f"the command failed with {codes}")
         return data.raw
 
 

@@ -125,7 +125,7 @@ class Volume(VolumeSizes):
     def _open_single(cls, device: Device) -> Volume:
         meta_super = read_super_block(device)
         if not meta_super.is_meta:
-            text = "this is the data device of a volume on two devices: name the other one with metadev_path="
+            text = "this is the data device of a volume on two devices: specify the metadata device with metadev_path="
             raise VolumeError(f"{device.path}: block {SUPER_BLKNO}: flags: {text}")
         split = meta_super.total_meta_blocks * LARGE_BLOCK_SIZE
         if split + SUPER_OFFSET + SMALL_BLOCK_SIZE > device.size:
@@ -357,7 +357,9 @@ def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: 
     """Check two verified super blocks against each other and against their devices."""
     meta_place, data_place = _place(meta), _place(data)
     if not meta_super.is_meta:
-        raise VolumeError(f"{meta_place}: flags: this is not a metadata device: metadev_path must name that")
+        raise VolumeError(
+            f"{meta_place}: flags: this is not a metadata device: metadev_path must name the metadata device"
+        )
     if data_super.is_meta:
         raise VolumeError(f"{data_place}: flags: this is a metadata device: the first argument must be the data device")
     check_same_volume(meta, meta_super, data, data_super)

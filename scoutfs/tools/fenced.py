@@ -55,7 +55,7 @@ _EPILOG = f"""\
 The configuration file is {CONFIG_FILE}, or the file that the variable
 {_PREFIX}CONFIG_FILE names; see scoutfs-fenced(8).
 
-exit status: 0 if ended by a signal, 1 if the configuration is missing or invalid or a node was not fenced,
+exit status: 0 if stopped by a signal, 1 if the configuration is missing or invalid or a node was not fenced,
 64 for a usage error
 
 examples:

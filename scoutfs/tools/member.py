@@ -120,7 +120,7 @@ def _change(report: StatusReport, slots: Mapping[int, SlotAddress], *, force: bo
     for slot in after.slots if after.config.version != config.version else ():
         if slot.block and slot.rid in after.roster.rids and not slot.block.has(MemberFeature.CHANGES):
             text = f"the member in slot {slot.slot} at {slot.address} was mounted during the change"
-            raise ScoutfsError(f"the slots are changed, but {text}, and may use the old ones: unmount it", errno.EBUSY)
+            raise ScoutfsError(f"the slots were changed, but {text}, and may use the old ones: unmount it", errno.EBUSY)
 
 
 def _take_over(report: StatusReport, args: argparse.Namespace) -> None:

@@ -89,8 +89,8 @@ def test_ipv6_slots_are_accepted_but_not_beside_ipv4(address: str) -> None:
         ("fe80::1", "link-local"),
         ("::ffff:10.0.0.1", "use the IPv4 address"),
         ("::a00:1", "use the IPv4 address"),
-        ("FD00:0::1", "must be written fd00::1"),
-        ("fd00::1%eth0", "must be written fd00::1"),
+        ("FD00:0::1", "must be written as fd00::1"),
+        ("fd00::1%eth0", "must be written as fd00::1"),
         ("host", "not an IP address"),
     ],
 )

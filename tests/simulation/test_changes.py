@@ -124,10 +124,10 @@ def test_a_take_over_is_refused_while_the_leader_lives(cut_for: float | None) ->
         if cut_for is not None:
             scene.fault(FaultKind.ISOLATE, member.slot)
             scene.run(cut_for + 0.001)
-        evidence = "its heartbeats arrive" if cut_for is None else "it writes its quorum block"
+        evidence = "its heartbeats are arriving" if cut_for is None else "it is still writing its quorum block"
         assert scene.command(scene.changes.take_over(member)) == (
             MembersOutcome.REFUSED,
-            f"the leader lives: {evidence}",
+            f"the leader is alive: {evidence}",
         ), seed
         scene.run(15.0)
         assert (scene.serving_leader, scene.elections, scene.disk.config.version) == (leader, 0, 1), seed

@@ -73,7 +73,7 @@ def test_text_without_steps_is_kept() -> None:
         ("# only\nmount 0\n", "bad.txt:2: no '----' after the last command"),
         ("mount 0\n----\n", "bad.txt:1: the first command must be: cluster"),
         ("cluster members=1 seed=1\n\n# x\nexplode 0\n----\n", "bad.txt:4: there is no command 'explode', only: "),
-        ("cluster members=1 seed=1\nmount 0\nmount 0\n----\n", "bad.txt:3: slot 0 is mounted already"),
+        ("cluster members=1 seed=1\nmount 0\nmount 0\n----\n", "bad.txt:3: slot 0 is already mounted"),
         (
             "cluster members=1\n----\n",
             "bad.txt:1: cannot understand 'cluster members=1', usage: cluster members=N seed=N",

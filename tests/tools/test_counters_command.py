@@ -52,4 +52,4 @@ def test_columns_are_read_downwards():
 
 def test_another_directory(tmp_path, capsys):
     assert counters.main([str(tmp_path)]) == 1
-    assert f"{tmp_path}: no ScoutFS is mounted here" in capsys.readouterr().err
+    assert f"{tmp_path}: no ScoutFS volume is mounted here" in capsys.readouterr().err

@@ -99,7 +99,7 @@ def test_the_control_directory_is_found(tmp_path: Path) -> None:
     hidden = recreate(LEADER, tmp_path / "mnt" / ".scoutfs")
     assert control_directory(tmp_path / "mnt") == hidden
     assert control_directory(hidden) == hidden
-    with pytest.raises(ControlError, match=r"no ScoutFS is mounted here"):
+    with pytest.raises(ControlError, match=r"no ScoutFS volume is mounted here"):
         control_directory(tmp_path)
 
 
@@ -165,7 +165,7 @@ def test_commands_find_a_mount_of_the_kernel_module(
     control = recreate(LEADER, tmp_path / "sys" / "f.e55dd1.r.c9e76d")
     (directory := tmp_path / "mnt").mkdir()
     assert cli.main(["counters", str(directory)]) == 1
-    assert "no ScoutFS is mounted here" in capsys.readouterr().err
+    assert "no ScoutFS volume is mounted here" in capsys.readouterr().err
     device = directory.stat().st_dev
     (control / "data_device_maj_min").write_text(f"{os.major(device)}:{os.minor(device)}\n")
     assert cli.main(["counters", str(directory)]) == 0

@@ -130,7 +130,7 @@ def test_mounts_that_disappear_and_return(device: Path, run: Path, mount: Path) 
 
 
 def test_refusals(tmp_path: Path) -> None:
-    with pytest.raises(ScoutfsError, match=r"no ScoutFS is mounted here"):
+    with pytest.raises(ScoutfsError, match=r"no ScoutFS volume is mounted here"):
         Watcher(str(tmp_path), ()).first()
     with pytest.raises(ScoutfsError, match=r"absent: opening: No such file or directory"):
         Watcher(str(tmp_path / "absent"), ()).first()

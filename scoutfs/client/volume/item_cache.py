@@ -276,7 +276,7 @@ class ItemCache:
             return True
         exists = self._stored_value(key) is not None if known is None else not known.is_deletion
         if exists == (kind is _CREATE):
-            raise ItemConflict(f"{change} {'exists already' if exists else 'does not exist'}")
+            raise ItemConflict(f"{change} {'already exists' if exists else 'does not exist'}")
         return exists if known is None else known.persistent
 
     def _apply(self, change: ItemChange, persistent: bool) -> None:

@@ -286,7 +286,7 @@ class VolumeClient:
                         self._likely_locks[kind] = wanted
                 except DeviceTooSmall as error:
                     self._locking.release_to(holder, kept)
-                    self._repeats.changed("size", logging.WARNING, f"changes wait: {error}")
+                    self._repeats.changed("size", logging.WARNING, f"changes are blocked: {error}")
                     self._too_small.setdefault(holder, (trio.current_time(), str(error)))
                     await trio.sleep(RESCAN_INTERVAL)
         finally:

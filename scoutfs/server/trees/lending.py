@@ -27,7 +27,7 @@ def lend(volume: ServerVolume, rid: int, wanted: Any) -> bytes:
     if trees is None or is_finalized(trees) or not is_open(trees) or trees.get_trans_seq != wanted.seq:
         raise Declined(f"transaction {wanted.seq} of node {rid:016x} is not open", errno.EINVAL)
     if trees.data_freed.total_len or wanted.first >= wanted.end or not wanted.extents:
-        raise Declined(f"node {rid:016x} asks for no blocks, or for a second loan", errno.EINVAL)
+        raise Declined(f"node {rid:016x} asked for no blocks, or for a second loan", errno.EINVAL)
     parts, end = _chosen(volume, wanted)
     space = Space(volume, trees)
     moved = space.lend_data(volume, parts)

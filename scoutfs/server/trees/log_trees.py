@@ -115,16 +115,16 @@ def commit_transaction(volume: ServerVolume, rid: int, committed: Any) -> None:
     committed: parsed `LogTrees` from the mount
     """
     if committed.rid != rid:
-        raise Declined(f"node {rid:016x} commits the log tree of {committed.rid:016x}", errno.EIO)
+        raise Declined(f"node {rid:016x} tried to commit the log tree of {committed.rid:016x}", errno.EIO)
     item = volume.logs_root.lookup(log_trees_key(rid, committed.nr))
     if item is None:
-        raise Declined(f"node {rid:016x} commits log tree {committed.nr}, which does not exist", errno.ENOENT)
+        raise Declined(f"node {rid:016x} tried to commit log tree {committed.nr}, which does not exist", errno.ENOENT)
     trees = parsed(LogTrees, item, volume)
     if committed.get_trans_seq not in (trees.get_trans_seq, trees.commit_trans_seq):
         text = f"transaction {committed.get_trans_seq}, {trees.get_trans_seq} is open"
-        raise Declined(f"node {rid:016x} commits {text}", errno.EIO)
+        raise Declined(f"node {rid:016x} tried to commit {text}", errno.EIO)
     if is_finalized(trees):
-        raise Declined(f"node {rid:016x} commits log tree {committed.nr}, which is finalized", errno.EIO)
+        raise Declined(f"node {rid:016x} tried to commit log tree {committed.nr}, which is finalized", errno.EIO)
     if trees.commit_trans_seq == committed.get_trans_seq:
         return
     # Lock recovery misses the seq of a lock that the mount had released before, but items may still have it.

@@ -122,7 +122,7 @@ def _add_volume(found: Families, report: StatusReport) -> None:
         text = "1 during a hand-over, and until each added slot has been mounted."
         found.gauge("scoutfs_quorum_change_in_progress", text, labels, bool(quorum.change))
         if report.volume.trees is not None:
-            text = "Number of log trees: in use by mounts, or waiting for a merge."
+            text = "Number of log trees: in use by nodes, or waiting for a merge."
             waiting = report.volume.trees.finalized
             for state, count in (("open", report.volume.trees.log_trees - waiting), ("to_merge", waiting)):
                 found.gauge("scoutfs_log_trees", text, labels | {"state": state}, count)
@@ -143,17 +143,17 @@ def _add_faults(found: Families, report: StatusReport) -> None:
 def _add_archive(found: Families, archive: ArchiveStatus, labels: dict[str, str]) -> None:
     text = "1 if a host does the background work for the archive and the quotas."
     found.gauge("scoutfs_archive_worker_up", text, labels, bool(archive.worker))
-    text = "Number of background jobs that fail, and of faults that programs wait for."
+    text = "Number of background jobs that are failing, and of faults that are blocking programs."
     faults = len(archive.errors) + any(waiter["is_fault"] for waiter in archive.waiters)
     found.gauge("scoutfs_archive_faults", text, labels, faults)
     if archive.policy is None:
         return
     for name, text, value in (
         ("oldest_uncopied_seconds", "Age of the oldest data without a copy.", archive.oldest_age or 0),
-        ("copy_after_seconds", "Setting copy-after.", archive.policy.copy_after),
+        ("copy_after_seconds", "Value of the copy-after setting.", archive.policy.copy_after),
         ("catalog_age_seconds", "Time since the catalog was up to date.", archive.catalog_age),
-        ("recaller_up", "1 if the archive service runs on this host.", archive.has_recaller),
-        ("waiters", "Number of files that programs wait for on this host.", len(archive.waiters)),
+        ("recaller_up", "1 if the archive service is running on this host.", archive.has_recaller),
+        ("waiters", "Number of files that programs are waiting for on this host.", len(archive.waiters)),
     ):
         found.gauge(f"scoutfs_archive_{name}", text, labels, value)
     for state, count in archive.files.items():
@@ -250,5 +250,5 @@ def _add_work(found: Families, mount: MountState, labels: Mapping[str, str]) -> 
         text = "Memory of the caches of the node."
         found.gauge("scoutfs_cache_bytes", text, {**labels, "cache": name}, caches.get(f"{name}_bytes"))
     for name in ("items", "inodes"):
-        text = "Number of objects in the caches of the mount; inodes are those in the cache of the kernel."
+        text = "Number of objects in the caches of the node; inodes are those that the kernel has cached."
         found.gauge("scoutfs_cache_objects", text, {**labels, "cache": name}, caches.get(name))

@@ -56,7 +56,7 @@ def add_parser(subparsers: Any) -> None:
         "check-fencing", description=_DESCRIPTION, epilog=_EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("devices", metavar="DEVICE", nargs="+", help="whole SCSI, NVMe or multipath device")
-    parser.add_argument("--restart", action="store_true", help="ask for a restart of the storage, and check the keys")
+    parser.add_argument("--restart", action="store_true", help="prompt you to restart the storage, then check the keys")
     parser.add_argument(
         "--timeout", type=float, default=300.0, metavar="SECONDS", help="time to wait for the other host (default 300)"
     )

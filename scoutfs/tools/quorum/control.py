@@ -38,7 +38,7 @@ def control_directory(directory: Path) -> Path:
     with contextlib.suppress(OSError, KeyError):
         device = directory.stat().st_dev
         return kernel_controls(KERNEL_DIRECTORY)[f"{os.major(device)}:{os.minor(device)}"]
-    raise ControlError(f"{directory}: no ScoutFS is mounted here", errno.ENOENT)
+    raise ControlError(f"{directory}: no ScoutFS volume is mounted here", errno.ENOENT)
 
 
 def kernel_controls(directory: Path) -> dict[str, Path]:

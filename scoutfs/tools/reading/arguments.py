@@ -150,7 +150,7 @@ def open_location(args: argparse.Namespace, report: Report | None = None, *, def
     mounted = operands_on_mount(args)
     if mounted is None:
         if os.path.isdir(args.device):
-            raise ScoutfsError(f"{args.device}: no ScoutFS is mounted here: give the devices of the volume")
+            raise ScoutfsError(f"{args.device}: no ScoutFS volume is mounted here: give the devices of the volume")
         paths = list(getattr(args, "paths", None) or [])
         return Location(_open(args.device, args.metadev, report), paths or [default])
     commit(mounted)

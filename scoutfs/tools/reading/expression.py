@@ -148,7 +148,7 @@ class _Parser:
             try:
                 return _WITH_VALUE[word](self, value)
             except (ValueError, OverflowError, KeyError, re.error) as error:
-                expected = f", expected is {_EXPECTED[word]}" if word in _EXPECTED else ""
+                expected = f", expected {_EXPECTED[word]}" if word in _EXPECTED else ""
                 raise BadExpression(f"invalid value '{value}' for {word}{expected}") from error
         raise BadExpression(f"unknown test '{word}'{_advice(word)}")
 

@@ -90,10 +90,10 @@ def commit(mounted: Mounted) -> None:
     thread.start()
     thread.join(COMMIT_TIMEOUT)
     if thread.is_alive():
-        reason = "it does not respond"
+        reason = "it is not responding"
         with contextlib.suppress(OSError):
             reason = Path(mounted.point, ".scoutfs", "waiting").read_text().strip() or reason
-        text = f"changes of the last seconds on {mounted.point} may be missing"
+        text = f"the most recent changes on {mounted.point} may be missing"
         print(f"scoutfs: {text}: {reason}", file=sys.stderr)
 
 

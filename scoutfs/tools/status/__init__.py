@@ -15,11 +15,11 @@ from scoutfs.tools.status.output import fields, plugin_line, text
 from scoutfs.tools.status.report import ProblemSeverity, Thresholds, worst
 
 _DESCRIPTION = """\
-Show the state of a volume: the leader, missing members, blocked requests, the space of both devices, log
-trees that wait for merges, the last commit, hosts whose storage hangs, the last fences, and damage that was found.
+Show the state of a volume: the leader, missing members, blocked requests, the space of both devices, pending
+log merges, the last commit, hosts whose storage is hung, recent fences, and damage that was found.
 
 DIR is a mount point of the volume on this host.  DEV is its metadata device, even if the volume is not mounted here.
-Both show all mounts of the volume on this host.  Without an argument, the command shows the volumes of all mounts of
+Both show all nodes of the volume on this host.  Without an argument, the command shows every volume mounted on
 this host.  It changes nothing, and it exits within the timeout even if a mount or a device hangs.
 """
 _EPILOG = """\

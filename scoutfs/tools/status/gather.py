@@ -42,7 +42,7 @@ def read_reports(target: str | None, thresholds: Thresholds, timeout: float) -> 
     mounted = places(mount_table(), registered(), kernel_controls(KERNEL_DIRECTORY), recorded_options())
     if target is None:
         if not mounted:
-            raise ScoutfsError("no ScoutFS is mounted on this host: name a metadata device", errno.ENOENT)
+            raise ScoutfsError("no ScoutFS volume is mounted on this host: name a metadata device", errno.ENOENT)
         return _by_volume(mounted, thresholds, halfway, deadline)
     path = absolute(target)
     place = _on(mounted, path)
@@ -55,7 +55,7 @@ def read_reports(target: str | None, thresholds: Thresholds, timeout: float) -> 
         if place is None and control:
             place = Place(target, Path(control))
         elif place is None and is_directory:
-            return [unreachable(f"{target}: no ScoutFS is mounted here", ProblemSeverity.DOWN)]
+            return [unreachable(f"{target}: no ScoutFS volume is mounted here", ProblemSeverity.DOWN)]
     if place is not None:
         same = [each for each in mounted if each.shares_volume(place)]
         return _by_volume(same or [place], thresholds, halfway, deadline)

@@ -43,12 +43,12 @@ def _unheard(quorum: Overview, mounts: Sequence[MountState]) -> dict[int, str]:
     if any(map(_is_in_election, members)):
         heard = {mount.view.slot for mount in mounts if mount.view}
         heard |= {slot for own in members for slot, last in own.last_recv.items() if last.time > -ELECTION_SILENCE}
-        found = dict.fromkeys(set(quorum.config.slots) - heard, "it does not answer this host in the election")
+        found = dict.fromkeys(set(quorum.config.slots) - heard, "it is not responding to this host in the election")
     leader = quorum.server
     # a mount without a slot hears no heartbeats, and a server that fences does not listen yet
     can_tell = members or (waiting and not quorum.to_fence)
     if leader is not None and can_tell and not any(_has_heartbeat(own, leader.slot) for own in members):
-        found[leader.slot] = "it is recorded as the leader, but does not answer this host"
+        found[leader.slot] = "it is recorded as the leader, but is not responding to this host"
     return found
 
 

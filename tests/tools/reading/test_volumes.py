@@ -136,7 +136,7 @@ def test_a_mount_that_does_not_commit(
     done = rich.run("ls", str(tmp_path / "dirs"))
     end.set()
     assert done.out == rich.on_paths("ls", "dirs").out
-    text = f"changes of the last seconds on {tmp_path} may be missing: waiting for a server"
+    text = f"the most recent changes on {tmp_path} may be missing: waiting for a server"
     assert done.err == f"scoutfs: {text}\n"
 
 
@@ -144,7 +144,7 @@ def test_a_mount_that_does_not_commit(
 def test_a_directory_without_a_mount(rich: Commands, tmp_path: Path, command: str) -> None:
     done = rich.run(command, *(["-p"] if command == "df" else []), str(tmp_path))
     assert done.status == 1
-    assert f"{tmp_path}: no ScoutFS is mounted here" in done.err
+    assert f"{tmp_path}: no ScoutFS volume is mounted here" in done.err
 
 
 @pytest.mark.parametrize("kind", ["fuse.scoutfs", "scoutfs"])
