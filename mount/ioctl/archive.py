@@ -15,7 +15,7 @@ from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Capability
 from scoutfs.files.data import archive
 from scoutfs.files.data.move_blocks import Move, move_blocks
-from scoutfs.files.errors import BadRange, NotFound, Refused, Stale, WrongType
+from scoutfs.files.errors import BadRange, NotFound, NotPermitted, Refused, Stale, WrongType
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.format import ioctl as abi
@@ -35,6 +35,9 @@ async def release(call: Call, offset: int, length: int, data_version: int) -> in
         return 0
     runner, ino, end = await _open_for_writing(call), call.ino, offset + length
     await _check_file(call)
+    # only the archiver, which names files by number, knows whether a file has a good copy
+    if not call.is_by_number and await runner.staging.has_archiver():
+        raise NotPermitted("the volume has an archive, which may lack this data: use scoutfs archive release FILE")
     found, is_begun = runner.cache.known(ino), False
     additions = found.pages().additions
 

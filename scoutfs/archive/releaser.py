@@ -10,6 +10,7 @@ import errno
 import hashlib
 import logging
 import os
+import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
@@ -88,11 +89,9 @@ def _release(volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino
         raise FileChanged
     try:
         if rule := marker.rule(file):
-            text = (
-                f"it is {'pinned' if rule == PIN else 'skipped'}: to undo that, run scoutfs archive {rule.decode()}"
-                " --remove PATH"
-            )
-            raise ScoutfsError(text, errno.EPERM)
+            holder = shlex.quote(f"{volume.name}/{os.fsdecode(marker.rule_holder(file))}")
+            advice = f"to undo that, run scoutfs archive {rule.decode()} --remove {holder}"
+            raise ScoutfsError(f"it is {'pinned' if rule == PIN else 'skipped'}: {advice}", errno.EPERM)
         if not file.inode.size or (file.inode.offline_blocks and not file.inode.online_blocks):
             return
         if (record := marks.current_record(file, volume.policy)) is None:

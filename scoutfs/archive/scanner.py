@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
+from itertools import dropwhile
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -80,6 +81,14 @@ class Ancestry:
         """Return the nearest rule.  A file with several names is pinned if one is, and skipped if all are."""
         rules = {next((it.rule for _, it in self.above(parent) if it.rule), b"") for parent, _ in file.names}
         return file.xattrs.get(RULE) or (PIN if PIN in rules else SKIP if rules == {SKIP} else b"")
+
+    def rule_holder(self, file: Description) -> bytes:
+        """Return the path, relative to the root, of the file or directory that has the rule of a file."""
+        for parent, _ in [] if RULE in file.xattrs else file.names:
+            chain = list(dropwhile(lambda found: not found[1].rule, self.above(parent)))
+            if chain and chain[0][1].rule == self.rule(file):
+                return b"/".join(it.name for ino, it in reversed(chain) if ino != ROOT_INO)
+        return self.path(file)
 
     def _read(self, ino: int) -> _Directory:
         found = self._volume.describe(ino, committed=True) or self._volume.describe(ino)

@@ -23,15 +23,18 @@ _USAGE = """\
        %(prog)s [--any-version] [--archive-dir DIR] [-0] [--json] --files-from LIST
        %(prog)s --any-version [--json] FILE..."""
 _DESCRIPTION = """\
-Free the data blocks of files whose contents are in an archive.  A file keeps its size and times; a read blocks until
-the data is staged.  A file whose contents changed since VERSION is refused.
+Free the data blocks of files that you have copied elsewhere.  Data without a copy is lost.  On a volume with the
+built-in archiver, the command is refused: use 'scoutfs archive release FILE'.
+
+A file keeps its size and times; a read blocks until the data is staged.  A file whose contents changed since VERSION is
+refused.
 
 LIST has a line VERSION<tab>FILE for each file, as data-versions prints it.  A file that fails does not stop the others.
 With --archive-dir, a file that differs from its copy is refused too.  With --any-version alone, contents that the
 archive does not have are lost.
 """
 _EXAMPLES = """\
-  scoutfs release -V $(scoutfs get-attr-x -v FILE) FILE
+  version=$(scoutfs get-attr-x -v FILE) && cp FILE /tape && sync && scoutfs release -V $version FILE
   scoutfs data-versions films/* >list && cp --parents films/* /tape && sync
   scoutfs release --archive-dir /tape --files-from list"""
 

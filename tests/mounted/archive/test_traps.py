@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import mmap
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -154,7 +155,8 @@ def test_users_release_only_through_the_archiver(site: Site):
 @pytest.mark.parametrize("option", ["ro", "rw"])
 def test_a_node_without_a_service(site: Site, option: str):
     (path, data), (lost, _) = site.file(f"good-{option}", 3 * MIB, "release"), site.file(f"lost-{option}")
-    site.cluster.run("scoutfs", "release", "--any-version", str(lost))
+    with MountedVolume(site.root) as volume:
+        volume.release(lost.stat().st_ino, 0, 25 * 4096, inode_of(lost).data_version)
     site.cluster.run("scoutfs", "sync", str(site.root))
     mount = site.cluster.mount(site.volume, None, option, "wait=60", name=option)
     assert read(mount.directory / path.name) == data
@@ -208,6 +210,14 @@ def test_tar_alone_gets_files_back(site: Site, tmp_path: Path):
         assert (tmp_path / "tar" / path.name).read_bytes() == data
 
 
+def test_not_even_root_releases_a_file_behind_the_back_of_the_archiver(site: Site):
+    path, data = site.file("without-a-copy")
+    for option in ("--any-version", f"-V{inode_of(path).data_version}"):
+        done = site.cluster.run("scoutfs", "release", option, str(path), check=False)
+        assert (done.returncode, "use scoutfs archive release" in done.stderr) == (1, True)
+    assert read(path) == data
+
+
 def test_pin_and_skip(site: Site):
     (pinned, _), (skipped, _) = site.file("pinned/below/file", action="release"), site.file("skipped/file")
     site.archive("pin", site.root / "pinned")
@@ -215,8 +225,10 @@ def test_pin_and_skip(site: Site):
     site.archive("copy", skipped)
     assert [site.refusal("release", it).split(": ")[3] for it in (pinned, skipped)] == ["it is pinned", "it is skipped"]
     assert [site.state(pinned), site.state(skipped)] == ["copied", "skipped"]
-    site.archive("skip", "--remove", site.root / "skipped")
-    site.archive("release", skipped)
+    site.archive("pin", own := site.file("pinned by itself")[0])
+    for path in (pinned, skipped, own):
+        site.archive(*shlex.split(site.refusal("release", path).partition("run scoutfs archive ")[2]))
+        site.archive("release", path)
 
 
 def test_the_service_does_not_keep_a_mount_busy(site: Site):
