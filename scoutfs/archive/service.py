@@ -34,7 +34,7 @@ from scoutfs.host import linux, mount_table
 TICK = 1.0
 """Seconds between two looks for work."""
 RETRY_MAX, REVIEW_INTERVAL = 30.0, 3600.0
-"""Longest seconds before a job is repeated after an error, and seconds between two looks at failed and held files."""
+"""Longest backoff of a job after an error in seconds, and seconds between two looks at failed and held files."""
 
 _PR_SET_PDEATHSIG = 1
 _log = logging.getLogger(__name__)
@@ -160,7 +160,7 @@ class _Background:
         while needs_archive and volume.stored_policy is None:
             time.sleep(TICK)
         while True:
-            begun = time.monotonic()
+            begun, setup = time.monotonic(), self._setup()
             try:
                 job()
                 pause = 0.0
@@ -169,11 +169,16 @@ class _Background:
             except (ScoutfsError, OSError) as error:
                 volume.refresh()  # fails after a fence
                 if not pause:
-                    _log.error("%s: %s fails: %s", volume.name, name, error)
+                    _log.error("%s: %s is failing: %s", volume.name, name, error)
                 self._errors[name], pause = str(error)[:400], min(2 * pause or TICK, RETRY_MAX)
-            time.sleep(pause or TICK)
-            while time.monotonic() - begun < interval():
+            earliest = time.monotonic() + pause
+            time.sleep(TICK)
+            while time.monotonic() < max(earliest, begun + interval()) and not (pause and self._setup() != setup):
                 time.sleep(TICK)
+
+    def _setup(self) -> object:
+        """Return what `archive set` and `archive adopt` change; after either, a failed job is retried at once."""
+        return self._volume.stored_policy, self._volume.note("head").get("volume")
 
     def _scan(self) -> None:
         self._scanner = self._scanner or Scanner(self._volume)

@@ -68,7 +68,7 @@ class ArchiveStatus(NamedTuple):
         elif self.policy and self.has_recaller is False:
             yield f"the archive service is not running on this host: {START}"
         for text, name in {text: name for name, text in self.errors.items()}.items():
-            yield f"{name} fails: {text}"
+            yield f"{name} is failing: {text}"
         yield from {f"programs are waiting for {waiter['for']}" for waiter in self.waiters if waiter["is_fault"]}
         if self.is_late:
             age = age_text(self.oldest_age)

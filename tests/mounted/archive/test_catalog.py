@@ -68,6 +68,16 @@ def test_a_restored_volume_equals_the_old_one_and_owns_the_archive_after_adopt(c
     assert read(path) == read(new.root / "later") == data
 
 
+def test_the_service_resumes_at_once_after_adopt(clusters: Callable[[str], Cluster]):
+    old, new = Site(clusters("old")).init(), Site(clusters("new"))
+    old.file("file", action="copy")
+    new.archive("restore", new.root, old.target)
+    new.serve()
+    new.await_problem("archive adopt")
+    new.archive("adopt", new.root)
+    wait_until(lambda: not new.status()["problems"], "a clean status, before the next catalog is due", 30)
+
+
 def test_restore_names_what_it_cannot_vouch_for(clusters: Callable[[str], Cluster]):
     old, new = Site(clusters("old")).init(), Site(clusters("new"))
     _, first = old.file("changed", action="copy")
@@ -141,7 +151,7 @@ def test_the_collector_deletes_only_what_nothing_has_needed_for_long(cluster: Cl
             damage()
             assert catalog.name in site.refusal("collect", site.root)
             assert all(pack.exists() for pack in packs.values())
-        site.await_problem("collecting fails")
+        site.await_problem("collecting is failing")
         catalog.write_bytes(good)
         collect_after(0)
         assert {name for name, pack in packs.items() if pack.exists()} == {"orphan", "alive", "foreign"}
