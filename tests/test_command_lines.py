@@ -136,6 +136,11 @@ def test_commands_that_need_more_than_a_volume_accept_its_devices(command: str, 
     assert accepts(f"scoutfs {command} -m ./meta ./data")
 
 
+@pytest.mark.parametrize("command", ["status", "quorum", "confirm-dead", "change-kernel-hosts no", "member list"])
+def test_the_data_device_is_optional_where_it_is_not_used(command: str, accepts: Callable[[str], bool]) -> None:
+    assert accepts(f"scoutfs {command} -m ./meta")
+
+
 def test_mount_takes_two_devices_in_the_same_way() -> None:
     line = parse_command_line(["-m", "/dev/a,b", "/dev/data", "/mnt"])
     assert (parse_options(line.options).metadev_path, line.source) == ("/dev/a,b", "/dev/data")

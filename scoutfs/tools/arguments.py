@@ -12,6 +12,7 @@ import sys
 import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import NoReturn
 
 from scoutfs.errors import ScoutfsError, UsageError
@@ -96,16 +97,20 @@ def scan_names(argv: Sequence[str], options: Sequence[Option], usage: str, help:
 def expand_devices(argv: Sequence[str], form: str = "META DATA", *, ambiguous: bool = False) -> list[str]:
     """Return `argv` with the words `-m META DATA` replaced by `form`, the way a command's parser takes its devices.
 
-    ambiguous: the words can have another meaning, such as `-m SIZE DEVICE`; replace them only if both are paths
+    DATA is optional if `form` does not use it.
+
+    ambiguous: the words can have another meaning, such as `-m SIZE DEVICE`; replace them only if they are paths
     """
     words = list(argv)
     end = words.index("--") if "--" in words else len(words)
-    for at in range(end - 2):
-        option, meta, data = words[at : at + 3]
-        if option != "-m" or meta.startswith("-") or data.startswith("-"):
-            continue
-        if not ambiguous or (_is_path(meta) and _is_path(data)):
-            words[at : at + 3] = [{"META": meta, "DATA": data}.get(word, word) for word in form.split()]
+
+    def is_device(word: str) -> bool:
+        return not word.startswith("-") and (not ambiguous or _is_path(word))
+
+    for at in (at for at in range(end) if words[at] == "-m"):
+        given = dict(zip(("META", "DATA"), takewhile(is_device, words[at + 1 : end]), strict=False))
+        if len(given) >= (2 if "DATA" in form else 1):
+            words[at : at + 1 + len(given)] = [given.get(word, word) for word in form.split()]
             break
     return words
 
