@@ -13,7 +13,8 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         "super-damaged": error(
             "the superblock fails verification: {problem}",
             "The volume cannot be mounted, and nothing that the superblock refers to can be checked. 'scoutfs cp -r"
-            " [-m META] DEVICE / TARGET' copies the files, and 'fsck.scoutfs -y DEVICES' writes a new superblock.",
+            " [-m META] DEVICE / TARGET' copies the files. If no host has the volume mounted,"
+            " 'fsck.scoutfs -y --offline DEVICES' writes a new superblock.",
         ),
         "super-role": error(
             "the flags {flags:#x} are wrong for the {role} device",
@@ -61,7 +62,7 @@ MESSAGES: Mapping[str, FindingText] = MappingProxyType(
         "quorum-config": error(
             "{problem}",
             "Quorum members refuse the slots: no server can start until 'scoutfs change-quorum-config --offline -Q"
-            " NR,ADDRESS,PORT META-DEVICE' writes valid slots.",
+            " NR,ADDRESS,PORT META-DEVICE', with one -Q for every slot, writes valid slots.",
         ),
         "quorum-block-damaged": error(
             "the quorum block fails verification: {problem}",

@@ -43,7 +43,7 @@ _NEEDS_YES = "some repairs may change files: repair with -y, or without -a and -
 _NEW_SUPER_BLOCK = (
     "the superblock was rebuilt: the volume now spans the whole devices and has the quorum slots and options set by"
     " mkfs, if they are known; 'scoutfs quorum META-DEVICE' shows the slots, and 'scoutfs change-quorum-config"
-    " --offline -Q NR,ADDRESS,PORT META-DEVICE' sets them"
+    " --offline -Q NR,ADDRESS,PORT META-DEVICE', with one -Q for every slot, sets them"
 )
 
 

@@ -117,7 +117,7 @@ class Volume(VolumeSizes):
         data_super = read_super_block(data)
         if not meta_super.is_meta and data_super.is_meta:
             text = f"has the superblock of a data device, {data.path} that of a metadata device: swap the two"
-            raise VolumeError(f"{meta.path}: block {SUPER_BLKNO}: flags: {text}")
+            raise VolumeError(f"{meta.path}: {text}")
         _check_pair(meta, meta_super, data, data_super)
         return cls(meta, data, meta_super, single_device=False)
 
@@ -126,10 +126,10 @@ class Volume(VolumeSizes):
         meta_super = read_super_block(device)
         if not meta_super.is_meta:
             text = "this is the data device of a volume on two devices: specify the metadata device with metadev_path="
-            raise VolumeError(f"{device.path}: block {SUPER_BLKNO}: flags: {text}")
+            raise VolumeError(f"{device.path}: {text}")
         split = meta_super.total_meta_blocks * LARGE_BLOCK_SIZE
         if split + SUPER_OFFSET + SMALL_BLOCK_SIZE > device.size:
-            raise VolumeError(_only_metadata(device, f"it has no room after its {split} bytes of metadata"))
+            raise VolumeError(_only_metadata(device, "it holds only metadata"))
         meta, data = device.part(0, split), device.part(split)
         if _is_no_super(data):
             raise VolumeError(_only_metadata(device, f"no data superblock at byte {split + SUPER_OFFSET}"))

@@ -60,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         named = {rid for _, mounts in found for rid, address in mounts.items() if name in (rid, address)}
         shown = name if isinstance(name, str) else json_id(name)
         if not named:
-            raise ScoutfsError(f"no node {shown} is recorded: 'scoutfs confirm-dead' lists the nodes", errno.ENOENT)
+            raise ScoutfsError(f"no node {shown} is recorded: omit it, or name no node to list them", errno.ENOENT)
         if running := named & alive:
             text = f"node {json_id(min(running))} is running on this host: specify only the rids of failed nodes"
             raise ScoutfsError(f"{shown}: {text}", errno.EBUSY)

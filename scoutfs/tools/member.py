@@ -166,8 +166,8 @@ def _mount(report: StatusReport) -> MountState:
     mounts = [mount for mount in report.mounts if mount.view and not mount.is_offline]
     if not mounts:
         remedy = (
-            "run the command on a host that has it mounted, or use 'scoutfs change-quorum-config --offline -Q"
-            " NR,ADDRESS,PORT META-DEVICE'"
+            "run the command on a host that has it mounted, or replace all slots with 'scoutfs change-quorum-config"
+            " --offline -Q NR,ADDRESS,PORT META-DEVICE', giving one -Q for every slot to keep or add"
         )
         raise ScoutfsError(f"the volume is not mounted on this host: {remedy}", errno.ENOENT)
     return max(mounts, key=lambda mount: (mount.is_served, bool(mount.view and mount.view.status)))

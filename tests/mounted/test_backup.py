@@ -15,7 +15,8 @@ import pytest
 
 from scoutfs.host.waiting import within
 from tests.budget import SEED, budget, soak
-from tests.mounted.cluster import Cluster
+from tests.mounted.archive.site import Site
+from tests.mounted.cluster import BIN, Cluster
 
 DOCUMENT = Path(__file__).parents[2] / "docs/how-to/backup.md"
 
@@ -74,6 +75,23 @@ def tree(root: Path) -> dict[str, tuple[int, bytes, str]]:
             names.setdefault(status.st_ino, name),
         )
     return found
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
+def test_offline_files_are_left_out_and_no_others(cluster: Cluster) -> None:
+    site, work = Site(cluster).init(), cluster.directory
+    offline, online = ["a*", "[b]", "c\\d", "e\\?", "new\nline"], ["ab", "b", "cd", "e?"]
+    for name in offline + online:
+        site.file(f"d/{name}")
+    site.archive("release", *(site.root / "d" / name for name in offline))
+    (find,) = re.findall(r"^    (scoutfs find .*)", DOCUMENT.read_text(), re.MULTILINE)
+    find = find.replace("/dev/vg/meta-snap /dev/vg/data-snap", f"{site.volume.metadev} {site.volume.device}")
+    cluster.run("sh", "-c", f"cd {work}; {BIN}/{find}")
+    (work / "list").write_text("".join(f"/d/{name}\0" for name in ["", *offline, *online]))
+    command = [*the_command(site.root, work / "backup"), "--exclude-from=offline"]
+    subprocess.run(command, cwd=work, check=True, timeout=60)
+    assert sorted(path.name for path in (work / "backup/d").iterdir()) == online
 
 
 @soak

@@ -246,9 +246,7 @@ def test_truncated_devices(images, name, size, text):
 
 
 def test_swapped_devices(images):
-    with pytest.raises(
-        VolumeError, match=r"^d: block 16: flags: has the superblock of a data device, m that of a meta"
-    ):
+    with pytest.raises(VolumeError, match=r"^d: has the superblock of a data device, m that of a meta"):
         Volume.open("m", "d", io=MemoryIO(images))
 
 
@@ -266,9 +264,9 @@ def test_the_same_device_by_two_paths(tmp_path):
 
 
 def test_one_device_of_two(images):
-    with pytest.raises(VolumeError, match=r"^d: block 16: flags: this is the data device of a volume on two devices"):
+    with pytest.raises(VolumeError, match=r"^d: this is the data device of a volume on two devices"):
         Volume.open("d", io=MemoryIO(images))
-    with pytest.raises(VolumeError, match=r"^m: it has no room after .* mount the data device with metadev_path=m$"):
+    with pytest.raises(VolumeError, match=r"^m: it holds only metadata: .* mount the data device with metadev_path=m$"):
         Volume.open("m", io=MemoryIO(images))
     images["m"].size = META_SIZE + DATA_SIZE
     with pytest.raises(VolumeError, match=r"^m: no data superblock at byte 134283264: .* with metadev_path=m$"):

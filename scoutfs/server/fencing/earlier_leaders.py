@@ -59,7 +59,7 @@ def read_all_blocks(volume: Volume, slots: Iterable[int]) -> Blocks:
             if isinstance(block, BlockError):
                 text += (
                     ": unmount the volume on all hosts, then 'scoutfs change-quorum-config --offline -Q"
-                    " NR,ADDRESS,PORT META-DEVICE' replaces the block"
+                    " NR,ADDRESS,PORT META-DEVICE', with one -Q for every slot, replaces the block"
                 )
             raise ScoutfsError(text, errno.EIO) from block
         blocks[slot] = block

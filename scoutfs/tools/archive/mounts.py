@@ -69,7 +69,7 @@ class Actions:
 def as_root() -> None:
     """Raise ScoutfsError for any other user."""
     if os.geteuid():
-        raise ScoutfsError("this needs root; other users can only run the actions ls, release and recall", errno.EPERM)
+        raise ScoutfsError("this needs root: run it with sudo", errno.EPERM)
 
 
 def mount_point(path: str) -> str:

@@ -56,7 +56,7 @@ def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
                 f"{meta.path}: {text}: first run 'scoutfs change-kernel-hosts no META-DEVICE'", errno.EINVAL
             )
         if not args.force:
-            check_unused(meta, meta_super, "change its fencing", is_dead_here)
+            check_unused(meta, meta_super, "change its fencing (on a copy of the volume, use --force)", is_dead_here)
         exclude_mounts(meta, data, meta_super.fsid, release=args.method == DAEMON)
         if args.method == RESERVATIONS and (obstacle := try_reservations(distinct(meta, data))):
             raise no_reservations(obstacle)

@@ -30,7 +30,8 @@ Record whether hosts running the kernel module share a volume, which must be unm
 waits for all clients to leave, and mounts with key_file are refused.  A leader without a key sets the flag
 automatically when it sees a node that runs the module.
 
-A member that has crashed counts as mounted until you run 'scoutfs confirm-dead -m META RID'."""
+After a crash, first mount and unmount the volume.  If the crashed member still counts as running, run
+'scoutfs confirm-dead -m META RID'."""
 
 _EXAMPLES = """\
 examples:
