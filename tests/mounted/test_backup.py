@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import textwrap
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -111,7 +112,10 @@ def test_incremental_backups_follow_all_changes(cluster: Cluster) -> None:
         words = [sys.executable, "changed.py", volume.device, str(volume.metadev), "state"]
         with (work / "list").open("wb") as listed:
             subprocess.run(words, cwd=work, stdout=listed, check=True, timeout=60)
-        subprocess.run(the_command(mount.directory, backup), cwd=work, check=True, timeout=60)
+        rsync = partial(subprocess.run, the_command(mount.directory, backup), cwd=work, capture_output=True, timeout=60)
+        if b"[generator] get_acl" in (done := rsync()).stderr:  # a bug of rsync, also between directories on ext4
+            done = rsync()
+        assert done.returncode == 0, done.stderr
         (work / "state.new").replace(work / "state")
         assert tree(backup) == tree(mount.directory)
 
