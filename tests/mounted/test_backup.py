@@ -122,6 +122,8 @@ def test_incremental_backups_follow_all_changes(cluster: Cluster) -> None:
     # only the moved directory itself is in the index
     (mount.directory / "a" / "b" / "c").mkdir(parents=True)
     (mount.directory / "a" / "b" / "c" / "file").touch()
+    (mount.directory / "other" / "below").mkdir(parents=True)
+    (mount.directory / "other" / "below" / "link").hardlink_to(mount.directory / "a" / "b" / "c" / "file")
     back_up()
     (mount.directory / "a").rename(mount.directory / "moved")
     back_up()
