@@ -141,6 +141,10 @@ def test_the_data_device_is_optional_where_it_is_not_used(command: str, accepts:
     assert accepts(f"scoutfs {command} -m ./meta")
 
 
+def test_an_operand_is_not_mistaken_for_the_data_device() -> None:
+    assert expand_devices(["-m", "./meta", "watch"], "META") == ["./meta", "watch"]
+
+
 def test_mount_takes_two_devices_in_the_same_way() -> None:
     line = parse_command_line(["-m", "/dev/a,b", "/dev/data", "/mnt"])
     assert (parse_options(line.options).metadev_path, line.source) == ("/dev/a,b", "/dev/data")

@@ -10,7 +10,6 @@ import errno
 import hashlib
 import logging
 import os
-import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
@@ -26,6 +25,7 @@ from scoutfs.archive.packs import BLOCK_SIZE, CopyRecord
 from scoutfs.archive.scanner import FileMarker, skipping_damage
 from scoutfs.archive.targets import ColdObject, TargetError, UnreadableObject
 from scoutfs.archive.volume import RECORDS, ArchivedVolume
+from scoutfs.host.quoting import shell_quoted, shown
 
 TURN = 1.0
 """Seconds after which the freed blocks are committed, and others get the lock."""
@@ -89,7 +89,7 @@ def _release(volume: ArchivedVolume, marker: FileMarker, reader: PackReader, ino
         raise FileChanged
     try:
         if rule := marker.rule(file):
-            holder = shlex.quote(f"{volume.name}/{os.fsdecode(marker.rule_holder(file))}")
+            holder = shell_quoted(os.fsencode(volume.name) + b"/" + marker.rule_holder(file)).decode()
             advice = f"to undo that, run scoutfs archive {rule.decode()} --remove {holder}"
             raise ScoutfsError(f"it is {'pinned' if rule == PIN else 'skipped'}: {advice}", errno.EPERM)
         if not file.inode.size or (file.inode.offline_blocks and not file.inode.online_blocks):
@@ -163,5 +163,5 @@ def _reject(volume: ArchivedVolume, marker: FileMarker, file: Description, error
         marker.mark(now, marks.failed(now, error))
         raise error
     marker.mark(now, {marks.RECORD: None})
-    _log.warning("%s/%s: %s; it will be copied again", volume.name, os.fsdecode(marker.path(now)), error)
+    _log.warning("%s/%s: %s; it will be copied again", volume.name, shown(marker.path(now)), error)
     raise BadCopy(f"{error}; the file is online, and will be copied again") from error

@@ -206,7 +206,7 @@ class MountedVolume:
         self._call(abi.SET_INODE_ATTR_X, ino=ino, flags=size_offline, **abi.attribute_fields(new))
 
     def release(self, ino: int, offset: int, length: int, data_version: int) -> None:
-        """Take whole blocks offline; ESTALE if the file has another version."""
+        """Take whole blocks offline, losing any data that has no copy; ESTALE if the file has another version."""
         self._call(abi.RELEASE_INODE, ino=ino, offset=offset, length=length, data_version=data_version)
 
     def stage(self, ino: int, offset: int, data: bytes, data_version: int) -> None:

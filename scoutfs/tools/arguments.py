@@ -109,6 +109,8 @@ def expand_devices(argv: Sequence[str], form: str = "META DATA", *, ambiguous: b
 
     for at in (at for at in range(end) if words[at] == "-m"):
         given = dict(zip(("META", "DATA"), takewhile(is_device, words[at + 1 : end]), strict=False))
+        if "DATA" not in form and not _is_path(given.get("DATA", "")):
+            given.pop("DATA", None)  # the next operand
         if len(given) >= (2 if "DATA" in form else 1):
             words[at : at + 1 + len(given)] = [given.get(word, word) for word in form.split()]
             break

@@ -49,7 +49,10 @@ _ACTIONS = {
     "remove": "remove slots; a leader hands over first",
     "replace": "move a slot to another host; a failed node in it is fenced first",
     "lead": "make the member of a slot the leader",
-    "take-over": "after the loss of a majority: make the member of this host the leader, and remove the lost slots",
+    "take-over": (
+        "after the loss of a majority: make this host the leader, fence all nodes that it cannot reach, even"
+        " running ones, and remove their slots"
+    ),
 }
 
 

@@ -80,7 +80,7 @@ def test_a_lost_host_is_replaced_and_a_lost_majority_taken_over(make_hosts: Call
     assert "heartbeats are arriving" in refusal(hosts, spare, "take-over")
     hosts[leader].power_off()
     hosts[follower].cut()  # it still writes its quorum block
-    advice = f"run: scoutfs member take-over {hosts.mounts[spare].directory}\n"
+    advice = f"scoutfs member take-over --keep-slots {hosts.mounts[spare].directory}\n"
     wait_until(lambda: advice in hosts.scoutfs(spare, "status").stdout, "the advice to take over")
     assert [slot["slot"] for slot in member(hosts, spare, "take-over")["slots"]] == [lost]
     assert sorted(hosts.fenced()) == [0, 1, 2]

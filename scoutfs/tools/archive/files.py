@@ -17,11 +17,11 @@ from scoutfs.archive.marks import ArchiveState
 from scoutfs.archive.scanner import Ancestry
 from scoutfs.archive.volume import FOLDER, ArchivedVolume, no_archive
 from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.host.quoting import quoting
 from scoutfs.tools.archive.mounts import mount_point, opened
 from scoutfs.tools.json_output import json_line, json_name
 from scoutfs.tools.mounted.many_files import listed_rows
 from scoutfs.tools.progress import shown_progress
-from scoutfs.tools.reading.names import quoting
 from scoutfs.tools.reading.problems import Problems
 
 _Found = tuple[str, os.stat_result]

@@ -10,10 +10,10 @@ from contextlib import closing
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format import ioctl as abi
+from scoutfs.host.quoting import literal, quoting
 from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.json_output import json_line, json_path
 from scoutfs.tools.reading.arguments import Parser, add_json, add_path_option, mount_to_ask, number, open_volume
-from scoutfs.tools.reading.names import literal, quoting
 
 _DESCRIPTION = """\
 Print the paths of an inode, one per line, relative to the root of the volume and without a leading slash.  The root and

@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 
 from scoutfs.files.namespace.links import Link
 from scoutfs.format import ioctl as abi
+from scoutfs.host.quoting import quoting
 from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.json_output import entry_type, json_line, json_name
 from scoutfs.tools.mounted.arguments import add_mount, mount_parser, number
 from scoutfs.tools.reading.arguments import add_json
-from scoutfs.tools.reading.names import quoting
 
 _DESCRIPTION = """\
 Print the directory entries that refer to an inode: the inode of the directory, the position in it, the type as in

@@ -12,12 +12,12 @@ from functools import partial
 from typing import Any, BinaryIO
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.host.quoting import shown
 from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.mounted.arguments import add_range, add_version, mount_parser
 from scoutfs.tools.mounted.many_files import STATUS, ListedFile, add_any_version, add_list, for_each_file, is_single
 from scoutfs.tools.progress import Advance
 from scoutfs.tools.reading.arguments import Parser
-from scoutfs.tools.reading.names import shown
 
 PIECE_SIZE = 1 << 20
 """Number of bytes that are staged at once."""
@@ -29,6 +29,8 @@ _USAGE = """\
 _DESCRIPTION = """\
 Write released contents back into files.  ARCHIVE is always read from its start, regardless of the offset in FILE.
 Operations that are blocked on the data continue immediately.  The data version and all times do not change.
+Nothing checks that ARCHIVE is the right copy, and with -V it overwrites online data too.  For files released by the
+built-in archiver, use 'scoutfs archive recall FILE'.
 
 LIST has a line VERSION<tab>ARCHIVE<tab>FILE for each file; with --archive-dir, VERSION<tab>FILE as data-versions prints
 it.  Without -V, each ARCHIVE must be a regular file of the size of its FILE, and a FILE without offline contents is

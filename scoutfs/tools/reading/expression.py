@@ -19,7 +19,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import FileError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.walk import Visited
-from scoutfs.tools.reading.names import shown
+from scoutfs.host.quoting import shown
 from scoutfs.tools.reading.problems import reason
 
 Test = Callable[[Visited], bool]

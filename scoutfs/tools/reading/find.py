@@ -11,11 +11,11 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
 from scoutfs.files.walk import Visited, walk
+from scoutfs.host.quoting import literal, quoting
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.reading import describe
 from scoutfs.tools.reading.arguments import Parser, add_device, add_json, open_location
 from scoutfs.tools.reading.expression import BadExpression, Expression, parse_expression
-from scoutfs.tools.reading.names import literal, quoting
 from scoutfs.tools.reading.problems import Problems
 
 _DESCRIPTION = """\

@@ -12,12 +12,12 @@ from scoutfs.files.data.extents import FiemapFlag, Mapping
 from scoutfs.files.errors import FileError, WrongType
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format import ioctl as abi
+from scoutfs.host.quoting import shown
 from scoutfs.ioctl.client import ROOM, MountedPath
 from scoutfs.tools.arguments import run_command
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.reading.arguments import Parser, add_device, add_json, mount_to_ask, open_location
 from scoutfs.tools.reading.describe import type_name
-from scoutfs.tools.reading.names import shown
 from scoutfs.tools.reading.problems import reason
 
 _DESCRIPTION = """\

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from scoutfs.files.inode import Inode
+from scoutfs.host.quoting import Quote
 from scoutfs.host.sorter import sorted_values
 from scoutfs.tools.reading.describe import group_name, human_size, size_text, time_text, user_name
-from scoutfs.tools.reading.names import Quote
 
 _KEY_OFFSET = 1 << 127
 _KEY_SIZE = 16

@@ -15,11 +15,11 @@ from scoutfs.files.inode import Inode
 from scoutfs.files.namespace.directory import Listed
 from scoutfs.files.walk import entries, join, with_inodes
 from scoutfs.format.dirent import DirentType
+from scoutfs.host.quoting import Quote, escaped, literal, quoting
 from scoutfs.tools.json_output import json_line
 from scoutfs.tools.reading import describe
 from scoutfs.tools.reading.arguments import Parser, add_device, add_json, open_location
 from scoutfs.tools.reading.listing import Row, format_rows, sorted_rows
-from scoutfs.tools.reading.names import Quote, escaped, literal, quoting
 from scoutfs.tools.reading.problems import Problems
 
 _DESCRIPTION = """\

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import FileError, OfflineError
-from scoutfs.tools.reading.names import shown
+from scoutfs.host.quoting import shown
 
 MAY_BE_OLDER = "the file may be older than the last commit, incomplete, or previously deleted"
 """Problem of a file for which `Filesystem.may_be_older` is True."""

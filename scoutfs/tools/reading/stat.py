@@ -18,12 +18,12 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode, decode_inode
 from scoutfs.files.items import NUMBER_MAX
 from scoutfs.format import ioctl as abi
+from scoutfs.host.quoting import quoting
 from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.json_output import json_line, json_name, json_path
 from scoutfs.tools.reading import describe
 from scoutfs.tools.reading.arguments import Parser, add_device, add_json, mount_to_ask, open_location
 from scoutfs.tools.reading.mounts import Operand
-from scoutfs.tools.reading.names import quoting
 from scoutfs.tools.reading.problems import Problems
 
 _DESCRIPTION = """\

@@ -11,10 +11,10 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.namespace.directory import Listed, d_type
 from scoutfs.files.walk import entries, join
 from scoutfs.format.dirent import DirentType
+from scoutfs.host.quoting import literal, quoting
 from scoutfs.host.sorter import sorted_values
 from scoutfs.tools.json_output import entry_type, json_line, json_path
 from scoutfs.tools.reading.arguments import Parser, add_device, add_json, open_location
-from scoutfs.tools.reading.names import literal, quoting
 from scoutfs.tools.reading.problems import Problems
 
 _DESCRIPTION = """\

@@ -279,7 +279,10 @@ def _problems_of_the_quorum(
     )
     remedy = "check their hosts, the network and the storage" if are_mounted else "mount more slots"
     if waiting := [mount.directory for mount in mounts if mount.lacks_server and mount.view and mount.view.status]:
-        remedy += f"; if the other hosts cannot return, run: scoutfs member take-over {shlex.quote(waiting[0])}"
+        remedy += (
+            "; only if this host's network works and the missing hosts are down, fence them and continue with"
+            f" scoutfs member take-over --keep-slots {shlex.quote(waiting[0])}"
+        )
     if leader is None:
         why = "an election should finish within seconds"
         if present < needed:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import mmap
 import os
-import shlex
 import shutil
 import subprocess
 import sys
@@ -16,7 +15,7 @@ import pytest
 
 from scoutfs.api import MountedVolume
 from tests.mounted.archive.site import MIB, Site, inode_of, read
-from tests.mounted.cluster import cluster_in, wait_until
+from tests.mounted.cluster import BIN, cluster_in, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -225,9 +224,11 @@ def test_pin_and_skip(site: Site):
     site.archive("copy", skipped)
     assert [site.refusal("release", it).split(": ")[3] for it in (pinned, skipped)] == ["it is pinned", "it is skipped"]
     assert [site.state(pinned), site.state(skipped)] == ["copied", "skipped"]
-    site.archive("pin", own := site.file("pinned by itself")[0])
+    site.archive("pin", own := site.file("pinned \x1b[2J\udcff itself")[0])
     for path in (pinned, skipped, own):
-        site.archive(*shlex.split(site.refusal("release", path).partition("run scoutfs archive ")[2]))
+        advice = site.refusal("release", path).partition(", run ")[2].strip()
+        assert advice.isprintable()
+        site.cluster.run("bash", "-c", f"{BIN}/{advice}")
         site.archive("release", path)
 
 

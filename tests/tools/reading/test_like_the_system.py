@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from scoutfs.files.filesystem import Filesystem
-from scoutfs.tools.reading.names import escaped, shell_quoted
+from scoutfs.host.quoting import escaped, shell_quoted
 from tests.files.manifests import OFFLINE, manifest
 from tests.tools.reading.conftest import Commands
 

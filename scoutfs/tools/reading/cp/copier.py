@@ -18,11 +18,11 @@ from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX, Inode
 from scoutfs.files.rebuild import LOST_FOUND_INO
 from scoutfs.files.walk import Visited, join, walk
 from scoutfs.format.dirent import is_possible_name
+from scoutfs.host.quoting import shown
 from scoutfs.tools.progress import Advance
 from scoutfs.tools.reading.cp import attributes
 from scoutfs.tools.reading.cp.report import CopyReport
 from scoutfs.tools.reading.describe import type_name
-from scoutfs.tools.reading.names import shown
 from scoutfs.tools.reading.problems import MAY_BE_OLDER, OVERWRITTEN, UNPROVEN
 
 PARTIAL = b".partial"

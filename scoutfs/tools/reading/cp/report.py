@@ -10,9 +10,9 @@ from typing import Any, TextIO
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import OfflineError
 from scoutfs.format.keys import Key
+from scoutfs.host.quoting import shown
 from scoutfs.metadata.damaged import Hole
 from scoutfs.tools.json_output import json_bytes, json_line, json_name, json_path
-from scoutfs.tools.reading.names import shown
 from scoutfs.tools.reading.problems import reason
 
 _SHOWN = 10
