@@ -355,6 +355,7 @@ class KernelSize:
         """Record the LOOKUP of a probe; return the size that the kernel may take, None if the probe only observes.
 
         Without the inode lock the kernel would also clear bytes that a writer has just copied into the last page.
+        It clears nothing for the size that it has, so a new mode or owner need not wait for a blocked writer.
 
         is_eof_read: a READ of that page is pending, which a writer may be waiting for
         """
@@ -362,7 +363,7 @@ class KernelSize:
         has_no_writer = not self._cached_writers or (self._lock_tries > _LOCK_TRIES and not is_eof_read)
         is_safe = self._is_inode_locked or (has_no_writer and not self._writes)
         if not is_safe or self._low < min(self.size, self._ceiling()):
-            return None
+            return self.size if self.is_exact() else None
         probe.cut = min(self.size, self._low)
         self._may_fall_to(probe.cut)
         return probe.cut

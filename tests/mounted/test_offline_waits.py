@@ -33,6 +33,7 @@ WAITERS = {
     "exec": ["sh", "-c", "exec ./f -c :"],
     "append": ["sh", "-c", "echo more >>f"],
     "overwrite": ["dd", "if=/bin/dash", "of=f", "bs=100", "count=1", "conv=notrunc", "status=none"],
+    "cached": [sys.executable, "-ISc", "import os; os.write(os.open('f', os.O_RDWR), b'\\x7fELF')"],
     "truncate": [sys.executable, "-ISc", "import os; os.ftruncate(os.open('f', os.O_WRONLY), 5000)"],
 }
 """Programs that wait for `f`, which is also their standard input, and succeed once it is staged."""
@@ -147,6 +148,16 @@ def test_the_file_and_its_names_can_be_changed_beside_a_waiter(archive: Archive)
         assert process.wait(TIMEOUT) == 0, row
         expected = {"append": DATA + b"more\n", "truncate": DATA[:5000]}.get(waiter, DATA)
         assert (archive.directory(1) / "kept").read_bytes() == expected, row
+
+
+@pytest.mark.parametrize("waiter", ["overwrite", "append", "cached"])
+def test_attributes_from_another_node_arrive_while_a_write_waits(archive: Archive, waiter: str):
+    process = archive.start(waiter)
+    assert archive.run("chmod 700 f; ln f other", 1).wait(TIMEOUT) == 0
+    found = (archive.directory(0) / "f").stat()
+    assert (found.st_mode & 0o777, found.st_nlink, process.poll()) == (0o700, 3, None)
+    archive.stage(0)
+    assert process.wait(TIMEOUT) == 0
 
 
 _READ_ONCE = "import ctypes, os; assert ctypes.CDLL(None).read(os.open('f', 0), ctypes.create_string_buffer(9), 9) == 9"
