@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import cached_property, partial
 from itertools import count, islice
 from typing import TypeVar, TypeVarTuple, Unpack
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -193,6 +194,7 @@ class BlockingNotifications:
         self._notifications = notifications
         # a user can keep directories locked, and the release of a cluster lock cannot do without those for pages
         self._threads, self._page_threads = trio.CapacityLimiter(THREADS), trio.CapacityLimiter(THREADS)
+        self._turns = WeakValueDictionary[object, trio.CapacityLimiter]()
         self._unlimited = trio.CapacityLimiter(math.inf)  # for calls that wait for later ones, or for a user
         self.has_kernel, self.invalidate_attributes = notifications.has_kernel, notifications.invalidate_attributes
 
@@ -248,13 +250,18 @@ class BlockingNotifications:
         await self._send(self._notifications.expire_dentries, names)
 
     async def invalidate_pages(self, pages: Iterable[tuple[int, int, int]]) -> None:
-        """Invalidate pages, each range given by inode number, start and length; dirty ones are written back first."""
+        """Invalidate pages, each range given by inode number, start and length; dirty ones are written back first.
+
+        Calls for the same ranges take turns, even cancelled ones.  They would all block on the same page, and a write
+        that keeps being retried would use up the threads that the release of a cluster lock needs.
+        """
 
         def forget(pages: Iterable[tuple[int, int, int]]) -> None:
             for ino, start, length in pages:
                 self._notifications.invalidate_pages(ino, start, length)
 
-        await offload(forget, pages, limiter=self._page_threads)
+        turn = self._turns.setdefault(ranges := tuple(pages), trio.CapacityLimiter(1))
+        await offload(forget, ranges, limiter=self._page_threads, turn=turn)
 
     async def invalidate_listings(self, dir_inos: Iterable[int]) -> None:
         """Invalidate the listings of directories, which the kernel stores as their pages."""

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import socket
 import struct
+import threading
 
 import pytest
+import trio
+import trio.testing
 
 from scoutfs.mount.fuse import notify
 from scoutfs.mount.fuse.notify import Notifications
@@ -44,3 +47,26 @@ def test_all_notifications_name_inodes_by_node_ids() -> None:
         notifications.drop_directories([7])
         sent = [struct.unpack_from("=Q", kernel.recv(4096), at)[0] for at in (16, 16, 16, 32)]
         assert sent + revalidated == [7 << 32] * 5
+
+
+async def test_abandoned_invalidations_of_a_locked_page_leave_threads_for_others() -> None:
+    unlocked, calls = threading.Event(), []
+
+    class Kernel(Notifications):
+        def invalidate_pages(self, ino: int, start: int, length: int) -> None:
+            calls.append(ino)
+            assert ino != 1 or unlocked.wait(60)
+
+    notifications = notify.BlockingNotifications(Kernel(None))
+    try:
+        async with trio.open_nursery() as nursery:
+            for _ in range(2 * notify.THREADS):
+                nursery.start_soon(notifications.invalidate_pages, [(1, 0, 4096)])
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
+        with trio.fail_after(20):
+            await notifications.invalidate_pages([(2, 0, 4096)])
+    finally:
+        unlocked.set()
+    await notifications.invalidate_pages([(1, 0, 4096)])
+    assert sorted(calls) == [1, 1, 2]
