@@ -192,7 +192,8 @@ def _call(tid: int) -> SystemCall:
     for at in _DESCRIPTOR_ARGUMENTS if text[:1].isdigit() else ():
         with suppress(OSError):
             files.append(_file(tid, int(text.split()[at], 16)))
-    is_elsewhere = len(place) > 1 and not (re.search(rb"fuse|request", place) or _is_page_wait(place))
+    # a kernel that does not show the call, like user-mode Linux, does not show the true place either
+    is_elsewhere = bool(text) and len(place) > 1 and not (re.search(rb"fuse|request", place) or _is_page_wait(place))
     regular = [file for file in files if stat.S_ISREG(file.mode)]
     return SystemCall(
         text,
