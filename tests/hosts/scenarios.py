@@ -478,7 +478,7 @@ def test_multipath_fences_a_path_with_another_key(cluster: Cluster) -> None:
         waiting_write.settimeout(STEP_TIMEOUT)
         assert "Invalid exchange" in waiting_write.makefile().read()
     log = leader.run("journalctl -q -b -t scoutfs -o cat")
-    assert re.findall(rf"also removed key (\w+) .* {rid:016x}", log) == ["0xa2"]
+    assert re.findall(rf"also removed key (\w+): .* {rid:016x}", log) == ["0xa2"]
     lost.connect("cluster", "path1")
     lost.run("while multipath -ll | grep -E 'failed|faulty'; do sleep 1; done; umount /mnt; mount /mnt")
 
