@@ -104,13 +104,21 @@ class FileSizes:
         return found.size_state().set_answered(pid, is_setattr)
 
     @asynccontextmanager
-    async def changing(self, ino: int) -> AsyncIterator[None]:
-        """Let the size grow during a SETATTR or FALLOCATE, which may wait for a mount that waits for this growth."""
+    async def changing(self, ino: int, new_size: int = 0) -> AsyncIterator[None]:
+        """Let the size grow during a SETATTR or FALLOCATE, which may wait for a mount that waits for this growth.
+
+        new_size: that of a truncate, which blocks write-back until its reply
+        Raises OSError (EINTR) if the size can grow only after such a write-back.
+        """
         if not (found := self._known(ino)).is_file:
             yield
             return
         found.size_state().changing(True)
         try:
+            wait: _Wait | None = None
+            while found.size_state().would_expose(new_size):
+                if not await self._step(wait := wait or _Wait(ino, found), Action.WAIT, OVERDUE):
+                    raise InterruptedError(errno.EINTR, os.strerror(errno.EINTR))
             yield
         finally:
             if found.size_state().is_progressing():  # such a step relies on the caller's inode lock

@@ -146,6 +146,10 @@ class KernelSize:
         is_locked = self._is_inode_locked or self._is_changing
         return self._cached_writers > 0 and self._promised < self.size and not is_locked
 
+    def would_expose(self, size: int) -> bool:
+        """Return True if a size could show bytes that the kernel has cleared in a page that is yet to be dropped."""
+        return self._doomed > 0 and size > self._low
+
     def low(self) -> int:
         """Return the least size that the kernel may have."""
         return self._low

@@ -95,7 +95,7 @@ class ReadWriteFiles(FileLookup):
             await self._cache.sizes.use_inode_lock(ino, request.pid)
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         found = self._cache.known(ino)
-        async with self._cache.sizes.changing(ino):
+        async with self._cache.sizes.changing(ino, size or 0):
             inode = await self._set_attributes(ino, new, size, request)
             generation, entry = self._client.generation(ino), attributes_of(inode, 0)
             # a truncate has reported its size itself, and the lock may have moved since

@@ -100,7 +100,7 @@ class Linux:
         self.pages: dict[int, Page] = {}
         self.inode_lock, self.write_back = trio.Semaphore(1), trio.Semaphore(1)
         self.ino = self.size = self.version = 0
-        self.is_unstable = self.has_attributes = False
+        self.is_unstable = self.is_extending = self.has_attributes = False
         self.access = (stat.S_IFREG | 0o644, 0, 0, 1)
         self.stops: dict[tuple[str, str], list[tuple[float, trio.Event]]] = {}
         self.mounted = Mounted(self)
@@ -157,7 +157,7 @@ class Linux:
 
     async def launder(self, thread: Thread, index: int, page: Page) -> None:
         if page.is_dirty:
-            if not self.is_unstable and 0 < (end := self.size - index * PAGE) < PAGE:
+            if not self.is_extending and 0 < (end := self.size - index * PAGE) < PAGE:
                 page.data[end:] = bytes(PAGE - end)  # as in Linux 7.3
             page.is_dirty, data = False, bytes(page.data)
             async with thread.holding(self.write_back):
@@ -285,7 +285,7 @@ class Linux:
         async with thread.holding(self.inode_lock):
             if offset > self.size:
                 await self.truncate_pages(thread, self.size, offset)
-            self.is_unstable = self.size < offset + len(data)
+            self.is_unstable = self.is_extending = self.size < offset + len(data)
             while True:
                 await thread.take((page := self.pages.setdefault(offset // PAGE, Page())).lock)
                 if self.pages.get(offset // PAGE) is page:
@@ -300,7 +300,7 @@ class Linux:
                 page.lock.release()
             await thread.preempt()
             self.write_update_attr(offset + len(data))
-            self.is_unstable = False
+            self.is_unstable = self.is_extending = False
             return sent
 
     async def setattr(self, thread: Thread, **new: int) -> None:
@@ -308,12 +308,17 @@ class Linux:
             if resizes := "size" in new:
                 await thread.take(self.write_back)
             self.is_unstable, version = resizes, self.version
-            entry = await thread.request("setattr", self.ino, **new)
+            try:
+                entry = await thread.request("setattr", self.ino, **new)
+            except Failed:
+                self.is_unstable = False
+                raise
+            finally:
+                if resizes:
+                    self.write_back.release()
             self.has_attributes = version == self.version and entry.attr_timeout > 0
             old_size, self.size, self.version = self.size, entry.st_size, self.version + 1
             self.access = _access(entry)
-            if resizes:
-                self.write_back.release()
             if old_size != entry.st_size:
                 await self.truncate_pages(thread, min(old_size, entry.st_size))
                 await self.invalidate(thread)
@@ -419,6 +424,9 @@ async def running(choices: random.Random) -> AsyncIterator[Linux]:
             linux = Linux(choices, background)
         background.start_soon(linux.mounted.cache.run)
         unseen = mock.AsyncMock(return_value=b"")
-        with mock.patch.object(scheduling, "_read", linux.proc), mock.patch.object(files, "system_call", unseen):
+        with (
+            mock.patch.multiple(scheduling, _read=linux.proc, read_status=lambda tid: linux.proc(tid, "status")),
+            mock.patch.object(files, "system_call", unseen),
+        ):
             yield linux
         background.cancel_scope.cancel()

@@ -292,6 +292,26 @@ async def test_earlier_growth_does_not_undo_a_truncate(file: File, closes: bool,
     assert linux.size == 50
 
 
+@pytest.mark.parametrize("stores", [False, True], ids=["load", "store"])
+async def test_a_truncate_does_not_extend_over_bytes_that_write_back_has_cleared(
+    file: File, stores: bool, autojump_clock
+):
+    linux, mapped = file.linux, (await file.open(os.O_RDWR)).fh
+    await file.elsewhere(write, 10_000, b"y" * 1000)
+
+    async def extend() -> None:
+        if stores:
+            await refused(errno.EINTR, linux.setattr(Thread(linux), size=12_000))
+            assert len(file.contents()) == 11_000
+        await linux.setattr(Thread(linux), size=12_000)
+
+    async with file.during(linux.stop("program", "request", 0.1), extend):
+        linux.stop("invalidate", "start", 0.2)
+        await linux.fault(file.thread, mapped, 9999, stores, ord("s"))
+    expected = b"x" * 9999 + (b"s" if stores else b"x") + b"y" * 1000 + bytes(1000)
+    assert await file.read() == file.contents() == expected
+
+
 async def test_a_late_chmod_clears_no_data_past_the_size_of_a_probe(file: File, autojump_clock):
     linux, mapped = file.linux, (await file.open(os.O_RDWR | os.O_APPEND)).fh
     async with file.during(linux.stop("program", "reply", 0.3), lambda: linux.setattr(Thread(linux), mode=0o600)):
