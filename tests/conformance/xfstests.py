@@ -36,6 +36,7 @@ while (( $# )); do
     shift
 done
 if [[ -z ${{ours:-}} ]]; then exec mount "${{words[@]}}"; fi
+if [[ ${{words[*]}} == *norecovery* ]]; then exec {bin}/mount.scoutfs "${{words[@]}}"; fi
 exec {bin}/mount.scoutfs -o quorum_slot_nr=0,wait=60 "${{words[@]}}"
 """
 UMOUNT = """\
