@@ -10,6 +10,7 @@ DESTDIR ?=
 PYTHON ?=
 ARGS ?=
 BENCH ?=
+SCALE ?= 1
 
 # Tests start hundreds of commands, and each would compile all that it imports.
 export PYTHONDONTWRITEBYTECODE :=
@@ -50,8 +51,8 @@ test: $(ready) ## Run all but the slow tests (those that mount need root); ARGS=
 test-all: $(ready) ## Run the slow tests too (root, 15 minutes)
 	@$(pytest) $(ARGS)
 
-soak: $(ready) ## Run the slow tests, and the randomized ones with large budgets (several hours); SCOUTFS_SEED=2 varies them, ARGS selects tests
-	@SCOUTFS_SOAK=1 $(bin)/pytest -n auto --dist worksteal -o faulthandler_timeout=0 -m "slow or soak or hypothesis" $(ARGS)
+soak: $(ready) ## Run the slow tests, and the randomized ones with large budgets (many hours); SCALE=0.02 shortens them, ARGS selects tests
+	@SCOUTFS_SOAK=$(SCALE) $(bin)/pytest -n auto --dist worksteal -o faulthandler_timeout=0 -m "slow or soak or hypothesis" $(ARGS)
 
 lint: $(ready) ## Check style and types
 	@$(bin)/ruff check $(sources)

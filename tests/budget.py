@@ -1,20 +1,23 @@
 """Budgets of randomised tests: small and fixed for `make test`, large for `make soak`.
 
-`SCOUTFS_SOAK=1` selects the large budgets; `SCOUTFS_SEED` is the first seed of all of them, by default 1.
+`SCOUTFS_SOAK=1` selects the large budgets, and other numbers scale them.
+`SCOUTFS_SEED` is the first seed, by default 1.
 """
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable
-from typing import TypeVar
+from typing import TypeVar, cast
 
 import pytest
 
 _Value = TypeVar("_Value")
 _Test = TypeVar("_Test", bound=Callable[..., object])
 
-SOAK = os.environ.get("SCOUTFS_SOAK", "0") != "0"
+_SCALE = float(os.environ.get("SCOUTFS_SOAK", "0"))
+SOAK = _SCALE > 0
 SEED = int(os.environ.get("SCOUTFS_SEED", "1"))
 
 soak = pytest.mark.soak
@@ -27,7 +30,12 @@ def only_soak(test: _Test) -> _Test:
 
 
 def budget(quick: _Value, long: _Value) -> _Value:
-    """Return `quick` in `make test`, `long` in `make soak`."""
+    """Return `quick` in `make test`, `long` in `make soak`.
+
+    The scale applies to what `long` adds to a count or a duration.  Lists of cases are never shortened.
+    """
+    if isinstance(quick, int | float) and isinstance(long, int | float) and long > quick:
+        return cast(_Value, quick + math.ceil(_SCALE * (long - quick)))
     return long if SOAK else quick
 
 

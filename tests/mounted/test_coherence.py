@@ -18,7 +18,8 @@ from tests.budget import SEED, budget, soak
 from tests.conformance.posix import PROJECT
 from tests.mounted.cluster import DEADLINE, Cluster
 
-BUDGET = budget(["--rounds", "15", "--longest-pause", "0.1"], ["--seconds", "900", "--longest-pause", "12"])
+SECONDS = str(budget(30, 900))
+BUDGET = budget(["--rounds", "15", "--longest-pause", "0.1"], ["--seconds", SECONDS, "--longest-pause", "12"])
 TIMEOUT = budget(280, 2400)
 CLUSTERS = [("fuse", 2), ("fuseblk", 3), *budget([], [("fuse", 3), ("fuseblk", 2)])]
 

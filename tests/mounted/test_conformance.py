@@ -18,6 +18,7 @@ from tests.mounted.cluster import Cluster
 from tests.mounted.memory import memory_mount
 
 OPERATIONS = budget(600, 1500)
+FSX_RUNS = budget([(300, 5)], [(budget(300, 20_000), 2), (budget(300, 1_000_000), 50)])
 FSX_TIMEOUT = budget(200, 14_400)
 STEP = 53
 """One in this many calls runs; a prime number, so that all calls, paths and callers are covered over time."""
@@ -35,7 +36,7 @@ def test_a_file_returns_the_written_data(cluster: Cluster):
 @soak
 @pytest.mark.timeout(FSX_TIMEOUT + 120)
 @pytest.mark.parametrize("fstat", [[], ["--fstat"]], ids=["without fstat", "with fstat"])
-@pytest.mark.parametrize(("count", "switch_every"), budget([(300, 5)], [(20_000, 2), (1_000_000, 50)]))
+@pytest.mark.parametrize(("count", "switch_every"), FSX_RUNS)
 @pytest.mark.slow
 def test_two_mounts_return_the_same_file_contents(cluster: Cluster, count: int, switch_every: int, fstat: list[str]):
     volume = cluster.volume(1, loop=False)

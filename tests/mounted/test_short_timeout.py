@@ -1,7 +1,6 @@
 """The shortest heartbeat timeout gets no healthy host fenced: not by slow storage, and not by an overload.
 
-`SCOUTFS_OVERLOAD_SECONDS` sets the length of the overload.  With `SCOUTFS_OVERLOAD=memory` the test leaves the cores
-to other programs of the machine.  More than 900 s need `-o faulthandler_timeout=0`.
+With `SCOUTFS_OVERLOAD=memory` the test leaves the cores to other programs of the machine.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ from pathlib import Path
 import pytest
 
 from scoutfs.tools.cluster.storage import StorageFault, can_hang
-from tests.budget import only_soak
+from tests.budget import budget, only_soak
 from tests.mounted.cluster import wait_until
 from tests.mounted.hosts import Hosts, hosts_in
 
-SECONDS = float(os.environ.get("SCOUTFS_OVERLOAD_SECONDS", "600"))
+SECONDS = budget(60, 600)
 FILLS_CORES = os.environ.get("SCOUTFS_OVERLOAD") != "memory"
 MEMORY = 256 << 20
 PAUSED = "the lease has expired"

@@ -2,7 +2,7 @@
 
 A fault strikes before or after a chosen request to the target, or some milliseconds later, which is during a change of
 the volume.  Copies are collected at once.  Each file must read as its model on the local filesystem does, on the volume
-and on one that is restored from the target.  SCOUTFS_ARCHIVE_SECONDS sets the duration.
+and on one that is restored from the target.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from pathlib import Path
 import pytest
 
 from scoutfs.host import linux
-from tests.budget import SEED, only_soak
+from tests.budget import SEED, budget, only_soak
 from tests.mounted.archive.servers import Exchange, Proxy, SeaweedFS, credentials
 from tests.mounted.archive.site import CONSTANTS, MIB, Site, read
 from tests.mounted.cluster import cluster_in, wait_until
 from tests.mounted.hosts import Hosts
 
-SECONDS = int(os.environ.get("SCOUTFS_ARCHIVE_SECONDS", "7200"))
+SECONDS = budget(180, 7200)
 PORT, URL, FILES, SIZE_MAX = 9000, "s3://bucket/soak", 40, 4 * MIB
 WAYS = "replace", "rewrite", "overwrite", "append", "direct", "map", "truncate", "fallocate", "punch", "link", "move"
 FAULTS = "power off", "freeze", "kill archiver", "kill target", "drop"
