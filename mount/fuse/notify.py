@@ -42,7 +42,7 @@ _BLOCKED_POLL = 0.001
 LISTING_SIZE = 1 << 40
 """Upper bound in bytes of a cached listing."""
 THREADS = 64
-"""Maximum number of notifications that block at the same time: for pages, and for all else."""
+"""Maximum number of notifications for dentries and inodes that block at the same time."""
 
 Probed = tuple[int, int, int, int, int]
 """Size, mode, owner, group and link count that the kernel has for a file."""
@@ -192,8 +192,7 @@ class BlockingNotifications:
 
     def __init__(self, notifications: Notifications) -> None:
         self._notifications = notifications
-        # a user can keep directories locked, and the release of a cluster lock cannot do without those for pages
-        self._threads, self._page_threads = trio.CapacityLimiter(THREADS), trio.CapacityLimiter(THREADS)
+        self._threads = trio.CapacityLimiter(THREADS)
         self._turns = WeakValueDictionary[object, trio.CapacityLimiter]()
         self._unlimited = trio.CapacityLimiter(math.inf)  # for calls that wait for later ones, or for a user
         self.has_kernel, self.invalidate_attributes = notifications.has_kernel, notifications.invalidate_attributes
@@ -252,8 +251,8 @@ class BlockingNotifications:
     async def invalidate_pages(self, pages: Iterable[tuple[int, int, int]]) -> None:
         """Invalidate pages, each range given by inode number, start and length; dirty ones are written back first.
 
-        Calls for the same ranges take turns, even cancelled ones.  They would all block on the same page, and a write
-        that keeps being retried would use up the threads that the release of a cluster lock needs.
+        These calls share no limit: a user can keep any number of pages locked, and the release of a cluster lock must
+        not queue behind them.  Calls for the same ranges take turns, or each retry of a write would leave a thread.
         """
 
         def forget(pages: Iterable[tuple[int, int, int]]) -> None:
@@ -261,7 +260,7 @@ class BlockingNotifications:
                 self._notifications.invalidate_pages(ino, start, length)
 
         turn = self._turns.setdefault(ranges := tuple(pages), trio.CapacityLimiter(1))
-        await offload(forget, ranges, limiter=self._page_threads, turn=turn)
+        await offload(forget, ranges, limiter=turn)
 
     async def invalidate_listings(self, dir_inos: Iterable[int]) -> None:
         """Invalidate the listings of directories, which the kernel stores as their pages."""

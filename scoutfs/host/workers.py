@@ -68,16 +68,12 @@ async def run_in_thread(function: Callable[..., _Result], *arguments: Any) -> _R
 
 
 async def offload(
-    function: Callable[..., _Result],
-    *arguments: Any,
-    limiter: trio.CapacityLimiter | None = None,
-    turn: trio.CapacityLimiter | None = None,
+    function: Callable[..., _Result], *arguments: Any, limiter: trio.CapacityLimiter | None = None
 ) -> _Result:
     """Run a blocking function in a thread, and return its result.  If the caller is cancelled, the function continues.
 
     limiter: has a token taken until the function ends.  By default each function has its own: calls that hang must not
         hold up others, such as the reads that renew a lease.
-    turn: a further limiter, whose token is taken first
     """
     limiter = _limiter_of(function) if limiter is None else limiter
     task, borrower = trio.lowlevel.current_task(), object()
@@ -88,15 +84,11 @@ async def offload(
         return trio.lowlevel.Abort.SUCCEEDED
 
     def ended(result: Any) -> None:
-        tokens.close()
+        limiter.release_on_behalf_of(borrower)
         if not cancelled:
             trio.lowlevel.reschedule(task, result)
 
-    with contextlib.ExitStack() as taken:
-        for each in filter(None, (turn, limiter)):
-            await each.acquire_on_behalf_of(borrower)
-            taken.callback(each.release_on_behalf_of, borrower)
-        tokens = taken.pop_all()
+    await limiter.acquire_on_behalf_of(borrower)
     start_in_thread(partial(function, *arguments), ended, cancelled)
     return await trio.lowlevel.wait_task_rescheduled(abort)
 

@@ -49,24 +49,25 @@ def test_all_notifications_name_inodes_by_node_ids() -> None:
         assert sent + revalidated == [7 << 32] * 5
 
 
-async def test_abandoned_invalidations_of_a_locked_page_leave_threads_for_others() -> None:
-    unlocked, calls = threading.Event(), []
+async def test_abandoned_invalidations_of_locked_pages_leave_threads_for_others() -> None:
+    locked, unlocked, calls = range(3, 3 + 2 * notify.THREADS), threading.Event(), []
 
     class Kernel(Notifications):
         def invalidate_pages(self, ino: int, start: int, length: int) -> None:
             calls.append(ino)
-            assert ino != 1 or unlocked.wait(60)
+            assert ino not in locked or unlocked.wait(60)
 
     notifications = notify.BlockingNotifications(Kernel(None))
     try:
         async with trio.open_nursery() as nursery:
-            for _ in range(2 * notify.THREADS):
-                nursery.start_soon(notifications.invalidate_pages, [(1, 0, 4096)])
+            for ino in [*locked] * 3:
+                nursery.start_soon(notifications.invalidate_pages, [(ino, 0, 4096)])
             await trio.testing.wait_all_tasks_blocked()
             nursery.cancel_scope.cancel()
         with trio.fail_after(20):
             await notifications.invalidate_pages([(2, 0, 4096)])
     finally:
         unlocked.set()
-    await notifications.invalidate_pages([(1, 0, 4096)])
-    assert sorted(calls) == [1, 1, 2]
+    for ino in locked:
+        await notifications.invalidate_pages([(ino, 0, 4096)])
+    assert sorted(calls) == sorted([2, *locked, *locked])
