@@ -42,7 +42,7 @@ class Run:
         self.versions: list[tuple[float, bytes]] = []
         self.changes: list[list[float]] = []
         self.checks: list[Callable[[], None]] = []
-        self.shrinks_here = self.may_interrupt = self.may_block_write_back = False
+        self.shrinks_here = self.may_interrupt = False
         self.punched = range(0)
         self.cleared = frozenset[int]()
         """Bytes that another mount has written during their punch: the cache may show zeros for a moment."""
@@ -59,7 +59,6 @@ class Run:
         needed[os.O_RDWR] = not {"write", "store", "allocate", "punch"}.isdisjoint(programs)
         for flags in filter(needed.get, needed):
             self.handles[flags] = (await operations.open(linux.ino, flags, CALLER)).fh
-        self.may_block_write_back = {"store", "append_elsewhere"} <= set(programs)
         attempt = client._attempt
 
         def recorded(*arguments: Any) -> Any:
@@ -200,8 +199,8 @@ class Run:
             try:
                 await self.linux.setattr(thread, size=size)
             except Failed as error:
-                # it has blocked the write-back of a page that another node has appended to
-                if error.errno != errno.EINTR or not self.may_block_write_back:
+                has_blocked_write_back = not self.linux.write_back.value  # a waiter has taken over
+                if error.errno != errno.EINTR or not has_blocked_write_back:
                     raise
 
     async def allocate(self, thread: Thread) -> None:
