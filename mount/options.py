@@ -325,8 +325,6 @@ def check_combination(options: MountOptions) -> None:
     if options.norecovery and options.is_member:
         text = f"norecovery with quorum_slot_nr={options.slot}: a mount without a cluster cannot be a quorum member"
         raise OptionError(f"{text}: remove one of them")
-    if options.local_lock and options.lost_lock_signal is not None:
-        raise OptionError("lost_lock_signal with local_lock: the mount does not see local locks: remove one of them")
 
 
 def split_options(text: str) -> Iterator[str]:

@@ -71,6 +71,15 @@ groups:
           summary: "{{ $labels.address }} was fenced from ScoutFS volume {{ $labels.fsid }}"
           description: "Its unsynced changes are lost. scoutfs status shows the cause."
 
+      - alert: ScoutfsLostLockHeld
+        expr: scoutfs_lost_lock_holder > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Process {{ $labels.pid }} ({{ $labels.command }}) keeps {{ $labels.mountpoint }} on {{ $labels.instance }} from rejoining"
+          description: "The node was fenced, and the process still relies on a file lock. Stop it and its children; the node then rejoins by itself."
+
       - alert: ScoutfsDamage
         expr: increase(scoutfs_request_errors_total{reason="damage"}[1h]) > 0
         labels:

@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from scoutfs.mount.control.tree import ControlTree, Directory
+from scoutfs.mount.file_locks.lost import Holder
 from scoutfs.mount.kernel_cache.inodes import CachedInodes, KernelInodeCache
 from scoutfs.mount.session.dispatch import Operations
 from scoutfs.mount.session.lost_changes import LostChanges
@@ -42,6 +43,7 @@ class Legacy:
     fences: number of lives that have ended
     last: time in seconds since 1970, reason and loss of the last end
     pause: seconds for which the mount has waited on purpose before it rejoined last
+    lock_holders: processes that keep the mount from rejoining at present
     """
 
     tree: ControlTree = field(default_factory=lambda: ControlTree(Directory(dict)))
@@ -50,6 +52,7 @@ class Legacy:
     fences: int = 0
     last: tuple[float, str, Loss] | None = None
     pause: float = 0.0
+    lock_holders: list[Holder] = field(default_factory=list)
     _inodes: CachedInodes | None = None
     _retired: Counter[int] = field(default_factory=Counter)
     _last_handle: int = 0
@@ -76,9 +79,10 @@ class Legacy:
     def fields(self) -> dict[str, Any]:
         """Return the group `fenced` of `.scoutfs/metrics`."""
         if self.last is None:
-            return {"count": 0, "last": None}
+            return {"count": 0, "last": None, "lock_holders": []}
         at, reason, loss = self.last
         return {
             "count": self.fences,
             "last": {"time": round(at, 3), "reason": reason, "loss": str(loss)} | asdict(loss),
+            "lock_holders": [holder._asdict() for holder in self.lock_holders],
         }

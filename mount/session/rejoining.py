@@ -9,7 +9,6 @@ import errno
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from functools import partial
 
 import trio
 
@@ -18,13 +17,12 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.rejoining import VOTE_TIMEOUT, next_pause
 from scoutfs.files.inode import SIZE_MAX
 from scoutfs.format.block import FormatError
-from scoutfs.format.file_locks import Lock
 from scoutfs.host.workers import offload
 from scoutfs.log import RepeatFilter
 from scoutfs.mount.control.state import MountView
-from scoutfs.mount.file_locks.lost import signal_holders
+from scoutfs.mount.file_locks.lost import LostLocks, holders_text
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
-from scoutfs.mount.host.threads import all_threads, in_own_thread
+from scoutfs.mount.host.threads import all_threads
 from scoutfs.mount.session.attached import Attached
 from scoutfs.mount.session.dispatch import Operations
 from scoutfs.mount.session.legacy import Legacy, Loss
@@ -38,6 +36,8 @@ RETRY_INTERVAL = 1.0
 """Seconds between two attempts to open the devices."""
 PAGES_TIMEOUT = 10.0
 """Seconds for the kernel to drop the pages of open files: a user can keep a page locked."""
+HOLDERS_INTERVAL = 2.0
+"""Seconds between two searches for the holders of lost file locks, each of which reads all descriptors of the host."""
 _DETACHED = "its directory was unmounted: stop the programs that still use it"
 
 
@@ -59,15 +59,15 @@ class Rejoining:
         self._view, self._operations, self._writing, self._legacy = view, operations, writing, legacy
         self._attached, self._successor, self._options = attached, successor, view.options.given
         self._begun = trio.current_time()
-        self._locks: list[Lock] = []
+        file_locks = None if writing is None else writing.file_locks
+        self._granted_locks = None if file_locks is None else file_locks.state.granted
+        self._lost_locks = LostLocks(attached.device, self._granted_locks, operations.open_files)
 
     def ended(self, reason: str) -> str:
         """Record what the life has lost; return the line for the log."""
         unsynced = set[int]() if self._writing is None else self._writing.unsynced_inodes()
-        if self._writing is not None and self._writing.file_locks is not None:
-            table = self._writing.file_locks.state.table
-            self._locks = [lock for ino in table.held for lock in table.of_file(ino)]
-        loss = Loss(len(unsynced), len(self._operations.open_files()), len(self._locks))
+        locks = [] if self._granted_locks is None else self._granted_locks()
+        loss = Loss(len(unsynced), len(self._operations.open_files()), len(locks))
         self._legacy.ended(reason, loss)
         self._legacy.lost_changes.fenced(tid for _, tid in all_threads())
         for ino in unsynced:
@@ -77,10 +77,9 @@ class Rejoining:
 
     async def signal_lock_holders(self) -> None:
         """Send the signal of the option `lost_lock_signal`, after `ended`."""
-        if (number := self._options.lost_lock_signal) is not None and self._locks:
-            pids = await in_own_thread(partial(signal_holders, self._locks, self._attached.device, number))
-            names = ", ".join(map(str, pids)) or "no process that this mount can see"
-            self._view.log(logging.WARNING, f"sent {number.name} for the lost file locks to {names}")
+        number = self._options.lost_lock_signal
+        if number is not None and (signaled := await self._lost_locks.signal_holders(number)):
+            self._view.log(logging.WARNING, f"sent {number.name} for the lost file locks to {holders_text(signaled)}")
 
     async def next_life(self, stop_writers: Callable[[], Awaitable[None]], *, is_member: bool) -> Life:
         """Wait until the mount may join the cluster again, and return its next life.
@@ -95,6 +94,8 @@ class Rejoining:
         await stop_writers()
         while volume.meta.health.pending or volume.data.health.pending:
             await trio.sleep(POLL_INTERVAL)
+        # Before the inodes are retired: Linux does not tell us when a process closes a descriptor of a retired one.
+        await self._await_lock_holders()
         self._waits("for the kernel to drop its caches")
         await self._drop_caches()
         self._waits("for the leader to reclaim it")
@@ -106,6 +107,8 @@ class Rejoining:
         self._waits("for its devices")
         failures = RepeatFilter(self._view.log)
         while True:
+            # again: where Linux keeps the locks, it grants them even now
+            await self._await_lock_holders()
             try:
                 if not self._attached.may_be_shown():
                     raise ScoutfsError(_DETACHED, errno.ENOENT)
@@ -114,6 +117,26 @@ class Rejoining:
                 self._waits(f"for its devices: {error}")
                 failures.changed("rejoin", logging.INFO, f"cannot rejoin yet, retrying: {error}")
             await trio.sleep(RETRY_INTERVAL)
+
+    async def _await_lock_holders(self) -> None:
+        """Wait until no program believes that it holds a lock, and meanwhile name those that do.
+
+        Such a program would open files by name on the next life, and change them under the lock's present holder.
+        """
+        messages = RepeatFilter(self._view.log)
+        search_at = -math.inf
+        while not await self._lost_locks.are_given_up():
+            if trio.current_time() >= search_at:
+                holders = self._legacy.lock_holders = await self._lost_locks.holders()
+                text = (
+                    "for programs to give up their lost file locks; stop these processes and their children, and the"
+                    f" node rejoins by itself: {holders_text(holders)}"
+                )
+                self._waits(text)
+                messages.changed("locks", logging.WARNING, f"cannot rejoin yet: waiting {text}")
+                search_at = trio.current_time() + HOLDERS_INTERVAL
+            await trio.sleep(POLL_INTERVAL)
+        self._legacy.lock_holders = []
 
     async def _drop_caches(self) -> None:
         """Leave the kernel nothing that the next life would take for its own."""

@@ -88,6 +88,10 @@ class MountLocks:
             self.cancel(request)
             self._restore(lock, others)
 
+    def granted(self) -> list[Lock]:
+        """Return the locks that programs have been granted and have not released, even if the node has lost them."""
+        return [lock for ino in self._told.held for lock in self._told.of_file(ino)]
+
     def uses(self, ino: int) -> bool:
         """Return True if the mount has a lock on a file, or a pending request."""
         return ino in self.table.held or ino in self._pending

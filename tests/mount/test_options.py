@@ -151,8 +151,6 @@ def test_lost_lock_signal():
     assert parse_options("").lost_lock_signal is None
     assert {parse_options(f"lost_lock_signal={name}").lost_lock_signal for name in ("TERM", "sigterm", "15")} == {15}
     assert refusal("lost_lock_signal=0").startswith('invalid lost_lock_signal value "0"')
-    with pytest.raises(OptionError, match="lost_lock_signal with local_lock"):
-        check_combination(parse_options("local_lock,lost_lock_signal=TERM"))
 
 
 def test_foreground_and_allow_other():

@@ -16,7 +16,6 @@ import pytest
 from scoutfs.format import ioctl as abi
 from scoutfs.ioctl.client import MountedPath
 from scoutfs.tools.cluster.storage import StorageFault
-from tests.budget import only_soak
 from tests.mounted.cluster import Mount, Scenarios, at_once, wait_until
 from tests.mounted.hosts import Hosts
 from tests.mounted.test_file_handles import opened
@@ -28,6 +27,7 @@ NO_COMMITS = {
 }
 PAGE = 4096
 FLOCK = "__import__('fcntl').flock(fd, 6)"
+UNLOCK = "__import__('fcntl').flock(fd, 8)"
 
 
 def fence(hosts: Hosts, nr: int) -> str:
@@ -49,6 +49,11 @@ def children_of(pid: int) -> set[int]:
 
 def fenced(mount: Mount) -> dict:
     return json.loads(mount.read("metrics"))["fenced"]
+
+
+def await_holders(mount: Mount, *pids: int) -> None:
+    """Wait until a fenced node names exactly these processes as the holders of its lost locks."""
+    wait_until(lambda: {each["pid"] for each in fenced(mount)["lock_holders"]} == {*pids}, f"the holders {pids}", 60)
 
 
 def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
@@ -79,6 +84,8 @@ def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
         (other / "removed").unlink()
         (other / "new").write_bytes(b"new")
         (other / "read").write_bytes(b"b" * PAGE)
+        await_holders(mount, locker.process.pid)
+        assert locker(UNLOCK) == "None"
         await_rejoin(mount, rid)
 
         # before any lookup of its name, and while an old descriptor is open
@@ -251,7 +258,7 @@ def test_a_fenced_mount_rejoins(make_hosts: Callable[..., Hosts], scenarios: Sce
     )
 
 
-@only_soak
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scenario",
     [

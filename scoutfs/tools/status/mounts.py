@@ -100,6 +100,11 @@ class MountState:
         """Time, reason and losses of the last fence of the mount itself, empty if there was none."""
         return (self.metrics.get("fenced") or {}).get("last") or {}
 
+    @property
+    def lock_holders(self) -> list[dict[str, Any]]:
+        """`pid` and `command` of each process whose lost file locks keep the node from rejoining."""
+        return (self.metrics.get("fenced") or {}).get("lock_holders") or []
+
     def number(self, group: str, name: str) -> float | None:
         """Return a number of the metrics, None if the mount does not have it."""
         found = (self.metrics.get(group) or {}).get(name)

@@ -1,0 +1,74 @@
+"""Processes of the host as /proc shows them: their relatives, names, users and local file locks.
+
+The functions block.  A process that has exited or is hidden gives an empty result.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from scoutfs.host.scheduling import read_status
+
+_LOCK = re.compile(rb"\b(?:POSIX|FLOCK|OFDLCK) .* (\w+):(\w+):(\d+) ")
+"""Major and minor number in hexadecimal, and the inode number, in a line of /proc/locks."""
+
+
+def other_pids() -> list[int]:
+    """Return the PIDs of all processes, except init and this one."""
+    pids = (int(name) for name in os.listdir("/proc") if name.isdecimal())
+    return [pid for pid in pids if pid not in (1, os.getpid())]
+
+
+def lineage(tid: int) -> Iterator[int]:
+    """Yield the PID of a thread's process, then those of its parent and of the further ancestors."""
+    status = read_status(tid)
+    yield from _numbers(status, b"Tgid")
+    while (parents := _numbers(status, b"PPid")) and parents[0]:
+        yield parents[0]
+        status = read_status(parents[0])
+
+
+def children_of(pid: int) -> set[int]:
+    """Return the PIDs of the children of a process."""
+    with suppress(OSError):
+        tids = os.listdir(f"/proc/{pid}/task")
+        return {int(child) for tid in tids for child in _read(f"/proc/{pid}/task/{tid}/children").split()}
+    return set()
+
+
+def name_of(pid: int) -> str:
+    """Return the name of a process, with "?" for each unprintable character: its user chooses it."""
+    name = _read(f"/proc/{pid}/comm").removesuffix(b"\n").decode(errors="replace")
+    return "".join(character if character.isprintable() else "?" for character in name)
+
+
+def users_of(pid: int) -> set[int]:
+    """Return the real and the saved user ID of a process, which decide who may signal it (kill(2))."""
+    return set(_numbers(read_status(pid), b"Uid")[::2])
+
+
+def locked_inodes(device: str) -> set[int]:
+    """Return the inodes of the filesystem "MAJOR:MINOR" on which Linux keeps a file lock, or has a waiter for one."""
+    found = _LOCK.findall(_read("/proc/locks"))
+    return {int(ino) for major, minor, ino in found if f"{int(major, 16)}:{int(minor, 16)}" == device}
+
+
+def shows_lock(pid: int, fd: int) -> bool:
+    """Return True if a process holds a file lock that Linux keeps through a descriptor."""
+    return _LOCK.search(_read(f"/proc/{pid}/fdinfo/{fd}")) is not None
+
+
+def _numbers(status: bytes, field: bytes) -> list[int]:
+    found = re.search(rb"\n%s:([\t\d]+)" % field, status)
+    return [] if found is None else [int(number) for number in found[1].split()]
+
+
+def _read(path: str) -> bytes:
+    try:
+        return Path(path).read_bytes()
+    except OSError:
+        return b""

@@ -1,0 +1,117 @@
+"""A fenced node does not rejoin while a program believes that it holds a lock (docs/design.md#lost-file-locks)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import signal
+import sqlite3
+import subprocess
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from tests.mounted.cluster import Mount, at_once, wait_until
+from tests.mounted.hosts import Hosts
+from tests.mounted.test_leases import programs_on
+from tests.mounted.test_rejoining import FLOCK, QUICK, await_holders, await_rejoin, fence
+
+LOCKF = "__import__('fcntl').lockf(fd, 6)"
+
+
+@pytest.fixture
+def hosts(make_hosts: Callable[..., Hosts]) -> Hosts:
+    """A leader and a client, which are not mounted yet."""
+    made = make_hosts("hosts", 1, 1)
+    made.set_constants(QUICK)
+    return made
+
+
+def mounted(hosts: Hosts, *options: str) -> tuple[Mount, Mount]:
+    """Return the leader, and the client with the given options."""
+    at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60", *options))
+    return hosts.mounts[0], hosts.mounts[1]
+
+
+@contextlib.contextmanager
+def job(*command: object) -> Iterator[tuple[subprocess.Popen[str], int]]:
+    """Yield a command that has printed a PID, and that PID.  All its processes are killed afterwards."""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(list(map(str, command)), text=True, start_new_session=True, **pipes) as process:
+        try:
+            yield process, int(process.stdout.readline())
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def test_an_idle_transaction_cannot_undo_the_commit_of_a_healthy_host(hosts: Hosts) -> None:
+    healthy, victim = mounted(hosts)
+    with contextlib.closing(sqlite3.connect(healthy.directory / "db", isolation_level=None, timeout=60)) as db:
+        db.executescript("create table t (id integer primary key, v); insert into t values (1, 'first')")
+        with programs_on(hosts) as start:
+            program = start(victim.directory)
+            program("globals().update(db=__import__('sqlite3').connect(path + '/db', isolation_level=None))")
+            program("globals().update(Error=__import__('sqlite3').Error)")
+            assert program("db.execute('begin exclusive').execute('select count(*) from t').fetchall()") == "[(1,)]"
+            rid = fence(hosts, 1)
+            db.execute("begin immediate")
+            db.executemany("insert into t (v) values (?)", [("x" * 200,)] * 500)
+            db.execute("commit")
+
+            pid = program.process.pid
+            await_holders(victim, pid)
+            remedy = rf"lost file locks; stop these processes .*: {pid} \(python"
+            assert re.search(remedy, victim.log())
+            assert re.search(remedy, hosts.scoutfs(1, "status", "--timeout", "60").stdout)
+            metrics = hosts.scoutfs(1, "metrics", "--timeout", "60").stdout
+            assert re.search(rf'scoutfs_lost_lock_holder\{{.*pid="{pid}".*\}} 1', metrics)
+            assert victim.rid == rid
+
+            update = "db.execute('update t set v = 0'); db.execute('commit')"
+            program(f"exec(\"with __import__('contextlib').suppress(Error): {update}\")")
+            assert program("db.close()") == "None"
+            await_rejoin(victim, rid)
+        assert db.execute("select count(*) from t where v != 0").fetchall() == [(501,)]
+
+
+@pytest.mark.parametrize("options", [(), ("local_lock",)], ids=["cluster locks", "local locks"])
+def test_the_node_waits_for_the_last_lock(hosts: Hosts, options: tuple[str, ...]) -> None:
+    _, mount = mounted(hosts, *options)
+    paths = [mount.directory / name for name in ("closed", "killed", "inherited")]
+    for path in paths:
+        path.touch()
+    inheriting = ("sh", "-c", 'exec 9> "$0"; flock 9; echo $$; read line', paths[2])
+    with programs_on(hosts) as start, job(*inheriting) as (shell, _):
+        closing, killed = start(paths[0], os.O_RDWR), start(paths[1], os.O_RDWR)
+        on_directory = start(mount.directory)
+        assert (closing(LOCKF), killed(FLOCK), on_directory(FLOCK)) == ("None", "None", "None")
+        # a duplicate keeps the file open, so only the close of the descriptor shows that the lock has ended
+        closing("os.dup(fd)")
+        rid = fence(hosts, 1)
+        await_holders(mount, closing.process.pid, killed.process.pid, shell.pid)
+        closing("os.close(fd)")
+        await_holders(mount, killed.process.pid, shell.pid)
+        killed.process.kill()
+        await_holders(mount, shell.pid)
+        assert mount.rid == rid
+        shell.stdin.close()
+        await_rejoin(mount, rid)
+        await_holders(mount)
+
+
+def test_the_node_waits_for_the_children_of_a_signaled_holder(hosts: Hosts) -> None:
+    _, mount = mounted(hosts, "lost_lock_signal=TERM")
+    under_lock = ("flock", "--shared", "--close", mount.directory / "lock", "sh", "-c")
+    with (
+        job(*under_lock, "echo $$; read line") as (obedient, _),
+        job(*under_lock, "trap '' TERM; echo $$; read line") as (stubborn, survivor),
+    ):
+        rid = fence(hosts, 1)
+        assert (obedient.wait(60), stubborn.wait(60)) == (-signal.SIGTERM, -signal.SIGTERM)
+        await_holders(mount, survivor)
+        wait_until(lambda: f"{survivor} (sh)" in mount.read("waiting"), "the name of the child")
+        assert mount.rid == rid
+        stubborn.stdin.close()
+        await_rejoin(mount, rid)
