@@ -29,8 +29,8 @@ from scoutfs.mount.fuse.statfs import ReportedSpace, statvfs_of
 from scoutfs.mount.host.credentials import known_caller
 from scoutfs.mount.host.direct_replies import DirectReplies
 from scoutfs.mount.host.threads import process_of
+from scoutfs.mount.readwrite.lost_changes import LostChanges
 from scoutfs.mount.session.inflight import InflightRequests
-from scoutfs.mount.session.lost_changes import LostChanges
 from scoutfs.mount.session.syncing import commit_in_time
 from scoutfs.storage.device import DeviceError
 

@@ -10,8 +10,8 @@ from typing import Any
 from scoutfs.mount.control.tree import ControlTree, Directory
 from scoutfs.mount.file_locks.lost import Holder
 from scoutfs.mount.kernel_cache.inodes import CachedInodes, KernelInodeCache
+from scoutfs.mount.readwrite.lost_changes import LostChanges
 from scoutfs.mount.session.dispatch import Operations
-from scoutfs.mount.session.lost_changes import LostChanges
 
 
 @dataclass(frozen=True, slots=True)
