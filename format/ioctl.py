@@ -154,6 +154,8 @@ LISTEN = _request(140, IN | OUT, *_u64("serial rows room"))
 FAIL_WAITERS = _request(141, IN, *_u64("ino ops"), "error" / Int8ul, _pad(7))
 SET_INODE_ATTR_X = _request(142, IN, *_ATTR_X[:2], "ino" / Int64ul, *_ATTR_X[3:])
 """`ino` takes the place of `meta_seq`, which cannot be set."""
+COMMIT = _request(143, 0, _pad(8))
+"""SYNC without the report of lost changes."""
 
 FITRIM = Ioctl(0xC0185879, FixedStruct(*_u64("start length minimum")))
 """Request of Linux for fstrim(8), in bytes."""

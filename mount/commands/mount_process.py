@@ -94,14 +94,15 @@ class MountProcess:
         for handle in self._handles:
             os.close(handle)
 
-    def follow(self, say: Callable[[str], None]) -> None:
-        """Pass messages of the leaving mount process to `say`, until it ends."""
+    def follow(self, say: Callable[[str], None], warn: Callable[[str], None]) -> None:
+        """Pass on the messages of the leaving mount process until it ends: its reasons for waiting, and warnings."""
         if self._socket is None:
             return
         self._socket.settimeout(None)
         with contextlib.suppress(OSError, LinkError):
-            for _, text in entries_of(self._socket):
-                say(" ".join(str(text).splitlines()))
+            for kind, text in entries_of(self._socket):
+                show = warn if kind == "warn" else say
+                show(" ".join(str(text).splitlines()))
 
     def abandon(self) -> bool:
         """Ask the mount process to abandon the mount; return False if it cannot be reached."""

@@ -269,7 +269,7 @@ def _leave(mounted: MountEntry, line: UmountCommandLine, *, has_bind_mounts: boo
         if bind_mounts:
             return
         with _reasons_to_wait(target, _TOGETHER_TIMEOUT if len(line.targets) > 1 else 0.0) as say:
-            process.follow(say)
+            process.follow(say, partial(_warn, target))
             process.await_end(None)
 
 
@@ -318,7 +318,7 @@ def _resume(given: str, line: UmountCommandLine) -> None:
                 process.kill()
                 process.await_end(ANSWER_TIMEOUT)
             else:
-                process.follow(lambda text: _print(target, f"waits: {text}"))
+                process.follow(lambda text: _print(target, f"waits: {text}"), partial(_warn, target))
                 process.await_end(None)
 
 
@@ -340,6 +340,10 @@ def _force(target: str, line: UmountCommandLine) -> None:
     mounted = mounted_at(target)
     if mounted is not None and mounted.is_scoutfs:
         syscalls.detach(target, lazy=True, force=True)
+
+
+def _warn(target: str, text: str) -> None:
+    _print(target, f"warning: {text}")
 
 
 def _print(target: str, text: str) -> None:

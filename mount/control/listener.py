@@ -5,7 +5,7 @@ A command sends one entry (`scoutfs.host.lines`):
 | kind | the mount answers |
 |---|---|
 | `order` | `say` with each reason for waiting, then `done`, or `refused` with an errno and a text |
-| `follow` | `say` with each reason why it cannot leave; the connection ends with the mount process |
+| `follow` | `say` with each reason why it cannot leave; `warn` at the end; the connection ends with the process |
 | `abandon` | nothing: it ends without further writes |
 """
 
@@ -49,6 +49,7 @@ class ControlListener:
     ) -> None:
         self._obey, self._ending, self._abandon, self._followed = obey, ending, abandon, followed
         self._followers: set[trio.MemorySendChannel[str]] = set()
+        self._follower_pids: dict[trio.SocketStream, int] = {}
         self._last = ""
         self.has_followers = trio.Event()
         """Set while a command follows; replaced when the last one has gone."""
@@ -61,13 +62,20 @@ class ControlListener:
             with contextlib.suppress(trio.WouldBlock):
                 follower.send_nowait(text)
 
+    def warn(self, text: str, is_concerned: Callable[[int], bool]) -> None:
+        """Send a last text, without waiting, to each command that follows and whose PID it concerns."""
+        for stream, pid in self._follower_pids.items():
+            if is_concerned(pid):
+                with contextlib.suppress(OSError):
+                    os.write(stream.socket.fileno(), encode("warn", text))
+
     async def serve(self, sock: socket.socket) -> None:
         """Accept on a listening socket until cancelled."""
         await trio.serve_listeners(self._accepted, [trio.SocketListener(trio.socket.from_stdlib_socket(sock))])
 
     async def _accepted(self, stream: trio.SocketStream) -> None:
         async with stream, trio.open_nursery() as nursery:
-            _, uid, _ = _PEER.unpack(stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
+            pid, uid, _ = _PEER.unpack(stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
             if uid not in (0, os.geteuid()):
                 return
             with contextlib.suppress(LinkError):
@@ -76,7 +84,7 @@ class ControlListener:
                     self._abandon()
                 elif kind == "follow":
                     nursery.start_soon(self._followed)
-                    nursery.start_soon(self._tell, stream)
+                    nursery.start_soon(self._tell, stream, pid)
                     await receive(stream, LinkDecoder())
                 elif kind == "order" and not self._ending.is_set():
                     nursery.start_soon(self._cancel_at_end, nursery.cancel_scope)
@@ -97,11 +105,12 @@ class ControlListener:
         await self._ending.wait()
         scope.cancel()
 
-    async def _tell(self, stream: trio.SocketStream) -> None:
+    async def _tell(self, stream: trio.SocketStream, pid: int) -> None:
         follower, texts = trio.open_memory_channel[str](100)
         if self._last:
             follower.send_nowait(self._last)
         self._followers.add(follower)
+        self._follower_pids[stream] = pid
         self.has_followers.set()
         try:
             with contextlib.suppress(LinkError):
@@ -109,6 +118,7 @@ class ControlListener:
                     await _say(stream, text)
         finally:
             self._followers.remove(follower)
+            del self._follower_pids[stream]
             if not self._followers:
                 self.has_followers = trio.Event()
 

@@ -31,6 +31,12 @@ _TRUNCATE = {"x86_64": 76, "aarch64": 45, "riscv64": 45, "loongarch64": 45, "ppc
 """Number of truncate(2); the next one is ftruncate(2)."""
 _WRITES = {"x86_64": (1, 18, 20, 40, 209, 275, 296, 326, 328), "aarch64": (2, 64, 66, 68, 70, 71, 76, 285, 287)}
 """Numbers of write(2) and its variants, io_submit(2), sendfile(2), splice(2) and copy_file_range(2)."""
+_SILENT_SYNCS = {
+    "x86_64": (162, 165, 166, 431),
+    **dict.fromkeys(("aarch64", "riscv64", "loongarch64"), (81, 40, 39, 431)),
+    **dict.fromkeys(("ppc64le", "s390x"), (36, 21, 52, 431)),
+}
+"""Numbers of sync(2), mount(2), umount2(2) and fsconfig(2), which sync a filesystem and drop its error."""
 _LIBC = ctypes.CDLL(None)
 _AT_STATX_DONT_SYNC, _STATX_INO = 0x4000, 0x100
 _STATX = struct.Struct("=28xH2xQ96xII112x")
@@ -138,6 +144,11 @@ def is_write(call: bytes) -> bool:
     return bool(call) and int(call.split()[0]) in _WRITES.get(os.uname().machine, ())
 
 
+def ignores_sync_errors(call: bytes) -> bool:
+    """Return True if a `system_call` is known to sync a filesystem without returning the error of that."""
+    return bool(call) and int(call.split()[0]) in _SILENT_SYNCS.get(os.uname().machine, ())
+
+
 def has_ended(tid: int) -> bool:
     """Return True if a thread of this pid namespace does not exist any more, or is a zombie."""
     try:
@@ -145,11 +156,6 @@ def has_ended(tid: int) -> bool:
     except OSError as error:
         return isinstance(error, ProcessLookupError)
     return b"\nState:\tZ" in read_status(tid)
-
-
-def process_of(tid: int) -> int:
-    """Return the PID of a thread, 0 if it cannot be seen."""
-    return int(found[1]) if (found := re.search(rb"\nTgid:\t(\d+)", read_status(tid))) else 0
 
 
 def may_write(tid: int, ino: int) -> bool:

@@ -95,7 +95,7 @@ class CallingThread:
 
     def __init__(self, host: Callers, request: Request) -> None:
         self._host, self._request = host, request
-        self._tid = request.pid if host.has_proc else 0
+        self.tid = request.pid if host.has_proc else 0
         self._blocked: Worker | None = None
 
     @property
@@ -129,14 +129,14 @@ class CallingThread:
 
     @cached_property
     def _proven(self) -> Caller | None:
-        found = proven_caller(self._request) if self._tid else None
+        found = proven_caller(self._request) if self.tid else None
         self._need_waiting()
         return found
 
     async def read(self, address: int, size: int, refused_flags: int = 0) -> Buffer:
         """Return up to 1 MiB of its memory.  Raises EINVAL if the descriptor of the call has one of `refused_flags`."""
         async with self._worker() as worker:
-            await worker.run("copy", self._tid, address, size, False, refused_flags)
+            await worker.run("copy", self.tid, address, size, False, refused_flags)
             return worker.copied(size)
 
     async def write(self, address: int, data: bytes) -> None:
@@ -145,7 +145,7 @@ class CallingThread:
             async with self._worker() as worker:
                 size = min(callers.SHARED_SIZE, len(data) - at)
                 worker.shared[:size] = data[at : at + size]
-                await worker.run("copy", self._tid, address + at, size, True, 0)
+                await worker.run("copy", self.tid, address + at, size, True, 0)
 
     async def need_writable_mount(self) -> None:
         """Raise EROFS if the descriptor of the call is on a read-only bind mount, which the request does not show."""
@@ -167,14 +167,14 @@ class CallingThread:
 
     async def _writable_inode(self, fd: int | None) -> int | None:
         async with self._worker() as worker:
-            ino, is_read_only = await worker.run("describe", self._tid, fd, self._host.device) or (None, False)
+            ino, is_read_only = await worker.run("describe", self.tid, fd, self._host.device) or (None, False)
         if is_read_only:
             raise ScoutfsError("the file is on a read-only mount", errno.EROFS)
         return ino
 
     @asynccontextmanager
     async def _worker(self) -> AsyncIterator[Worker]:
-        if not self._tid:
+        if not self.tid:
             raise self._host.out_of_reach()
         worker = await self._host.workers.take()
         try:

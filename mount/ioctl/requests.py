@@ -17,6 +17,7 @@ from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.ioctl import archive, attributes, by_number, indexes, inodes, volume
 from scoutfs.mount.ioctl.call import Call, MountParts
 from scoutfs.mount.ioctl.caller import Callers
+from scoutfs.mount.readwrite.loss_reports import LOSS_TEXT, ChangesLost
 
 _TEXT_MAX = 1000
 """Maximum length in bytes of the reason for a refusal."""
@@ -86,6 +87,7 @@ _TABLE = (
     _Row(abi.GET_SPACE, _anyone, volume.space),
     _Row(abi.GROW, _administrator, volume.grow),
     _Row(abi.SYNC, _anyone, volume.sync),
+    _Row(abi.COMMIT, _anyone, volume.commit),
     _Row(abi.GET_ITEMS, _administrator, by_number.get_items),
     _Row(abi.SET_HIDDEN, _administrator, by_number.for_inode(by_number.set_hidden)),
     _Row(abi.RELEASE_INODE, _administrator, by_number.for_inode(archive.release)),
@@ -133,12 +135,19 @@ async def _serve_envelope(call: Call) -> None:
             raise ScoutfsError("unknown request: the mount process runs a different version", errno.ENOTTY)
         head.result = await _serve(_ROWS[head.number], call, bytes(call.envelope[abi.ARGUMENT_AT : abi.BUFFER_AT]))
         await call.write(abi.ARGUMENT_AT, call.output)
+    except ChangesLost:
+        head.result = await _refuse(call, errno.EIO, LOSS_TEXT)
     except ScoutfsError as error:
         if error.errno == errno.EIO:
             raise  # the dispatcher counts and logs damage
-        head.result = -error.errno
-        await call.write(abi.BUFFER_AT, str(error).encode(errors="replace")[:_TEXT_MAX] + b"\0")
+        head.result = await _refuse(call, error.errno, str(error))
     await call.write(0, abi.EnvelopeHead.build(head))
+
+
+async def _refuse(call: Call, number: int, reason: str) -> int:
+    """Put the reason for a refusal into the envelope, and return its result."""
+    await call.write(abi.BUFFER_AT, reason.encode(errors="replace")[:_TEXT_MAX] + b"\0")
+    return -number
 
 
 async def _serve(row: _Row, call: Call, argument: bytes) -> int:

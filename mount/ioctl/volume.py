@@ -16,6 +16,7 @@ from scoutfs.format import ioctl as abi
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import NetResizeDevices
 from scoutfs.mount.ioctl.call import ROWS_MAX, Call
+from scoutfs.mount.readwrite.lost_changes import VOLUME
 
 
 async def statfs_more(call: Call) -> int:
@@ -65,6 +66,13 @@ async def grow(call: Call) -> int:
 
 
 async def sync(call: Call) -> int:
+    """Commit, and fail as syncfs(2) does if a fence has discarded changes."""
+    await commit(call)
+    await call.writable().report_loss(VOLUME, call.thread.tid)
+    return 0
+
+
+async def commit(call: Call) -> int:
     """Commit all changes of this mount, and those that the indexes of other mounts wait for."""
     client = call.writable().client
     await client.finish_deletions()

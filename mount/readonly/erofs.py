@@ -63,6 +63,9 @@ class RefusingChanges:
     async def sync(self, ino: int | None = None, data_only: bool = False) -> None:
         """Do nothing: there are no changes."""
 
+    async def report_loss(self, ino: int, request: Request) -> None:
+        """Do nothing: no changes can have been lost."""
+
     def refuse_writing(self, flags: int) -> None:
         """Raise OSError (EROFS) if a file is opened for writing."""
         if flags & os.O_ACCMODE:

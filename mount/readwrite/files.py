@@ -43,6 +43,7 @@ from scoutfs.mount.host.threads import in_own_thread, is_write, may_write, syste
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.kernel_size import Need
 from scoutfs.mount.readwrite.lookup import FileLookup, entry_ino, read_lock
+from scoutfs.mount.readwrite.lost_changes import LostChanges
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
@@ -78,12 +79,13 @@ class ReadWriteFiles(FileLookup):
         preallocation: Callable[[], Preallocation] = Preallocation,
         needs_flush: bool = False,
         device: str = "",
+        lost_changes: LostChanges | None = None,
     ) -> None:
         self._needs_flush = needs_flush
         # Files of O_TMPFILE that have never had a link.  The kernel's own check is not enough: another mount may have
         # removed the last link of a file.
         self._linkable: set[int] = set()
-        self.runner = OperationRunner(client, cache, log, preallocation, device)
+        self.runner = OperationRunner(client, cache, log, preallocation, device, lost_changes)
         super().__init__(client, cache, self.runner.staging, root, report, acl=acl)
 
     def forget(self, ino: int, count: int) -> None:
@@ -335,6 +337,8 @@ class ReadWriteFiles(FileLookup):
         keep_size, kind, end = mode & _KEEP_SIZE != 0, mode & ~_KEEP_SIZE, offset + length
         if kind not in (0, _ZERO_RANGE) and mode != _PUNCH_HOLE | _KEEP_SIZE:
             raise Unsupported(f"flags {mode:#x} of fallocate")
+        if request.flags & os.O_DSYNC:
+            await self.report_loss(ino, request)
         size, is_done = self._cache.known(ino).size_state(), False
         async with self._cache.sizes.changing(ino):
             while not is_done:
@@ -367,6 +371,10 @@ class ReadWriteFiles(FileLookup):
             # another mount commits its changes of the inode before it gives up the lock
             await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers)
         await (self._client.sync_data(ino) if data_only and ino is not None else self._client.sync(ino))
+
+    async def report_loss(self, ino: int, request: Request) -> None:
+        """Raise ChangesLost if a sync has to report a loss, see `loss_reports.report_loss`."""
+        await self.runner.report_loss(ino, request.pid)
 
     def _opened(self, inode: InodeItem, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
         file, is_offline = ReadWriteOpenFile(self.runner, inode.ino, flags, request, inode), inode.offline_blocks > 0

@@ -1,39 +1,83 @@
-"""Changes that fences have discarded, and the syncs that have to report them (docs/design.md#rejoining).  Pure."""
+"""Changes that fences have discarded, and the callers that have been told (docs/design.md#lost-changes).  Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from scoutfs.files.namespace.links import Link
+
+VOLUME = 0
+"""Stand-in for an inode number in a sync of the whole volume."""
+
+
+@dataclass(slots=True)
+class _Loss:
+    """Loss of changes of one inode, or of any.
+
+    threads: the threads that existed at the fence
+    told: the callers that have got the error; a negative PID stands for all later threads and descendants of a process
+    """
+
+    threads: frozenset[int]
+    told: set[int] = field(default_factory=set)
 
 
 class LostChanges:
-    """Losses by inode number; None stands for the whole volume.
+    """Losses by inode number, and the names that were lost with them.
 
-    Linux reports a failed write-back to every descriptor that was open, and to a new one if nobody has been told.  The
-    kernel does not name the descriptors of directories, so threads take their place here: each that existed at the
-    fence, and as one those that its process has started since.
+    Linux reports a failed write-back once to every descriptor that was open.  That would miss programs that open a file
+    only to sync it, so threads take the place of descriptors here.  Each thread that existed at the fence is told once.
+    A later one, such as sync(1) in a script, asks on behalf of its process or its nearest ancestor that existed then.
     """
 
     def __init__(self) -> None:
         self._threads = frozenset[int]()
-        self._losses: dict[int | None, tuple[frozenset[int], set[int]]] = {}
-        """The threads that existed at the fence, and those that have been told; a negative PID for later threads."""
+        self._losses: dict[int, _Loss] = {}
+        self._names: dict[bytes, dict[int, set[int]]] = {}
+        """By name and directory, the inodes that were given this name in a lost change."""
 
     def fenced(self, threads: Iterable[int]) -> None:
         """Record a fence, and the threads whose changes it may have discarded."""
         self._threads = frozenset(threads)
 
     def add(self, ino: int) -> None:
-        """Record that the last fence has discarded changes of an inode."""
-        for key in (ino, None):
-            self._losses[key] = self._threads, set()
+        """Record that the last fence has discarded changes of an inode, or with `VOLUME` those of no inode."""
+        for key in (ino, VOLUME):
+            self._losses[key] = _Loss(self._threads)
 
-    def tell(self, ino: int | None, tid: int, process_of: Callable[[int], int]) -> bool:
-        """Return True if this sync of the thread `tid` has to fail."""
-        if (loss := self._losses.get(ino)) is None:
-            return False
-        threads, told = loss
-        caller = tid if tid in threads else -process_of(tid)
-        if told and (caller in told or abs(caller) not in threads):
-            return False
-        told.add(caller)
-        return True
+    def add_name(self, link: Link) -> None:
+        """Record that the last fence has discarded a new directory entry."""
+        self.add(link.ino)
+        self._names.setdefault(link.name, {}).setdefault(link.dir_ino, set()).add(link.ino)
+
+    @property
+    def has_names(self) -> bool:
+        """True if any directory entry was lost."""
+        return bool(self._names)
+
+    def named(self, name: bytes) -> dict[int, set[int]]:
+        """Return the inodes that have lost a name, by its directory."""
+        return self._names.get(name, {})
+
+    def __contains__(self, ino: int) -> bool:
+        return ino in self._losses
+
+    def tell(self, inos: Iterable[int], callers: list[int], *, is_heard: bool = True) -> bool:
+        """Return True if a sync has to fail, because its caller has not been told of a loss of one of these inodes.
+
+        callers: the calling thread, its process, and then the ancestors of that
+        is_heard: False for a call that cannot return an error, after which the caller counts as still not told
+        """
+        thread, *processes = callers
+        must_fail = False
+        for loss in filter(None, map(self._losses.get, inos)):
+            if thread in loss.threads:
+                caller = thread
+            else:
+                # callers whose ancestors cannot be seen count as one
+                caller = -next((pid for pid in processes if pid in loss.threads), 0)
+            must_fail |= caller not in loss.told
+            if is_heard:
+                loss.told.add(caller)
+        return must_fail

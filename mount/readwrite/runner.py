@@ -22,6 +22,8 @@ from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.backed_pages import BackedPages
+from scoutfs.mount.readwrite.loss_reports import report_loss
+from scoutfs.mount.readwrite.lost_changes import LostChanges
 from scoutfs.mount.readwrite.staging import StagingWaits
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waits
 
@@ -43,6 +45,7 @@ class OperationRunner:
     need neither, and go to the client directly.
 
     device: MAJOR:MINOR of the mount
+    lost_changes: losses of the mount's earlier lives
     """
 
     def __init__(
@@ -52,7 +55,10 @@ class OperationRunner:
         log: Log,
         preallocation: Callable[[], Preallocation] = Preallocation,
         device: str = "",
+        lost_changes: LostChanges | None = None,
     ) -> None:
+        self.report_loss = partial(report_loss, client, lost_changes or LostChanges())
+        """See `loss_reports.report_loss`; every kind of sync has to call it."""
         self.client, self.cache, self.preallocation = client, cache, preallocation
         self.backed = BackedPages(client, cache, self.upkeep, device)
         self.staging, self.buffers = StagingWaits(client, cache, log), ReplyBuffers()

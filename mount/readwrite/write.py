@@ -56,6 +56,9 @@ class Write:
         if not self.pages:
             self.size.write_arrived(request.pid)
         try:
+            if self.direct and request.flags & os.O_DSYNC:
+                # A cached write is followed by FSYNC.  This one fails before it has changed the size of the file.
+                await self.runner.report_loss(self.ino, request.pid)
             if not request.flags & os.O_DSYNC and self._at_once():
                 done = length
             else:

@@ -28,8 +28,7 @@ from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Reques
 from scoutfs.mount.fuse.statfs import ReportedSpace, statvfs_of
 from scoutfs.mount.host.credentials import known_caller
 from scoutfs.mount.host.direct_replies import DirectReplies
-from scoutfs.mount.host.threads import process_of
-from scoutfs.mount.readwrite.lost_changes import LostChanges
+from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
 from scoutfs.mount.session.inflight import InflightRequests
 from scoutfs.mount.session.syncing import commit_in_time
 from scoutfs.storage.device import DeviceError
@@ -195,7 +194,7 @@ class Operations:
         """Commit everything for sync(2) and syncfs(2)."""
         await self.files.finish_deletions()
         await commit_in_time("sync", self.files.sync, self._waiting_for, self._log)
-        self._report_loss(None, request)
+        await self.files.report_loss(VOLUME, request)
 
     def forget(self, counts: list[tuple[int, int]], request: Request) -> None:
         for ino, count in counts:
@@ -230,14 +229,10 @@ class Operations:
     async def fsync(self, ino: int, data_only: bool, request: Request) -> None:
         if ino < control.FIRST_INO:
             await self.files.sync(ino, data_only)
-            self._report_loss(ino, request)
+            await self.files.report_loss(ino, request)
 
     def fsyncdir(self, ino: int, request: Request) -> Awaitable[None]:
         return self.fsync(ino, False, request)
-
-    def _report_loss(self, ino: int | None, request: Request) -> None:
-        if self.lost_changes.tell(ino, request.pid, process_of):
-            _refuse(errno.EIO)
 
     async def lseek(self, ino: int, offset: int, whence: int, request: Request) -> int:
         if ino >= control.FIRST_INO:

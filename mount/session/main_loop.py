@@ -48,6 +48,7 @@ from scoutfs.mount.ioctl.recalls import RecallRelay
 from scoutfs.mount.ioctl.requests import handlers
 from scoutfs.mount.readonly.files import ReadOnlyFiles
 from scoutfs.mount.readonly.volume_reader import RootsSource, VolumeReader
+from scoutfs.mount.readwrite.loss_reports import LOSS_TEXT, is_untold
 from scoutfs.mount.session.attached import Attached
 from scoutfs.mount.session.dispatch import Operations, RequestErrors
 from scoutfs.mount.session.endings import Departure, MountOutcome
@@ -187,7 +188,7 @@ class RunningMount:
         reader = VolumeReader(client.leased(view.volume), client, self._log, tolerant=view.options.given.norecovery)
         callers, locks = Callers(attached.fuse, attached.device, self._log), None
         if writing is not None:
-            files: Files = writing.files(root, errors.damaged, attached.device, acl=acl)
+            files: Files = writing.files(root, errors.damaged, attached.device, legacy.lost_changes, acl=acl)
             locks = writing.lock_handlers(callers, lambda: self.operations.unanswered())
             waiters = writing.runner.staging.waiters
         else:
@@ -272,6 +273,7 @@ class RunningMount:
             await self._wait_for_end()
             if self._next_life is None:
                 clean = await self._leave()
+                self._commands.warn(LOSS_TEXT, partial(is_untold, self._legacy.lost_changes))
             else:
                 await self._stop_serving()
             nursery.cancel_scope.cancel()

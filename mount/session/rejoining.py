@@ -65,13 +65,12 @@ class Rejoining:
 
     def ended(self, reason: str) -> str:
         """Record what the life has lost; return the line for the log."""
-        unsynced = set[int]() if self._writing is None else self._writing.unsynced_inodes()
+        lost_changes = self._legacy.lost_changes
+        lost_changes.fenced(tid for _, tid in all_threads())
+        unsynced = 0 if self._writing is None else self._writing.record_losses(lost_changes)
         locks = [] if self._granted_locks is None else self._granted_locks()
-        loss = Loss(len(unsynced), len(self._operations.open_files()), len(locks))
+        loss = Loss(unsynced, len(self._operations.open_files()), len(locks))
         self._legacy.ended(reason, loss)
-        self._legacy.lost_changes.fenced(tid for _, tid in all_threads())
-        for ino in unsynced:
-            self._legacy.lost_changes.add(ino)
         until = "has rejoined the cluster" if self._options.rejoins else "is unmounted and mounted again"
         return f"{reason}: all requests fail until it {until}; {loss}"
 

@@ -27,6 +27,7 @@ from scoutfs.mount.kernel_cache import growth
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.options import COMPACT_DELAY
 from scoutfs.mount.readwrite.files import ReadWriteFiles
+from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
 from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.storage.volume import Volume
 
@@ -93,9 +94,16 @@ class WritableVolume:
         """Reason why commits fail; empty if they do not."""
         return self._client.transactions.failing
 
-    def unsynced_inodes(self) -> set[int]:
-        """Return the inodes with uncommitted changes."""
-        return self._client.unsynced_inodes()
+    def record_losses(self, lost: LostChanges) -> int:
+        """Record the uncommitted changes as lost; return the number of files and directories that have any."""
+        inos = self._client.unsynced_inodes()
+        for ino in inos:
+            lost.add(ino)
+        for link in self._client.unsynced_links():
+            lost.add_name(link)
+        if self._client.has_unsynced_quota_rules():
+            lost.add(VOLUME)
+        return len(inos)
 
     async def refusal(self) -> str:
         """Wait for the first transaction; return the reason if the server refuses it.  Does not wait for a server."""
@@ -107,7 +115,9 @@ class WritableVolume:
             return str(error) if self._client.transactions.is_refused else ""
         return ""
 
-    def files(self, root: RootDirectory, report: Report, device: str, *, acl: bool) -> ReadWriteFiles:
+    def files(
+        self, root: RootDirectory, report: Report, device: str, lost_changes: LostChanges, *, acl: bool
+    ) -> ReadWriteFiles:
         """Return the handlers of requests for files; `device` is MAJOR:MINOR of the mount."""
         self._files = ReadWriteFiles(
             self._client,
@@ -119,6 +129,7 @@ class WritableVolume:
             device=device,
             preallocation=self._preallocation,
             needs_flush=self.file_locks is not None,
+            lost_changes=lost_changes,
         )
         return self._files
 

@@ -55,6 +55,13 @@ class ArchivedVolume(MountedVolume):
         self.stored_policy: Policy | None = None
         self.refresh()
 
+    def sync(self) -> None:
+        """Commit all changes of this node.
+
+        A fence since the open makes this fail like every request.  Earlier losses are those of other programs.
+        """
+        self.commit()
+
     def refresh(self) -> None:
         """Make committed descriptions show all commits so far, and read the policy again."""
         self.stored_policy = read_policy(self)

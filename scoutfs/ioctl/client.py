@@ -154,8 +154,17 @@ class MountedPath:
             self._stage(ino, offset + at, abi.BUFFER_AT, len(piece), data_version, piece)
         return None
 
+    def commit(self) -> None:
+        """Commit all changes of the mount, and leave the report of earlier losses to the program that has to get it."""
+        try:
+            self.call(abi.COMMIT)
+        except ScoutfsError as error:
+            if error.errno != errno.ENOTTY:
+                raise
+            self.sync()
+
     def sync(self) -> None:
-        """Commit all changes of the mount."""
+        """Commit all changes of the mount.  Raises ScoutfsError (EIO) once if a fence has discarded changes."""
         try:
             self.call(abi.SYNC)
         except ScoutfsError as error:

@@ -91,8 +91,12 @@ class MountedVolume:
     # -- the volume ----------------------------------------------------------------------------------------------------
 
     def sync(self) -> None:
-        """Commit all changes of this node."""
+        """Commit all changes of this node.  Raises ScoutfsError (EIO) once if a fence has discarded changes."""
         self._mount.sync()
+
+    def commit(self) -> None:
+        """Commit all changes of this node, and leave the report of earlier losses to the program that needs it."""
+        self._mount.commit()
 
     def data_space(self) -> tuple[int, int]:
         """Return the free and the total bytes of the data device, as of the last commits."""

@@ -114,7 +114,7 @@ def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
         assert [each("os.fsync(fd)") for each in (inside, neighbor) * 2] == ["EIO", "EIO", "None", "None"]
         in_thread = "(asyncio := __import__('asyncio')).run(asyncio.to_thread(os.fsync, fd))"
         assert [pool(in_thread) for _ in range(2)] == ["EIO", "None"]
-        assert start(top, os.O_RDONLY)("os.fsync(fd)") == "None"
+        assert [start(top, os.O_RDONLY)("os.fsync(fd)") for _ in range(2)] == ["EIO", "None"]
         assert start(top / "mapped")("os.fsync(fd)") == "EIO"
         assert start(top / "read")("os.fsync(fd)") == "None"
         assert reader("os.close(fd)") == "EIO"

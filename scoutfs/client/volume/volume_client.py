@@ -47,7 +47,7 @@ from scoutfs.files.errors import NoSpace, NotFound, Unsupported
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import key_fields
-from scoutfs.files.namespace.links import parent
+from scoutfs.files.namespace.links import Link, links_among, parent
 from scoutfs.files.namespace.rename import Kinship, Names, find_kinship, rename
 from scoutfs.files.store import (
     QUOTA_LOCK,
@@ -386,6 +386,15 @@ class VolumeClient:
         firsts = (key_fields(start)[1] for start in self._cache.dirty_locks() if start[0] == Zone.FS)
         inos = (ino for first in firsts for ino in range(first, first + LOCK_GROUP))
         return set(filter(self.upkeep.has_other_changes, inos))
+
+    def unsynced_links(self) -> list[Link]:
+        """Return the directory entries that have been made and are not committed."""
+        changed = self._cache.dirty_items(0)[0]
+        return list(links_among(zip(changed.keys, changed.values)))
+
+    def has_unsynced_quota_rules(self) -> bool:
+        """Return True if a change of the quota rules is not committed; it belongs to no inode."""
+        return self._cache.is_dirty(QUOTA_LOCK.start)
 
     async def commit(self) -> None:
         """Sync, and always begin a new transaction: an old open one delays the index listings of all mounts."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
@@ -12,7 +12,7 @@ from scoutfs.files.items import Items, damaged, fs_key, fs_range, key_fields
 from scoutfs.format.block import BlockError
 from scoutfs.format.btree import MAX_VALUE_SIZE
 from scoutfs.format.dirent import DirEntry
-from scoutfs.format.keys import FsType
+from scoutfs.format.keys import FsType, Zone
 from scoutfs.format.parts import SYMLINK_MAX_SIZE, join_target
 from scoutfs.format.superblock import ROOT_INO
 
@@ -40,6 +40,15 @@ def links(items: Items, ino: int, dir_ino: int = 0, pos: int = 0) -> Iterator[Li
             damaged(items, key, error)
         _, _, _, in_dir, at, _ = key_fields(key)
         yield Link(in_dir, at, ino, entry.type, entry.name)
+
+
+def links_among(changes: Iterable[tuple[bytes, bytes]]) -> Iterator[Link]:
+    """Yield the links that are made by changed items, given as key and value; the value of a deletion is empty."""
+    for key, value in changes:
+        zone, ino, type, dir_ino, pos, _ = key_fields(key)
+        if zone == Zone.FS and type == FsType.LINK_BACKREF and value:
+            entry = DirEntry.parse(value, "link")
+            yield Link(dir_ino, pos, ino, entry.type, entry.name)
 
 
 def parent(items: Items, ino: int) -> int | None:

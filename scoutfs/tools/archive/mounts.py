@@ -106,5 +106,5 @@ def opened(path: str, *, needs_archive: bool = True) -> ArchivedVolume:
         if needs_archive and read_policy(volume) is None:
             raise no_archive(root)
         volume.quota_rules()  # fails for format version 1, which has no indexes of attributes either
-        volume.sync()
+        volume.commit()
     return ArchivedVolume(root, on_wait=cache(on_wait))

@@ -10,7 +10,7 @@ from scoutfs.tools.mounted.arguments import add_mount, mount_parser
 
 _DESCRIPTION = """\
 Write all changes of a mount to stable storage, and return when that is done.  sync(1) does this only for mounts of
-the type fuseblk.scoutfs.
+the type fuseblk.scoutfs.  If a fence has discarded changes, the first call of each script or shell fails.
 """
 _EXAMPLES = """\
   scoutfs sync /mnt/scoutfs"""

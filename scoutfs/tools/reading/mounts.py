@@ -103,7 +103,7 @@ def _commit(mounted: Mounted) -> None:
             # This takes a lock, for which other mounts commit.
             with contextlib.suppress(OSError):
                 os.lstat(operand.local)
-        volume.sync()
+        volume.commit()
 
 
 def _place(mounts: list[MountEntry], word: str) -> _Place | None:

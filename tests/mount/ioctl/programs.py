@@ -52,6 +52,8 @@ class Server:
 class Thread(CallingThread):
     """Thread with given credentials and memory; the number of each of its descriptors is that of the inode."""
 
+    tid = 0
+
     def __init__(self, caller: Caller, data: bytes) -> None:
         self._proven, self._request, self._data = caller, Request(uid=caller.uid, gid=caller.gid), data
 

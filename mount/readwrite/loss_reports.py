@@ -1,0 +1,67 @@
+"""The check by which every kind of sync reports changes that a fence has discarded (docs/design.md#lost-changes)."""
+
+from __future__ import annotations
+
+import errno
+
+from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.files.items import Items
+from scoutfs.files.namespace.links import Link, links
+from scoutfs.mount.host.processes import lineage
+from scoutfs.mount.host.threads import ignores_sync_errors, system_call
+from scoutfs.mount.readwrite.lookup import read_lock
+from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
+
+LOSS_TEXT = (
+    "this node was fenced, which discarded changes that had not been synced: check the files that were written shortly"
+    " before the fence in its log"
+)
+
+
+class ChangesLost(OSError):
+    """Failure of a sync (EIO) because a fence has discarded changes.  It is no damage of the volume."""
+
+    def __init__(self) -> None:
+        super().__init__(errno.EIO, LOSS_TEXT)
+
+
+async def report_loss(client: VolumeClient, lost: LostChanges, ino: int, tid: int) -> None:
+    """Raise ChangesLost if the thread `tid` syncs something that has lost changes, and has not been told yet.
+
+    ino: the file or directory, or `VOLUME`
+    Raises ScoutfsError if the names of the inode cannot be read.
+    """
+    inos = {ino}
+    if lost.has_names and ino != VOLUME:
+        inos |= await _predecessors(client, lost, ino, {ino})
+    if any(each in lost for each in inos):
+        # sync(2) and umount(2) arrive as the same request as syncfs(2), but drop its error
+        is_heard = ino != VOLUME or not ignores_sync_errors(await system_call(tid))
+        if lost.tell(inos, [tid, *lineage(tid)], is_heard=is_heard):
+            raise ChangesLost
+
+
+def is_untold(lost: LostChanges, pid: int) -> bool:
+    """Return True if a sync of the whole volume by a process would report a loss."""
+    return VOLUME in lost and lost.tell([VOLUME], [pid, *lineage(pid)], is_heard=False)
+
+
+async def _predecessors(client: VolumeClient, lost: LostChanges, ino: int, below: set[int]) -> set[int]:
+    """Return the inodes that had one of the paths of `ino` in a lost change.
+
+    A script that appends to a lost file creates it again without noticing, and perhaps its directories too.
+
+    below: `ino` and the inodes on the way to it; concurrent renames could otherwise lead the walk in a circle
+    """
+    found = set[int]()
+    for link in await client.ask(read_lock(ino), _links_of, ino):
+        by_directory = lost.named(link.name)
+        if by_directory and link.dir_ino not in below:
+            earlier_directories = await _predecessors(client, lost, link.dir_ino, below | {link.dir_ino})
+            for dir_ino in {link.dir_ino, *earlier_directories}:
+                found |= by_directory.get(dir_ino, set())
+    return found
+
+
+def _links_of(items: Items, ino: int) -> list[Link]:
+    return list(links(items, ino))

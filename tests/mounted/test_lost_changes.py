@@ -1,0 +1,84 @@
+"""Every kind of sync reports the changes that a fence has discarded (docs/design.md#lost-changes)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from scoutfs.mount.host import fuseblk
+from tests.mounted.cluster import at_once
+from tests.mounted.hosts import Hosts
+from tests.mounted.test_rejoining import NO_COMMITS, QUICK, await_rejoin, fence
+
+_MSYNC = "import mmap; file = open('old', 'r+b'); mapped = mmap.mmap(file.fileno(), 0); mapped.flush()"
+SYNCS = {
+    "scoutfs sync": "scoutfs sync .",
+    "fsync": "sync old",
+    "fdatasync": "sync --data old",
+    "msync": f'{sys.executable} -ISc "{_MSYNC}"',
+    "directory": "sync .",
+    "O_SYNC": "echo x | dd of=old oflag=sync conv=notrunc",
+    "O_DSYNC, appended": "echo x | dd of=old oflag=dsync,append conv=notrunc",
+    "name created again": "echo more >> new && sync new",
+    "O_SYNC to a name created again": "echo more | dd of=new oflag=sync,append conv=notrunc",
+    "path created again": "mkdir -p d/e && echo more >> d/e/file && sync d/e/file",
+    "name created by another node": "sync remote",
+    "lost rename": "echo more >> renamed && sync renamed",
+}
+if fuseblk.is_supported():
+    SYNCS["syncfs"] = "sync --file-system ."
+
+
+@contextlib.contextmanager
+def script(directory: Path) -> Iterator[Callable[[str], tuple[bool, str]]]:
+    """Yield a function that runs a command in one shell, and returns whether it has succeeded, and its output."""
+
+    def run(command: str) -> tuple[bool, str]:
+        print(f"({command}) 2>&1 </dev/null; echo status $?", file=shell.stdin, flush=True)
+        output = ""
+        while not (line := shell.stdout.readline()).startswith("status "):
+            assert line, output
+            output += line
+        return line == "status 0\n", output
+
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(["sh"], cwd=directory, env=os.environ | {"PATH": path}, text=True, **pipes) as shell:
+        yield run
+
+
+def test_each_kind_of_sync_tells_each_script_once(make_hosts: Callable[..., Hosts], subtests: pytest.Subtests) -> None:
+    hosts = make_hosts("hosts", 1, 1)
+    hosts.set_constants(QUICK | NO_COMMITS)
+    at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60"))
+    mount, top = hosts.mounts[1], hosts.mounts[1].directory / "top"
+    top.mkdir()
+    with contextlib.ExitStack() as stack:
+        scripts = {name: stack.enter_context(script(top)) for name in (*SYNCS, "writer")}
+        writer = scripts.pop("writer")
+        assert writer("echo synced | tee old intact moved && sync old")[0]
+        assert writer("mkdir -p d/e && echo lost | tee -a old new remote d/e/file && mv moved renamed")[0]
+        await_rejoin(mount, fence(hosts, 1))
+        assert sorted(os.listdir(top)) == ["intact", "moved", "old"]
+        (hosts.mounts[0].directory / "top" / "remote").touch()
+
+        for name, run in scripts.items():
+            with subtests.test(name):
+                assert run("sync intact && touch unrelated && sync unrelated")[0]
+                assert [run(SYNCS[name])[0] for _ in range(2)] == [False, True]
+
+        # none of these can report the loss, so they must leave the report to the next sync
+        assert writer(f"scoutfs ls {mount.directory}")[0]
+        assert writer(f"mount -i -o remount {mount.directory}")[0]
+        succeeded, output = writer("scoutfs sync .")
+        assert not succeeded
+        assert "this node was fenced, which discarded changes" in output
+    assert mount.read("errors") == ""
+    unmounted = hosts.clusters[1].run("umount.scoutfs", str(mount.directory))
+    assert "warning: this node was fenced, which discarded changes" in unmounted.stderr
