@@ -30,6 +30,7 @@ from scoutfs.server.dispatch import RequestDispatcher
 from scoutfs.server.fencing.authority import Authority
 from scoutfs.server.fencing.client_recovery import ClientRecovery, Surroundings
 from scoutfs.server.fencing.faults import FaultHistory
+from scoutfs.server.generations import advance_generation
 from scoutfs.server.kernel_hosts import record_kernel_host
 from scoutfs.server.locks.lock_and_omap import LockAndOmapService
 from scoutfs.server.membership import MembersHandler
@@ -85,6 +86,7 @@ class Service:
         self._authority = authority
         self._log, self._changed, self._on_fenced = log, changed, surroundings.on_fenced
         self._may_fence = surroundings.may_fence
+        self._test_storage = surroundings.test_storage
         self._locks = LockAndOmapService(volume.seqs, clients.recorded, self._session)
         self._requests = VolumeRequests(volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid)
         self._dispatcher = RequestDispatcher(
@@ -143,6 +145,7 @@ class Service:
             self._authority.fail_if_lost,
             self._answer_farewells,
             self._free_merged_trees,
+            partial(advance_generation, self._volume, self._test_storage),
             self._recovery.watch_members,
             self._fence_until_stopped,
         )

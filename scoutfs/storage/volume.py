@@ -215,11 +215,12 @@ class Volume(VolumeSizes):
     def raise_generation(self, generation: Generation) -> bool:
         """Write `SuperBlock.generation` to the data device durably; return False if that is not possible.
 
-        Only the first sector of the block changes, so a power failure cannot tear it.
+        Only the first sector of the block changes, so a power failure cannot tear it.  A device that has missed a step
+        is an earlier copy, and must stay recognizable as one.
         """
         try:
             found = read_super_block(self.data)
-            if found.is_meta or found.fsid != self.fsid or found.generation.lead(generation) > 0:
+            if found.is_meta or found.fsid != self.fsid or found.generation.lead(generation) not in (-1, 0):
                 return False
             if found.generation != generation:
                 found.raw.id = generation.id

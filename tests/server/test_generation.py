@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+import trio
 from trio.testing import MockClock
 
 from scoutfs.format.superblock import Generation, SuperBlock
+from scoutfs.server.generations import STEP_INTERVAL, advance_generation
 from scoutfs.storage import Volume, VolumeError
 from scoutfs.storage.damaged import open_readable
 from scoutfs.storage.volume import is_earlier_metadata
@@ -89,3 +91,34 @@ async def test_a_data_device_that_cannot_be_written_stays_valid(autojump_clock: 
         await server.mounted(1)
     assert SuperBlock.parse(images["meta"].read(SUPER, 4096)).raw.mounted_clients.height
     _open(images["meta"], images["data"])
+
+
+async def test_a_copy_stops_matching_while_files_change(autojump_clock: MockClock) -> None:
+    images = new_images()
+    async with Server(images).running() as server, trio.open_nursery() as nursery:
+        nursery.start_soon(advance_generation, server.volume, trio.lowlevel.checkpoint)
+        mount = await server.mounted(1)
+        before = copied(images)
+        await mount.begin()
+        await mount.commit()
+        await mount.begin()
+        await trio.sleep(3 * STEP_INTERVAL)
+        _open(images["meta"], before["data"])  # an idle volume can be copied one device after the other
+        await mount.transaction(10)
+        await trio.sleep(3 * STEP_INTERVAL)
+        nursery.cancel_scope.cancel()
+    assert server.volume.stable.generation.follows(SuperBlock.parse(before["meta"].read(SUPER, 4096)).generation)
+    _open(images["meta"], images["data"])
+    with pytest.raises(VolumeError, match="earlier copy of the data device"):
+        _open(images["meta"], before["data"])
+
+
+async def test_a_server_does_not_make_an_earlier_copy_current(autojump_clock: MockClock) -> None:
+    images = new_images()
+    earlier = images["data"].read(SUPER, 4096)
+    async with Server(images).running() as server:
+        await server.mounted(1)
+        images["data"].write(SUPER, earlier)
+        await server.mounted(2)
+    with pytest.raises(VolumeError, match="earlier copy of the data device"):
+        _open(images["meta"], images["data"])

@@ -283,6 +283,11 @@ class GroupCommit:
         return self._transactions.stable
 
     @property
+    def has_new_items(self) -> bool:
+        """See `ServerVolume.has_new_items`."""
+        return self._transactions.current.has_new_items
+
+    @property
     def seqs(self) -> SequenceNumbers:
         """Sequence numbers of the server."""
         return self._transactions.seqs

@@ -98,7 +98,10 @@ class ServerVolume:
         self.events = Counter[str]()
         """Increments of the counters of the mount, which take effect with the commit."""
         self.raise_generation: Callable[[Generation], bool] = lambda generation: False
-        """`Volume.raise_generation`, which a commit calls if a mount has joined or left."""
+        """`Volume.raise_generation`, which a commit calls if a mount has joined or left, or on request."""
+        self.has_new_items = False
+        """True if a node has committed changes of files since the last step of the generation."""
+        self._is_step_due = False
         # One tag for all steps: the retry of a commit that may have reached the disk must write the same generation.
         self._tag = secrets.randbits(GENERATION_TAG_BITS)
         self.before_flush: Callable[[], None] = lambda: None
@@ -108,7 +111,12 @@ class ServerVolume:
     def is_changed(self) -> bool:
         """True if there are changes to commit; allocated sequence numbers alone are none."""
         raw = self.stable.raw
-        return self.writer.dirty_bytes > 0 or any(getattr(self, name) != raw[name] for name in _FIELDS)
+        has_new_fields = any(getattr(self, name) != raw[name] for name in _FIELDS)
+        return self.writer.dirty_bytes > 0 or has_new_fields or self._is_step_due
+
+    def request_step(self) -> None:
+        """Advance the generation with the next commit."""
+        self._is_step_due = True
 
     def next_seq(self) -> int:
         """Return a new sequence number, greater than all before it."""
@@ -133,7 +141,7 @@ class ServerVolume:
         self.allocator.prepare()
         self.writer.write()
         super_block = self._next_super()
-        if super_block.raw.mounted_clients != self.stable.raw.mounted_clients:
+        if self._is_step_due or super_block.raw.mounted_clients != self.stable.raw.mounted_clients:
             generation = super_block.generation.next(self._tag)
             if self.raise_generation(generation):
                 super_block.raw.id = generation.id
@@ -141,6 +149,9 @@ class ServerVolume:
         self.before_flush()
         device.flush(since=self.failed_flushes)
         device.write(SUPER_OFFSET, data, durable=True)
+        if super_block.generation != self.stable.generation:
+            self.has_new_items = False
+        self._is_step_due = False
         self.stable = super_block
         self.allocator.swap(clients)
 

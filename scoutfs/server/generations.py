@@ -1,0 +1,29 @@
+"""Regular steps of the generation, by which a snapshot of one device soon stops matching the other (spec 07 §2.1)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import trio
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.server.trees.group_commit import GroupCommit
+from scoutfs.server.trees.volume import ServerVolume
+
+STEP_INTERVAL = 10.0
+"""Seconds between two steps while files change."""
+
+
+async def advance_generation(volume: GroupCommit, test_storage: Callable[[], Awaitable[None]]) -> None:
+    """Make a step after each interval in which files have changed, until cancelled.
+
+    test_storage: writes to both devices; raises ScoutfsError
+    """
+    while True:
+        await trio.sleep(STEP_INTERVAL)
+        if volume.has_new_items:
+            with suppress(ScoutfsError):  # the next interval tries again
+                # A data device that hangs must block this task, and not the commits of all nodes.
+                await test_storage()
+                await volume.change(ServerVolume.request_step)
