@@ -189,7 +189,7 @@ def _add_mount(found: Families, mount: MountState, labels: Mapping[str, str]) ->
     for holder in mount.lock_holders:
         text = "Processes that hold file locks which the node lost in a fence. It rejoins when they are stopped."
         process = {"pid": str(holder["pid"]), "command": holder["command"]}
-        found.gauge("scoutfs_lost_lock_holder", text, labels | process, 1)
+        found.gauge("scoutfs_lost_lock_holder", text, {**labels, **process}, 1)
     _add_requests(found, mount, labels)
     _add_work(found, mount, labels)
     counters = mount.metrics.get("counters")

@@ -1,0 +1,49 @@
+"""The callers that a sync tells of a loss (docs/design.md#lost-changes)."""
+
+from __future__ import annotations
+
+import pytest
+
+from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
+
+INIT, SCRIPT, OTHER_SCRIPT, THREAD = 1, 10, 20, 21
+FILE = 7
+
+
+@pytest.fixture
+def lost() -> LostChanges:
+    changes = LostChanges()
+    changes.fenced([INIT, SCRIPT, OTHER_SCRIPT, THREAD])
+    changes.add(FILE)
+    return changes
+
+
+def child_of(parent: int, pid: int) -> list[int]:
+    return [pid, pid, parent, INIT]
+
+
+@pytest.mark.parametrize("ino", [FILE, VOLUME])
+def test_each_script_is_told_once(lost: LostChanges, ino: int) -> None:
+    callers = child_of(SCRIPT, 100), child_of(SCRIPT, 101), child_of(OTHER_SCRIPT, 102), child_of(OTHER_SCRIPT, 103)
+    assert [lost.tell([ino], each) for each in callers] == [True, False, True, False]
+
+
+def test_each_thread_of_the_time_is_told_once(lost: LostChanges) -> None:
+    callers = [[tid, OTHER_SCRIPT, INIT] for tid in (THREAD, OTHER_SCRIPT, THREAD)]
+    assert [lost.tell([FILE], each) for each in callers] == [True, True, False]
+
+
+def test_a_call_that_drops_the_error_does_not_use_it_up(lost: LostChanges) -> None:
+    assert lost.tell([VOLUME], child_of(SCRIPT, 100), is_heard=False)
+    assert lost.tell([VOLUME], child_of(SCRIPT, 101))
+
+
+def test_other_files_are_not_concerned(lost: LostChanges) -> None:
+    assert not lost.tell([FILE + 1], child_of(SCRIPT, 100))
+
+
+def test_a_second_loss_is_reported_again(lost: LostChanges) -> None:
+    assert lost.tell([FILE], child_of(SCRIPT, 100))
+    lost.fenced([INIT, SCRIPT])
+    lost.add(FILE)
+    assert lost.tell([FILE], child_of(SCRIPT, 101))
