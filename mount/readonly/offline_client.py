@@ -22,7 +22,7 @@ class OfflineClient:
     server = renewals = None
     waiting_since = None
     unreached_since = None
-    waiting_for = lease_text = ""
+    waiting_for = lease_text = refusal = ""
 
     on_end: Callable[[str], str] = staticmethod(str)
 
@@ -30,6 +30,10 @@ class OfflineClient:
         self._volume = volume
         self.ended = trio.Event()
         """Never set: no server can fence this mount."""
+        self.refused = trio.Event()
+        """Never set: this mount may read a copy."""
+        self.tried = trio.Event()
+        self.tried.set()
 
     def leased(self, volume: Volume, /) -> Volume:
         """Return `volume`: there is no lease."""

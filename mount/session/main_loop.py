@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import re
 import select
@@ -20,6 +21,7 @@ from typing import Protocol, cast
 import pyfuse3
 import trio
 
+from scoutfs.client.connection.client import FENCED
 from scoutfs.client.connection.renewals import Renewals
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.paths import mount_name
@@ -108,11 +110,16 @@ class SessionClient(ConnectionState, RootsSource, Protocol):
     """The client of this mount, see `scoutfs.client`."""
 
     on_end: Callable[[str], str]
+    refusal: str
 
     @property
     def renewals(self) -> Renewals | None: ...
     @property
     def ended(self) -> trio.Event: ...
+    @property
+    def tried(self) -> trio.Event: ...
+    @property
+    def refused(self) -> trio.Event: ...
     @property
     def unreached_since(self) -> float | None: ...
     @property
@@ -130,9 +137,12 @@ class SessionClient(ConnectionState, RootsSource, Protocol):
 class SessionMember(MemberProcess, Protocol):
     """The member of this mount, see `scoutfs.member.handle`."""
 
+    found_fenced: trio.Event
+
     async def run(self, log: Callable[[int, str], None], task_status: trio.TaskStatus[None] = ...) -> None: ...
     async def leave(self) -> None: ...
     def report_unreachable_server(self) -> None: ...
+    def let_serve(self) -> None: ...
     def kill(self) -> None: ...
 
 
@@ -246,6 +256,8 @@ class RunningMount:
             if self._member is not None:
                 await nursery.start(self._member.run, self._log)
                 nursery.start_soon(self._report_unreached, self._member)
+                nursery.start_soon(self._end_with_member, self._member)
+                nursery.start_soon(self._withdraw_if_refused, self._member)
             nursery.start_soon(self._end_with_client)
             if self._writing is not None:
                 await nursery.start(self._writing.run)
@@ -303,6 +315,23 @@ class RunningMount:
         await self._rejoining.signal_lock_holders()
         self._holders_told.set()
 
+    async def _end_with_member(self, member: SessionMember) -> None:
+        """End this life when its member learns of a fence: a server of the kernel module would never tell."""
+        await member.found_fenced.wait()
+        self._client.end(FENCED)
+
+    async def _withdraw_if_refused(self, member: SessionMember) -> None:
+        """Leave the cluster and end this life, if a device turns out to be a copy.  The node has done no I/O."""
+        # On a copy, a member of two elects itself at once.  Its server would fence the hosts of the real cluster.
+        await self._client.tried.wait()
+        if not self._client.refusal:
+            member.let_serve()
+        await self._client.refused.wait()
+        self._log(logging.ERROR, f"leaving the cluster: {self._client.refusal}")
+        await self._client.farewell(self._held_back)
+        await member.leave()
+        self._client.end(self._client.refusal)
+
     async def _keep_key(self, key: MountKey) -> None:
         with self._keeping_key:
             await keep_key(key, self._log, self._client.ended, self._client.end)
@@ -339,15 +368,19 @@ class RunningMount:
         return MountOutcome(False, ExitCode.FAILURE, f"{text}; unmounted again")
 
     async def _refusal_within(self, seconds: float) -> str:
-        """Return the reason if the server has no room for this mount; servers admit all members."""
+        """Return the reason if a device is a copy, or the server has no room for this mount; it admits all members."""
         refusal = ""
-        if self._writing is not None and self._view.member is None:
-            with trio.move_on_after(seconds):
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(_cancel_on, self._ending, nursery.cancel_scope)
-                    refusal = await self._writing.refusal()
-                    nursery.cancel_scope.cancel()
-        return refusal
+        async with trio.open_nursery() as nursery:
+            nursery.cancel_scope.deadline = trio.current_time() + seconds
+            nursery.start_soon(_cancel_on, self._ending, nursery.cancel_scope)
+            await self._client.tried.wait()
+            if self._client.refusal:
+                nursery.cancel_scope.deadline = math.inf
+                await self._client.ended.wait()
+            elif self._writing is not None and self._view.member is None:
+                refusal = await self._writing.refusal()
+            nursery.cancel_scope.cancel()
+        return self._client.refusal or refusal
 
     async def _usable_within(self, seconds: float, say: Callable[[str], None] | None) -> bool:
         """Return True if the filesystem becomes usable within `seconds` and before the mount ends."""

@@ -286,6 +286,7 @@ class _MountProcess:
             evict_timeout_ms=numbers["evict_timeout_ms"],
             local_fencing=self._options.local_fencing,
             keys=self._keys,
+            may_serve=False,
         )
         slot = self._options.slot if self._options.is_member else None
         if slot is not None:

@@ -107,7 +107,6 @@ class WritableVolume:
 
     async def refusal(self) -> str:
         """Wait for the first transaction; return the reason if the server refuses it.  Does not wait for a server."""
-        await self._client.client.tried.wait()
         try:
             if self._client.client.connected:
                 await self._client.transactions.wait_open()

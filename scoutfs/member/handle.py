@@ -30,6 +30,7 @@ from scoutfs.log import Log
 from scoutfs.member.link import LinkOutbox, decode_counters, decode_fences, decode_status
 from scoutfs.member.process import MemberOptions, ServerFactory, record_end, run_member, server_thread
 from scoutfs.member.supervisor import END_SIGNAL, START_SIGNAL, WantedSlot, supervise
+from scoutfs.quorum.actions import FOUND_FENCED
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.quorum.status import QuorumStatus, Role
 from scoutfs.storage.volume import Volume
@@ -123,6 +124,8 @@ class MemberHandle:
         self.slot, self._wanted = slot, wanted
         self.alive = False
         self.left: str | None = None
+        self.found_fenced = trio.Event()
+        """Set if the member has read in the quorum blocks that this node was fenced."""
         self.counters: dict[str, int] = {}
         self.fences: tuple[FenceView, ...] = ()
         self.server: dict[str, Any] = {}
@@ -130,6 +133,7 @@ class MemberHandle:
         self._sock, self._record_end, self._registration = sock, record_end, registration
         self._pidfd = linux.pidfd_open(supervisor)
         self._options: dict[str, int] = {}
+        self._may_serve = False
         self._decoder = LinkDecoder()
         self._early_lines: list[tuple[int, str]] = []
         self._outbox = LinkOutbox()
@@ -182,6 +186,11 @@ class MemberHandle:
     def report_unreachable_server(self) -> None:
         """Report that this mount cannot connect to the server of the leader."""
         self._outbox.put("server unreachable", lambda: None)
+
+    def let_serve(self) -> None:
+        """Let this and all later member processes start a server, see `MemberOptions.may_serve`."""
+        self._may_serve = True
+        self._outbox.put("may serve", lambda: None)
 
     def take_over(self, is_wanted: bool) -> None:
         """Let the own vote of the member elect it once, or withdraw that."""
@@ -344,6 +353,8 @@ class MemberHandle:
                 self._died(text)
             case LinkMessage("left", None | str() as reason):
                 self._has_left, self.left = True, reason
+                if reason == FOUND_FENCED:
+                    self.found_fenced.set()
             case LinkMessage("idle", None):
                 self._is_idle, self.alive, self.fences = True, False, ()
                 if self._leaving:
@@ -372,6 +383,8 @@ class MemberHandle:
         self.pid, self.alive, self.left = pid, True, None
         for name, value in self._options.items():
             self.set_option(name, value)
+        if self._may_serve:
+            self.let_serve()
         if self._is_resigning:
             self._outbox.append("leave")
         self._register_children()

@@ -65,6 +65,7 @@ class MemberOptions:
     """Mount options of the member.
 
     local_fencing: False leaves every fence request to the fence daemon
+    may_serve: False holds the start of a server back until `MemberHandle.let_serve`
     """
 
     heartbeat_timeout_ms: int = 10_000
@@ -73,6 +74,7 @@ class MemberOptions:
     local_fencing: bool = True
     evict_timeout_ms: int = EVICT_TIMEOUT_DEFAULT_MS
     keys: CurrentKeys = field(default_factory=CurrentKeys)
+    may_serve: bool = True
 
     @property
     def limits(self) -> Limits:
@@ -85,6 +87,7 @@ class MemberServer(Protocol):
 
     config: QuorumConfig
     limits: Limits
+    may_serve: bool
     members: Callable[[], MemberWatch]
     on_fenced: Callable[[int], None]
     on_reconfigured: Callable[[QuorumConfig], None]
@@ -280,6 +283,7 @@ class _Member:
             )
         )
         self._server.limits = self._options.limits
+        self._server.may_serve = self._options.may_serve
         dead = frozenset() if self._fencer is None else self._fencer.dead_mounts()
         self._agent = Agent(
             self._volume,
@@ -349,6 +353,8 @@ class _Member:
             self._agent.leave()
         elif entry.kind == "server unreachable":
             self._agent.report_unreachable_server()
+        elif entry.kind == "may serve":
+            self._server.may_serve = True
         elif entry.kind == "take over":
             self._agent.take_over(bool(entry.payload))
         elif entry.kind == "option":

@@ -13,7 +13,7 @@ import math
 import os
 import socket as _socket
 import termios
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 import trio
@@ -50,7 +50,8 @@ _TCP_RTO_MAX_MS = 44
 _KEEPALIVE_PROBES = 3
 _KEEPALIVE_INTERVAL = 1
 
-OnFrame = Callable[[Frame], None]
+OnFrame = Callable[[Frame], Awaitable[None] | None]
+"""Handler of a message.  If it returns an awaitable, no further message is read until that has completed."""
 
 
 def configure(sock: trio.socket.SocketType, keepalive_ms: int) -> None:
@@ -231,7 +232,8 @@ class Connection:
                 self._decoder.feed(bytes(data))
                 while not self.closed and not self._finishing and (frame := self._decoder.next_frame()) is not None:
                     self._counters.add("net_recv_messages")
-                    on_frame(frame)
+                    if (handling := on_frame(frame)) is not None:
+                        await handling
             self.reason = self.reason or "closed by the peer"
         except FormatError as error:
             self._counters.add("net_recv_invalid_message")

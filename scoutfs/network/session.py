@@ -265,11 +265,10 @@ class ClientSession(Session):
         payload = greeting.build()
         return Frame(Header(seq, self.recv_seq, self._greeting_id, len(payload), Command.GREETING), payload).build()
 
-    def greeted(self, frame: Frame, greeting: Greeting) -> bool:
-        """Check the response to `greeting` and attach the socket; returns True if the server is not the previous one.
+    def answer_in(self, frame: Frame, greeting: Greeting) -> Greeting:
+        """Return the server's answer to `greeting`, and change nothing.
 
-        A new server gets our pending requests.  Our pending responses belonged to the old one and are dropped.  Raises
-        SessionError if the server refuses the greeting, or has another volume or format.
+        Raises SessionError if the server refuses the greeting, or has another volume or format.
         """
         header = frame.header
         if header.id != self._greeting_id:
@@ -283,6 +282,15 @@ class ClientSession(Session):
             raise SessionError(f"the server uses format version {answer.fmt_vers}, this node {greeting.fmt_vers}")
         if answer.server_term == 0:
             raise SessionError("the server sent the invalid term 0")
+        return answer
+
+    def greeted(self, frame: Frame, greeting: Greeting) -> bool:
+        """Accept the response to `greeting` and attach the socket; returns True if the server is not the previous one.
+
+        A new server gets our pending requests.  Our pending responses belonged to the old one and are dropped.  Raises
+        SessionError as `answer_in` does.
+        """
+        answer = self.answer_in(frame, greeting)
         self.extensions = answer.flags & greeting.flags & EXTENSIONS
         is_new = answer.server_term != self.server_term
         if is_new:

@@ -83,6 +83,10 @@ class Publish(NamedTuple):
     """Publish the status before performing the actions that follow."""
 
 
+FOUND_FENCED = "the quorum blocks show that this node was fenced"
+"""`Left.error` of a member that has learned of its fence; its node has to end."""
+
+
 class Left(NamedTuple):
     """End of the agent; `error` is the reason, None after a requested leave."""
 

@@ -50,7 +50,7 @@ from random import Random
 
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Event, Mark, MemberFeature
-from scoutfs.quorum.actions import STRICT_RULES, Action, Left, Publish, ReadPurpose, Rules, StopServer
+from scoutfs.quorum.actions import FOUND_FENCED, STRICT_RULES, Action, Left, Publish, ReadPurpose, Rules, StopServer
 from scoutfs.quorum.campaign import Campaign
 from scoutfs.quorum.leaders import (
     Blocks,
@@ -298,7 +298,7 @@ class Election:
         if self.rid in marked or (
             reading is ReadPurpose.RETRY and was_fenced_while_serving(blocks, self.slot, self.rid)
         ):
-            return self._fail("the quorum blocks show that this node was fenced", is_fenced=True)
+            return self._fail(FOUND_FENCED)
         self._leadership.learn_fenced(marked, blocks)
         self._block.all_are_fenced_before(greatest_fence(blocks))
         self._campaign.blocks_read(reading, blocks, now)
@@ -482,13 +482,13 @@ class Election:
         self._ending = True
         self._voter.record(Event.END)
 
-    def _fail(self, error: str, *, is_fenced: bool = False) -> list[Action]:
+    def _fail(self, error: str) -> list[Action]:
         """End the agent after a fatal error; stop its server first: no heartbeat covers it any more (remedy W6)."""
         self.finished = True
         if self.rules.stop_server_on_fatal_error:
             self._leadership.stop_server()
             self._voter.fail()
-        remedy = "" if is_fenced else ". This node no longer takes part in quorum; remount it to restore that."
-        self._out.report(logging.ERROR, error + remedy)
+        remedy = ". This node no longer takes part in quorum; remount it to restore that."
+        self._out.report(logging.ERROR, error if error == FOUND_FENCED else error + remedy)
         self._out.add(Publish(), Left(error))
         return self._take_actions()

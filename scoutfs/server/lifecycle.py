@@ -82,6 +82,9 @@ class StartError(ScoutfsError):
         self.remedy = remedy
 
 
+_HELD_INTERVAL = 0.01
+"""Seconds between two checks of `ServerThread.may_serve`."""
+
 _BIND_REMEDIES = {
     errno.EADDRINUSE: "another program is using this TCP port: stop it (ss -ltnp shows which)",
     errno.EADDRNOTAVAIL: "no interface of this host has this address any more: configure it again",
@@ -150,6 +153,8 @@ class ServerThread:
         self.keys = keys or CurrentKeys()
         self.limits = Limits()
         """Timeouts for mounts that others wait for; may be changed at any time."""
+        self.may_serve = True
+        """False while a start has to wait, before it has fenced or written anything; may be changed at any time."""
         self.last_received: Mapping[int, Exchange] = {}
         """Last datagram that the member has received from each slot; may be replaced at any time."""
         self.members: Callable[[], MemberWatch] = MemberWatch
@@ -334,6 +339,8 @@ class ServerRun:
     ) -> Service:
         """Do all steps up to serving (spec 02 §7).  The volume is read only after previous leaders are fenced."""
         server, own, volume = self._server, self._own, self._server.volume
+        while not server.may_serve:
+            await trio.sleep(_HELD_INTERVAL)
         nursery.start_soon(self._check_predecessor, await self._step("fence previous leaders", self._read_blocks()))
         blocks = await self._step(
             "fence previous leaders",

@@ -1,4 +1,4 @@
-"""Stand-in for a mount of the kernel module: mount.scoutfs with its election rules, no mark and no extension."""
+"""Stand-in for a mount of the kernel module: mount.scoutfs with its election rules and its server's weaknesses."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from scoutfs.format.net import GreetingFlag
 from scoutfs.member import process
 from scoutfs.mount.commands import mount
 from scoutfs.quorum.actions import ORIGINAL_RULES
-from scoutfs.server import lifecycle, service
+from tests.server.module_server import imitate_module
 
 
 def main() -> int:
     process.Agent = partial(process.Agent, rules=ORIGINAL_RULES)
-    client.EXTENSIONS = service.EXTENSIONS = GreetingFlag.NONE
-    lifecycle.record_kernel_host = service.record_kernel_host = lambda *arguments: None
+    client.EXTENSIONS = GreetingFlag.NONE
+    imitate_module()
     return mount.main()

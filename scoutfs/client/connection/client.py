@@ -17,6 +17,7 @@ from typing import TypeVar
 
 import trio
 
+from scoutfs.client.connection.belonging import Belonging, NotRecorded, OutdatedDevice
 from scoutfs.client.connection.conversation import Conversation, NoConversation
 from scoutfs.client.connection.discovery import (
     FoundServer,
@@ -34,6 +35,7 @@ from scoutfs.client.connection.file_locks import FileLocks
 from scoutfs.client.connection.proofs import Proofs
 from scoutfs.client.connection.renewals import MountEnded, Renewals
 from scoutfs.client.connection.requests import PendingRequests, request_error
+from scoutfs.client.connection.search import search_server
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.leases import LENGTH
@@ -69,6 +71,8 @@ CONFIRMATION_INTERVAL = 2.0
 """Seconds between two checks for a confirmation of the death of this mount."""
 EXPLAIN_INTERVAL = 2.0
 """Seconds between two checks of the reason for which a farewell is pending."""
+
+FENCED = "this node was fenced"
 
 _Answer = TypeVar("_Answer")
 
@@ -115,12 +119,17 @@ class Client:
         self.ended = trio.Event()
         """Set by `end`."""
         self._end_text = ""
+        self.refused = trio.Event()
+        """Set if the first connection has shown that a device is a copy.  The caller has to `farewell`, then `end`."""
+        self.refusal = ""
+        """Message for `refused`."""
         self.keepalive_ms = keepalive_ms
         self._volume, self._rid, self._member = volume, rid, member
         self._log, self.counters = log, counters
         self._dial, self._proofs = dial, proofs
         self._peers = PeerCheck(volume.metadata_path)
         self._leader_check = LeaderCheck(volume, lambda: volume.quorum_config.slots)
+        self._belonging = Belonging(volume, rid, offload)
         self._session = ClientSession()
         self._connection: Connection | None = None
         self._server_rid: int | None = None
@@ -415,7 +424,10 @@ class Client:
             if self._leaving and await offload(has_left, self._volume, self._rid):
                 self._left.set()
                 return
+            # a server of the kernel module would accept a reclaimed node, and later fence its host again
+            await self._check_fenced()
             delay = 0.0 if await self._connect_and_serve() else RETRY_DELAY
+            self.tried.set()
             if self._leaving and self.is_deserted and not await offload(has_left, self._volume, self._rid):
                 self._leave_unheard("there is no leader")
                 return
@@ -431,22 +443,28 @@ class Client:
         await self.renewals.renew(self._ask_for_lease)
 
     async def _ask_for_lease(self) -> float:
-        if self._leaving:
+        if self._leaving or self.refusal:
             await trio.sleep_forever()
+        try:
+            await self._belonging.check_data()
+        except OutdatedDevice as error:
+            self.end(str(error))
+            raise
         if self.shares(GreetingFlag.LEASES):
             report = self.stall.build() if self.shares(GreetingFlag.FAULTS) else b""
             response = await self._requests.request(Command.RENEW, report, resent=False)
             is_valid = len(response.payload) == NetLease.sizeof()
             return int(NetLease.parse(response.payload).milliseconds) / 1000 if is_valid else 0.0
-        # This server may answer after it was deposed, so the mount checks the quorum blocks in its place.
+        # This server may answer after it was deposed, or after it has reclaimed this node, so the node checks for both.
         await self._requests.request(Command.GET_ROOTS, resent=False)
         await offload(self._leader_check, self._session.server_term)
+        await self._belonging.check_record()
         return LENGTH
 
     async def _check_fenced(self) -> None:
-        """End the mount if a server has accepted it, and the volume does not record it any more."""
-        if self._session.server_term and await offload(has_left, self._volume, self._rid) and not self._leaving:
-            self.end("this node was fenced")
+        """End the mount if the volume has recorded it, and does not any more."""
+        if self._belonging.is_proved and await offload(has_left, self._volume, self._rid) and not self._leaving:
+            self.end(FENCED)
 
     async def _obey_confirmation(self, is_confirmed_dead: Callable[[], bool]) -> None:
         """End the mount if it is confirmed dead by mistake: no server would fence it at a later fault."""
@@ -456,33 +474,41 @@ class Client:
 
     def _conflict(self, token: trio.lowlevel.TrioToken, text: str) -> None:
         """End the mount after a reservation conflict; called in the thread of the I/O."""
-        reason = f"this node was fenced ({text})"
+        reason = f"{FENCED} ({text})"
         self.lease.end(reason)
         with contextlib.suppress(trio.RunFinishedError):
             token.run_sync_soon(self.end, reason)
 
-    async def _connect_and_serve(self) -> bool:
-        """Run one connection from discovery to its end; return True to reconnect without a delay."""
-        quorum = await self._read_quorum()
-        self.is_deserted = not self._member and is_deserted(quorum, trio.current_time() - (self._waiting_since or 0.0))
+    async def _reach_leader(self, quorum: Quorum | ScoutfsError) -> tuple[FoundServer, Connected] | None:
+        """Connect to the server that the quorum blocks show; None if that fails."""
         if isinstance(quorum, ScoutfsError) or (server := find(quorum)) is None:
             self._unreached_since = None
             self._wait_for(no_leader_text(quorum))
-            return False
+            return None
         if self._proofs is not None:
             await self._proofs.confirm_dead_leaders(quorum)
         if self._unreached_since is None:
             self._unreached_since = trio.current_time()
         try:
-            dialled = await self._dial(server.address, self.keepalive_ms)
+            return server, await self._dial(server.address, self.keepalive_ms)
         except ConnectionRefusedError:
             self._wait_for(refused_text(quorum, server))
-            return False
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno else str(error)
             text = f"the server of slot {server.leader.slot} at {server.address} is not responding: {reason}"
             self._wait_for((server.leader.rid == self._rid and lost_address_text(server.address)) or text)
+        return None
+
+    async def _connect_and_serve(self) -> bool:
+        """Run one connection from discovery to its end; return True to reconnect without a delay."""
+        quorum = await self._read_quorum()
+        self.is_deserted = not self._member and is_deserted(quorum, trio.current_time() - (self._waiting_since or 0.0))
+        reached = await self._reach_leader(quorum)
+        if reached is None and isinstance(quorum, Quorum) and not self.tried.is_set():
+            reached = await search_server(quorum, lambda address: self._dial(address, self.keepalive_ms))
+        if reached is None:
             return False
+        server, dialled = reached
         refusal = self._peers.refusal_of_server(dialled.peer, dialled.local)
         if refusal:
             await trio.aclose_forcefully(dialled.stream)
@@ -496,14 +522,14 @@ class Client:
         connection.greet(self._session.greet(greeting))
         self._has_greeted = True
         started = trio.current_time()
-        self._connection, self._server_rid = connection, server.leader.rid
+        self._connection = connection
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch, connection, server)
                 if self._proofs is not None:
                     nursery.start_soon(self._offer_proofs, self._proofs)
                 nursery.start_soon(self._renew)
-                await connection.run(partial(self._received, connection, greeting))
+                await connection.run(partial(self._received, connection, server, greeting))
                 nursery.cancel_scope.cancel()
         finally:
             accepted = self.connected
@@ -526,16 +552,36 @@ class Client:
             flags ^= GreetingFlag.FILE_LOCKS
         return flags | GreetingFlag.FAREWELL if self._leaving else flags
 
-    def _received(self, connection: Connection, greeting: Greeting, frame: Frame) -> None:
-        if frame.header.command is Command.GREETING:
-            if self._session.greeted(frame, greeting):
-                self.conversation.server_changed()
-                if self.file_locks is not None:
-                    self.file_locks.server_changed(is_served=GreetingFlag.FILE_LOCKS in self._session.extensions)
-            connection.attach(self._session)
-            self._log(logging.INFO, f"client connected {connection}")
-            self._found()
+    async def _accepted(self, connection: Connection, server: FoundServer, greeting: Greeting, frame: Frame) -> None:
+        """Handle the response to the greeting.  Nothing else is sent or received before the node has proved itself."""
+        term = self._session.answer_in(frame, greeting).server_term
+        try:
+            if not self._leaving:  # otherwise it gets no further lease, and its record may be gone
+                self._server_rid = await self._belonging.prove(server.leader.slot, term)
+        except (NotRecorded, OutdatedDevice) as error:
+            if self._belonging.is_proved:
+                self.end(FENCED)
+                return
+            # It stays connected for its farewell: otherwise the server would fence this host.
+            self.refusal = str(error)
+            self.renewals.end(self.refusal)
+            self.refused.set()
+        except ScoutfsError as error:
+            connection.close(str(error))
             return
+        if self._session.greeted(frame, greeting):
+            self.conversation.server_changed()
+            if self.file_locks is not None:
+                self.file_locks.server_changed(is_served=GreetingFlag.FILE_LOCKS in self._session.extensions)
+        connection.attach(self._session)
+        self._log(logging.INFO, f"client connected {connection}")
+        self._found()
+
+    def _received(
+        self, connection: Connection, server: FoundServer, greeting: Greeting, frame: Frame
+    ) -> Awaitable[None] | None:
+        if frame.header.command is Command.GREETING:
+            return self._accepted(connection, server, greeting, frame)
         received = connection.receive(frame)
         if received is not None and received.command is Command.FILE_LOCKS and self.file_locks is not None:
             if isinstance(received, PeerRequest):
@@ -551,6 +597,7 @@ class Client:
                 connection.wake()
         elif received is not None and not self._requests.deliver(received):
             self.conversation.answered(received)
+        return None
 
     def _stall(self) -> bytes:
         """Return the response to PROGRESS."""
@@ -574,7 +621,6 @@ class Client:
         if self._waiting_since is None:
             self._waiting_since = now
         self._waiting_for = reason
-        self.tried.set()
         if not self._logged_waiting and now - self._waiting_since >= SERVER_TIMEOUT:
             self._logged_waiting = True
             self._log(logging.INFO, f"waiting for a server: {reason}")

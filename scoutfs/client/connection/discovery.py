@@ -9,12 +9,10 @@ import errno
 import os
 from dataclasses import dataclass
 
+from scoutfs.client.connection.belonging import NotRecorded, check_recorded
 from scoutfs.errors import ScoutfsError
-from scoutfs.format.block import BlockError
-from scoutfs.format.keys import Key, Zone
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
 from scoutfs.host.addresses import is_local
-from scoutfs.metadata.btree import tree_of
 from scoutfs.quorum.leaders import Leader, fenced_rids, find_server, previous_leaders
 from scoutfs.quorum.roster import Roster, marked_as_fenced
 from scoutfs.storage.volume import Volume
@@ -140,15 +138,13 @@ def lost_address_text(address: SlotAddress) -> str:
 def has_left(volume: Volume, rid: int) -> bool:
     """Return True if a mount has left the volume although no server acknowledged its farewell.
 
-    The volume has a record of every mount from before its greeting is accepted until its locks and trees are reclaimed.
-    A missing record means that the mount has left (spec 03 §3.2 step 2, §11 I6).  Returns False if the record cannot be
-    read.
+    A missing record means that the mount has left, see `check_recorded`.  Returns False if the record cannot be read.
     """
     try:
-        root = volume.read_super().raw.mounted_clients
-        return tree_of(volume, root).lookup(Key(Zone.MOUNTED_CLIENT, rid).sort_bytes) is None
-    except (ScoutfsError, BlockError):
-        return False
+        check_recorded(volume, rid)
+    except ScoutfsError as error:
+        return isinstance(error, NotRecorded)
+    return False
 
 
 def is_shut_down(volume: Volume, but_rid: int) -> bool:

@@ -190,7 +190,7 @@ async def test_attempts_are_a_tenth_of_a_second_apart(autojump_clock: MockClock)
     async with mounted() as cluster:
         cluster.volume.elected(1, B, 5)  # no server listens there
         await trio.sleep(2)
-        assert 18 <= len(cluster.dials) <= 21
+        assert 18 <= len(set(cluster.dials)) <= 21
         assert cluster.client.waiting_for == (
             "the server of slot 1 at 127.0.0.2:23450 is not responding: Connection refused"
         )
