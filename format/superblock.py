@@ -26,6 +26,9 @@ from scoutfs.format.quorum import QuorumConfig, QuorumConfigStruct, config_from_
 
 FORMAT_VERSION_MIN = 1
 FORMAT_VERSION_MAX = 2
+EXCLUDES_MODULE = 1 << 63
+"""Extension: bit of `fmt_vers` on the metadata device.  The kernel module refuses it as an unknown format version."""
+
 ROOT_INO = 1
 GENERATION_TAG_BITS = 20
 _NUMBER_BITS = 24
@@ -137,7 +140,12 @@ class SuperBlock:
     @property
     def fmt_vers(self) -> int:
         """Format version, 1 or 2."""
-        return int(self.raw.fmt_vers)
+        return int(self.raw.fmt_vers) & ~EXCLUDES_MODULE
+
+    @property
+    def excludes_module(self) -> bool:
+        """True if the kernel module cannot mount the volume, because the administrator has said so (spec 07 §9.3)."""
+        return bool(self.raw.fmt_vers & EXCLUDES_MODULE)
 
     @property
     def is_meta(self) -> bool:
@@ -177,10 +185,10 @@ class SuperBlock:
         the flag against the role of the device (spec 01 §9).
         """
         verify_block(what, data, SMALL_BLOCK_SIZE, Magic.SUPER, blkno=SUPER_BLKNO)
-        raw = SuperBlockStruct.parse(bytes(data))
-        if not FORMAT_VERSION_MIN <= raw.fmt_vers <= FORMAT_VERSION_MAX:
-            raise BlockError(what, "fmt_vers", raw.fmt_vers)
-        return cls(raw)
+        parsed = cls(SuperBlockStruct.parse(bytes(data)))
+        if not FORMAT_VERSION_MIN <= parsed.fmt_vers <= FORMAT_VERSION_MAX:
+            raise BlockError(what, "fmt_vers", parsed.fmt_vers)
+        return parsed
 
     def build(self) -> bytes:
         """Encode the block to 4096 bytes with a valid checksum.  Raises FormatError for a field out of range."""

@@ -26,7 +26,7 @@ from scoutfs.storage.overlay import Overlay
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET, read_quorum_block
 
 _ZONE_OPTION = 1
-_FIXED = ("id", "fmt_vers", "uuid", "total_meta_blocks", "total_data_blocks", "qconf")
+_FIXED = ("id", "uuid", "total_meta_blocks", "total_data_blocks", "qconf")
 
 
 def new_quorum_blocks(meta: Device, super_block: SuperBlock) -> dict[int, bytes]:
@@ -85,6 +85,9 @@ def possible_super_blocks(meta: Device, data: Device) -> list[SuperBlock]:
         fixed.hdr = raw.hdr.copy()
         fixed.hdr.fsid = other.fsid
         fixed.update({name: other.raw[name] for name in _FIXED})
+        # The data device lacks EXCLUDES_MODULE, so that bit is kept if the rest of its field is intact.
+        if SuperBlock(raw).fmt_vers != other.fmt_vers:
+            fixed.fmt_vers = other.fmt_vers
         possible.append(SuperBlock(fixed))
     for each in possible:
         each.raw.update(impossible_totals(meta, data, each) | possible_totals(meta, data, each))
@@ -130,4 +133,5 @@ def new_data_super_block(meta: Device, data: Device, new: SuperBlock) -> bytes |
         return None
     raw = new.raw.copy()
     raw.flags = int(raw.flags & SuperFlag.RESERVATIONS)
+    raw.fmt_vers = new.fmt_vers
     return SuperBlock(raw).build()

@@ -11,8 +11,9 @@ from scoutfs.server.trees.volume import ServerVolume
 
 
 def record_kernel_host(volume: GroupCommit, address: str, log: Log) -> None:
-    """Queue the commit of the flag KERNEL_HOSTS, unless the volume has it, or its reservations exclude the module."""
-    if not (volume.stable.has_kernel_hosts or volume.stable.uses_reservations):
+    """Queue the commit of the flag KERNEL_HOSTS, unless the volume has it, or the module cannot use the volume."""
+    stable = volume.stable
+    if not (stable.has_kernel_hosts or stable.uses_reservations or stable.excludes_module):
         text = f"the host at {address} has mounted the volume with the kernel module"
         effect = "from now on the last member waits for all clients, and key_file is refused"
         log(logging.INFO, f"{text}: {effect}; 'scoutfs change-kernel-hosts no META-DEVICE' reverts this")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from scoutfs.storage.volume import Volume
+from scoutfs.storage.volume import Volume, read_super_block
 from tests.keys.rings import OLD
 from tests.mounted.cluster import at_once
 from tests.mounted.hosts import Hosts
@@ -47,6 +47,21 @@ def test_after_a_mount_of_the_module_clients_say_farewell_and_a_key_is_refused(m
     assert "change-kernel-hosts no" in hosts.clusters[0].try_mount(volume.device, volume.options(0, key)).stderr
     hosts.clusters[0].run("scoutfs", "change-kernel-hosts", "no", volume.metadev)
     hosts.mount(0, key, "wait=30").umount()
+
+
+def test_a_cluster_with_a_key_keeps_the_module_excluded(make_hosts: Callable[..., Hosts]):
+    """Servers rewrite both superblocks: for commits, and for nodes that join or leave."""
+    hosts = make_hosts("hosts", 1, 1, fence_daemons=False)
+    key, (meta, data) = key_option(hosts.directory, OLD), hosts.images
+    hosts.clusters[0].run("scoutfs", "change-kernel-hosts", "never", hosts.volumes[0].metadev)
+    leader, client = (hosts.mount(nr, key, "wait=30") for nr in (0, 1))
+    (client.directory / "file").write_text("x")
+    assert (leader.directory / "file").read_text() == "x"
+    assert client.control("format_version").read_text() == "2\n"
+    client.umount()
+    leader.umount()
+    with Volume.open(str(data), str(meta), writable=False) as volume:
+        assert (volume.super.raw.fmt_vers, read_super_block(volume.data).raw.fmt_vers) == (2 | 1 << 63, 2)
 
 
 def test_our_member_replaces_a_leader_of_the_module_and_locks_work(make_hosts: Callable[..., Hosts]):

@@ -21,6 +21,7 @@ from scoutfs.fencing.requests import FenceRequests
 from scoutfs.format.message import MessageType
 from scoutfs.format.net import Command, GreetingFlag
 from scoutfs.format.quorum import Event, Mark
+from scoutfs.format.superblock import EXCLUDES_MODULE
 from scoutfs.keys.ring import SharedKey
 from scoutfs.metadata.free_space import Statfs
 from scoutfs.network.connection import connect
@@ -29,6 +30,7 @@ from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.status import Exchange
 from scoutfs.server.fencing.eviction import Limits
 from scoutfs.server.lifecycle import ServerThread
+from scoutfs.storage.volume import SUPER_OFFSET
 from tests.keys.rings import OLD, holding
 from tests.network.peer import Peer
 from tests.server.fakes import FakeVolume, RecordedLog, quorum_config, record_mount
@@ -144,6 +146,17 @@ def test_a_former_member_of_the_kernel_module_is_recorded(
     while member.volume.read_super().has_kernel_hosts != is_recorded:
         assert time.monotonic() < deadline
         time.sleep(0.01)
+
+
+def test_no_kernel_host_is_recorded_on_a_volume_that_excludes_the_module(member: Member) -> None:
+    member.volume.super.raw.fmt_vers |= EXCLUDES_MODULE
+    member.volume.meta.write(SUPER_OFFSET, member.volume.super.build())
+    for event in (Event.BEGIN, Event.END):
+        member.volume.record(1, event, THEM, 0)
+    member.volume.blocks[1] = replace(member.volume.blocks[1], mark=None)
+    member.start(1)
+    member.reaches(STARTING, UP)
+    assert not member.log.has("has mounted the volume with the kernel module")
 
 
 def test_a_start_while_it_runs_is_ignored(member: Member) -> None:

@@ -11,7 +11,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import NetResizeDevices
-from scoutfs.format.superblock import VolumeOptions
+from scoutfs.format.superblock import EXCLUDES_MODULE, SuperBlock, VolumeOptions
 from scoutfs.server.trees.data_zones import zone_words, zones_for
 from tests.memory import Image
 from tests.server.mounts import GIB, Mount, Server, copied, new_images
@@ -118,6 +118,20 @@ async def test_a_volume_grows_with_its_devices(autojump_clock: MockClock) -> Non
     async with Server(grown, 1).running() as server:
         assert server.volume.stable.raw.total_meta_blocks == meta + 60
         assert server.damage() == []
+
+
+async def test_a_volume_that_grows_keeps_the_kernel_module_excluded(autojump_clock: MockClock) -> None:
+    grown = images()
+    grown["data"].size += 1000 << 12
+    excluding = SuperBlock.parse(grown["meta"].read(65536, 4096))
+    excluding.raw.fmt_vers |= EXCLUDES_MODULE
+    grown["meta"].write(65536, excluding.build())
+    blocks = excluding.total_data_blocks + 1000
+    wanted = NetResizeDevices.build({"new_total_meta_blocks": 0, "new_total_data_blocks": blocks})
+    async with Server(grown).running() as server:
+        await (await server.mounted(1)).ask(Command.RESIZE_DEVICES, wanted)
+    meta, data = (SuperBlock.parse(grown[name].read(65536, 4096)) for name in ("meta", "data"))
+    assert (meta.total_data_blocks, meta.excludes_module, data.excludes_module) == (blocks, True, False)
 
 
 async def test_the_metadata_does_not_grow_over_the_data_of_a_single_device(autojump_clock: MockClock) -> None:

@@ -1,4 +1,4 @@
-"""`scoutfs change-kernel-hosts`: the flag KERNEL_HOSTS of an unmounted volume (spec 07 §9)."""
+"""`scoutfs change-kernel-hosts`: KERNEL_HOSTS and EXCLUDES_MODULE of an unmounted volume (spec 07 §9)."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import argparse
 import errno
 from collections.abc import Mapping
 from dataclasses import replace
+from types import MappingProxyType
 from typing import Any
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import SMALL_BLOCK_SIZE
 from scoutfs.format.quorum import SlotAddress
-from scoutfs.format.superblock import SuperBlock, SuperFlag
+from scoutfs.format.superblock import EXCLUDES_MODULE, SuperBlock, SuperFlag
 from scoutfs.storage import Device, SystemIO, read_quorum_block
 from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
@@ -26,17 +27,29 @@ from scoutfs.tools.offline.super_blocks import (
 )
 
 _DESCRIPTION = """\
-Record whether hosts running the kernel module share a volume, which must be unmounted.  If they do, the last member
-waits for all clients to leave, and mounts with key_file are refused.  A leader without a key sets the flag
-automatically when it sees a node that runs the module.
+Record whether hosts running the kernel module share a volume, which must be unmounted.
 
-After a crash, first mount and unmount the volume.  If the crashed member still counts as running, run
-'scoutfs confirm-dead -m META RID'."""
+answers:
+  yes    They do.  The last member waits for all clients to leave, and mounts with key_file are refused.
+  no     They do not.  A leader without a key changes this to `yes` when it sees a node that runs the module.
+  never  The module refuses to mount the volume.  Choose this with a shared key or persistent reservations.
+         Version 0.2.0 of this program refuses the volume too, so upgrade all hosts first.  `no` reverts it.
+
+After a crash, first mount and unmount the volume.  If the crashed member still counts as running, make sure that
+its host is off or has rebooted, then run 'scoutfs confirm-dead -m META RID'."""
 
 _EXAMPLES = """\
 examples:
   scoutfs change-kernel-hosts yes /dev/meta
-  scoutfs change-kernel-hosts no /dev/meta"""
+  scoutfs change-kernel-hosts never /dev/meta"""
+
+_RESULTS = MappingProxyType(
+    {
+        "yes": "hosts with the kernel module share the volume now",
+        "no": "no hosts with the kernel module share the volume now, but the module can mount it",
+        "never": "the kernel module refuses the volume now, and so does version 0.2.0 of this program",
+    }
+)
 
 
 def add_parser(subparsers: Any) -> None:
@@ -47,7 +60,7 @@ def add_parser(subparsers: Any) -> None:
         epilog=_EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("answer", choices=("yes", "no"), help="whether such hosts share the volume")
+    parser.add_argument("answer", choices=tuple(_RESULTS), help="whether such hosts share the volume")
     parser.add_argument("device", metavar="DEVICE", help="metadata device of the volume, or its only device")
 
 
@@ -68,8 +81,9 @@ def run(args: argparse.Namespace, io: SystemIO | None = None) -> int:
         if not belong:
             _forget_members(meta, old)
         flags = old.raw.flags & ~int(SuperFlag.KERNEL_HOSTS) | SuperFlag.KERNEL_HOSTS * belong
-        meta.write(SUPER_OFFSET, changed_super(old, {"flags": flags}), durable=True)
-    print(f"{meta.path}: {'' if belong else 'no '}hosts with the kernel module share the volume now")
+        fmt_vers = old.fmt_vers | (EXCLUDES_MODULE if args.answer == "never" else 0)
+        meta.write(SUPER_OFFSET, changed_super(old, {"flags": flags, "fmt_vers": fmt_vers}), durable=True)
+    print(f"{meta.path}: {_RESULTS[args.answer]}")
     return 0
 
 

@@ -56,8 +56,8 @@ examples:
 
 _ERRORS_FOUND = "Errors were found that must be addressed before a new empty data device could be prepared and used."
 
-_KEPT = ("id", "fmt_vers", "uuid", "seq", "total_meta_blocks", "total_data_blocks")
-"""Fields that both super blocks of a volume have; everything else is zero on the new device."""
+_KEPT = ("id", "uuid", "seq", "total_meta_blocks", "total_data_blocks")
+"""Fields that are copied to the new device.  The others are zero, except header, format version and flags."""
 
 
 @dataclass
@@ -161,7 +161,8 @@ def _data_super(super_block: SuperBlock) -> bytes:
     empty = SuperBlockStruct.parse(bytes(SMALL_BLOCK_SIZE))
     kept = {name: raw[name] for name in _KEPT}
     header = {**raw.hdr, "seq": 1}
-    fields = {**empty, **kept, "hdr": header, "flags": raw.flags & ~int(SuperFlag.IS_META_BDEV)}
+    flags = raw.flags & ~int(SuperFlag.IS_META_BDEV)
+    fields = {**empty, **kept, "hdr": header, "fmt_vers": super_block.fmt_vers, "flags": flags}
     return seal(build(SuperBlockStruct, fields, "superblock"), SMALL_BLOCK_SIZE)
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from scoutfs.format.block import QUORUM_BLKNO, SUPER_BLKNO
 from scoutfs.format.quorum import Event, QuorumBlockStruct, address_from_struct
+from scoutfs.format.superblock import SuperBlock
 from scoutfs.tools.print import text
 
 _ZONE_BLOCKS_BIT = 1
@@ -49,8 +50,10 @@ def quorum_text(data: bytes, slot: int) -> str:
 
 
 def _fields(parsed: Any) -> str:
+    super_block = SuperBlock(parsed)
+    exclusion = " (excludes the kernel module)" if super_block.excludes_module else ""
     return (
-        f"  fmt_vers {parsed.fmt_vers} uuid {uuid.UUID(bytes=parsed.uuid)}\n"
+        f"  fmt_vers {super_block.fmt_vers}{exclusion} uuid {uuid.UUID(bytes=parsed.uuid)}\n"
         f"  flags: 0x{parsed.flags:016x}\n"
         f"  next_ino {parsed.next_ino} inode_count {parsed.inode_count} seq {parsed.seq}\n"
         f"  total_meta_blocks {parsed.total_meta_blocks} total_data_blocks {parsed.total_data_blocks}\n"

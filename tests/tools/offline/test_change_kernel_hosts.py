@@ -1,4 +1,4 @@
-"""The flag KERNEL_HOSTS in mkfs, change-kernel-hosts and fsck (spec 07 §9.1)."""
+"""KERNEL_HOSTS and EXCLUDES_MODULE in mkfs, change-kernel-hosts and the other offline tools (spec 07 §9.1, §9.3)."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from scoutfs.storage.volume import Volume
 SLOTS = ("-Q0,127.0.0.1,6000", "-Q1,127.0.0.2,6000")
 META, DATA = 1, 0
 KERNEL_HOSTS = 1 << 62
+EXCLUDES_MODULE = 1 << 63
+SUPER, FMT_VERS, FLAGS = 0x10000, 40, 48
 
 
 @pytest.fixture(autouse=True)
@@ -29,10 +31,29 @@ def mkfs(*words: str) -> int:
     return cli.main(["mkfs", "-q", "-A", *words, "m", "d"])
 
 
-def flags(path: str = "m") -> int:
+def field(path: str, offset: int) -> int:
     with open(path, "rb") as file:
-        file.seek(0x10000 + 48)
+        file.seek(SUPER + offset)
         return int.from_bytes(file.read(8), "little")
+
+
+def flags(path: str = "m") -> int:
+    return field(path, FLAGS)
+
+
+def versions(data: str = "d") -> tuple[int, int]:
+    return field("m", FMT_VERS), field(data, FMT_VERS)
+
+
+def overwrite(path: str, offset: int, data: bytes) -> None:
+    with open(path, "r+b") as file:
+        file.seek(SUPER + offset)
+        file.write(data)
+
+
+def mkfs_excluding_the_module(*words: str) -> None:
+    assert mkfs(*SLOTS, *words) == 0
+    assert cli.main(["change-kernel-hosts", "never", "m"]) == 0
 
 
 def test_the_flag_is_set_and_taken_back() -> None:
@@ -46,9 +67,7 @@ def test_the_flag_is_set_and_taken_back() -> None:
 def test_a_repair_keeps_the_flag() -> None:
     assert mkfs(*SLOTS, "--kernel-hosts") == 0
     assert cli.main(["fsck", "-n", "m", "d"]) == 0
-    with open("m", "r+b") as file:
-        file.seek(0x10000 + 2000)
-        file.write(b"damage")
+    overwrite("m", 2000, b"damage")
     assert cli.main(["fsck", "-y", "--offline", "m", "d"]) == 1
     assert flags() == META | KERNEL_HOSTS
 
@@ -78,3 +97,88 @@ def test_what_the_module_cannot_use_is_refused(capsys: pytest.CaptureFixture[str
     assert mkfs(*SLOTS, "-f", "--kernel-hosts") == 0
     assert "change-kernel-hosts no" in refusal(cli.main(["change-fencing", "reservations", "m", "d"]))
     assert "IPv6" in refusal(cli.main(["change-quorum-config", "--offline", "-Q0,::1,6000", "m"]))
+
+
+@pytest.mark.parametrize(("answer", "flag"), [("no", 0), ("yes", KERNEL_HOSTS)])
+def test_the_module_is_excluded_and_admitted_again(answer: str, flag: int) -> None:
+    mkfs_excluding_the_module("--kernel-hosts")
+    assert (versions(), flags()) == ((2 | EXCLUDES_MODULE, 2), META)
+    with Volume.open("d", "m") as volume:
+        assert (volume.fmt_vers, volume.read_super().excludes_module) == (2, True)
+    assert cli.main(["change-kernel-hosts", answer, "m"]) == 0
+    assert (versions(), flags()) == ((2, 2), META | flag)
+
+
+def test_mkfs_does_not_exclude_the_module() -> None:
+    """Hosts that have not been upgraded would refuse the new volume too."""
+    assert mkfs("-Q0,::1,6000") == 0
+    assert versions() == (2, 2)
+
+
+def test_the_module_is_not_excluded_while_one_of_its_members_waits() -> None:
+    """Such a member has no record in the superblock.  As a leader, it would write its own format version there."""
+    assert mkfs(*SLOTS) == 0
+    with Volume.open("d", "m") as volume:
+        update_block(volume, 1, Event.BEGIN, 0xABC, 3)
+    assert cli.main(["change-kernel-hosts", "never", "m"]) == 1
+    assert versions() == (2, 2)
+
+
+def test_an_unknown_version_is_refused_with_the_exclusion_too(capsys: pytest.CaptureFixture[str]) -> None:
+    mkfs_excluding_the_module()
+    with Volume.open("d", "m") as volume:
+        volume.super.raw.fmt_vers = 3 | EXCLUDES_MODULE
+        overwrite("m", 0, volume.super.build())
+    assert cli.main(["change-kernel-hosts", "no", "m"]) == 1
+    assert "format version 3 outside" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("command", "version"),
+    [
+        ("fsck -n m d", 1),
+        ("fsck -y -f m d", 1),
+        ("status m", 1),
+        ("change-fencing daemon m d", 1),
+        ("change-quorum-config --offline -Q0,127.0.0.3,6000 m", 1),
+        ("change-format-version --offline -V 1 m d", 1),
+        ("change-format-version --offline -V 2 m d", 2),
+    ],
+)
+def test_offline_commands_keep_the_exclusion(command: str, version: int) -> None:
+    mkfs_excluding_the_module("-V1")
+    not_mounted = 2
+    assert cli.main(command.split()) == (not_mounted if command == "status m" else 0)
+    assert versions() == (version | EXCLUDES_MODULE, version)
+
+
+def test_print_shows_the_exclusion(capsys: pytest.CaptureFixture[str]) -> None:
+    mkfs_excluding_the_module()
+    assert cli.main(["print", "m"]) == 0
+    assert "  fmt_vers 2 (excludes the kernel module) uuid " in capsys.readouterr().out
+
+
+def test_a_new_data_device_does_not_get_the_exclusion() -> None:
+    """`change-kernel-hosts no` could not remove it there."""
+    mkfs_excluding_the_module()
+    with open("new", "wb") as file:
+        file.truncate(128 << 20)
+    assert cli.main(["prepare-empty-data-device", "m", "new"]) == 0
+    assert versions("new") == (2 | EXCLUDES_MODULE, 2)
+
+
+@pytest.mark.parametrize(
+    ("device", "offset"), [("m", 2000), ("m", 56), ("d", 2000)], ids=["padding", "uuid", "data device"]
+)
+def test_a_repair_keeps_the_exclusion(device: str, offset: int) -> None:
+    mkfs_excluding_the_module()
+    overwrite(device, offset, b"damage")
+    assert cli.main(["fsck", "-y", "--offline", "m", "d"]) == 1
+    assert versions() == (2 | EXCLUDES_MODULE, 2)
+
+
+def test_a_repair_does_not_take_a_damaged_version_for_the_exclusion() -> None:
+    assert mkfs(*SLOTS) == 0
+    overwrite("m", FMT_VERS, b"\xff" * 8)
+    assert cli.main(["fsck", "-y", "--offline", "m", "d"]) == 1
+    assert versions() == (2, 2)
