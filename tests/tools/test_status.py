@@ -17,7 +17,7 @@ from scoutfs import cli
 from scoutfs.fencing.registration import Registration
 from scoutfs.format.faults import NodeFault, NodeFaultKind
 from scoutfs.format.message import MessageType
-from scoutfs.format.quorum import Event
+from scoutfs.format.quorum import Event, SlotAddress
 from scoutfs.quorum.status import Exchange, QuorumStatus, Role
 from scoutfs.tools.quorum.live import FenceRequest, LiveMount
 from scoutfs.tools.status.mounts import MountState
@@ -422,3 +422,35 @@ def test_the_headline_of_a_host_without_a_server(first_leader: list[tuple[Event,
     waiting = MountState("/mnt/a", waiting=NO_LEASE)
     report = judge(view.fsid, VolumeState("meta", view, frozenset(), None), (waiting,), Thresholds())
     assert text(report).splitlines()[0].endswith(f": {verdict}")
+
+
+@pytest.mark.parametrize(
+    ("slots", "clients", "problem"),
+    [
+        ("10.0.0.1", "10.0.0.2 10.0.0.3", "10.0.0.1 has the only quorum slot"),
+        ("fd00::1", "fd00::2", "fd00::1 has the only quorum slot"),
+        ("10.0.0.1 10.0.0.1", "10.0.0.2", "10.0.0.1 has 2 of 2 quorum slots"),
+        ("10.0.0.1 10.0.0.2 10.0.0.2", "", "10.0.0.2 has 2 of 3 quorum slots"),
+        ("10.0.0.1 10.0.0.1 10.0.0.2 10.0.0.3", "", "10.0.0.1 has 2 of 4 quorum slots"),
+        ("10.0.0.1", "", ""),
+        ("10.0.0.1", "10.0.0.1 0.0.0.0", ""),
+        ("10.0.0.1 10.0.0.1 10.0.0.1", "10.0.0.1", ""),
+        ("127.0.0.2", "127.0.0.1", ""),
+        ("10.0.0.1 10.0.0.2", "10.0.0.3", ""),
+        ("10.0.0.1 10.0.0.2 10.0.0.3", "10.0.0.4", ""),
+        ("10.0.0.1 10.0.0.1 10.0.0.2 10.0.0.2 10.0.0.3", "", ""),
+    ],
+)
+def test_a_cluster_that_one_lost_host_would_stop_is_degraded(busy: Path, slots: str, clients: str, problem: str):
+    config = {slot: SlotAddress(address, 4000 + slot) for slot, address in enumerate(slots.split())}
+    blocks = {slot: [(Event.BEGIN, 0xA0 + slot, 0)] for slot in config}
+    blocks[0] += [(Event.ELECT, 0xA0, 1), (Event.FENCE, 0xA0, 1)]
+    view = seen(blocks, config)
+    # a member may connect from another address than that of its slot
+    recorded = {0xA0 + slot: "10.9.9.9" for slot in config} | dict(enumerate(clients.split(), 0xC0))
+    trees = read_volume(str(busy)).trees
+    assert trees is not None
+    volume = VolumeState("meta", view, frozenset(), replace(trees, clients=recorded))
+    report = judge(view.fsid, volume, (), Thresholds())
+    assert [each.text.partition(", so the other hosts")[0] for each in report.problems] == [problem] * bool(problem)
+    assert report.severity is (ProblemSeverity.DEGRADED if problem else ProblemSeverity.FINE)

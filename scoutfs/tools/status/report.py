@@ -16,6 +16,7 @@ from scoutfs.tools.quorum.live import FenceRequest
 from scoutfs.tools.status.faults import stalls_by_place, told_fences
 from scoutfs.tools.status.mounts import MountState
 from scoutfs.tools.status.presence import absent_mounts, silent_slots
+from scoutfs.tools.status.redundancy import indispensable_hosts
 from scoutfs.tools.status.volume import VolumeState
 
 LATE_COMMIT = 60.0
@@ -197,6 +198,7 @@ def judge(
     fences = tuple(fence for mount in mounts if mount.view for fence in mount.view.fences)
     problems = [
         *_problems_of_the_quorum(volume, leader, slots, mounts),
+        *_problems_of_redundancy(volume),
         *_problems_of_mounts(mounts),
         *_problems_of_nodes(mounts),
         *_problems_of_space(space, mounts, thresholds),
@@ -297,6 +299,19 @@ def _problems_of_the_quorum(
             yield Problem(ProblemSeverity.DEGRADED, f"slot {slot.slot} at {slot.address} has no member: {slot.missing}")
     for text in volume.quorum.problems:
         yield Problem(ProblemSeverity.DEGRADED, text)
+
+
+def _problems_of_redundancy(volume: VolumeState | None) -> Iterator[Problem]:
+    """Yield the hosts whose loss would stop all others."""
+    if volume is None:
+        return
+    config, members = volume.quorum.config, {view.rid for view in volume.quorum.slots}
+    recorded = {} if volume.trees is None else volume.trees.clients
+    clients = [address for rid, address in recorded.items() if rid not in members]
+    for host, held in indispensable_hosts(config, clients).items():
+        share = "the only quorum slot" if len(config.slots) == 1 else f"{held} of {len(config.slots)} quorum slots"
+        text = f"{host} has {share}, so the other hosts cannot elect a leader if it fails"
+        yield Problem(ProblemSeverity.DEGRADED, f"{text}: give more hosts a slot with 'scoutfs member add HOST'")
 
 
 def _problems_of_mounts(mounts: tuple[MountState, ...]) -> Iterator[Problem]:
