@@ -101,6 +101,32 @@ def test_messages_advise_complete_commands(accepts: Callable[[str], bool]) -> No
     assert [line for line in lines if not accepts(line)] == []
 
 
+DESTRUCTIVE = re.compile(r"umount -f|scoutfs confirm-dead [^\n]|scoutfs member take-over|--clear |-y --offline")
+CONDITION = re.compile(r"only if|[Ii]f no host")
+
+
+def _statements(tree: ast.AST) -> Iterator[str]:
+    """Yield the text of the messages in each function, and in each statement outside of functions."""
+    for node in ast.iter_child_nodes(tree):
+        if isinstance(node, ast.ClassDef):
+            yield from _statements(node)
+        else:
+            yield "\n".join(_messages(node))
+
+
+def test_destructive_advice_begins_with_its_condition() -> None:
+    """A message that names such a command first says when it is safe.  Examples in a help text are no advice."""
+    sources = (path for top in ("scoutfs", "mount") for path in (ROOT / top).rglob("*.py"))
+    advised = [
+        (path.name, text[: found.end()])
+        for path in sources
+        for text in _statements(ast.parse(path.read_text()))
+        for found in DESTRUCTIVE.finditer(text.partition("examples:")[0])
+    ]
+    assert len(advised) > 5
+    assert [(name, text[-100:]) for name, text in advised if not CONDITION.search(text[-250:])] == []
+
+
 def test_all_commands_take_two_devices_in_the_same_way(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("meta.img", "data.img"):

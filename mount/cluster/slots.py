@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 
+from scoutfs.advice import confirm_dead_advice
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import LocalFencer
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig, config_to_struct
@@ -54,8 +55,8 @@ def check_no_other_member(volume: Volume, slot: int, rid: int) -> QuorumBlock:
     for other in sorted(named - {rid, *confirmed(volume.meta, volume.fsid, volume.quorum_config)}):
         if not LocalFencer(fsid=volume.fsid, own_rid=rid).look(other).dead:
             text = f"node {other:016x} of slot {slot} at {volume.quorum_config.slots[slot]} may still be running"
-            remedy = f"make sure that it is dead, run 'scoutfs confirm-dead {other:016x}', and repeat the command"
-            raise ScoutfsError(f"{text}: {remedy}", errno.EBUSY)
+            remedy = confirm_dead_advice([other], "its host")
+            raise ScoutfsError(f"{text}: {remedy}; then repeat the command", errno.EBUSY)
     return block
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+from scoutfs.advice import forced_unmount_advice
 from scoutfs.errors import ScoutfsError
 from scoutfs.host import linux
 from scoutfs.host.lines import LinkError, encode, entries_of
@@ -164,8 +165,8 @@ def _within_time(ask: Callable[[], _Result], target: str) -> _Result:
     except ScoutfsError as error:
         if error.errno != errno.ETIMEDOUT:
             raise
-        text = f"{target}: its process is not responding: umount -f shuts it down without further writes"
-        raise ScoutfsError(text, error.errno) from error
+        advice = forced_unmount_advice("it is neither stopped nor just slow")
+        raise ScoutfsError(f"{target}: its process is not responding: {advice}", error.errno) from error
 
 
 def _pids(text: str) -> list[int]:

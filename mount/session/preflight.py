@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from scoutfs.advice import forced_unmount_advice
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing import daemon
 from scoutfs.fencing.registration import Host, MountRecord, live_mounts
@@ -217,7 +218,7 @@ def _slot_refusal(record: MountRecord, *, is_ending: bool) -> str:
         return f"{slot} of this volume was mounted{where} {by}, whose last writes have not returned: {remedy}"
     is_here = all(syscalls.sees_our_mounts(process.pid) for process in record.processes)
     if record.mount_point and is_here and mounted_at(record.mount_point) is None:
-        remedy = f"'umount.scoutfs {record.mount_point}' shows the reason and waits; add -f to shut the node down"
+        remedy = f"'umount.scoutfs {record.mount_point}' shows the reason and waits"
         return f"{slot} of this volume was mounted{where} {by}, and has not left yet: {remedy}"
     return f"{slot} of this volume is already mounted on this host,{where} {by}: unmount that, or choose another slot"
 
@@ -293,5 +294,6 @@ def _answers(directory: str) -> bool:
     start_thread(ask).join(ANSWER_TIMEOUT)
     if not results:
         text = f"{directory}: a ScoutFS volume is mounted here, and its process is not responding"
-        raise ScoutfsError(f"{text}: unmount it with umount -f", errno.EBUSY)
+        advice = forced_unmount_advice("it is neither stopped nor just slow")
+        raise ScoutfsError(f"{text}: {advice}", errno.EBUSY)
     return results[0]

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import trio
 
+from scoutfs.advice import forced_unmount_advice
 from scoutfs.client.background.worker import Background
 from scoutfs.client.connection.client import Client
 from scoutfs.client.volume.volume_client import VolumeClient
@@ -202,7 +203,7 @@ class WritableVolume:
         while True:
             if self.failing and self.failing != last:
                 last = self.failing
-                report_delay(f"{last}; 'umount -f' discards unwritten changes")
+                report_delay(f"{last}; {forced_unmount_advice('the cause cannot be repaired')}")
             await trio.sleep(POLL_INTERVAL)
 
     def _preallocation(self) -> Preallocation:

@@ -15,6 +15,7 @@ from typing import Literal
 
 import trio
 
+from scoutfs.advice import confirm_dead_advice
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import FenceOutcome, Host, LocalFencer, Registration, Verdict
 from scoutfs.host.addresses import is_local
@@ -275,9 +276,8 @@ class FenceRequests:
             return
         self._log(logging.INFO, f"rid {request.rid:016x} at {request.address} is left to the fence daemon: {reason}")
         if not self._daemon_runs():
-            text = "scoutfs-fenced is not running on this host: make sure that"
-            confirm = f"scoutfs confirm-dead {request.rid:016x}"
-            self._log(logging.WARNING, f"{text} {request.address} is off, then run: {confirm}")
+            advice = confirm_dead_advice([request.rid], request.address)
+            self._log(logging.WARNING, f"scoutfs-fenced is not running on this host: start it; {advice}")
         request.shown = True
         self._publish()
 

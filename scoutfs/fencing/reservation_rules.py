@@ -405,8 +405,8 @@ def reserved_otherwise(name: str) -> str:
     """Return the message for a device with a reservation that is not of ScoutFS."""
     text = "another program has reserved the device, such as fence_scsi: see 'sg_persist --read-full-status DEVICE'"
     return (
-        f"{name}: {text}, stop that program, and remove its reservation with 'sg_persist --out --register-ignore"
-        " --param-sark=1 DEVICE' and 'sg_persist --out --clear --param-rk=1 DEVICE'"
+        f"{name}: {text}; only if no host uses the device any longer, remove the reservation with 'sg_persist --out"
+        " --register-ignore --param-sark=1 DEVICE' and 'sg_persist --out --clear --param-rk=1 DEVICE'"
     )
 
 

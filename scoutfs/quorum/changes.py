@@ -10,6 +10,7 @@ import ipaddress
 from collections.abc import Collection, Mapping
 from typing import NamedTuple, TypeAlias
 
+from scoutfs.advice import confirm_dead_advice
 from scoutfs.format.members import MembersOutcome, MembersReply, MembersRequest, Wish
 from scoutfs.format.quorum import Event, MemberFeature, QuorumConfig, SlotAddress
 from scoutfs.keys.ring import can_talk
@@ -136,7 +137,7 @@ def _change(situation: Situation, wanted: QuorumConfig, *, force: bool) -> Step:
         absent = _listed(config.slots, [slot for slot in kept if slot not in staying])
         text = f"{len(wanted.slots)} slots need {wanted.votes_needed} running members, and {len(staying)} would run"
         remedy = f"first mount or remove {absent}" if absent else "add or replace one slot at a time, and mount it"
-        return _refused(f"{text}: {remedy}, or use --force")
+        return _refused(f"{text}: {remedy}; only if the volume may stop when its leader fails, use --force")
     for slot in sorted(wanted.slots.keys() - set(kept)):
         if objection := _still_in_use(situation, slot):
             return objection
@@ -212,7 +213,7 @@ def _foreign_member(situation: Situation, kept: Collection[int], among: Collecti
             continue
         if block is not None and (rid := situation.occupant(slot)) and not block.has(MemberFeature.CHANGES):
             text = f"the member in {name} runs the kernel module or an earlier version"
-            return _refused(f"{text}: unmount it first; if it is dead, run 'scoutfs confirm-dead {rid:016x}'")
+            return _refused(f"{text}: unmount it first; {confirm_dead_advice([rid], 'its host')}")
     return None
 
 
@@ -226,7 +227,7 @@ def _still_in_use(situation: Situation, slot: int) -> MembersReply | None:
     if rid in situation.mounted:
         return _again(f"node {rid:016x} of slot {slot} has neither given up its slot nor been fenced yet")
     text = f"node {rid:016x} of slot {slot} has not recorded its exit, and is not known to be dead"
-    return _refused(f"{text}: use another slot, or make sure that it is dead and run 'scoutfs confirm-dead {rid:016x}'")
+    return _refused(f"{text}: use another slot; {confirm_dead_advice([rid], 'its host')}")
 
 
 def _listed(slots: Slots, numbers: Collection[int]) -> str:

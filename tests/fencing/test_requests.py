@@ -261,9 +261,10 @@ async def test_the_log_says_what_to_do_without_a_daemon() -> None:
     async with fences(daemon_runs=False) as f:
         f.requests.start(0xAB, "10.0.0.1", LEADER)
         await until(f.requests.snapshot)
-        text = "scoutfs-fenced is not running on this host: make sure that 10.0.0.1 is off, then run"
+        text = "scoutfs-fenced is not running on this host: start it"
+        condition = "only if 10.0.0.1 is powered off or has rebooted, not merely unreachable"
         confirm = "scoutfs confirm-dead 00000000000000ab"
-        assert f.lines[1:] == [(logging.WARNING, f"{text}: {confirm}")]
+        assert f.lines[1:] == [(logging.WARNING, f"{text}; {condition}, run: {confirm}")]
 
 
 async def test_a_request_is_hidden_from_the_daemon_during_local_fencing() -> None:

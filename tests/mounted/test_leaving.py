@@ -314,7 +314,7 @@ def test_a_mount_that_cannot_commit_reports_the_reason(cluster: Cluster):
         held = Umount(mount)
         why = held.held_back()
         assert why.startswith(failed)
-        assert why.endswith("; 'umount -f' discards unwritten changes")
+        assert "; only if the cause cannot be repaired, use 'umount -f', which discards unsynced changes" in why
     assert held.returns() == ""
     mount = cluster.mount(volume, 0, "wait=20")
     assert (mount.directory / "f").read_text() == "changed"

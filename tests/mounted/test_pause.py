@@ -136,7 +136,7 @@ def whatever_is_asked_has_an_end(cluster: Cluster) -> None:
     def another_mount_in_its_place_is_refused() -> None:
         done = cluster.try_mount(volume.device, volume.options(), follower.directory.name)
         assert done.returncode == 32
-        assert "its process is not responding: unmount it with umount -f" in done.stderr
+        assert "its process is not responding: only if it is neither stopped nor just slow" in done.stderr
 
     def its_slot_is_taken() -> None:
         done = cluster.try_mount(volume.device, volume.options(slot), "elsewhere")

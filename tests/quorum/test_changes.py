@@ -112,7 +112,7 @@ def test_a_leader_that_is_not_ready_lets_every_request_wait(given: Situation, te
             slots(0, 1),
             "slot 2 at 10.0.0.3:5000 runs the kernel",
         ),
-        (situation({3: member(3)}), slots(0, 1, 2, 3), "run 'scoutfs confirm-dead 000000000000000d'"),
+        (situation({3: member(3)}), slots(0, 1, 2, 3), "run: scoutfs confirm-dead 000000000000000d"),
     ],
 )
 def test_force_does_not_override_a_refusal(given: Situation, wanted: dict[int, SlotAddress], text: str) -> None:

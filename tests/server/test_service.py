@@ -452,7 +452,7 @@ async def test_a_mount_that_does_not_release_a_lock_is_logged(autojump_clock: Mo
         text = f"node 0000000000001234 at {address} is not releasing a lock that other nodes need"
         await trio.sleep(100)
         assert [line for line in world.log.lines if "lock" in line] == [
-            f"{text}: if it hangs, run 'umount -f' on its host"
+            f"{text}: it may be waiting for another host; 'scoutfs status' shows whose I/O is stalled"
         ]
 
 

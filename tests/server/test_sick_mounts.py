@@ -18,6 +18,7 @@ from scoutfs.locks.messages import LockMessage
 from scoutfs.network.connection import Connection
 from scoutfs.network.session import PeerRequest
 from scoutfs.server.fencing.eviction import Limits
+from scoutfs.server.locks.lock_and_omap import REVOKE_WARNING
 from scoutfs.server.trees import get_log_trees
 from tests.network.peer import Peer
 from tests.server.fakes import memory_volume
@@ -85,6 +86,19 @@ async def test_a_mount_that_cannot_write_is_fenced_and_its_lock_is_granted(secon
         assert world.log.has("is making no progress while other nodes are waiting for it, fencing rid 0000000000000001")
         world.fences.mark_fenced(SICK)
         assert await waiter.answer() is not None
+
+
+@pytest.mark.parametrize("fault", ["hangs", "fails"])
+async def test_the_holder_of_a_lock_is_not_blamed_for_the_storage_of_the_leader(fault: str, autojump_clock: MockClock):
+    async with serving() as world:
+        world.storage_hangs = fault == "hangs"
+        world.storage_error = ScoutfsError("meta: Input/output error", errno.EIO)
+        holder, _ = await contended(world)
+        async with reporting(holder, lambda: 0):
+            await trio.sleep(REVOKE_WARNING + 2)
+        assert world.log.has("this host's storage is failing or hung, and other nodes are waiting for a lock")
+        assert not world.log.has("is not releasing a lock")
+        assert not world.log.has("umount")
 
 
 async def test_a_slow_mount_is_not_fenced(autojump_clock: MockClock) -> None:

@@ -112,6 +112,7 @@ class World:
         self.running: dict[int, int] | None = dict(expected)
         self.limits, self.may_fence = Limits(), True
         self.storage_error: ScoutfsError | None = None
+        self.storage_hangs = False
         self.fences: FenceRequests
         self.service: Service
 
@@ -155,6 +156,8 @@ class World:
 
     async def test_storage(self) -> None:
         await trio.lowlevel.checkpoint()
+        if self.storage_hangs:
+            await trio.sleep_forever()
         if self.storage_error is not None:
             raise self.storage_error
 

@@ -9,6 +9,7 @@ import errno
 import os
 from dataclasses import dataclass
 
+from scoutfs.advice import confirm_dead_advice, forced_unmount_advice
 from scoutfs.client.connection.belonging import NotRecorded, check_recorded
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import Event, QuorumBlock, QuorumConfig, SlotAddress
@@ -110,7 +111,8 @@ def lacking_members_text(quorum: Quorum) -> str:
 def refused_text(quorum: Quorum, server: FoundServer) -> str:
     """Return the reason for a refused connection.
 
-    A server listens only after all earlier leaders are fenced (spec 02 §5.5).
+    A server listens only after all earlier leaders are fenced (spec 02 §5.5).  That normally succeeds, and the earlier
+    leader may well be alive, so a confirmation is mentioned only after a later leader has given up.
     """
     leader = server.leader
     name = f"the server of slot {leader.slot} at {server.address}"
@@ -119,10 +121,12 @@ def refused_text(quorum: Quorum, server: FoundServer) -> str:
     earlier = previous_leaders(quorum.blocks, block.event(Event.BEGIN).rid if block else leader.rid, leader.term)
     if not earlier:
         return f"{name} is not responding: {os.strerror(errno.ECONNREFUSED)}"
-    mounts = ", ".join(f"node {lost.rid:016x} of slot {lost.slot}" for lost in earlier)
-    rids = " ".join(f"{lost.rid:016x}" for lost in earlier)
-    remedy = f"if this persists, make sure that it is dead, then run: scoutfs confirm-dead {rids}"
-    return f"{name} cannot start until it has fenced {mounts}; {remedy}"
+    hosts = {lost: quorum.config.slots[lost.slot].address for lost in earlier}
+    nodes = ", ".join(f"node {lost.rid:016x} of slot {lost.slot} at {host}" for lost, host in hosts.items())
+    text = f"{name} cannot start until it has fenced {nodes}, which led before"
+    last_stop = max(each.event(Event.STOP).term for each in quorum.blocks.values() if each is not None)
+    failed = [confirm_dead_advice([lost.rid], host) for lost, host in hosts.items() if lost.term < last_stop]
+    return "; ".join([text, "an earlier attempt has failed", *failed]) if failed else text
 
 
 def lost_address_text(address: SlotAddress) -> str:
@@ -162,7 +166,8 @@ def held_back_text(quorum: Quorum, rid: int, member: bool, waiting_for: str) -> 
     waiting_for: reason for having no server, empty while connected
     """
     if waiting_for:
-        return f"cannot notify a server that this node is leaving: {waiting_for}; 'umount -f' leaves without doing so"
+        advice = forced_unmount_advice("no server will return")
+        return f"cannot notify a server that this node is leaving: {waiting_for}; {advice}"
     if not member:
         return "the server has not answered yet; if this persists, see its log"
     others = quorum.mounted_slots(but_rid=rid)

@@ -205,9 +205,18 @@ class ClientRecovery:
                     self._give_up(rid, "is dead")
             late = self._locks.newly_late(trio.current_time())
             for client in [client for client in clients.clients.values() if client.rid in late]:
-                text = f"node {client.rid:016x} at {client.address} is not releasing a lock that other nodes need"
-                self._log(logging.WARNING, f"{text}: if it hangs, run 'umount -f' on its host")
+                self._log(logging.WARNING, self._late_text(client))
             await trio.sleep(UNRESPONSIVE_INTERVAL)
+
+    def _late_text(self, client: ClientRecord) -> str:
+        """Return the warning about a node that keeps a revoked lock.
+
+        That is no proof of a fault of its own: it needs a commit by this server first, and may need other nodes too.
+        """
+        if self._eviction.suspects_own_storage(trio.current_time()):
+            return "this host's storage is failing or hung, and other nodes are waiting for a lock: check that storage"
+        text = f"node {client.rid:016x} at {client.address} is not releasing a lock that other nodes need"
+        return f"{text}: it may be waiting for another host; 'scoutfs status' shows whose I/O is stalled"
 
     async def watch_members(self) -> None:
         """Stop waiting for members of the previous server whose quorum blocks show that they have left."""

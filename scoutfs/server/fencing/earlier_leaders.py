@@ -21,6 +21,7 @@ from dataclasses import dataclass
 
 import trio
 
+from scoutfs.advice import confirm_dead_advice
 from scoutfs.counters import Counters
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.requests import LEADERS_TIMEOUT, FenceError, FenceReason, FenceRequests, FenceTimeout, FenceView
@@ -179,10 +180,11 @@ class _LeaderRequests:
         if not hidden:
             raise error
         names = ", ".join(f"{leader.rid:016x} of term {leader.term}" for leader in hidden)
+        advice = confirm_dead_advice([leader.rid for leader in hidden], "the host of that node")
         self._log(
             logging.ERROR,
             f"{error}: retrying, because an earlier node of this slot, rid {names}, may still lead and giving up would"
-            " hide it from later leaders: make sure that it is dead, then run 'scoutfs confirm-dead RID'",
+            f" hide it from later leaders: {advice}",
         )
         self._retry_at = self._deadline - LEADERS_TIMEOUT + RETRY_INTERVAL
 

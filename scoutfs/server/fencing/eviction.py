@@ -140,6 +140,11 @@ class Eviction:
             self._failing_since = self._test_began
         self._test_began = None
 
+    def suspects_own_storage(self, now: float) -> bool:
+        """Return True if the last test of the storage has failed, or the present one is overdue."""
+        is_overdue = self._test_began is not None and now - self._test_began >= SUSPICION
+        return is_overdue or self._failing_since is not None
+
     def step(self, now: float, mounts: Mapping[int, Observation], limits: Limits, *, may_fence: bool) -> Decision:
         """Return the decision for the mounts, by rid, that are neither fenced nor known to be dead."""
         timeout = limits.evict_timeout / STORAGE_TIMEOUT_SHARE

@@ -57,7 +57,8 @@ def reason_not_to_repair(outcome: Outcome) -> str:
                     f"node {rid:016x} is recorded as mounted: unmount the volume on all hosts. If that node has"
                     " crashed, mount"
                 )
-                return f"{text} and unmount the volume, or use --offline if that fails: see fsck.scoutfs(8)"
+                override = "only if that fails and no host has the volume mounted, use --offline"
+                return f"{text} and unmount the volume; {override}: see fsck.scoutfs(8)"
         elif finding.where == "mounted_clients":
             return "the records of mounted nodes are damaged: if no host has the volume mounted, use --offline"
     return ""

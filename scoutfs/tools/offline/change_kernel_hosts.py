@@ -35,8 +35,8 @@ answers:
   never  The module refuses to mount the volume.  Choose this with a shared key or persistent reservations.
          Version 0.2.0 of this program refuses the volume too, so upgrade all hosts first.  `no` reverts it.
 
-After a crash, first mount and unmount the volume.  If the crashed member still counts as running, make sure that
-its host is off or has rebooted, then run 'scoutfs confirm-dead -m META RID'."""
+After a crash, first mount and unmount the volume.  If the crashed member still counts as running, and only if its
+host is powered off or has rebooted, run 'scoutfs confirm-dead -m META RID'."""
 
 _EXAMPLES = """\
 examples:

@@ -135,7 +135,8 @@ def check_unused(device: Device, super_block: SuperBlock, purpose: str, is_dead:
         for block in _read_blocks(device, super_block).values():
             if isinstance(block, BlockError):
                 text += (
-                    f"\n{block}: no server can start until 'fsck.scoutfs -y --offline DEVICES' has repaired the block"
+                    f"\n{block}: no server can start until the block is repaired: only if no host has the volume"
+                    " mounted, run 'fsck.scoutfs -y --offline DEVICES'"
                 )
         raise ScoutfsError(text, errno.EBUSY)
     found = _read_blocks(device, super_block)

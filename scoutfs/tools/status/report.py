@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
 
+from scoutfs.advice import confirm_dead_advice
 from scoutfs.archive.status import ArchiveStatus
 from scoutfs.format.block import LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE
 from scoutfs.format.faults import NodeFaultKind
@@ -282,8 +283,8 @@ def _problems_of_the_quorum(
     remedy = "check their hosts, the network and the storage" if are_mounted else "mount more slots"
     if waiting := [mount.directory for mount in mounts if mount.lacks_server and mount.view and mount.view.status]:
         remedy += (
-            "; only if this host's network works and the missing hosts are down, fence them and continue with"
-            f" scoutfs member take-over --keep-slots {shlex.quote(waiting[0])}"
+            "; only if this host's network works and the missing hosts are powered off, not merely unreachable,"
+            f" continue without them with scoutfs member take-over --keep-slots {shlex.quote(waiting[0])}"
         )
     if leader is None:
         why = "an election should finish within seconds"
@@ -399,7 +400,7 @@ def _problems_of_fencing(fences: tuple[FenceRequest, ...]) -> Iterator[Problem]:
         if fence.state != "fenced":
             state = "has failed" if fence.error else f"has been pending for {fence.elapsed} s"
             text = f"fencing of node {fence.rid:016x} at {fence.address} {state}: see scoutfs-fenced(8)"
-            text += f"; if its host is off, run: scoutfs confirm-dead {fence.rid:016x}"
+            text += f"; {confirm_dead_advice([fence.rid], fence.address)}"
             yield Problem(ProblemSeverity.DEGRADED, text)
 
 
@@ -418,5 +419,6 @@ def _problems_of_the_cluster(volume: VolumeState | None, mounts: tuple[MountStat
         yield Problem(ProblemSeverity.DEGRADED, text)
     if volume is not None and not any(mount.is_served for mount in mounts):
         for lost in volume.quorum.to_fence:
-            text = f"no server can start until node {lost.rid:016x}, the leader of term {lost.term}, is fenced"
+            node = f"node {lost.rid:016x} at {volume.quorum.config.slots[lost.slot].address}"
+            text = f"no server can start until {node}, the leader of term {lost.term}, is fenced"
             yield Problem(ProblemSeverity.DOWN, text)

@@ -204,10 +204,18 @@ async def test_a_server_blocked_by_fencing_is_reported(autojump_clock: MockClock
         await trio.sleep(2)
         assert cluster.client.waiting_for == (
             "the server of slot 2 at 127.0.0.3:23450 cannot start until it has fenced node 00000000000000b2 of "
-            "slot 1; if this persists, make sure that it is dead, then run: scoutfs confirm-dead 00000000000000b2"
+            "slot 1 at 127.0.0.2, which led before"
+        )
+        # the fence failed, and the member was elected again
+        for event, term in ((Event.STOP, 6), (Event.TERM, 7), (Event.ELECT, 7)):
+            cluster.volume.record(2, event, C, term)
+        await trio.sleep(2)
+        assert cluster.client.waiting_for.endswith(
+            "; an earlier attempt has failed; only if 127.0.0.2 is powered off or has rebooted, not merely unreachable,"
+            " run: scoutfs confirm-dead 00000000000000b2"
         )
         # it completed the fencing, and died
-        cluster.volume.record(2, Event.FENCE, C, 6)
+        cluster.volume.record(2, Event.FENCE, C, 7)
         await trio.sleep(2)
         assert cluster.client.waiting_for.endswith("is not responding: Connection refused")
         # a new mount of the slot leads, and its ELECT names the dead leader

@@ -7,7 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from scoutfs.client.connection.discovery import Quorum, find, has_left, held_back_text, is_deserted, read_quorum
+from scoutfs.client.connection.discovery import (
+    Quorum,
+    find,
+    has_left,
+    held_back_text,
+    is_deserted,
+    read_quorum,
+    refused_text,
+)
 from scoutfs.errors import ScoutfsError
 from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
 from scoutfs.format.superblock import SuperFlag
@@ -105,3 +113,19 @@ def test_fenced_mounts_are_not_listed_for_unmounting() -> None:
     volume.record(2, Event.FENCE, C, 3)
     text = held_back_text(quorum_of(volume), US, True, "")
     assert text.endswith("unmount slot 2 at 10.0.0.3 too, if it is still running")
+
+
+def test_no_confirmation_is_advised_before_a_fence_has_failed() -> None:
+    """A leader whose storage hangs is alive, and cannot record its STOP.  Its pending writes may still arrive."""
+    volume = volume_of(3)
+    volume.elected(2, C, 3)
+    volume.record(2, Event.STOP, C, 3)
+    volume.elected(1, B, 4)
+    for event in (Event.BEGIN, Event.TERM, Event.ELECT):
+        volume.record(0, event, US, 6)
+    quorum = quorum_of(volume)
+    server = find(quorum)
+    assert server is not None
+    text = refused_text(quorum, server)
+    assert "node 00000000000000b2 of slot 1 at 10.0.0.2" in text
+    assert "confirm-dead" not in text

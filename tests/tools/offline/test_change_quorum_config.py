@@ -352,7 +352,8 @@ def test_a_damaged_quorum_block_is_not_replaced_while_mounts_are_recorded(capsys
     assert main(images, *NEW, "m") == 1
     err = capsys.readouterr().err
     assert "mounted clients btree is not empty" in err
-    assert "m: quorum block 18: crc is 0x0, expected 0x58cda791: no server can start until 'fsck.scoutfs" in err
+    assert "m: quorum block 18: crc is 0x0, expected 0x58cda791: no server can start until" in err
+    assert "only if no host has the volume mounted, run 'fsck.scoutfs -y --offline DEVICES'" in err
     assert images["m"].read(0, 64 * 4096) == before
 
 
