@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
+import re
 from collections.abc import Callable
 from functools import partial
 
@@ -47,6 +49,8 @@ def go_on(hosts: Hosts, fault: str, role: str) -> None:
     # after a commit just before the fault, a mount without storage may still release its locks
     may_stay = (directory / "unsynced").exists()
     assert set(hosts.fenced()) in ([{sick}, set()] if may_stay else [{sick}]), f"{fault} on a {role}"
+    logs = "".join(hosts.log_file(nr).read_text() for nr in hosts.mounts)
+    assert not re.findall(r".*(?:umount -f|confirm-dead).*", logs), "the cluster recovers without an administrator"
 
 
 def test_a_read_error_that_has_passed_leaves_no_trace(make_hosts: Callable[..., Hosts]):
@@ -64,5 +68,10 @@ def test_a_read_error_that_has_passed_leaves_no_trace(make_hosts: Callable[..., 
         hosts[1].storage.set_fault(None)
         assert file.read() == contents
     assert (reader.directory / "closed/file").read_bytes() == contents
-    wait_until(lambda: hosts.scoutfs(1, "status").returncode == 0, "a status without problems")
+
+    def problems() -> list[str]:
+        found = json.loads(hosts.scoutfs(1, "status", "--json").stdout)["problems"]
+        return [problem["text"] for problem in found if "has the only quorum slot" not in problem["text"]]
+
+    wait_until(lambda: not problems(), "a status without other problems than the single slot")
     assert hosts.fenced() == []

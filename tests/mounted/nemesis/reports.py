@@ -13,12 +13,13 @@ def untruths_when_healthy(hosts: Hosts, observer: int, leader: int) -> list[str]
     """Return what the observer says wrongly about a cluster in which all hosts work."""
     status, metrics = _ask(hosts, observer)
     slots = hosts.slots()
+    is_redundant = len(slots) > 1
     expected = {
-        "state": "fine",
+        "state": "fine" if is_redundant else "degraded",
         "leader": slots[leader],
         "missing": [],
         "rids": [hosts.mounts[nr].rid for nr in sorted(slots, key=slots.__getitem__)],
-        "scoutfs_status": 0,
+        "scoutfs_status": 0 if is_redundant else 1,
         "scoutfs_quorum_members": len(slots),
         "scoutfs_mount_usable": 1,
         "scoutfs_mount_leader": int(observer == leader),
