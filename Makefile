@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-all soak lint format docs bench install uninstall deb test-deb test-hosts test-preempt test-apps rpm clean
+.PHONY: help setup demo test test-all mutants soak lint format docs bench install uninstall deb test-deb test-hosts test-preempt test-apps rpm clean
 
 PREFIX ?= /usr/local
 DESTDIR ?=
@@ -50,6 +50,9 @@ test: $(ready) ## Run all but the slow tests (those that mount need root); ARGS=
 
 test-all: $(ready) ## Run the slow tests too (root, 15 minutes)
 	@$(pytest) $(ARGS)
+
+mutants: $(ready) ## Remove each safety rule in turn, and check that its test fails (root for a few); ARGS="fence" selects rules
+	@$(bin)/python -m tests.mutants $(ARGS)
 
 soak: $(ready) ## Run the slow tests, and the randomized ones with large budgets (many hours); SCALE=0.02 shortens them, ARGS selects tests
 	@SCOUTFS_SOAK=$(SCALE) $(bin)/pytest -n auto --dist worksteal -o faulthandler_timeout=0 -m "slow or soak or hypothesis" $(ARGS)
