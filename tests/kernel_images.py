@@ -1,7 +1,4 @@
-"""Volumes that the kernel wrote, stored as sparse tar files; `data/kernel/img` has the smaller ones.
-
-A folder `shared` beside the checkout may have all of them.
-"""
+"""Volumes that the kernel wrote, stored as sparse tar files in `data/kernel/img`."""
 
 from __future__ import annotations
 
@@ -18,40 +15,25 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-import pytest
-
 from tests.memory import Image
 from tests.sparse import data_segments
 
 _Value = TypeVar("_Value")
 
 _HERE = Path(__file__).parent / "data" / "kernel" / "img"
-_SHARED = Path(__file__).parents[1].parent / "shared" / "vectors" / "kernel" / "img"
 _VARIABLE = "SCOUTFS_TEST_VOLUMES"
 """Environment variable with the folder of the unpacked volumes."""
 
-KEPT = (
-    *("mkfs-v2", "fresh-v2", "multi3-M1_busy3", "multi3-M2_killed", "multi3-M3_reclaimed", "multi3-final"),
-    *("rich-v1", "rich-v2-merged", "crash1-D_merge"),
+VOLUMES = (
+    *("mkfs-v2", "fresh-v2", "rich-v1", "rich-v2", "rich-v2-merged"),
+    *("multi3-M1_busy3", "multi3-M2_killed", "multi3-M3_reclaimed", "multi3-final"),
+    *("crash1-A_synced", "crash1-B_openunlinked", "crash1-C_dirty", "crash1-D_merge", "crash1-E_midwork"),
+    "crash1-KILL",
 )
-"""Volumes that are part of the repository."""
+"""Volumes that only the kernel module has written."""
 
 MIXED = "mixed-clean"
 """Volume that mounts of the kernel and of ours have written together; its manifest has its own format."""
-
-OTHERS = (
-    *("crash1-A_synced", "crash1-B_openunlinked", "crash1-C_dirty", "crash1-E_midwork", "crash1-KILL"),
-    "rich-v2",
-)
-"""Volumes that are available only with `shared`."""
-
-
-def directory(name: str) -> Path:
-    """Return the folder of the files about volume `name`; skip the test if they are missing."""
-    for parent in (_HERE, _SHARED):
-        if (parent / name / "volume.tar.xz").exists():
-            return parent / name
-    pytest.skip(f"the image {name} is not kept with the tests, and there is no folder 'shared' beside the checkout")
 
 
 def unpack(name: str, role: str, path: Path) -> Path:
@@ -102,7 +84,7 @@ def _unpacked(name: str) -> Path:
 
     The first process of a test run that needs a volume unpacks it for all.
     """
-    archive = directory(name) / "volume.tar.xz"
+    archive = _HERE / name / "volume.tar.xz"
     target = shared_folder() / name
     with target.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -121,21 +103,15 @@ def _unpacked(name: str) -> Path:
 
 
 def recording(name: str, *files: str) -> bytes:
-    """Return the first recorded one of `files` about volume `name`, `.xz` or not; skip the test if none exists."""
-    for parent in (_HERE, _SHARED):
-        for file in files:
-            for path in (parent / name / file, parent / name / f"{file}.xz"):
-                if path.exists():
-                    data = path.read_bytes()
-                    return lzma.decompress(data) if path.suffix == ".xz" else data
-    pytest.skip(f"no {' or '.join(files)} of the image {name} is kept with the tests")
+    """Return the first recorded one of `files` about volume `name`, `.xz` or not.  Raises FileNotFoundError."""
+    for file in files:
+        for path in (_HERE / name / file, _HERE / name / f"{file}.xz"):
+            if path.exists():
+                data = path.read_bytes()
+                return lzma.decompress(data) if path.suffix == ".xz" else data
+    raise FileNotFoundError(f"{_HERE / name} has no {' or '.join(files)}")
 
 
 def printed(name: str) -> str:
     """Return the output of the original's print command for the metadata device of volume `name`."""
-    for file in ("print.txt", "print.txt.xz", "print-crashed.txt.xz", "print-after-mkfs.txt"):
-        path = directory(name) / file
-        if path.exists():
-            data = path.read_bytes()
-            return (lzma.decompress(data) if path.suffix == ".xz" else data).decode("ascii")
-    raise FileNotFoundError(f"{name}: no text of print")
+    return recording(name, "print.txt", "print-crashed.txt", "print-after-mkfs.txt").decode("ascii")

@@ -14,7 +14,7 @@ from scoutfs.format.keys import InodeIndexType
 from tests import kernel_images
 from tests.files.manifests import walk
 
-VOLUMES = [name for name in kernel_images.KEPT if name != "mkfs-v2"]
+VOLUMES = [name for name in kernel_images.VOLUMES if name != "mkfs-v2"]
 
 
 @pytest.mark.parametrize("limit", [7, 100_000])

@@ -19,7 +19,7 @@ from tests.files.manifests import described, expected_fields, manifest, walk, wi
 
 Opened = Callable[[str], Filesystem]
 
-VOLUMES = [name for name in (*kernel_images.KEPT, *kernel_images.OTHERS) if name != "mkfs-v2"]
+VOLUMES = [name for name in kernel_images.VOLUMES if name != "mkfs-v2"]
 CRASHED = [name for name in VOLUMES if name.startswith(("crash1", "multi3-M"))]
 CLEAN = [name for name in VOLUMES if name not in CRASHED]
 

@@ -12,7 +12,7 @@ from tests.fsck.corruption import LARGE, SMALL, Corruption, blocks_below
 from tests.fsck.damage import DAMAGE
 
 
-@pytest.mark.parametrize("name", [*kernel_images.KEPT, *kernel_images.OTHERS, SMALL])
+@pytest.mark.parametrize("name", [*kernel_images.VOLUMES, SMALL])
 def test_a_volume_of_the_kernel_is_clean(name):
     report = Corruption(name).check().report
     assert [finding.text for finding in report.findings() if finding.kind.severity is Severity.ERROR] == []

@@ -28,7 +28,7 @@ from tests.sparse import data_segments
 
 VOLUMES = budget(
     ["multi3-M2_killed", "rich-v2-merged", "crash1-D_merge"],
-    [name for name in (*kernel_images.KEPT, *kernel_images.OTHERS) if name != "mkfs-v2"],
+    [name for name in kernel_images.VOLUMES if name != "mkfs-v2"],
 )
 READ_SIZE = 1 << 20
 

@@ -154,7 +154,7 @@ def test_a_super_block_that_is_lost():
 
 
 @soak
-@pytest.mark.parametrize("name", budget(["crash1-D_merge", "fresh-v2"], [*kernel_images.KEPT, *kernel_images.OTHERS]))
+@pytest.mark.parametrize("name", budget(["crash1-D_merge", "fresh-v2"], kernel_images.VOLUMES))
 def test_volumes_of_the_kernel_are_rebuilt(name):
     c = Corruption(name)
     before = files(c.meta, c.data)

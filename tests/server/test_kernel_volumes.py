@@ -24,7 +24,7 @@ from tests.memory import Image, MemoryIO
 from tests.network.capture import messages, tcp_streams
 from tests.server.mounts import GIB, Server, copied, new_images
 
-NAMES = [*kernel_images.KEPT, *kernel_images.OTHERS, kernel_images.MIXED]
+NAMES = [*kernel_images.VOLUMES, kernel_images.MIXED]
 
 
 @functools.lru_cache(maxsize=1)

@@ -60,7 +60,7 @@ def test_large_trees_are_left_out() -> None:
     assert printed.problems == []
 
 
-@pytest.mark.parametrize("name", [*kernel_images.KEPT, *kernel_images.OTHERS])
+@pytest.mark.parametrize("name", kernel_images.VOLUMES)
 def test_volumes_of_the_kernel(name: str, tmp_path: Path) -> None:
     image = kernel_images.unpack(name, "meta", tmp_path / "m")
     try:

@@ -10,7 +10,9 @@ from tests import kernel_images
 from tests.files.manifests import manifest
 
 
-@pytest.mark.parametrize("name", [name for name in kernel_images.KEPT if "v2" in name and not name.startswith("mkfs")])
+@pytest.mark.parametrize(
+    "name", [name for name in kernel_images.VOLUMES if "v2" in name and not name.startswith("mkfs")]
+)
 def test_recorded_attributes(name: str) -> None:
     compared = 0
     for entry in manifest(name).values():

@@ -20,7 +20,7 @@ from tests.tools.reading.conftest import Commands
 
 On = Callable[[str], Commands]
 
-VOLUMES = [name for name in (*kernel_images.KEPT, *kernel_images.OTHERS) if name not in ("mkfs-v2", "rich-v1")]
+VOLUMES = [name for name in kernel_images.VOLUMES if name not in ("mkfs-v2", "rich-v1")]
 CLEAN = [name for name in (*VOLUMES, "rich-v1") if not name.startswith(("crash1", "multi3-M"))]
 _READ_AT_ONCE = 64 << 20
 
