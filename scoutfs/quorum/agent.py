@@ -273,8 +273,10 @@ class Agent:
         self._receive_all()
         while self._inputs and self._left is None:
             self._perform(self._inputs.popleft()(trio.current_time()))
-        if self._left is None and now >= self._senders.deadline:
-            self._senders.begin_read(now)
+        # Not `now`: a message that was just received makes a read due at a later time.  If that read began only in the
+        # next step, the timer would not wait for it, and a member would campaign after a pause despite heartbeats.
+        if self._left is None and self._now() >= self._senders.deadline:
+            self._senders.begin_read(self._now())
             self._nursery.start_soon(self._check_senders)
         if self._left is None and (blocked := self._volume.meta.health.blocked_for):
             self._perform(self._election.storage_blocked(blocked, now))

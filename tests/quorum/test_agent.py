@@ -21,7 +21,9 @@ from scoutfs.quorum.actions import ORIGINAL_RULES, STRICT_RULES
 from scoutfs.quorum.agent import bind_socket
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.preference import HEAD_START
+from scoutfs.quorum.senders import TRUST
 from scoutfs.quorum.status import Role
+from tests import deadlines
 from tests.budget import budget, soak
 from tests.faults import BadSectors
 from tests.quorum.members import Disk, Member, datagram, free_config, inline, peer, running, until
@@ -244,8 +246,7 @@ async def test_a_late_agent_that_finds_a_heartbeat_stays_a_follower(
     with peer(config, 1) as sock:
         async with running(member):
             send(sock, config, datagram(disk, MessageType.HEARTBEAT, 5, 1))
-            while not (member.published and member.counted().get("quorum_recv_heartbeat") == 1):
-                await trio.lowlevel.checkpoint()
+            await deadlines.until(lambda: member.published and member.counted().get("quorum_recv_heartbeat") == 1, 0)
             await trio.testing.wait_all_tasks_blocked()
             # the whole process is paused for 30 s while a message of the leader is queued in the socket
             send(sock, config, datagram(disk, MessageType.HEARTBEAT, 5, 1))
@@ -257,6 +258,23 @@ async def test_a_late_agent_that_finds_a_heartbeat_stays_a_follower(
             mock_clock.jump(30)
             await trio.testing.wait_all_tasks_blocked()
             assert member.counted()["quorum_send_request"] == 1
+
+
+async def test_heartbeats_that_wait_for_a_read_after_a_pause_prevent_a_campaign(
+    disk: Disk, config: QuorumConfig, mock_clock: Clock
+) -> None:
+    """The clock runs during the step after the pause, so the heartbeat is received later than the step began."""
+    member = Member(disk, config, 0, run_sync=inline)
+    with peer(config, 1) as sock:
+        async with running(member):
+            for count in range(1, 6):
+                send(sock, config, datagram(disk, MessageType.HEARTBEAT, 5, 1))
+                if count > 1:
+                    mock_clock.jump(2 * TRUST)
+                mock_clock.rate = 0.001
+                await trio.testing.wait_all_tasks_blocked(cushion=0.01)
+                assert disk.terms(0)["TERM"] == 5
+                assert member.counted()["quorum_recv_heartbeat"] == count
 
 
 async def test_a_message_of_a_greater_term_is_on_disk_before_its_vote_is_sent(
