@@ -10,6 +10,7 @@ import trio.testing
 from scoutfs.format.payloads import LockMode
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from tests import from_thread
+from tests.deadlines import until
 from tests.mount.memory_client import MemoryClient
 
 INO = 1030
@@ -64,8 +65,7 @@ class Kernel:
 
     async def until_unlocked(self, ino: int) -> None:
         self.waits.set()
-        while ino in self.locked:
-            await trio.sleep(0.001)
+        await until(lambda: ino not in self.locked)
 
 
 class World:

@@ -584,8 +584,7 @@ def test_a_leader_that_is_elected_again_starts_with_no_unreachable_members() -> 
         return member.taken()
 
     lead()
-    while "stop server" not in watch():
-        pass
+    assert any("stop server" in watch() for _ in range(100))
     member.server(ServerStatus.DOWN)
     lead()
     assert member.election.role is Role.LEADER

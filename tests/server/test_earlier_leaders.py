@@ -17,6 +17,7 @@ from scoutfs.fencing.requests import FenceOutcome, FenceRequests, LocalFencer, V
 from scoutfs.format.quorum import Event, QuorumConfig, SlotAddress
 from scoutfs.quorum.leaders import Leader, fenced_rids, time_to_stop
 from scoutfs.server.fencing.earlier_leaders import Blocks, LeaderIdentity, fence_previous_leaders, read_all_blocks
+from tests.deadlines import until
 from tests.server.fakes import FakeVolume, RecordedLog
 
 A, B, C, D = 0xA1, 0xB2, 0xC3, 0xD4
@@ -96,8 +97,7 @@ class Start:
         return [(view.rid, view.address) for view in self.fences.pending()]
 
     async def asks_for(self, *rids: int) -> None:
-        while len(self.asked) < len(rids):
-            await trio.sleep(0.01)
+        await until(lambda: len(self.asked) >= len(rids), 0.01)
         assert [rid for rid, _ in self.asked] == list(rids)
 
     async def fence(self, *rids: int) -> None:

@@ -29,6 +29,7 @@ from scoutfs.server.trees.merge_splicing import end_merge
 from scoutfs.server.trees.mounted_clients import forget
 from scoutfs.server.trees.volume import ServerVolume
 from tests.budget import budget, soak
+from tests.deadlines import until
 from tests.memory import Image
 from tests.metadata.writing import columns
 from tests.server.mounts import FIRST, GIB, LAST, Mount, Server, copied, new_images
@@ -64,8 +65,7 @@ def status(server: Server) -> object | None:
 
 async def settled(server: Server) -> None:
     """Wait until merged trees are freed."""
-    while server.volume.stable.raw.log_merge.ref.blkno:
-        await trio.sleep(0.01)
+    await until(lambda: not server.volume.stable.raw.log_merge.ref.blkno, 0.01)
 
 
 async def test_numbers_of_log_trees_are_not_reused(eager: None, autojump_clock: MockClock) -> None:

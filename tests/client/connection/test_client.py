@@ -26,6 +26,7 @@ from scoutfs.network.connection import Connected, Connection
 from scoutfs.network.framing import Side, greeting_response
 from scoutfs.network.session import PeerRequest, Response, ServerSession
 from scoutfs.server.trees.mounted_clients import forget
+from tests.deadlines import until
 from tests.server.fakes import FakeVolume, RecordedLog, record_mount
 from tests.server.world import FREE, ROOTS, World, serving
 
@@ -132,8 +133,7 @@ async def test_many_callers_share_a_request_that_reads_the_state_of_the_volume(a
         await wait_all_tasks_blocked()
         assert len(cluster.client._session.waiting) == 1
         async with cluster.server(1, B, 5):
-            while len(answers) < 2000:
-                await trio.sleep(0.1)
+            await until(lambda: len(answers) >= 2000, 0.1)
         assert answers == [FREE] * 2000
 
 

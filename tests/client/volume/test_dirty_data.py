@@ -18,6 +18,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extent_map import Piece
 from scoutfs.storage import Device
 from scoutfs.storage.device import DeviceError
+from tests.deadlines import until
 from tests.memory import Image, MemoryIO
 
 BLOCK = 4096
@@ -205,12 +206,10 @@ async def test_writers_wait_while_the_device_fails(nursery, autojump_clock) -> N
     with trio.move_on_after(5 * writeback.RETRY_PAUSE) as waiting:
         await writing.wait_for_room()
     assert waiting.cancelled_caught
-    while not said:
-        await trio.sleep(writeback.RETRY_PAUSE)
+    await until(lambda: said, writeback.RETRY_PAUSE)
     assert [level for level, _ in said] == [logging.ERROR]
     io.broken = False
-    while data.count:
-        await trio.sleep(writeback.RETRY_PAUSE)
+    await until(lambda: not data.count, writeback.RETRY_PAUSE)
     assert disk.read(0, BLOCK) == b"a" * BLOCK
 
 

@@ -15,6 +15,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.sockets import listening_socket
 from scoutfs.member.orders import Order, Verb, send_order
 from scoutfs.mount.control.listener import ControlListener
+from tests.deadlines import until
 
 
 class Mount:
@@ -64,8 +65,7 @@ async def test_all_commands_that_follow_receive_messages(mount: Mount):
         async with await mount.connect(b'["follow", null]\n') as second:
             for stream in (first, second):
                 assert json.loads(await stream.receive_some()) == ["say", "waits for slot 2"]
-    while mount.listener.has_followers.is_set():
-        await trio.sleep(0.001)
+    await until(lambda: not mount.listener.has_followers.is_set())
 
 
 async def test_only_a_valid_request_of_root_or_the_owner_abandons(mount: Mount, monkeypatch: pytest.MonkeyPatch):

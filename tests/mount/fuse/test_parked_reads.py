@@ -30,6 +30,7 @@ from scoutfs.storage.device import Health
 from scoutfs.storage.lease import Lease
 from scoutfs.storage.transfers import Transfer, Transfers
 from tests.client.memory_cluster import cluster_on, new_images
+from tests.deadlines import until
 from tests.memory import MemoryIO
 from tests.mount import requests as op
 from tests.mount.client_mount import ClientMount
@@ -315,8 +316,7 @@ async def test_a_lock_is_handed_over_only_after_a_read_that_was_parked(queue: Qu
             nursery.start_soon(park)
             await wait_all_tasks_blocked()
             nursery.start_soon(take_lock)
-            while not mount.client._locking.revocations:
-                await trio.sleep(0.01)
+            await until(lambda: mount.client._locking.revocations, 0.01)
             await wait_all_tasks_blocked()
             assert not granted.is_set()
             queue.respond()

@@ -18,6 +18,7 @@ from scoutfs.mount.host import direct_replies
 from scoutfs.mount.host.direct_replies import DirectReplies
 from scoutfs.mount.host.programs import spawn
 from scoutfs.mount.host.reply_writer import SLOTS
+from tests.deadlines import until
 
 
 def reply(unique: int, size: int = 100) -> bytes:
@@ -86,8 +87,7 @@ async def test_replies_are_written_if_no_process_starts(kernel: Kernel, monkeypa
 async def test_a_killed_process_loses_no_reply(kernel: Kernel):
     sent = reply(1)
     kernel.replies.send((1000, False), Request(), b"", sent)
-    while not kernel.pids:
-        await trio.lowlevel.checkpoint()
+    await until(lambda: kernel.pids, 0)
     os.kill(kernel.pids[0], signal.SIGKILL)
     assert await kernel.receive(len(sent)) == sent
 

@@ -19,6 +19,7 @@ from scoutfs.files.namespace.create import create
 from scoutfs.format import ioctl as abi
 from scoutfs.mount.fuse.protocol import Request
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
+from tests.deadlines import until
 from tests.mount.ioctl.programs import USER, Served
 
 BLOCK = 4096
@@ -43,11 +44,6 @@ def version(mount: Served, ino: int) -> int:
 
 def opened(mount: Served, ino: int, flags: int = os.O_RDONLY) -> ReadWriteOpenFile:
     return ReadWriteOpenFile(mount.runner, ino, flags, Request())
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await trio.sleep(0.001)
 
 
 async def release(mount: Served, ino: int) -> None:

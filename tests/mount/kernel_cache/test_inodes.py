@@ -13,6 +13,7 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import LISTING_SIZE
 from scoutfs.mount.kernel_cache.inode_state import MAPS
 from scoutfs.mount.kernel_cache.inodes import CONSUMED, CONTENDED, DENTRY_LEASE, FOLLOW_UPS, KEPT
+from tests.deadlines import until
 from tests.mount.kernel_world import DIRECTORY, INO, World
 
 
@@ -86,8 +87,7 @@ async def test_notifications_for_unknown_inodes_are_repeated(world, nursery, aut
     world.kernel.told.clear()
     await trio.sleep(FOLLOW_UPS[-1] + 0.1)
     # one of them is sent from a thread, which the test clock does not wait for
-    while len(world.kernel.told) <= len(FOLLOW_UPS):
-        await trio.sleep(0.01)
+    await until(lambda: len(world.kernel.told) > len(FOLLOW_UPS), 0.01)
     again = [told for told in world.kernel.told if told[0] != "unused"]
     assert again == [("attributes", INO)] * len(FOLLOW_UPS)
     assert ("unused", INO) in world.kernel.told
@@ -102,8 +102,7 @@ async def test_notifications_for_recent_dentries_are_repeated(world, nursery, mo
     assert world.names(INO) == KEPT
     name = ("name", INO, b"a")
     await world.lose(INO)
-    while world.kernel.told.count(name) <= len(FOLLOW_UPS):
-        await trio.sleep(FOLLOW_UPS[-1])
+    await until(lambda: world.kernel.told.count(name) > len(FOLLOW_UPS), FOLLOW_UPS[-1])
     await trio.sleep(FOLLOW_UPS[-1])
     told = sorted(told for told in world.kernel.told if told[0] != "unused")
     assert told == [("attributes", INO)] + [name] * (1 + len(FOLLOW_UPS))
@@ -184,8 +183,7 @@ async def test_a_listing_is_invalidated_with_its_lock_and_again_if_it_was_recent
     world.client.grant(DIRECTORY)
     world.cache.listed(DIRECTORY, world.client.generation(DIRECTORY))
     assert listing in await world.lose(DIRECTORY)
-    while world.kernel.told.count(listing) <= len(FOLLOW_UPS):
-        await trio.sleep(FOLLOW_UPS[-1])
+    await until(lambda: world.kernel.told.count(listing) > len(FOLLOW_UPS), FOLLOW_UPS[-1])
 
 
 async def test_a_listing_is_dropped_when_one_of_its_inodes_is_evicted(world, nursery):
@@ -221,8 +219,9 @@ async def test_a_listing_from_before_the_revocation_is_invalidated_soon(world, n
     assert await world.lose(DIRECTORY) == []
     world.client.grant(DIRECTORY)
     world.cache.listed(DIRECTORY, before)
-    while world.kernel.told.count(("pages", DIRECTORY, 0, LISTING_SIZE)) < len(FOLLOW_UPS):
-        await trio.sleep(FOLLOW_UPS[-1])
+    await until(
+        lambda: world.kernel.told.count(("pages", DIRECTORY, 0, LISTING_SIZE)) >= len(FOLLOW_UPS), FOLLOW_UPS[-1]
+    )
 
 
 async def test_a_kernel_that_cannot_expire_dentries_caches_none(world):

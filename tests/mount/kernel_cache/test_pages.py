@@ -17,6 +17,7 @@ from scoutfs.format.payloads import LockMode
 from scoutfs.mount.kernel_cache.inode_state import MAPS, Locked, Pages
 from scoutfs.mount.kernel_cache.pages import LONGEST_RESERVE
 from tests import from_thread
+from tests.deadlines import until
 from tests.mount.kernel_cache.linux_model import PAGE, Page, Thread, running
 from tests.mount.kernel_world import INO, World
 
@@ -57,8 +58,7 @@ async def test_pages_of_a_pending_write_are_invalidated_after_it(world, nursery,
         await trio.sleep(1)
         assert await world.lose(INO) == []
         world.client.grant(INO)
-    while ("pages", INO, 4096, 4096) not in world.kernel.told:
-        await trio.sleep(0.01)
+    await until(lambda: ("pages", INO, 4096, 4096) in world.kernel.told, 0.01)
 
 
 async def test_a_read_waits_for_a_pending_write_of_its_bytes(world, nursery, autojump_clock):

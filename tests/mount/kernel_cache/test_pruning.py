@@ -18,6 +18,7 @@ from scoutfs.mount.kernel_cache.inodes import KNOWN_MAX, KernelInodeCache
 from scoutfs.mount.kernel_cache.pruning import PAUSE
 from tests import from_thread
 from tests.client.cluster import DEADLINE, mounted
+from tests.deadlines import until
 from tests.mount.kernel_world import Kernel, World
 
 EVERYTHING = ("all unused",)
@@ -40,8 +41,7 @@ def make(world: World, name: bytes) -> int:
 
 async def until_everything_is_forgotten(world: World) -> None:
     # the notification is sent from a thread, which the test clock does not wait for
-    while EVERYTHING not in world.kernel.told:
-        await trio.sleep(1)
+    await until(lambda: EVERYTHING in world.kernel.told, 1)
 
 
 async def want_deletion(world: World, ino: int, seconds: float) -> int:
@@ -110,8 +110,7 @@ async def test_eviction_waits_for_a_forget_that_the_kernel_has_queued(nursery):
     world.kernel.unknown.add(evicted)
 
     async def forget_late() -> None:
-        while world.kernel.told.count(("attributes", evicted)) < 3:
-            await trio.lowlevel.checkpoint()
+        await until(lambda: world.kernel.told.count(("attributes", evicted)) >= 3, 0)
         world.cache.forget(evicted, 1)
 
     nursery.start_soon(forget_late)

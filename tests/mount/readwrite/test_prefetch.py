@@ -18,6 +18,7 @@ from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.prefetch import SMALLEST, WARM_UP
 from scoutfs.storage import Device
 from tests.client.memory_cluster import cluster_on, new_images
+from tests.deadlines import until
 from tests.memory import MemoryIO
 from tests.mount.client_mount import ClientMount
 from tests.mount.requests import ROOT
@@ -85,8 +86,7 @@ async def test_data_is_read_again_after_another_mount_had_the_lock() -> None:
         other = (await cluster.mount(2, works=False)).files
         ino, _ = await new_file(mount, b"file", b"o" * SIZE)
         reader = await begin_prefetch(mount, ino)
-        while mount.client.dirty_data._transfers._reads:
-            await trio.sleep(0.001)
+        await until(lambda: not mount.client.dirty_data._transfers._reads)
         async with other.locked(inode_request(ino // LOCK_GROUP, LockMode.WRITE)) as held:
             block = NEXT // BLOCK
             extents = await held.ask(read_map, ino, other.total_data_blocks, block, block)
