@@ -148,3 +148,8 @@ def test_the_simulation_finds_a_missing_margin(monkeypatch: pytest.MonkeyPatch) 
 
 def test_a_mount_takes_no_more_than_the_longest_lease() -> None:
     assert 10 + LENGTH * 0.98 < lease_end(10, 1e9) <= 10 + LENGTH
+
+
+def test_both_sides_allow_for_clocks_that_differ_by_one_percent() -> None:
+    assert lease_end(0.0, 4.0) * 1.01 <= 4.0 + 1e-9
+    assert outlasted(4.0) >= 4.04 + GRACE - 1e-9

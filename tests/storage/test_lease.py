@@ -92,6 +92,7 @@ def test_an_operation_fails_after_the_end_of_the_lease(name: str) -> None:
     disk.lease.extend(1.0)
     disk.lease.end("this node was fenced")
     disk.lease.extend(2.0)
+    assert not disk.lease.is_valid()
     with pytest.raises(DeviceError, match="this node was fenced") as caught:
         OPERATIONS[name](disk.device)
     assert (caught.value.errno, disk.calls) == (errno.EIO, 0)

@@ -22,6 +22,7 @@ from scoutfs.format.logs import LogTrees
 from scoutfs.format.net import Command
 from tests.client.mounted_volume import Mount
 from tests.client.mounted_volume import Server as Volume
+from tests.deadlines import until
 from tests.server.fakes import RecordedLog
 
 
@@ -172,8 +173,7 @@ async def test_a_commit_in_progress_is_sufficient(autojump_clock: MockClock) -> 
         ino = await world.make(b"file")
         world.answering = trio.Event()
         world.transactions.want_commit()
-        while not world.count(Command.COMMIT_LOG_TREES):
-            await trio.sleep(0.01)
+        await until(lambda: world.count(Command.COMMIT_LOG_TREES), 0.01)
         assert not world.transactions.is_open
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.transactions.commit)
@@ -330,5 +330,18 @@ async def test_data_is_flushed_before_the_commit_request(autojump_clock: MockClo
         world.transactions._server.ask = ask
         await world.make(b"file")
         await world.transactions.commit()
-        assert sorted(events[:2]) == ["data is flushed", "meta is flushed"]
+        assert set(events[:2]) == {"data is flushed", "meta is flushed"}
         assert events[2] is Command.COMMIT_LOG_TREES
+
+
+async def test_data_is_flushed_before_the_commit_request_to_the_own_server(autojump_clock: MockClock) -> None:
+    """That server flushes the metadata device, but not the data device."""
+    async with running() as world:
+        world.transactions._server.own = OwnServer(world, executes=True)
+        commits_before_flush: list[int] = []
+        device = world.mount.server.volume.data
+        device.flush = lambda since=None: commits_before_flush.append(world.count(Command.COMMIT_LOG_TREES))
+        await world.make(b"file")
+        world.transactions.data.write(100, bytes(4096))
+        await world.transactions.commit()
+        assert commits_before_flush == [0]

@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from scoutfs.client.background.worker import ORPHAN_SCAN_DEFAULT_MS
+from scoutfs.client.volume.held_locks import NoKernel, RevokedLock
 from scoutfs.client.volume.transactions import COMMIT_INTERVAL
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
@@ -26,6 +27,7 @@ from scoutfs.files.namespace.rename import Names
 from scoutfs.files.store import inode_request
 from scoutfs.format.net import Command
 from scoutfs.format.payloads import LockMode
+from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.session import PeerRequest
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.storage import Device
@@ -44,6 +46,38 @@ async def test_a_mount_reads_the_writes_of_another(tmp_path: Path) -> None:
         await cluster.leave()
         assert cluster.errors() == []
     assert cluster.problems() == []
+
+
+async def test_what_the_kernel_writes_back_for_a_revocation_is_seen_by_the_next_holder(tmp_path: Path) -> None:
+    class Kernel(NoKernel):
+        """Kernel with a change that it has not reported yet, like a dirty page of a mapping."""
+
+        async def give_up(self, lock: RevokedLock) -> None:
+            if lock.old_mode == LockMode.WRITE and lock.serves(inode_request(ino >> 10, LockMode.WRITE)):
+                await lock.run(set_attributes, ino, NewAttributes(mode=0o604), ROOT)
+
+    async with mounted(tmp_path) as cluster:
+        one, other = cluster.mounts
+        ino = await one.make(b"file")
+        one.files.serve_kernel(Kernel())
+        assert (await other.inode(ino)).mode & 0o777 == 0o604
+
+
+async def test_items_from_before_a_revocation_do_not_hide_later_changes(tmp_path: Path) -> None:
+    """New roots replace committed items too, but not if the node commits while it fetches them."""
+    async with mounted(tmp_path) as cluster:
+        one, other = cluster.mounts
+        ino = await one.make(b"file")
+        await other.files.run(set_attributes, ino, NewAttributes(mode=0o604), ROOT)
+        fetch = one.files._roots._fetch
+
+        async def fetch_beside_a_commit() -> Roots:
+            await one.files.transactions.wait_open()
+            await one.files.transactions.commit()
+            return await fetch()
+
+        one.files._roots._fetch = fetch_beside_a_commit
+        assert (await one.inode(ino)).mode & 0o777 == 0o604
 
 
 async def test_operations_that_need_not_wait_do_not_suspend(tmp_path: Path) -> None:
