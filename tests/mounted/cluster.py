@@ -428,7 +428,7 @@ def await_heartbeats(mount: Mount, name: str, count: int) -> None:
     """Wait until a mount has sent or received that many more heartbeats; the interval is 0.1 s."""
     counter = f"counters/quorum_{name}_heartbeat"
     before = int(mount.read(counter))
-    wait_until(lambda: int(mount.read(counter)) >= before + count, f"{count} heartbeats")
+    wait_until(lambda: int(mount.read(counter)) >= before + count, f"{count} heartbeats", DEADLINE + 0.1 * count)
 
 
 def cluster_in(directory: Path) -> Iterator[Cluster]:

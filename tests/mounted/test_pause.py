@@ -11,6 +11,8 @@ import pytest
 
 from scoutfs.format.quorum import Event
 from scoutfs.host.paths import mount_name
+from scoutfs.quorum.senders import TRUST
+from scoutfs.quorum.timeouts import HEARTBEAT_INTERVAL
 from tests.mounted.cluster import (
     Cluster,
     Mount,
@@ -114,8 +116,8 @@ def a_follower_changes_nothing(cluster: Cluster) -> None:
     await_heartbeats(follower, "recv", 3)
     term = leader.term
     follower.kill(signal.SIGSTOP)
-    # longer than its heartbeat timeout
-    await_heartbeats(leader, "send", 60)
+    # longer than its heartbeat timeout, and so long that it must read the blocks before it trusts a heartbeat
+    await_heartbeats(leader, "send", round(TRUST / HEARTBEAT_INTERVAL) + 5)
     follower.kill(signal.SIGCONT)
     await_heartbeats(follower, "recv", 10)
     assert (follower.role, follower.term) == ("follower", term)
