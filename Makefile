@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-all mutants soak lint format docs bench install uninstall deb test-deb test-hosts test-preempt test-apps rpm clean
+.PHONY: help setup demo test test-slow test-all mutants soak lint format lock docs bench install uninstall deb test-deb test-hosts test-preempt test-apps rpm clean
 
 PREFIX ?= /usr/local
 DESTDIR ?=
@@ -16,10 +16,10 @@ SCALE ?= 1
 export PYTHONDONTWRITEBYTECODE :=
 
 bin := .venv/bin
-pytest := $(bin)/pytest -n auto --dist loadfile --no-loadscope-reorder
+pytest := $(bin)/pytest --dist loadfile --no-loadscope-reorder
 installed := .venv/.setup-done
 quick := .venv/.quick-done
-recipes := pyproject.toml scripts/setup scripts/install-binding scripts/pyfuse3.patch
+recipes := pyproject.toml scripts/constraints.txt scripts/setup scripts/install-binding scripts/pyfuse3.patch
 ready := .venv/.compiled
 sources := format scoutfs mount tests scripts/compile scripts/site_hooks.py $(wildcard scripts/bench/*)
 cython := $(shell find format scoutfs mount -name '*.pyx' -o -name '*.pxd')
@@ -46,10 +46,15 @@ demo: $(if $(wildcard $(installed)),$(ready),$(quick)) ## Mount a three-node clu
 	@scripts/demo
 
 test: $(ready) ## Run all but the slow tests (those that mount need root); ARGS="-k quorum" selects tests
-	@$(pytest) -m "not slow" $(ARGS)
+	@$(pytest) -n auto -m "not slow" $(ARGS)
 
-test-all: $(ready) ## Run the slow tests too (root, 15 minutes)
-	@$(pytest) $(ARGS)
+# Most slow tests run several nodes in real time. With more workers than processors they would starve each other.
+test-slow: $(ready) ## Run the slow tests, among them most failovers (root, 15 minutes on two processors)
+	@$(pytest) -n $(shell nproc) -m slow $(ARGS)
+
+test-all: ## Run make test, and then make test-slow
+	@$(MAKE) --no-print-directory test
+	@$(MAKE) --no-print-directory test-slow
 
 mutants: $(ready) ## Remove each safety rule in turn, and check that its test fails (root for a few); ARGS="fence" selects rules
 	@$(bin)/python -m tests.mutants $(ARGS)
@@ -65,6 +70,9 @@ lint: $(ready) ## Check style and types
 format: $(ready) ## Format the code
 	@$(bin)/ruff check --fix $(sources)
 	@$(bin)/ruff format $(sources)
+
+lock: ## Update scripts/constraints.txt after a change of dependencies; ARGS=--upgrade takes the newest versions
+	@scripts/lock $(ARGS)
 
 docs: ## Build the documentation as a site in build/site; ARGS=serve serves it, with search
 	@scripts/docs $(ARGS)

@@ -26,7 +26,7 @@ soak = pytest.mark.soak
 
 def only_soak(test: _Test) -> _Test:
     """Mark a test that only `make soak` runs: a long variation of one in `make test`."""
-    return soak(pytest.mark.skipif(not SOAK, reason="only in make soak")(test))
+    return soak(pytest.mark.only_soak(test))
 
 
 def budget(quick: _Value, long: _Value) -> _Value:

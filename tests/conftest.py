@@ -47,16 +47,18 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the files first that wait for processes.  Soak runs have no time limit.
+    """Run the files first that wait for processes.  Soak runs have no time limit; others skip `only_soak`.
 
     `make test` gives the next file to each worker that is free.  So the run ends with short tests that keep all
     processors busy, and not with one worker that waits for timeouts.
     """
     items.sort(key=lambda item: {"mounted", "member"}.isdisjoint(item.nodeid.split("/")))
     items.sort(key=lambda item: item.get_closest_marker("last") is not None)
-    if SOAK:
-        for item in items:
+    for item in items:
+        if SOAK:
             item.add_marker(pytest.mark.timeout(0), append=False)
+        elif item.get_closest_marker("only_soak"):
+            item.add_marker(pytest.mark.skip(reason="only in make soak"))
 
 
 def pytest_collection_finish() -> None:

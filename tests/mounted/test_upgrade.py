@@ -15,11 +15,11 @@ from scoutfs.format.quorum import SlotAddress
 from scoutfs.host.waiting import within
 from scoutfs.storage.volume import Volume as StoredVolume
 from scoutfs.tools.cluster import local
-from tests.budget import SOAK, soak
+from tests.budget import soak
 from tests.mounted.cluster import BIN, Cluster, Volume, wait_until
 from tests.mounted.hosts import Hosts
 
-pytestmark = [soak, pytest.mark.skipif(not SOAK, reason="builds an earlier version")]
+pytestmark = [soak, pytest.mark.only_soak]  # it builds an earlier version
 
 EARLIER = "f437c7e"
 """Commit of a version without any extension of spec 07."""

@@ -9,12 +9,9 @@ from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 
-import pytest
-
 from tests.mounted.archive.site import MIB, Site, inode_of, read, tree_of
 from tests.mounted.cluster import Cluster, wait_until
 
-pytestmark = pytest.mark.slow
 TREE = """
 mkdir -p a/b/c empty; ln a/file a/b/link; ln -s ../nowhere a/symlink; mkfifo a/fifo; mknod a/null c 1 3; touch a/zero
 chown -h 5:6 a/file a/symlink a/b; chmod 4751 a/file; chmod 3770 a/b; setfattr -n user.x -v 0x00ff a/file a/b

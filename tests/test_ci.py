@@ -1,0 +1,55 @@
+"""CI runs every test that the guarantees cite or that guards a safety rule."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Collection
+from pathlib import Path
+
+from tests.mutants.table import read_table
+
+ROOT = Path(__file__).parents[1]
+
+
+def selection_of_ci() -> str:
+    """Return the marker expression for the tests that `.ci/run` executes."""
+    targets = " ".join(re.findall(r"^make (.*)", (ROOT / ".ci/run").read_text(), re.MULTILINE)).split()
+    # without the variables of a `make test ARGS=...` that may have started this test
+    plan = _output("make", "--dry-run", "--old-file=.venv/.compiled", *targets, env={"PATH": os.environ["PATH"]})
+    commands = [shlex.split(line) for line in plan.splitlines() if line.startswith(".venv/bin/pytest")]
+    assert commands
+    # Arguments after the expression could select fewer tests.
+    assert all(words[-2] == "-m" for words in commands)
+    runs = " or ".join(f"({words[-1]})" for words in commands)
+    return f"({runs}) and not only_soak"
+
+
+def not_run_by_ci(tests: Collection[str]) -> list[str]:
+    """Return those of the pytest IDs, of files, functions or cases, of which CI runs no case."""
+    files = sorted({test.partition("::")[0] for test in tests})
+    selected = _output(sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", selection_of_ci(), *files)
+    return [test for test in tests if not re.search(rf"^{re.escape(test)}($|::|\[)", selected, re.MULTILINE)]
+
+
+def test_ci_runs_the_slow_tests_too() -> None:
+    assert selection_of_ci() == "((not slow) or (slow)) and not only_soak"
+
+
+def test_ci_runs_every_test_that_the_guarantees_cite() -> None:
+    cited = set(re.findall(r"tests/[\w/]+\.py(?:::\w+)?", (ROOT / "docs/guarantees.md").read_text()))
+    assert len(cited) > 10
+    assert not_run_by_ci(cited) == []
+
+
+def test_ci_runs_the_test_of_every_safety_rule() -> None:
+    assert not_run_by_ci({mutant.test for mutant in read_table()}) == []
+
+
+def _output(*command: str, env: dict[str, str] | None = None) -> str:
+    done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, timeout=240, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
