@@ -118,6 +118,15 @@ class Hosts:
         """Return the host of each mount that was fenced so far; the command may run twice for one."""
         return list({fence.rid: fence.host for fence in self.separate.fences()}.values())
 
+    def runs_fence_command(self) -> bool:
+        """Return True while a fence daemon runs its command."""
+        command = os.fsencode(self.separate.fence_command)
+        for process in (process for host in self for process in host.processes()):
+            with contextlib.suppress(OSError):
+                if command in Path(f"/proc/{process.pid}/cmdline").read_bytes():
+                    return True
+        return False
+
     def close(self) -> None:
         """End all processes and mounts, and remove the hosts.  The images and logs stay."""
         for host in self:

@@ -343,10 +343,11 @@ class Nemesis:
             self.summary.counts["fences"] += 1
             text = f"host {fence.by} has fenced host {fence.host} for the mount {fence.rid}"
             self._say(text)
-            if not self._own_faults.covers(fence.host, fence.time):
-                if not self._lonely_leaders.covers(fence.by, fence.time):
-                    self._violation(f"{text}, but that host had no fault of its own")
-                self._own_faults.begin(fence.host, fence.time - 1.0)
+            is_deserved = self._own_faults.covers(fence.host, fence.time)
+            if not (is_deserved or self._lonely_leaders.covers(fence.by, fence.time)):
+                self._violation(f"{text}, but that host had no fault of its own")
+            # The command knows only an address, so it also hits a node that the host has mounted meanwhile.
+            self._own_faults.begin(fence.host, fence.time - 1.0)
         self._follow_rejoins()
         able = [nr for nr in range(HOSTS) if set(self._kinds(nr)) <= set(NETWORK) and nr not in self._rejoining]
         for nr in able:
@@ -412,7 +413,7 @@ class Nemesis:
                 return
             raise
         self._say(f"host {nr} has mounted as {mount.rid}")
-        if not self._active:
+        if not self._active and not self._hosts.runs_fence_command():
             # from now on nothing keeps it from proving the death of its earlier mount
             self._own_faults.end(nr, time.time())
         self._lives[nr] = _Life(self._load.start(nr), log_start, self._load.lets_hosts_rejoin and not stays)
@@ -439,6 +440,7 @@ class Nemesis:
             self._unfence_too_early(ended)
         self._keeps_fenced = False
         self._await_writes(range(HOSTS), time.time())
+        self._await_late_fence()
         if not unfences:
             self.summary.recoveries.append(time.time() - ended)
         self._say(f"all hosts write after {time.time() - ended:.1f} s")
@@ -446,6 +448,17 @@ class Nemesis:
             self._own_faults.end(nr, time.time())
             self._storage_faults.end(nr, time.time())
             self._lonely_leaders.end(nr, time.time())
+
+    def _await_late_fence(self) -> None:
+        """Wait for a fence command that is still running, and for the recovery from it.
+
+        A host that is back quickly proves the death of its earlier node, and the cluster goes on without the fence.
+        But a command that has already begun cannot be withdrawn, and on a busy machine it takes seconds.
+        """
+        if self._hosts.runs_fence_command() or any(host.storage.is_fenced for host in self._hosts):
+            if not self._attend_until(lambda: not self._hosts.runs_fence_command(), RECOVERY_TIMEOUT):
+                raise Failure(f"a fence command has not ended within {RECOVERY_TIMEOUT:.0f} s")
+            self._await_writes(range(HOSTS), time.time())
 
     def _complete_changes(self, plan: Round) -> None:
         """Wait for the commands, which must succeed if they were alone; repeat the remounts that a fault has hit."""
