@@ -295,6 +295,18 @@ def test_a_stop_does_not_wait_for_fencing(member: Member) -> None:
     assert member.log.errors == []
 
 
+def test_a_server_that_is_held_back_fences_no_leader(member: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+    checks = threading.Semaphore(0)
+    monkeypatch.setattr(ServerThread, "may_serve", property(lambda _: checks.release()), raising=False)
+    member.volume.elected(1, THEM, 1)
+    member.start(2)
+    for _ in range(10):
+        assert checks.acquire(timeout=DEADLINE)
+    assert not member.log.has("fencing previous leader")
+    monkeypatch.undo()
+    member.logs("fencing previous leader")
+
+
 def test_a_failed_fence_ends_the_start(member: Member) -> None:
     member.volume.elected(1, THEM, 3)
     member.start(5)

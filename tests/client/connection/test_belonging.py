@@ -19,8 +19,6 @@ from tests.server.fakes import FakeVolume, record_mount
 from tests.server.module_server import imitate_module
 from tests.server.world import World, serving
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 
 def snapshot() -> FakeVolume:
     """Return both devices as they were before any node had joined."""
@@ -46,7 +44,7 @@ async def assert_refused(cluster: Cluster, world: World, text: str) -> None:
     assert await world.volume.change(recorded_mounts) == []
 
 
-async def test_a_snapshot_of_the_data_device_is_refused() -> None:
+async def test_a_snapshot_of_the_data_device_is_refused(autojump_clock: MockClock) -> None:
     async with mounted(member=False) as cluster:
         cluster.volume.data = snapshot().data
         async with cluster.server(1, B, 5) as world:
@@ -54,7 +52,7 @@ async def test_a_snapshot_of_the_data_device_is_refused() -> None:
 
 
 @pytest.mark.parametrize("leader", [1, 2], ids=["same leader", "another leader"])
-async def test_a_snapshot_of_both_devices_is_refused(leader: int) -> None:
+async def test_a_snapshot_of_both_devices_is_refused(autojump_clock: MockClock, leader: int) -> None:
     live = snapshot()
     async with serving(fsid=live.fsid, term=5, volume=live.volume) as world, mounted(member=False) as cluster:
         cluster.volume.elected(1, B, 5)
@@ -62,7 +60,7 @@ async def test_a_snapshot_of_both_devices_is_refused(leader: int) -> None:
         await assert_refused(cluster, world, "/dev/meta: the leader writes to another metadata device")
 
 
-async def test_a_server_on_a_snapshot_gets_no_request() -> None:
+async def test_a_server_on_a_snapshot_gets_no_request(autojump_clock: MockClock) -> None:
     copy = snapshot()
     record_mount(copy.volume, US, member=False)
     async with mounted(member=False) as cluster:
@@ -80,7 +78,9 @@ async def test_a_server_on_a_snapshot_gets_no_request() -> None:
 
 
 @pytest.mark.parametrize("fails_at_first", [False, True])
-async def test_a_node_ends_if_its_data_device_was_rolled_back(fails_at_first: bool, monkeypatch) -> None:
+async def test_a_node_ends_if_its_data_device_was_rolled_back(
+    autojump_clock: MockClock, fails_at_first: bool, monkeypatch
+) -> None:
     def fail(*_: object) -> bytes:
         raise DeviceError("/dev/data", "reading: Input/output error", errno.EIO)
 
@@ -99,7 +99,9 @@ async def test_a_node_ends_if_its_data_device_was_rolled_back(fails_at_first: bo
             assert "earlier copy of the data device" in cluster.client.lease_text
 
 
-async def test_a_reclaimed_node_gets_no_further_lease_from_the_module(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_reclaimed_node_gets_no_further_lease_from_the_module(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     imitate_module(monkeypatch.setattr)
     async with mounted() as cluster, cluster.server(1, B, 5) as world:
         await cluster.client.renewals.wait_valid()
@@ -108,7 +110,9 @@ async def test_a_reclaimed_node_gets_no_further_lease_from_the_module(monkeypatc
         assert cluster.client.ended.is_set()
 
 
-async def test_a_reclaimed_node_does_not_greet_the_module(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_reclaimed_node_does_not_greet_the_module(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     imitate_module(monkeypatch.setattr)
     async with mounted() as cluster:
         async with cluster.server(1, B, 5) as world:

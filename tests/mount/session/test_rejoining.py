@@ -65,14 +65,19 @@ class FencedNode:
                 self.is_recorded = is_present
 
 
-@pytest.mark.parametrize("obstacle", ["member", "metadata I/O", "data I/O", "file lock", "open file", "record"])
-async def test_the_next_life_waits(obstacle: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch) -> FencedNode:
     node = FencedNode()
     monkeypatch.setattr(rejoining, "offload", run_here)
     monkeypatch.setattr(rejoining, "has_left", lambda *_: not node.is_recorded)
     monkeypatch.setattr(rejoining, "Retirement", lambda *_: Mock(retire=node.retire))
     monkeypatch.setattr(lost, "in_own_thread", run_here)
     monkeypatch.setattr(lost.processes, "other_pids", list)
+    return node
+
+
+@pytest.mark.parametrize("obstacle", ["member", "metadata I/O", "data I/O", "file lock", "open file", "record"])
+async def test_the_next_life_waits(autojump_clock: MockClock, node: FencedNode, obstacle: str) -> None:
     node.block(obstacle, True)
     with trio.fail_after(1000):
         async with trio.open_nursery() as nursery:
@@ -83,6 +88,15 @@ async def test_the_next_life_waits(obstacle: str, autojump_clock: MockClock, mon
                 assert not node.retire.called, "Linux would not report the close that releases the lock"
             node.block(obstacle, False)
     assert node.successor.call_count == 1
+
+
+async def test_the_next_life_waits_for_a_late_lock(autojump_clock: MockClock, node: FencedNode) -> None:
+    """Linux grants the local locks of `ro` and `local_lock` mounts at any time."""
+    node.retire.side_effect = lambda _: node.block("file lock", True) or True
+    with trio.move_on_after(300):
+        await node.rejoining().next_life(node.stop_writers, is_member=False)
+    assert node.retire.called
+    assert not node.successor.called
 
 
 @pytest.mark.parametrize(
