@@ -20,7 +20,7 @@ _LockedFiles = Mapping[int, set[int]]
 """By inode number, the users that have locked a file.  The set is empty if Linux keeps the locks."""
 
 
-class Holder(NamedTuple):
+class HoldingProcess(NamedTuple):
     """Process that may rely on a lost lock; `command` is its name."""
 
     pid: int
@@ -53,17 +53,17 @@ class LostLocks:
         # In this order: a holder that dies between the two checks must be seen either with its lock or with orphans.
         return not await self._locked_files() and not await in_own_thread(self._orphans)
 
-    async def holders(self) -> list[Holder]:
+    async def holders(self) -> list[HoldingProcess]:
         """Return the processes that keep `are_given_up` false, as far as this process can see them."""
         locked = await self._locked_files()
 
-        def find() -> list[Holder]:
+        def find() -> list[HoldingProcess]:
             found = {*self._holders(locked), *self._orphans()}
-            return sorted(Holder(process.pid, processes.name_of(process.pid)) for process in found)
+            return sorted(HoldingProcess(process.pid, processes.name_of(process.pid)) for process in found)
 
         return await in_own_thread(find)
 
-    async def signal_holders(self, number: int) -> list[Holder]:
+    async def signal_holders(self, number: int) -> list[HoldingProcess]:
         """Send a signal to the holders and their descendants, and return the processes that got it."""
         locked = await self._locked_files()
         return await in_own_thread(partial(self._signal, locked, number)) if locked else []
@@ -96,7 +96,7 @@ class LostLocks:
                 found[process] = lockers
         return found
 
-    def _signal(self, locked: _LockedFiles, number: int) -> list[Holder]:
+    def _signal(self, locked: _LockedFiles, number: int) -> list[HoldingProcess]:
         """Signal each holder with its descendants.  Blocks.
 
         A descendant need not have the file open, as under `flock --close`, and still works under the lock.
@@ -110,7 +110,7 @@ class LostLocks:
             name = processes.name_of(process.pid)
             children = _children(process)
             if process.send_signal(number, partial(_may_signal, holders[holder], process)):
-                signaled.append(Holder(process.pid, name))
+                signaled.append(HoldingProcess(process.pid, name))
             for child in children - holders.keys():
                 self._descendants[child] = holder
                 pending.append((child, holder))
@@ -132,7 +132,7 @@ class LostLocks:
         return [process for process, holder in running.items() if holder.is_ending]
 
 
-def holders_text(holders: list[Holder]) -> str:
+def holders_text(holders: list[HoldingProcess]) -> str:
     """Return the processes as a list for a message."""
     if not holders:
         return "none is visible here, so one has mapped a locked file or runs in another PID namespace"

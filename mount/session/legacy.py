@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from scoutfs.mount.control.tree import ControlTree, Directory
-from scoutfs.mount.file_locks.lost import Holder
+from scoutfs.mount.file_locks.lost import HoldingProcess
 from scoutfs.mount.kernel_cache.inodes import CachedInodes, KernelInodeCache
 from scoutfs.mount.readwrite.lost_changes import LostChanges
 from scoutfs.mount.session.dispatch import Operations
@@ -52,7 +52,7 @@ class Legacy:
     fences: int = 0
     last: tuple[float, str, Loss] | None = None
     pause: float = 0.0
-    lock_holders: list[Holder] = field(default_factory=list)
+    lock_holders: list[HoldingProcess] = field(default_factory=list)
     _inodes: CachedInodes | None = None
     _retired: Counter[int] = field(default_factory=Counter)
     _last_handle: int = 0
