@@ -98,7 +98,7 @@ test-hosts: $(ready) deb ## Set up an iSCSI cluster of three virtual hosts, and 
 test-preempt: $(ready) ## Check coherence on a preemptible kernel, emulated by QEMU (root); ARGS go to pytest
 	@scripts/test-preempt $(ARGS)
 
-test-apps: $(ready) ## Run databases and other applications under random faults (root, 20 minutes); ARGS="sqlite git" selects tests
+test-apps: $(ready) ## Run databases and other applications under faults (root, 30 minutes); ARGS="sqlite fenced" selects tests
 	@scripts/test-apps $(ARGS)
 
 rpm: ## Build an RPM package into dist/

@@ -8,16 +8,18 @@ import signal
 import sys
 import time
 
-from tests.apps import virtual_machines
+from tests.apps import fenced, virtual_machines
 from tests.apps.application import Failed
 from tests.apps.catalog import APPLICATIONS
 from tests.apps.run import busy_machine, plan_of, run
 
 _PACKAGES = {name: each.packages for name, each in APPLICATIONS.items()}
+_PACKAGES |= {name: _PACKAGES[application] for name, application in fenced.RUNS.items()}
 _PACKAGES[virtual_machines.NAME] = virtual_machines.PACKAGES
 _EPILOG = f"""\
 A name also picks the applications that begin with it and a dash.  After a violation the exit status is 1, and a
 directory keeps the timeline, the logs and the images.  The seed determines the faults, but not the timing.
+The runs named fenced-... have one fault: the fence of a host whose program is idle inside a transaction.
 
 applications: {" ".join(_PACKAGES)}
 """
@@ -43,12 +45,21 @@ def main() -> int:
     with contextlib.nullcontext() if args.idle else busy_machine():
         for name in names:
             began = time.monotonic()
-            counts, violations = _follow_the_page() if name == virtual_machines.NAME else _under_faults(name, args)
+            counts, violations = _run(name, args)
             line = f"{'FAILED' if violations else 'passed'}: {counts}, {time.monotonic() - began:.0f} s"
             print(line, *violations, sep="\n    ", flush=True)
             failed += [name] * bool(violations)
     print(f"seed {args.seed}: {len(names) - len(failed)} passed, {len(failed)} failed", *failed)
     return int(bool(failed))
+
+
+def _run(name: str, args: argparse.Namespace) -> tuple[str, list[str]]:
+    """Return the summary and the violations of a run."""
+    if name == virtual_machines.NAME:
+        return _follow_the_page()
+    if name in fenced.RUNS:
+        return fenced.run(name, [sys.stdout] * args.verbose)
+    return _under_faults(name, args)
 
 
 def _under_faults(name: str, args: argparse.Namespace) -> tuple[str, list[str]]:

@@ -18,6 +18,8 @@ from typing import Any
 NOBODY = 65534
 AS_NOBODY = ("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups")
 """Words before a command that must not run as root."""
+REST = "rest"
+"""File in `Site.common`: while it exists, workers wait after their next acknowledgement."""
 
 
 class Placement(Enum):
@@ -74,8 +76,12 @@ class Site:
         return f"{self.name}-{next(self._numbers)}"
 
     def acknowledge(self, token: str) -> None:
-        """Record outside of the volume that `Application.check` must find this token."""
+        """Record outside of the volume that `Application.check` must find this token, and obey `REST`."""
         self.report("acknowledged", token)
+        if (self.common / REST).exists():
+            self.report("idle")
+            while (self.common / REST).exists():
+                time.sleep(0.1)
 
     def report(self, event: str, text: str = "") -> None:
         """Add a line to the journal; the events "error" and "wrong" count like `Failed` and `WrongData`."""
@@ -85,8 +91,8 @@ class Site:
 class Application(ABC):
     """An application under test.
 
-    `prepare`, `work` and `check` each run in a new process on a host, in its network namespace.  That process has its
-    own host name, process IDs and System V IPC, and all its descendants end with it.
+    `prepare`, `work`, `transaction` and `check` each run in a new process on a host, in its network namespace.  That
+    process has its own host name, process IDs and System V IPC, and all its descendants end with it.
 
     packages: Debian packages that it needs
     hosts: hosts that run it, unless it is a bystander
@@ -94,6 +100,7 @@ class Application(ABC):
     survives_crashes: False leaves out all faults, but not the changes of the members
     is_quiet: each round is one fault of the holder
     lock: call that takes the file lock of `Placement.MOVED`
+    successors: number of hosts that `work` needs while the last of `hosts` is fenced inside `transaction`
     """
 
     packages: tuple[str, ...] = ()
@@ -102,6 +109,7 @@ class Application(ABC):
     survives_crashes = True
     is_quiet = False
     lock: Callable[[int, int], object] = fcntl.flock
+    successors = 1
 
     def __init__(self, placement: Placement = Placement.EVERYWHERE) -> None:
         self.placement = placement
@@ -113,6 +121,13 @@ class Application(ABC):
     @abstractmethod
     def work(self, site: Site) -> None:
         """Work and acknowledge tokens without end.  It is called after each mount, and again after each exception."""
+
+    @abstractmethod
+    def transaction(self, site: Site, token: str) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which a program is idle in the middle of storing a token, with its locks and open files.
+
+        On exit the program continues and ends.  That acknowledges the token, unless it raises Failed or OSError.
+        """
 
     def watch(self, site: Site) -> None:  # noqa: B027
         """Use its files from the hosts beside a bystander, so that those hold its locks; called again and again."""

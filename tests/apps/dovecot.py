@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 
-from tests.apps.application import AS_NOBODY, NOBODY, Application, Failed, Site, WrongData, run, started
+from tests.apps.application import AS_NOBODY, NOBODY, Application, Failed, Site, WrongData, run
 
 _BODY = "".join(f"line {number}\n" for number in range(500))
 
@@ -30,32 +31,31 @@ class Dovecot(Application):
         run(*_doveadm(site), "mailbox", "status", "messages", "INBOX")
 
     def work(self, site: Site) -> None:
-        def ask(command: str) -> str:
-            print(f". {command}", file=imap.stdin, flush=True)
-            answer = ""
-            for line in imap.stdout:
-                if line.startswith(". OK"):
-                    return answer
-                answer += line
-                if line.startswith(". "):
-                    break
-            raise Failed(f"{command}: {answer[-500:]}")
-
         def store(token: str) -> None:
-            mail = f"From: a@example.org\nSubject: <{token}>\n\n{_BODY}"
+            mail = _mail(token)
             run(*_doveadm(site), "save", input=mail)
-            ask("NOOP")
-            uids = re.findall(r"^\* SEARCH (\d+)$", ask(f'UID SEARCH UNSEEN SUBJECT "<{token}>"'), re.MULTILINE)
-            if len(uids) != 1 or mail not in ask(f"UID FETCH {uids[0]} BODY[]"):
+            ask(". NOOP")
+            uids = re.findall(r"^\* SEARCH (\d+)$", ask(f'. UID SEARCH UNSEEN SUBJECT "<{token}>"'), re.MULTILINE)
+            if len(uids) != 1 or mail not in ask(f". UID FETCH {uids[0]} BODY[]"):
                 raise WrongData(f"the session does not show the mail {token} as it was delivered")
             if errors := re.findall(r"(?:Error|Fatal|Panic): .*", log.read()):
                 raise Failed(errors[0])
 
-        streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        with (site.local / "log").open() as log, started(*_doveadm(site), "exec", "imap", **streams) as imap:
+        with (site.local / "log").open() as log, _session(site) as ask:
             log.seek(0, os.SEEK_END)
-            ask("SELECT INBOX")
+            ask(". SELECT INBOX")
             site.repeat(store, pause=0.5)
+
+    @contextlib.contextmanager
+    def transaction(self, site: Site, token: str) -> Iterator[None]:
+        """Append two mails in one command; the server has written the first when it asks for the second."""
+        first, second = _mail(token), _mail(site.new_token())
+        with _session(site) as ask:
+            ask(". SELECT INBOX")
+            ask(f". APPEND INBOX {{{len(first)}}}")
+            ask(f"{first} {{{len(second)}}}")
+            yield
+            ask(second)
 
     def check(self, site: Site) -> Iterable[str]:
         fetch = (*_doveadm(site), "fetch", "hdr.subject body", "mailbox", "INBOX", "all")
@@ -71,6 +71,33 @@ class Dovecot(Application):
         if not run(*fetch).startswith(mails):
             raise WrongData("the index differs from the one that force-resync has built")
         return tokens
+
+
+def _mail(token: str) -> str:
+    return f"From: a@example.org\nSubject: <{token}>\n\n{_BODY}"
+
+
+@contextlib.contextmanager
+def _session(site: Site) -> Iterator[Callable[[str], str]]:
+    """Yield a function that sends text to an IMAP server, and returns the answer; commands have the tag ".".
+
+    Afterwards close the connection, and wait for the end of the server.
+    """
+
+    def ask(text: str) -> str:
+        print(text, file=imap.stdin, flush=True)
+        answer = ""
+        for line in imap.stdout:
+            if line.startswith((". OK", "+ OK")):
+                return answer
+            answer += line
+            if line.startswith(". "):
+                break
+        raise Failed(f"{text[:80]}: {answer[-500:]}")
+
+    command = [*map(str, _doveadm(site)), "exec", "imap"]
+    with subprocess.Popen(command, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as imap:
+        yield ask
 
 
 def _doveadm(site: Site) -> list[object]:

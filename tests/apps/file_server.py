@@ -35,9 +35,9 @@ def exchange_files(
         for latest in site.common.glob("latest-*"):
             copy.unlink(missing_ok=True)
             get(name := latest.read_text(), copy)
-            if copy.read_bytes() != _contents(name, size):
+            if copy.read_bytes() != contents(name, size):
                 raise WrongData(f"the server has returned wrong contents of {name}")
-        copy.write_bytes(_contents(token, size))
+        copy.write_bytes(contents(token, size))
         put(copy, token)
         copy.write_text(token)
         copy.rename(site.common / f"latest-{site.host}")
@@ -47,8 +47,9 @@ def exchange_files(
 
 def stored_files(site: Site, size: int) -> Iterator[str]:
     """Yield the tokens whose files are complete."""
-    return (path.name for path in share(site).iterdir() if path.read_bytes() == _contents(path.name, size))
+    return (path.name for path in share(site).iterdir() if path.read_bytes() == contents(path.name, size))
 
 
-def _contents(token: str, size: int) -> bytes:
+def contents(token: str, size: int) -> bytes:
+    """Return the contents of the file of a token."""
     return random.Random(token).randbytes(size)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from tests.apps.application import Application, Failed, Site, WrongData, await_ready, run, started
-from tests.apps.file_server import exchange_files, make_share, share, stored_files
+from tests.apps.file_server import contents, exchange_files, make_share, share, stored_files
 
 _CONFIG = """\
 NFS_CORE_PARAM {{ Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; }}  # the others need rpcbind
@@ -22,7 +23,7 @@ EXPORT {{
 _SIZE = 3000
 """Bytes of a file: libnfs 4.0 cannot write 4 KiB by NFSv4, to any filesystem."""
 _TEXT = b"A handle outlasts its server."
-_COMMIT, _GETFH, _LOOKUP, _PUTFH, _PUTROOTFH, _READ = 5, 10, 15, 22, 24, 25
+_COMMIT, _GETFH, _LOOKUP, _PUTFH, _PUTROOTFH, _READ, _WRITE = 5, 10, 15, 22, 24, 25, 38
 
 
 class Ganesha(Application):
@@ -39,17 +40,42 @@ class Ganesha(Application):
             _read_by_handle(site)
             run("nfs-cp", source, _url(name))
             # nfs-cp succeeds even if its own COMMIT has failed
-            _compound(*_lookups(name.encode()), _words(_COMMIT) + bytes(8 + 4))
+            _commit(name)
 
-        config, log = site.local / "ganesha.conf", site.local / "ganesha.log"
-        config.write_text(_CONFIG.format(local=site.local, share=share(site)))
-        log.write_text("")
-        with started("ganesha.nfsd", "-F", "-f", config, "-L", log, "-p", site.local / "pid") as server:
-            await_ready(server, lambda: all(text in log.read_text() for text in ("INITIALIZED", "NOT IN GRACE")))
+        with _server(site):
             exchange_files(site, put, lambda name, target: run("nfs-cp", _url(name), target), _SIZE)
+
+    @contextlib.contextmanager
+    def transaction(self, site: Site, token: str) -> Iterator[None]:
+        """Be idle between an unstable WRITE and its COMMIT."""
+        (share(site) / token).touch()
+        (share(site) / token).chmod(0o666)
+        run("sync", share(site))
+        with _server(site):
+            # without a state ID, at offset 0, unstable
+            write = _words(_WRITE) + bytes(16 + 8 + 4) + _opaque(contents(token, _SIZE))
+            verifier = _compound(*_lookups(token.encode()), write)[-8:]
+            yield
+            if _commit(token) != verifier:
+                raise Failed("the write verifier has changed")
 
     def check(self, site: Site) -> Iterable[str]:
         return stored_files(site, _SIZE)
+
+
+@contextlib.contextmanager
+def _server(site: Site) -> Iterator[None]:
+    config, log = site.local / "ganesha.conf", site.local / "ganesha.log"
+    config.write_text(_CONFIG.format(local=site.local, share=share(site)))
+    log.write_text("")
+    with started("ganesha.nfsd", "-F", "-f", config, "-L", log, "-p", site.local / "pid") as server:
+        await_ready(server, lambda: all(text in log.read_text() for text in ("INITIALIZED", "NOT IN GRACE")))
+        yield
+
+
+def _commit(name: str) -> bytes:
+    """Make a file in the share durable, and return the write verifier."""
+    return _compound(*_lookups(name.encode()), _words(_COMMIT) + bytes(8 + 4))[-8:]
 
 
 def _url(name: str) -> str:

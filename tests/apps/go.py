@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+from collections.abc import Iterable, Iterator
 
 from tests.apps.application import Application, Site, run
 from tests.apps.programs import SOURCES, dialogue
@@ -20,6 +21,13 @@ class Go(Application):
     def work(self, site: Site) -> None:
         with dialogue(site.common / "tokens", site.shared) as ask:
             site.repeat(ask)
+
+    @contextlib.contextmanager
+    def transaction(self, site: Site, token: str) -> Iterator[None]:
+        with dialogue(site.common / "tokens", site.shared, "pause") as ask:
+            ask(token)
+            yield
+            ask("continue")
 
     def check(self, site: Site) -> Iterable[str]:
         return (site.shared / "tokens").read_text().split()

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from tests.apps.application import Application, Placement, Site, run
 from tests.apps.programs import SOURCES, dialogue
@@ -41,6 +42,13 @@ class HDF5(Application):
                 if (site.common / "latest").exists():
                     ask(f"find {(site.common / 'latest').read_text()}")
                 time.sleep(0.5)
+
+    @contextlib.contextmanager
+    def transaction(self, site: Site, token: str) -> Iterator[None]:
+        with dialogue(*_program(site), "pause") as ask:
+            ask(f"append {token}")
+            yield
+            ask("continue")
 
     def check(self, site: Site) -> Iterable[str]:
         return re.findall(r'"(\d+-\d+)', run("h5dump", site.shared / "tokens.h5"))

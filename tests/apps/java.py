@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+from collections.abc import Iterable, Iterator
 
 from tests.apps.application import Application, Site, run
 from tests.apps.programs import SOURCES, dialogue
@@ -20,10 +21,21 @@ class Java(Application):
         (site.shared / "tokens").write_bytes(bytes(_RECORD_SIZE))
 
     def work(self, site: Site) -> None:
-        # the hosts share /tmp, where each JVM would keep its counters in a file named by its process ID
-        with dialogue("java", "-XX:-UsePerfData", "-cp", site.common, "Tokens", site.shared / "tokens") as ask:
+        with dialogue(*_program(site)) as ask:
             site.repeat(ask)
+
+    @contextlib.contextmanager
+    def transaction(self, site: Site, token: str) -> Iterator[None]:
+        with dialogue(*_program(site), "pause") as ask:
+            ask(token)
+            yield
+            ask("continue")
 
     def check(self, site: Site) -> Iterable[str]:
         data = (site.shared / "tokens").read_bytes()
         return data[_RECORD_SIZE:][: int.from_bytes(data[:8], "big") * _RECORD_SIZE].decode().split()
+
+
+def _program(site: Site) -> list[object]:
+    # the hosts share /tmp, where each JVM would keep its counters in a file named by its process ID
+    return ["java", "-XX:-UsePerfData", "-cp", site.common, "Tokens", site.shared / "tokens"]

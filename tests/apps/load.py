@@ -44,7 +44,11 @@ class ApplicationLoad(Load):
 
     def start(self, nr: int) -> Worker:
         otherwise = "watch" if self.application.placement is Placement.BYSTANDER else "idle"
-        return _Worker(self, "work" if nr in self._working else otherwise, nr, next(self._numbers))
+        return self.start_step("work" if nr in self._working else otherwise, nr)
+
+    def start_step(self, step: str, nr: int) -> ApplicationWorker:
+        """Start a step of `worker` on a host."""
+        return ApplicationWorker(self, step, nr, next(self._numbers))
 
     def summary(self) -> dict[str, str]:
         return {"load": f"{self.name}, {len(self.acknowledged):,} acknowledged"}
@@ -57,8 +61,8 @@ class ApplicationLoad(Load):
         lost = sorted(self.acknowledged - self._complete("check", (self.holder() + 1) % HOSTS).stored)
         return [f"{len(lost)} of {len(self.acknowledged)} acknowledged tokens are lost: {lost[:10]}"] if lost else []
 
-    def _complete(self, step: str, nr: int) -> _Worker:
-        worker = _Worker(self, step, nr, next(self._numbers))
+    def _complete(self, step: str, nr: int) -> ApplicationWorker:
+        worker = self.start_step(step, nr)
         _, errors = worker.process.communicate(timeout=_STEP_TIMEOUT)
         texts = [complaint.text for complaint in worker.complaints()]
         if worker.process.returncode:
@@ -78,12 +82,22 @@ def make_directory(path: Path) -> None:
     path.chmod(0o1777)
 
 
-class _Worker(Worker):
+class ApplicationWorker(Worker):
+    """A process of `worker`, with its journal as of the last call of `complaints`.
+
+    acknowledged: number of its tokens
+    was_idle: it has reported "idle"
+    stored: tokens that its check has found
+    local: `Site.local`
+    """
+
     def __init__(self, load: ApplicationLoad, step: str, nr: int, number: int) -> None:
         self._load, self._nr = load, nr
         self._must_acknowledge = step == "work" and load.application.placement is Placement.EVERYWHERE
         self._offset = 0
         self._synced_at = self._acknowledged_at = 0.0
+        self.acknowledged = 0
+        self.was_idle = False
         self.stored: set[str] = set()
         self.local = load.hosts.directory / "workers" / str(number)
         make_directory(self.local)
@@ -103,8 +117,11 @@ class _Worker(Worker):
                 self._synced_at = float(at)
             elif event == "acknowledged":
                 self._acknowledged_at = float(at)
+                self.acknowledged += 1
                 self._load.acknowledged.add(text)
                 self._load.latest = max(self._load.latest, (float(at), self._nr))
+            elif event == "idle":
+                self.was_idle = True
             elif event == "stored":
                 self.stored.add(text)
             else:

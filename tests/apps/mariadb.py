@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+import signal
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from tests.apps.application import AS_NOBODY, Application, Site, WrongData, look_at, run
-from tests.apps.programs import server
+from tests.apps.programs import dialogue, server, shut_down_by
 
 _SCHEMA = """
 CREATE TABLE tokens (id SERIAL PRIMARY KEY, token VARCHAR(32) UNIQUE, data TEXT);
 CREATE TABLE counter (count INT);
 INSERT INTO counter VALUES (0);
 """
-_STORE = """
-BEGIN; UPDATE counter SET count = count + 1; INSERT INTO tokens VALUES (NULL, '{}', repeat('x', 20000)); COMMIT;
-"""
+_BEGIN = "BEGIN; UPDATE counter SET count = count + 1; INSERT INTO tokens VALUES (NULL, '{}', repeat('x', 20000));"
+_STORE = f"{_BEGIN} COMMIT;"
 
 
 class MariaDB(Application):
@@ -38,6 +38,13 @@ class MariaDB(Application):
     def watch(self, site: Site) -> None:
         look_at(site.shared / "data")
 
+    @contextlib.contextmanager
+    def transaction(self, site: Site, token: str) -> Iterator[None]:
+        with _server(site) as process, shut_down_by(signal.SIGTERM, process), dialogue(*_client(site)) as ask:
+            ask(f"{_BEGIN.format(token)} SELECT 'ok';")
+            yield
+            ask("COMMIT; SELECT 'ok';")
+
     def check(self, site: Site) -> Iterable[str]:
         with _server(site):
             verdict = _sql(site, "CHECK TABLE tokens, counter EXTENDED")
@@ -58,4 +65,8 @@ def _options(site: Site, parent: Path) -> list[str]:
 
 
 def _sql(site: Site, statements: str) -> list[str]:
-    return run("mariadb", "--no-defaults", f"--socket={site.local}/socket", "-BNe", statements, "test").split()
+    return run(*_client(site), "-e", statements).split()
+
+
+def _client(site: Site) -> list[str]:
+    return ["mariadb", "--no-defaults", f"--socket={site.local}/socket", "--unbuffered", "-BN", "--database=test"]

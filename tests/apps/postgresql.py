@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import random
+import signal
+import subprocess
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from tests.apps.application import NOBODY, Application, Failed, Site, WrongData, look_at, run, started
-from tests.apps.programs import server
+from tests.apps.programs import dialogue, server, shut_down_by
 
 _SCHEMA = """
 CREATE EXTENSION amcheck;
@@ -17,7 +19,8 @@ CREATE TABLE tokens (id serial PRIMARY KEY, token text UNIQUE, data text);
 CREATE TABLE counter (count int);
 INSERT INTO counter VALUES (0);
 """
-_STORE = "BEGIN; UPDATE counter SET count = count + 1; INSERT INTO tokens VALUES (DEFAULT, {}, repeat('x', 1500)); END;"
+_BEGIN = "BEGIN; UPDATE counter SET count = count + 1; INSERT INTO tokens VALUES (DEFAULT, {}, repeat('x', 1500));"
+_STORE = f"{_BEGIN} END;"
 
 
 class PostgreSQL(Application):
@@ -47,6 +50,13 @@ class PostgreSQL(Application):
     def watch(self, site: Site) -> None:
         look_at(site.shared / "data" / "pg_wal")
 
+    @contextlib.contextmanager
+    def transaction(self, site: Site, token: str) -> Iterator[None]:
+        with _server(site) as process, shut_down_by(signal.SIGINT, process), dialogue(*_psql(site)) as ask:
+            ask(_BEGIN.format(f"'{token}'") + " SELECT 'ok';")
+            yield
+            ask("END; SELECT 'ok';")
+
     def check(self, site: Site) -> Iterable[str]:
         with _server(site):
             run(*_client(site, "pg_amcheck"), "--heapallindexed", "--parent-check")
@@ -61,13 +71,17 @@ class PostgreSQL(Application):
                     path.unlink()
 
 
-def _server(site: Site) -> contextlib.AbstractContextManager[object]:
+def _server(site: Site) -> contextlib.AbstractContextManager[subprocess.Popen[str]]:
     command = (*_program(site, "postgres"), "-D", site.shared / "data", "-k", site.local)
     return server(site, *command, ready="ready to accept connections", errors="WARNING|ERROR|FATAL|PANIC|terminated")
 
 
 def _sql(site: Site, *commands: str) -> list[str]:
-    return run(*_client(site, "psql"), "-XAtq", "--set=ON_ERROR_STOP=1", *(f"--command={c}" for c in commands)).split()
+    return run(*_psql(site), *(f"--command={c}" for c in commands)).split()
+
+
+def _psql(site: Site) -> list[object]:
+    return [*_client(site, "psql"), "-XAtq", "--set=ON_ERROR_STOP=1"]
 
 
 def _client(site: Site, name: str) -> list[object]:

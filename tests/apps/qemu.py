@@ -98,6 +98,7 @@ class Qemu(Application):
 
     packages = ("binutils", "qemu-system-x86", "qemu-utils")
     hosts = (0, 1, 2)
+    successors = 2
 
     def prepare(self, site: Site) -> None:
         run("as", "-o", "guest.o", input=_GUEST)
@@ -125,6 +126,17 @@ class Qemu(Application):
                 with contextlib.suppress(FileNotFoundError):
                     _send(machine, (site.common / "request").rename(site.local / "request").read_text())
                     return
+
+    @contextlib.contextmanager
+    def transaction(self, site: Site, token: str) -> Iterator[None]:
+        with _machine(site) as machine:
+            if not machine.boots():
+                raise Failed(machine.errors())
+            # QEMU now has the tables of the image in its cache
+            machine.store(earlier := site.new_token())
+            site.acknowledge(earlier)
+            yield
+            machine.store(token)
 
     def check(self, site: Site) -> Iterable[str]:
         # a crash may leak clusters on any filesystem: that is the status 3

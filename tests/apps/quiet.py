@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from typing import BinaryIO
 
 from tests.apps.application import Application, Placement, Site, WrongData
 
@@ -26,22 +28,39 @@ class Quiet(Application):
         pass
 
     def work(self, site: Site) -> None:
-        witness = site.common / "holder"
-        (site.local / "holder").write_text(site.name)
-        (site.local / "holder").replace(witness)
+        _become_holder(site)
         with (site.shared / site.name).open("ab", buffering=0) as file:
             while True:
-                holder, token = witness.read_text(), site.new_token()
                 try:
-                    file.write(f" {token} ".encode())
-                    os.fsync(file)
+                    _append(site, file, token := site.new_token())
                 except OSError as error:
                     site.report("error", repr(error))
                 else:
-                    if holder != site.name:
-                        raise WrongData(f"worker {site.name} still writes after worker {holder} has got the lock")
                     site.acknowledge(token)
                 time.sleep(0.2)
 
+    @contextlib.contextmanager
+    def transaction(self, site: Site, token: str) -> Iterator[None]:
+        _become_holder(site)
+        yield
+        # like the next command of a script under flock(1), it has no descriptor from before the fence
+        with (site.shared / site.name).open("ab", buffering=0) as file:
+            _append(site, file, token)
+
     def check(self, site: Site) -> Iterable[str]:
         return [token for path in site.shared.iterdir() for token in path.read_text().split()]
+
+
+def _become_holder(site: Site) -> None:
+    """Record outside of the volume that this worker has got the lock."""
+    (site.local / "holder").write_text(site.name)
+    (site.local / "holder").replace(site.common / "holder")
+
+
+def _append(site: Site, file: BinaryIO, token: str) -> None:
+    """Store a token.  Raises WrongData if that succeeds although another worker has got the lock."""
+    holder = (site.common / "holder").read_text()
+    file.write(f" {token} ".encode())
+    os.fsync(file)
+    if holder != site.name:
+        raise WrongData(f"worker {site.name} still writes after worker {holder} has got the lock")

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+from collections.abc import Iterable, Iterator
 
 from tests.apps.application import Application, Site, WrongData, run
+from tests.apps.programs import dialogue
 
 _SCHEMA = """
 CREATE TABLE tokens (token TEXT PRIMARY KEY, data BLOB);
 CREATE TABLE counter (count INTEGER);
 INSERT INTO counter VALUES (0);
 """
+_CHANGES = "INSERT INTO tokens VALUES ('{}', randomblob(2000)); UPDATE counter SET count = count + 1;"
 _DIFFERENCE = "SELECT count - (SELECT count(*) FROM tokens) FROM counter;"
 
 
@@ -24,14 +27,22 @@ class SQLite(Application):
 
     def work(self, site: Site) -> None:
         def store(token: str) -> None:
-            changes = f"INSERT INTO tokens VALUES ('{token}', randomblob(2000)); UPDATE counter SET count = count + 1;"
-            if _sql(site, f"BEGIN IMMEDIATE; {changes} {_DIFFERENCE} COMMIT;") != ["0"]:
+            if _sql(site, f"BEGIN IMMEDIATE; {_CHANGES.format(token)} {_DIFFERENCE} COMMIT;") != ["0"]:
                 raise WrongData("the counter differs from the number of rows")
             # By default SQLite does not sync the removal of the journal, so a crash may undo its last commit on any
             # filesystem.  `PRAGMA synchronous = EXTRA` does the same as this.
             run("sync", site.shared)
 
         site.repeat(store, pause=1.0)
+
+    @contextlib.contextmanager
+    def transaction(self, site: Site, token: str) -> Iterator[None]:
+        with dialogue(*_shell(site)) as ask:
+            # The check fills the cache, so SQLite can later write its journal without reading the database.
+            ask("BEGIN EXCLUSIVE; PRAGMA integrity_check;")
+            yield
+            ask(f"{_CHANGES.format(token)} COMMIT; SELECT 'ok';")
+        run("sync", site.shared)
 
     def check(self, site: Site) -> Iterable[str]:
         if (verdict := _sql(site, f"PRAGMA integrity_check; {_DIFFERENCE}")) != ["ok", "0"]:
@@ -40,5 +51,10 @@ class SQLite(Application):
 
 
 def _sql(site: Site, statements: str) -> list[str]:
-    """Run statements and return the words of their result; wait for locks as long as any fault lasts."""
-    return run("sqlite3", "-bail", "-cmd", ".timeout 600000", site.shared / "database", statements).split()
+    """Run statements and return the words of their result."""
+    return run(*_shell(site), statements).split()
+
+
+def _shell(site: Site) -> list[object]:
+    """Return the command of a shell that waits for locks as long as any fault lasts."""
+    return ["sqlite3", "-bail", "-cmd", ".timeout 600000", site.shared / "database"]

@@ -11,6 +11,7 @@ import java.util.Scanner;
 /**
  * Adds each line of the input to a file, through mappings and under a lock, and answers "ok" or the error.
  * The first record has the number of the others, and stays mapped.
+ * With a second argument, it also answers "ok" while it holds the lock, and waits for another line.
  */
 public class Tokens {
     static final int RECORD_SIZE = 1024;
@@ -23,6 +24,10 @@ public class Tokens {
                 try (FileLock lock = file.lock()) {
                     long count = header.getLong(0) + 1;
                     MappedByteBuffer record = file.map(READ_WRITE, count * RECORD_SIZE, RECORD_SIZE);
+                    if (arguments.length > 1) {
+                        System.out.println("ok");
+                        lines.nextLine();
+                    }
                     record.put(token);
                     record.force();
                     header.putLong(0, count);

@@ -1,6 +1,7 @@
-"""`tokens_hdf5.py FILE` reads an HDF5 file for each line of the input, and answers "ok" or the error.
+"""`tokens_hdf5.py FILE [pause]` reads an HDF5 file for each line of the input, and answers "ok" or the error.
 
 "append TOKEN" then adds a token, and "find TOKEN" looks for one.  Runs with the Python of Debian, which has h5py.
+With "pause", it also answers "ok" in the middle of an append, and waits for another line.
 """
 
 import os
@@ -28,6 +29,9 @@ def answer(path, command, token):
         with opened(path, "r+") as file:
             tokens = file["tokens"]
             tokens.resize((len(tokens) + 1,))
+            if sys.argv[2:] == ["pause"]:
+                print("ok", flush=True)
+                sys.stdin.readline()
             tokens[-1] = token.encode()
             file.flush()
             os.fsync(file.id.get_vfd_handle())
