@@ -39,7 +39,8 @@ def test_directories_in_batches(opened: Callable[[str], Filesystem], name: str, 
 def test_inodes_in_batches(opened: Callable[[str], Filesystem], name: str) -> None:
     files = opened(name)
     expected = {inode.ino: inode for _, inode in walk(files)}
-    missing = {max(expected) + 1, NUMBER_MAX, 1025} - expected.keys()
+    # the next numbers may belong to files that were unlinked while open
+    missing = {max(expected) + 100, NUMBER_MAX, 1025} - expected.keys()
     assert files.inodes([*expected, *missing]) == expected
     sparse = list(expected)[::97]
     assert files.inodes(sparse) == {ino: expected[ino] for ino in sparse}
