@@ -1,4 +1,4 @@
-"""Checks for a twin: another host with the initiator name or the address of this one (spec 07 §2.6, §11.1)."""
+"""Checks for a twin: another host with the initiator name, host ID or address of this one (spec 07 §2.6, §11.1)."""
 
 from __future__ import annotations
 
@@ -42,8 +42,9 @@ def check_initiators(volume: Volume, key: MountKey) -> set[int]:
     uses = key.initiator_uses()
     for name, (rid, address) in uses.items():
         if _may_be_elsewhere(volume, rid, address) and (key.may_have_writes(rid) or not has_left(volume, rid)):
-            remedy = "set a unique name in /etc/iscsi/initiatorname.iscsi"
-            raise _shared_initiator(volume, rid, address, f"the initiator name {name}", remedy)
+            words = key.initiators[name]
+            remedy = f"set a unique one in {words.identity_file}"
+            raise _shared_initiator(volume, rid, address, f"the {words.identity} {name}", remedy)
     return {use.rid for use in uses.values()}
 
 
@@ -58,7 +59,7 @@ def check_replaced_keys(volume: Volume, on_own_paths: Collection[int], others: C
         addresses = _addresses(volume)
         for rid in unknown:
             if _may_be_elsewhere(volume, rid, address := addresses.get(rid, "")):
-                raise _shared_initiator(volume, rid, address, "the initiator", "give this host a unique one")
+                raise _shared_initiator(volume, rid, address, "the initiator or host ID", "give this host a unique one")
     # a clone with the address of its original takes a copied record for the proof of a reboot
     unproved = {rid for rid in {*on_own_paths, *others} if not fencer.look(rid).is_first_hand}
     members = _running_members(volume) if unproved else {}

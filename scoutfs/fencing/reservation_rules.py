@@ -28,6 +28,7 @@ from enum import Enum, IntEnum
 from typing import Protocol
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.fencing.protocols import Vocabulary
 
 PLACEHOLDER = int.from_bytes(b"SCFENCED")
 """Key that keeps a device reserved after the last mount or tool has left."""
@@ -38,6 +39,9 @@ SWEEPING = (1 << 64) - 1
 _STANDING, _EPOCH = range(2)
 """Indexes of the shared numbers of a mount: its `_Standing`, and the last epoch in which it has seen its key."""
 
+_NOBODY = int.from_bytes(b"SCNOBODY")
+"""Key that no host registers."""
+
 _PREEMPT_ATTEMPTS = 3
 _JOIN_ATTEMPTS = 5
 
@@ -47,6 +51,14 @@ class ReservationError(ScoutfsError):
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EIO)
+
+
+class ReservationConflict(ReservationError):
+    """The keys or the reservation of a device have forbidden a command, which has changed nothing."""
+
+
+class NotSupported(ReservationError):
+    """A device lacks a command, which has changed nothing."""
 
 
 class KeyRemoved(ScoutfsError):
@@ -66,7 +78,7 @@ class Reserved(Enum):
 
 @dataclass(frozen=True, slots=True)
 class UnitState:
-    """Reservation of a device, and its registered keys: one for each path of each host."""
+    """Reservation of a device, and its registered keys: one for each SCSI path, or for each NVMe host."""
 
     reserved: Reserved
     keys: tuple[int, ...]
@@ -102,8 +114,11 @@ class Unit(Protocol):
     def paths(self) -> frozenset[str]:
         """Return the names of the paths that work at present."""
 
+    def vocabulary(self) -> Vocabulary:
+        """Return the words of the protocol of the device."""
+
     def initiators(self) -> frozenset[str]:
-        """Return the iSCSI initiator names of the paths; there are none for other transports."""
+        """Return the iSCSI initiator names or NVMe host IDs of the paths; there are none for other transports."""
 
     def read(self) -> UnitState:
         """Return the present state."""
@@ -213,7 +228,7 @@ class Registrant:
             if unit.read().reserved is Reserved.NOT:
                 # this tells mounts which look later that their keys were lost, and not removed
                 self._records.begin_epoch()
-                unit.reserve(self._key)
+                reserve(unit, self._key)
         self._shared[_STANDING] = _Standing.VERIFIED
         if not self._is_admitted():
             raise ReservationError(f"{self._units[0].name}: the device did not keep this node's key or reservation")
@@ -280,7 +295,7 @@ class Registrant:
         epoch = self._read_unfenced().epoch
         for unit, state in zip(self._units, states):
             if state.reserved is Reserved.OTHERWISE:
-                raise ReservationError(reserved_otherwise(unit.name))
+                raise ReservationError(reserved_otherwise(unit))
             is_missing = state.reserved is Reserved.FOR_REGISTRANTS and self._key not in state.keys
             if is_missing and self.may_write and epoch == self._shared[_EPOCH] != SWEEPING:
                 raise KeyRemoved(f"{unit.name}: another host has removed the key of this node")
@@ -316,7 +331,7 @@ class Visitor:
         self._is_registered = True
         if refused := self.unit.paths() - register_paths(self.unit, self.key, from_scratch=True):
             raise ReservationError(f"{self.unit.name}: the path {min(refused)} refuses a key")
-        self.unit.reserve(self.key)
+        reserve(self.unit, self.key)
         for key in set(self.unit.read().keys) - {self.key}:
             if key != PLACEHOLDER:
                 record(key)
@@ -354,6 +369,31 @@ def register_paths(unit: Unit, key: int, *, from_scratch: bool) -> set[str]:
     return registered
 
 
+def reserve(unit: Unit, key: int) -> None:
+    """Reserve the unit for all registrants, of which `key` is one; raises ReservationError.
+
+    A refusal is a success if the unit then admits the key.  Linux's NVMe target refuses every registrant but the first.
+    """
+    try:
+        unit.reserve(key)
+    except ReservationError:
+        if not unit.read().admits(key):
+            raise
+
+
+def try_fence(unit: Unit, key: int) -> None:
+    """Send the command that fences a host, against a key that nobody has; this host must have `key`.
+
+    Raises NotSupported if the unit lacks that command, and ReservationError if its answer does not show that it has it.
+    """
+    try:
+        _preempt(unit, key, _NOBODY)
+    except ReservationConflict:
+        # the answer to a victim without a key, but also to a caller without one
+        if key not in unit.read().keys:
+            raise
+
+
 def remove_key(unit: Unit, key: int, victim: int) -> None:
     """Return when the unit is seen to admit `key` and not `victim`; raises ReservationError.
 
@@ -369,45 +409,69 @@ def remove_key(unit: Unit, key: int, victim: int) -> None:
             return
         if attempt < _PREEMPT_ATTEMPTS:
             try:
-                unit.preempt(key, victim)
+                _preempt(unit, key, victim)
+            except NotSupported as error:
+                remedy = f"only if no host uses the device any longer, remove all keys with {unit.vocabulary().clear}"
+                raise NotSupported(f"{error}; {remedy}") from error
             except ReservationError as error:
                 reason = str(error)
     raise ReservationError(f"{unit.name}: cannot remove the key {victim:#x}: {reason}")
 
 
-def withdraw_key(unit: Unit, key: int, needs_placeholder: Callable[[set[int]], bool]) -> None:
+def withdraw_key(
+    unit: Unit, key: int, needs_placeholder: Callable[[set[int]], bool], placeholder: int = PLACEHOLDER
+) -> None:
     """Remove the own `key` from all paths, as far as the devices answer.
 
     needs_placeholder: gets the other keys.  They are read after the own one was replaced, so that two hosts which leave
         at once do not both count on the other.
+    placeholder: key that replaces the own one meanwhile
     """
     with contextlib.suppress(ScoutfsError):
         if key not in unit.read().keys:
             return
-        changed = []
-        for path in sorted(unit.paths()):
-            with contextlib.suppress(ReservationError):
-                unit.change(path, key, PLACEHOLDER)
-                changed.append(path)
+        changed = [path for path in sorted(unit.paths()) if _replace_key(unit, path, key, placeholder)]
         keys = set(unit.read().keys)
         if key in keys:
             # the only way to reach the paths that are down
             with contextlib.suppress(ReservationError):
-                unit.preempt(PLACEHOLDER, key)
-        if needs_placeholder(keys - {key, PLACEHOLDER}):
+                unit.preempt(placeholder, key)
+        if needs_placeholder(keys - {key, placeholder}):
             return
         for path in changed:
             with contextlib.suppress(ReservationError):
-                unit.unregister(path, PLACEHOLDER)
+                unit.unregister(path, placeholder)
 
 
-def reserved_otherwise(name: str) -> str:
+def reserved_otherwise(unit: Unit) -> str:
     """Return the message for a device with a reservation that is not of ScoutFS."""
-    text = "another program has reserved the device, such as fence_scsi: see 'sg_persist --read-full-status DEVICE'"
-    return (
-        f"{name}: {text}; only if no host uses the device any longer, remove the reservation with 'sg_persist --out"
-        " --register-ignore --param-sark=1 DEVICE' and 'sg_persist --out --clear --param-rk=1 DEVICE'"
-    )
+    words = unit.vocabulary()
+    text = f"another program has reserved the device, such as a fence agent: see {words.show}"
+    remedy = f"only if no host uses the device any longer, remove the reservation with {words.clear}"
+    return f"{unit.name}: {text}; {remedy}"
+
+
+def _preempt(unit: Unit, key: int, victim: int) -> None:
+    try:
+        unit.preempt(key, victim)
+    except NotSupported as error:
+        lack = f"the storage lacks {unit.vocabulary().abort}, the command that fences a host"
+        raise NotSupported(f"{error}, so {lack}") from error
+
+
+def _replace_key(unit: Unit, path: str, key: int, new: int) -> bool:
+    """Give a path the key `new` if it has `key`, and return True if that has happened.
+
+    The state decides: if Linux's SCSI target cannot save its keys, it changes one and then reports an error.
+    """
+    registrations = unit.read().keys.count(key)
+    try:
+        unit.change(path, key, new)
+    except ReservationConflict:
+        return False
+    except ReservationError:
+        return unit.read().keys.count(key) < registrations
+    return True
 
 
 def _key_of(unit: Unit, path: str) -> list[int]:

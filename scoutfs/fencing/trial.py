@@ -14,12 +14,15 @@ from typing import Protocol
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.reservation_rules import (
-    PLACEHOLDER,
+    NotSupported,
+    ReservationConflict,
     ReservationError,
     Reserved,
     Unit,
     UnitState,
     remove_key,
+    reserve,
+    try_fence,
     withdraw_key,
 )
 
@@ -66,15 +69,15 @@ class Trial:
 
     def run(self) -> None:
         """Run all steps together with the other host.  Afterwards only this one may have a key; `leave` must follow."""
-        self._register(
-            "the device does not support reservations, two hosts share an initiator name, or a check was killed"
-        )
+        self._register()
+        for unit in self._units:
+            self._try_fence(unit)
         self._passed(f"this host registers a key through {', '.join(path for _, path in self._paths)}")
         self._wait("no other host has started the check on these devices", lambda: self._has_reached(_Step.ARRIVED))
         other = min((key & 0xFFFFFFFF for key in self._others(self._units[0].read())), default=0)
         self._meet(_Step.MET)
         for unit in self._units:
-            unit.reserve(self._key)
+            reserve(unit, self._key)
         self._meet(_Step.RESERVED)
         self._check_writes(True, "although it has a key")
         self._passed("both hosts have reserved the devices, and each path accepts a write")
@@ -93,19 +96,33 @@ class Trial:
     def leave(self) -> None:
         """Remove the key, as far as the devices answer.  After a failure, the other host is told first."""
         try:
-            with contextlib.suppress(ScoutfsError):
-                if self._step is not _Step.LEAVING and any(map(self._others, self._read())):
-                    self._step = _Step.FAILED
-                    for unit, path in self._paths:
-                        with contextlib.suppress(ReservationError):
-                            unit.register(path, self._key, replace=True)
-                    while self._is_still_awaited() and self._pause():
-                        pass
+            self._announce_failure()
         finally:
             for unit in self._units:
                 # an interruption may have left paths at different steps
                 for step in _Step:
-                    withdraw_key(unit, _key_of(self._number, step), lambda others: False)
+                    withdraw_key(unit, _key_of(self._number, step), lambda others: False, _key_of(self._number, _GONE))
+
+    def _announce_failure(self) -> None:
+        """Tell the other host if the trial has not passed here, and wait until it has noticed; raises nothing."""
+        with contextlib.suppress(ScoutfsError):
+            if self._step is not _Step.LEAVING and any(map(self._others, self._read())):
+                self._step = _Step.FAILED
+                for unit, path in self._paths:
+                    with contextlib.suppress(ReservationError):
+                        unit.register(path, self._key, replace=True)
+                while self._is_still_awaited() and self._pause():
+                    pass
+
+    def _try_fence(self, unit: TrialUnit) -> None:
+        """Check alone whether the unit can fence at all, and name everything that it lacks."""
+        try:
+            try_fence(unit, self._key)
+        except NotSupported as error:
+            if unit.promises_to_keep_keys():
+                raise
+            lack = f"it also lacks {unit.vocabulary().persistence}, which keeps the keys across a restart"
+            raise NotSupported(f"{error}; {lack}") from error
 
     def _fence(self, step: _Step, other: int) -> None:
         self._meet(step)
@@ -118,21 +135,21 @@ class Trial:
     def _be_fenced(self, step: _Step, other: int) -> None:
         self._advance(step)
         self._wait(_STOPPED, lambda: not any(self._key in state.keys for state in self._read()), has_key=False)
-        self._check_writes(
-            False, "although its key was removed: two hosts share an initiator name, or the device is faulty"
-        )
+        twins = _twins(self._units[0])
+        self._check_writes(False, f"although its key was removed: {twins}, or the device is faulty")
         self._passed("the other host fences this one, and each path refuses a write")
         self._step = _Step(step + 1)
-        self._register("after a fence")
+        self._register()
         self._check_writes(True, "although it has a key again")
         self._passed("this host registers again, and can write")
 
-    def _register(self, hint: str) -> None:
+    def _register(self) -> None:
         for unit, path in self._paths:
             try:
                 unit.register(path, self._key, replace=False)
-            except ReservationError as error:
-                raise ReservationError(f"{error} ({hint})") from error
+            except ReservationConflict as error:
+                cause = f"this host has a key already: {_twins(unit)}, or a check was killed"
+                raise ReservationConflict(f"{error}, so {cause}") from error
 
     def _check_writes(self, expected: bool, although: str) -> None:
         for unit, path in self._paths:
@@ -146,7 +163,12 @@ class Trial:
     def _advance(self, step: _Step) -> None:
         old, self._step = self._key, step
         for unit, path in self._paths:
-            unit.change(path, old, self._key)
+            try:
+                unit.change(path, old, self._key)
+            except ReservationConflict:
+                # on NVMe, the first path has changed the key for all others
+                if old in unit.read().keys:
+                    raise
 
     def _meet(self, step: _Step) -> None:
         self._advance(step)
@@ -158,14 +180,11 @@ class Trial:
                 others = self._others(state)
                 if any(_step_of(key) == _Step.FAILED for key in others):
                     raise ReservationError("the check has failed on the other host, or was interrupted: see its output")
-                # a host that leaves has the placeholder for a moment
-                foreign = [key for key in state.keys if not is_trial_key(key) and key != PLACEHOLDER]
+                foreign = [key for key in state.keys if not is_trial_key(key)]
                 if foreign or len({key & 0xFFFFFFFF for key in others}) > 1:
                     raise Undecided(f"{unit.name}: a third host has a key: run the check on two hosts at a time")
                 if has_key and self._key not in state.keys:
-                    raise ReservationError(
-                        f"{unit.name}: the key of this host is gone: two hosts may share an initiator name"
-                    )
+                    raise ReservationError(f"{unit.name}: the key of this host is gone: perhaps {_twins(unit)}")
                 if self._step > _Step.MET and state.reserved is not Reserved.FOR_REGISTRANTS:
                     raise ReservationError(f"{unit.name}: the device accepts a reservation, but does not keep it")
             if condition():
@@ -202,6 +221,15 @@ class _Step(IntEnum):
     PASSED = 8
     LEAVING = 9
     FAILED = 255
+
+
+_GONE = 254
+"""Step in the key of a host while it removes that key.  A host that arrives then must not take it for a foreign one."""
+
+
+def _twins(unit: Unit) -> str:
+    words = unit.vocabulary()
+    return f"two hosts have the same {words.identity} ({words.identity_file})"
 
 
 def _key_of(number: int, step: int) -> int:

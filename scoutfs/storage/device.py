@@ -313,6 +313,7 @@ class _OpenFile:
         self._buffers = AlignedBuffers()
         self.descriptors: list[int] = []
         self.visitor: Visitor | None = None
+        self._fd = -1
         try:
             self._fd = self._open_direct()
             self.status = io.stat(self._fd)
@@ -335,7 +336,7 @@ class _OpenFile:
             raise DeviceError(path, str(error), errno.EBUSY) from error
         except OSError as error:
             self.close()
-            raise DeviceError(path, f"opening: {_strerror(error)}", error.errno or errno.EIO) from error
+            raise DeviceError(path, f"opening: {self._reason(error)}", error.errno or errno.EIO) from error
         except DeviceError:
             self.close()
             raise
@@ -347,7 +348,7 @@ class _OpenFile:
             try:
                 self.known_size = max(self.known_size, self._io.size(self._fd))
             except OSError as error:
-                text = f"reading its size: {_strerror(error)}"
+                text = f"reading its size: {self._reason(error)}"
                 raise DeviceError(self.path, text, error.errno or errno.EIO) from error
         return self.known_size
 
@@ -355,7 +356,7 @@ class _OpenFile:
         try:
             return self._io.is_read_only(self._fd)
         except OSError as error:
-            text = f"checking if it is read-only: {_strerror(error)}"
+            text = f"checking if it is read-only: {self._reason(error)}"
             raise DeviceError(self.path, text, error.errno or errno.EIO) from error
 
     def next_data(self, offset: int) -> tuple[int, int] | None:
@@ -369,7 +370,7 @@ class _OpenFile:
         try:
             return self._io.place(self._fd)
         except OSError as error:
-            raise DeviceError(self.path, f"looking it up: {_strerror(error)}", error.errno or errno.EIO) from error
+            raise DeviceError(self.path, f"looking it up: {self._reason(error)}", error.errno or errno.EIO) from error
 
     def _open(self, flags: int) -> int:
         fd = self._io.open(self.path, flags)
@@ -485,7 +486,7 @@ class _OpenFile:
             self._call(lease, partial(self._io.flush, self._fd))
         except OSError as error:
             self.health.flush_failed()
-            raise DeviceError(self.path, f"flushing: {_strerror(error)}", error.errno or errno.EIO) from error
+            raise DeviceError(self.path, f"flushing: {self._reason(error)}", error.errno or errno.EIO) from error
 
     def drop_cache(self) -> None:
         try:
@@ -493,7 +494,7 @@ class _OpenFile:
         except PermissionError:
             return
         except OSError as error:
-            text = f"dropping its page cache: {_strerror(error)}"
+            text = f"dropping its page cache: {self._reason(error)}"
             raise DeviceError(self.path, text, error.errno or errno.EIO) from error
 
     def hold(self) -> None:
@@ -515,8 +516,17 @@ class _OpenFile:
                 # Writers have flushed their data, and the descriptor is closed even after an error.
                 continue
 
+    def _reason(self, error: OSError) -> str:
+        if error.errno != errno.EBADE:
+            return os.strerror(error.errno) if error.errno else str(error)
+        text = "a persistent reservation denies this host access"
+        try:
+            return f"{text}: {self.logical_unit().vocabulary().show} shows the reservation"
+        except (NoReservations, OSError):
+            return text
+
     def _failed(self, doing: str, length: int, offset: int, error: OSError) -> DeviceError:
-        reason = _strerror(error)
+        reason = self._reason(error)
         if error.errno == errno.EPERM:
             with contextlib.suppress(DeviceError):
                 reason = "the device is read-only" if self.is_read_only() else reason
@@ -591,10 +601,3 @@ def is_aligned(part: Buffer) -> bool:
     aligned = (view.address or 0) % ALIGNMENT == 0
     ctypes.pythonapi.PyBuffer_Release(ctypes.byref(view))
     return aligned
-
-
-def _strerror(error: OSError) -> str:
-    if error.errno == errno.EBADE:
-        remedy = "'sg_persist -r DEVICE' shows the reservation"
-        return f"a persistent reservation denies this host access: {remedy}"
-    return os.strerror(error.errno) if error.errno else str(error)

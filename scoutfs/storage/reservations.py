@@ -130,13 +130,14 @@ class MountKey:
 
     units: those of the devices, see `require_reservations`
     address: IP address of the host, which is recorded with its initiator names
+    initiators: iSCSI initiator names and NVMe host IDs of the host, each with the words of its protocol
     """
 
     def __init__(
         self, meta: Device, data: Device, units: Sequence[Unit], *, fsid: int, rid: int, address: str = ""
     ) -> None:
         self._devices, self._rid, self._address = distinct(meta, data), rid, address
-        self._initiators = sorted({name for unit in units for name in unit.initiators()})
+        self.initiators = {name: unit.vocabulary() for unit in units for name in sorted(unit.initiators())}
         # not the open file of the mount, whose writes wait for a mended key and for a lease
         self._own_data = Device.open(data.path, writable=True, start=data.start, io=data.io)
         self._records = FenceRecords(self._own_data, fsid)
@@ -167,7 +168,7 @@ class MountKey:
 
     def initiator_uses(self) -> dict[str, InitiatorUse]:
         """Return for the initiator names of this host the last mount that has registered with each."""
-        return {name: use for name in self._initiators if (use := self._records.initiator_use(name))}
+        return {name: use for name in self.initiators if (use := self._records.initiator_use(name))}
 
     def may_have_writes(self, rid: int) -> bool:
         """Return True if another mount has a key or was fenced, and its host has not proved it dead."""
@@ -221,7 +222,7 @@ class MountKey:
         self._writes.close()
 
     def _record_initiators(self) -> None:
-        for name in self._initiators:
+        for name in self.initiators:
             if (use := self._records.initiator_use(name)) is None or use.rid != self._rid:
                 self._write(partial(self._records.set_initiator_use, name, InitiatorUse(self._rid, self._address)))
 

@@ -7,6 +7,7 @@ import hashlib
 import io
 import itertools
 import json
+import signal
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +21,7 @@ from scoutfs.fencing.reservation_rules import Reserved
 from scoutfs.storage import Device, Sharing, SystemIO
 from scoutfs.tools.offline import check_fencing
 from tests import reservation_model
-from tests.reservation_model import Disk, Initiator
+from tests.reservation_model import TARGETS, Disk, Initiator, Traits
 from tests.storage.test_reservations import Mount, Storage
 
 
@@ -121,7 +122,67 @@ def test_both_hosts_report_faulty_devices(
 
 def test_two_hosts_with_one_initiator_fail(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
     assert on_two_hosts(storage, ("a/1",)) == [2, 2]
-    assert "two hosts share an initiator" in capsys.readouterr().out
+    assert "two hosts have the same initiator name (/etc/iscsi/" in capsys.readouterr().out
+
+
+def test_two_hosts_with_one_host_id_fail(storage: Storage, capsys: pytest.CaptureFixture[str]) -> None:
+    storage.target.traits = TARGETS["nvmet"]
+    assert on_two_hosts(storage, ("a/2",)) == [2, 2]
+    output = capsys.readouterr().out
+    assert "two hosts have the same host ID (/etc/nvme/hostid)" in output
+    assert "initiator" not in output
+
+
+@pytest.mark.parametrize(
+    ("target", "status", "said", "not_said"),
+    [
+        ("nvmet", 3, ["(PTPL)"], "APTPL"),
+        ("ebs", 0, [], "NOT"),
+        ("nvme_specification", 0, [], "NOT"),
+        ("spdk", 3, ["(PTPL)"], "NOT"),
+        ("targetcli", 2, ["registering a key: logical unit communication failure"], "conflict"),
+        ("tgt", 2, ["lacks PREEMPT AND ABORT", "lacks APTPL", "--fencing daemon"], "initiator"),
+        ("azure", 2, ["lacks PREEMPT AND ABORT"], "APTPL"),
+        ("hyperdisk", 2, ["lacks Preempt and Abort"], "PTPL"),
+        ("old_spdk", 2, ["lacks Preempt and Abort", "lacks PTPL"], "host ID"),
+    ],
+)
+def test_both_hosts_name_what_a_target_lacks_and_leave_no_key(
+    storage: Storage, capsys: pytest.CaptureFixture[str], target: str, status: int, said: list[str], not_said: str
+) -> None:
+    storage.target.traits = TARGETS[target]
+    for seed in range(10):
+        assert on_two_hosts(storage, ("b/1", "b/2"), seed=seed) == [status, status]
+        first, second = (json.loads(line)["text"] for line in capsys.readouterr().out.splitlines())
+        for text in (first, second):
+            assert [words for words in said if words not in text] == []
+            assert not_said not in text
+
+
+@pytest.mark.parametrize("target", ["nvmet", "targetcli", "tgt"])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_at_any_command_leaves_no_key(storage: Storage, target: str, number: int) -> None:
+    storage.target.traits = TARGETS[target]
+    for moment in itertools.count():
+        host, commands = Initiator(storage.target, "a/1"), itertools.count()
+        host.before = lambda m=moment, c=commands: signal.raise_signal(number) if next(c) == m else None  # type: ignore[misc]
+        try:
+            check(storage, host, lambda seconds: None, timeout=0.0)
+        except KeyboardInterrupt:
+            assert storage.target.registered() == set()
+        else:
+            assert next(commands) <= moment
+            break
+
+
+def test_a_host_that_arrives_at_any_moment_of_a_failing_check_names_the_cause(storage: Storage) -> None:
+    storage.target.traits = TARGETS["tgt"]
+    statuses = set()
+    first = SeparateInitiator(storage.target, "a/1")
+    second = SeparateInitiator(storage.target, "b/1")
+    first.before = lambda: statuses.add(check(storage, second, lambda seconds: None, timeout=0.0))
+    assert check(storage, first, lambda seconds: None, timeout=0.0) == 2
+    assert (statuses, storage.target.registered()) == ({2}, set())
 
 
 def test_keys_that_a_restart_loses(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -135,8 +196,7 @@ def test_keys_that_a_restart_loses(storage: Storage, monkeypatch: pytest.MonkeyP
     for stdin, status in ((io.StringIO("\n"), 0), (Restart(), 3)):
         monkeypatch.setattr("sys.stdin", stdin)
         assert on_two_hosts(storage, restart=True) == [status, 0]
-    for disk in storage.target.disks.values():
-        disk.is_persistent = False
+    storage.target.traits = Traits(ignores_persistence=True)
     assert on_two_hosts(storage) == [3, 3]
 
 

@@ -1,13 +1,10 @@
-"""Persistent reservations as the offline tools use them, and the answers of Linux."""
+"""Persistent reservations as the offline tools use them."""
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import errno
-import itertools
 import os
-import struct
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -15,12 +12,11 @@ from pathlib import Path
 import pytest
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import PLACEHOLDER, KeyRemoved, Reserved, UnitState
+from scoutfs.fencing.reservation_rules import PLACEHOLDER, KeyRemoved, Reserved
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.session import life
 from scoutfs.mount.session.preflight import MountRequest, prepare_volume
-from scoutfs.storage import SystemIO, logical_units
-from scoutfs.storage.logical_units import NoReservations, parse_nvme_state, parse_scsi_state, unit_in
+from scoutfs.storage import SystemIO
 from scoutfs.tools import fsck
 from scoutfs.tools.offline import change_fencing, change_quorum_config
 from tests.reservation_model import Initiator
@@ -142,51 +138,3 @@ def test_the_method_survives_other_changes(storage: Storage) -> None:
         assert change(storage, method) == 0
         assert storage.target.registered() == set()
         assert storage.open().super.uses_reservations == (method == "reservations")
-
-
-# -- Linux -------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("entries", "refusal"),
-    [
-        (["device/scsi_disk"], ""),
-        (["nsid"], ""),
-        (["dm", "mq", "slaves/sda"], ""),
-        (["partition"], "is a partition"),
-        (["dm", "slaves/sda"], "is a logical volume"),
-        (["mq", "loop"], "is neither"),
-    ],
-)
-def test_kinds_of_devices(tmp_path: Path, entries: list[str], refusal: str) -> None:
-    for entry in entries:
-        (tmp_path / entry).mkdir(parents=True)
-    with pytest.raises(NoReservations, match=refusal) if refusal else contextlib.nullcontext():
-        unit_in(tmp_path, -1, "disk")
-
-
-@pytest.mark.parametrize(("results", "succeeds"), [([0], True), ([2, 2, 0], True), ([0x118], False), ([0x18], False)])
-def test_only_zero_is_success(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, results: list[int], succeeds: bool
-) -> None:
-    (tmp_path / "device/scsi_disk").mkdir(parents=True)
-    answers = itertools.cycle(results)
-    monkeypatch.setattr(logical_units.fcntl, "ioctl", lambda *_: next(answers))
-    with contextlib.nullcontext() if succeeds else pytest.raises(ScoutfsError, match="refused the command"):
-        unit_in(tmp_path, -1, "disk").preempt(1, 2)
-
-
-def test_answers_of_devices() -> None:
-    keys = bytes.fromhex("00000005 00000010 0000000000000001 0123456789abcdef")
-    reservation = bytes.fromhex("00000005 00000010 0000000000000000 00000000 00 07 0000")
-    both = UnitState(Reserved.FOR_REGISTRANTS, (1, 0x0123456789ABCDEF))
-    assert parse_scsi_state(keys, reservation) == both
-    assert parse_scsi_state(keys, reservation[:21] + b"\x05\0\0").reserved is Reserved.OTHERWISE
-    assert parse_scsi_state(bytes(8), bytes(24)) == UnitState(Reserved.NOT, ())
-    with pytest.raises(OSError, match="incomplete"):
-        parse_scsi_state(keys[:-8], reservation)
-
-    head = bytes.fromhex("05000000 05 0200")
-    short = head.ljust(24, b"\0") + b"".join(struct.pack("<16xQ", key) for key in both.keys)
-    extended = head.ljust(64, b"\0") + b"".join(struct.pack("<8xQ48x", key) for key in both.keys)
-    assert parse_nvme_state(short, is_extended=False) == parse_nvme_state(extended, is_extended=True) == both

@@ -20,7 +20,7 @@ from scoutfs.format.twins import InitiatorUse, build_initiators, initiator_id, i
 from scoutfs.mount.cluster import twins
 from scoutfs.mount.cluster.device_key import register_key
 from scoutfs.storage import Volume
-from tests.reservation_model import Initiator
+from tests.reservation_model import TARGETS, Initiator
 from tests.storage.test_reservations import Mount, Storage, is_reserved
 
 HERE, ELSEWHERE = "127.0.0.1", "192.0.2.2"
@@ -85,6 +85,14 @@ def test_a_clone_gets_no_key_while_its_original_may_write(storage: Storage, logi
     assert is_reserved(storage, login) == [False, False]
 
 
+def test_a_clone_with_the_nvme_host_id_is_told_where_to_change_it(storage: Storage) -> None:
+    storage.target.traits = TARGETS["nvmet"]
+    mount(storage, 2, "b/1", ELSEWHERE)
+    with pytest.raises(ScoutfsError, match=f"has the host ID b of node {2:016x} .* in /etc/nvme/hostid;"):
+        mount(storage, 3, "b/2")
+    assert storage.target.registered() == {2}
+
+
 def test_an_initiator_name_is_free_after_an_unmount_or_for_the_same_address(storage: Storage) -> None:
     first = mount(storage, 1, "b/1", ELSEWHERE)
     assert first.key is not None
@@ -111,7 +119,7 @@ def test_a_lost_record_of_an_initiator_is_written_again(storage: Storage) -> Non
 
 def test_the_key_of_another_address_is_kept_on_a_path_without_a_name(storage: Storage) -> None:
     begin(Mount(storage, 2, "b1").volume, 1, 2)
-    with pytest.raises(ScoutfsError, match=f"has the initiator of node {2:016x} at {ELSEWHERE}"):
+    with pytest.raises(ScoutfsError, match=f"has the initiator or host ID of node {2:016x} at {ELSEWHERE}"):
         register_key(storage.open(Initiator(storage.target, "b1", "b2")), 3, HERE)
     assert [disk.keys for disk in storage.target.disks.values()] == [{"b1": 2}] * 2
 

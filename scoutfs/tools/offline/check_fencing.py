@@ -67,6 +67,7 @@ def run(args: argparse.Namespace, io: SystemIO | None = None, sleep: Callable[[f
     """Run the command and return its exit status; raises ScoutfsError if it refuses the devices."""
     steps: list[str] = []
     deadline = time.monotonic() + args.timeout
+    interruptions = _Interruptions()
 
     def passed(text: str) -> None:
         nonlocal deadline
@@ -78,11 +79,15 @@ def run(args: argparse.Namespace, io: SystemIO | None = None, sleep: Callable[[f
             if len(steps) == 1:
                 print("waiting for the same command on a second host", flush=True)
 
+    def wait(seconds: float) -> None:
+        with interruptions.allowed():
+            sleep(seconds)
+
     def pause() -> bool:
-        sleep(_POLL)
+        wait(_POLL)
         return time.monotonic() < deadline
 
-    with contextlib.ExitStack() as stack:
+    with interruptions.deferred(), contextlib.ExitStack() as stack:
         devices = [
             stack.enter_context(Device.open(path, writable=True, sharing=Sharing.EXCLUSIVE, io=io))
             for path in args.devices
@@ -91,10 +96,12 @@ def run(args: argparse.Namespace, io: SystemIO | None = None, sleep: Callable[[f
             units = [cast(TrialUnit, device.logical_unit()) for device in devices]
             _refuse_used(devices, units)
             trial = Trial(units, secrets.randbits(32), pause, passed)
-            stack.enter_context(_signals_interrupt())
             stack.callback(trial.leave)
             trial.run()
-            verdict, text = _check_persistence(trial, units, sleep, restart=args.restart)
+            if args.restart:
+                with interruptions.allowed():
+                    _wait_for_restart()
+            verdict, text = _check_persistence(trial, units, wait, is_restarted=args.restart)
         except (NoReservations, ReservationError) as error:
             remedy = "fix that, or create the volume with --fencing daemon and use scoutfs-fenced(8)"
             verdict, text = _Verdict.FAILS, f"Fencing by reservations does NOT work: {error}: {remedy}."
@@ -117,30 +124,30 @@ def _refuse_used(devices: Sequence[Device], units: Sequence[TrialUnit]) -> None:
             device.visitor.leave()
         state = unit.read()
         if state.reserved is not Reserved.NOT or not all(map(is_trial_key, state.keys)):
-            text = (
-                "the device has keys or a reservation, so it may be in use: see 'sg_persist --read-full-status DEVICE'"
-            )
-            remedy = (
-                "if no host needs them, remove them with 'sg_persist --out --register-ignore --param-sark=1 DEVICE'"
-                " and 'sg_persist --out --clear --param-rk=1 DEVICE'"
-            )
+            words = unit.vocabulary()
+            text = f"the device has keys or a reservation, so it may be in use: see {words.show}"
+            remedy = f"if no host needs them, remove them with {words.clear}"
             raise ScoutfsError(f"{device.path}: {text}; {remedy}", errno.EBUSY)
 
 
+def _wait_for_restart() -> None:
+    print("Restart the storage now, and press Enter when it is back.", file=sys.stderr, flush=True)
+    if not sys.stdin.readline():
+        raise Undecided("--restart needs a line on standard input")
+
+
 def _check_persistence(
-    trial: Trial, units: Sequence[TrialUnit], sleep: Callable[[float], None], *, restart: bool
+    trial: Trial, units: Sequence[TrialUnit], sleep: Callable[[float], None], *, is_restarted: bool
 ) -> tuple[_Verdict, str]:
-    if restart:
-        print("Restart the storage now, and press Enter when it is back.", file=sys.stderr, flush=True)
-        if not sys.stdin.readline():
-            raise Undecided("--restart needs a line on standard input")
+    if is_restarted:
         keeps, how = _is_reserved_again(trial, sleep), "The keys have survived a restart of the storage"
     else:
         keeps = all(unit.promises_to_keep_keys() for unit in units)
         how = "The storage reports that it keeps the keys across a restart; --restart tests that"
     if keeps:
         return _Verdict.WORKS, f"Fencing by reservations works: continue with mkfs.scoutfs. {how}."
-    risk = "a fenced host can then write until a node notices: make the storage keep reservations (APTPL)"
+    feature = " or ".join(sorted({unit.vocabulary().persistence for unit in units}))
+    risk = f"a fenced host can then write until a node notices: make the storage keep reservations ({feature})"
     return _Verdict.LOSES_KEYS, f"Fencing by reservations works, but the storage loses the keys at a restart; {risk}."
 
 
@@ -155,11 +162,42 @@ def _is_reserved_again(trial: Trial, sleep: Callable[[float], None]) -> bool:
             sleep(_POLL)
 
 
-@contextlib.contextmanager
-def _signals_interrupt() -> Iterator[None]:
-    """Let SIGTERM and SIGHUP act as Ctrl-C, after which the keys are removed."""
-    with contextlib.ExitStack() as stack:
-        with contextlib.suppress(ValueError):  # not the main thread
-            for number in (signal.SIGTERM, signal.SIGHUP):
-                stack.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
-        yield
+class _Interruptions:
+    """Ctrl-C, SIGTERM and SIGHUP, which raise KeyboardInterrupt only while the check waits, or when it has ended.
+
+    At any other moment, they could cut the removal of a key short.
+    """
+
+    def __init__(self) -> None:
+        self._is_allowed = False
+        self._is_pending = False
+
+    @contextlib.contextmanager
+    def deferred(self) -> Iterator[None]:
+        """Handle the signals."""
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(ValueError):  # not the main thread
+                for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+                    stack.callback(signal.signal, number, signal.signal(number, self._handle))
+            yield
+        self._raise_pending()
+
+    @contextlib.contextmanager
+    def allowed(self) -> Iterator[None]:
+        """Let a signal interrupt a wait, also one that has arrived before."""
+        self._is_allowed = True
+        try:
+            self._raise_pending()
+            yield
+        finally:
+            self._is_allowed = False
+
+    def _handle(self, number: int, frame: object) -> None:
+        self._is_pending = True
+        if self._is_allowed:
+            self._raise_pending()
+
+    def _raise_pending(self) -> None:
+        if self._is_pending:
+            self._is_pending = self._is_allowed = False
+            raise KeyboardInterrupt

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.reservation_rules import ReservationError, Reserved, Visitor, reserved_otherwise
+from scoutfs.fencing.reservation_rules import ReservationError, Reserved, Visitor, reserved_otherwise, try_fence
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.storage import Device
 from scoutfs.storage.logical_units import NoReservations
@@ -48,19 +48,23 @@ def choose_method(
         )
     if wanted == RESERVATIONS:
         raise no_reservations(obstacle)
-    remedy = "For several hosts, set up scoutfs-fenced(8), or use whole SCSI or NVMe devices with reservations."
+    remedy = "For several hosts, set up scoutfs-fenced(8), or use whole devices that pass 'scoutfs check-fencing'."
     return DAEMON, f"Fencing is not built in: {obstacle}. {remedy}"
 
 
 def try_reservations(devices: Sequence[Device]) -> str:
-    """Reserve exclusively claimed devices until they are closed; return why that is impossible, or an empty string."""
+    """Return why devices cannot fence a host, or an empty string.
+
+    The devices are claimed exclusively.  They lose all other keys, and stay reserved until they are closed.
+    """
     try:
         for unit in [device.logical_unit() for device in devices]:
             state = unit.read()
             if state.keys and state.reserved is not Reserved.FOR_REGISTRANTS:
-                return reserved_otherwise(unit.name)
+                return reserved_otherwise(unit)
         for visitor in filter(None, (device.visitor for device in devices)):
             visitor.exclude_others()
+            try_fence(visitor.unit, visitor.key)
     except NoReservations as error:
         return str(error)
     except ReservationError as error:
@@ -70,7 +74,7 @@ def try_reservations(devices: Sequence[Device]) -> str:
 
 def no_reservations(obstacle: str) -> ScoutfsError:
     """Return the error for a result of `try_reservations`."""
-    remedy = "use whole SCSI or NVMe devices with reservations, or fence with scoutfs-fenced(8)"
+    remedy = "use whole SCSI or NVMe devices that pass 'scoutfs check-fencing', or fence with scoutfs-fenced(8)"
     return ScoutfsError(f"cannot use reservations: {obstacle}: {remedy}", errno.EOPNOTSUPP)
 
 

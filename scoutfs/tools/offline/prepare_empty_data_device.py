@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.fencing.reservation_rules import Reserved
 from scoutfs.format.block import DATA_START_BLKNO, LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE, build, seal
 from scoutfs.format.superblock import SuperBlock, SuperBlockStruct, SuperFlag
 from scoutfs.storage import Device, SystemIO
@@ -16,6 +17,8 @@ from scoutfs.storage.reservations import is_image, require_reservations
 from scoutfs.storage.volume import SUPER_OFFSET, unproven_text
 from scoutfs.tools.arguments import Option, scan_names
 from scoutfs.tools.offline.contents import has_super_block, identify_for_writing, refuse_signatures
+from scoutfs.tools.offline.fencing_method import try_reservations
+from scoutfs.tools.offline.live_mounts import refuse_mounted
 from scoutfs.tools.offline.super_blocks import (
     IsDead,
     check_unused,
@@ -118,14 +121,25 @@ def _prepare(request: _Request, io: SystemIO, is_dead: IsDead) -> None:
             with open_device(request.paths[1], "data", io, read_only=request.check) as data:
                 _check_new(meta, data, super_block, request)
                 if super_block.uses_reservations and not is_image(meta):
-                    require_reservations(
-                        [data], "use another device, or run 'scoutfs change-fencing daemon DEVICES' first"
-                    )
+                    _check_fencing(data)
                 if not request.check:
                     data.write(SUPER_OFFSET, _data_super(super_block), durable=True)
                     print(_summary(meta, data, super_block))
     if request.check:
         print("All checks passed.")
+
+
+def _check_fencing(data: Device) -> None:
+    """Raise ScoutfsError if the new device cannot fence a host.  If it is open read-only, only its kind is checked."""
+    remedy = "use another device, or run 'scoutfs change-fencing daemon DEVICES' first"
+    (unit,) = require_reservations([data], remedy)
+    if data.visitor is None:
+        return
+    refuse_mounted([data], f"remove the keys with {unit.vocabulary().clear}")
+    # a reservation that an earlier fence has left still guards against a late write
+    data.visitor.stays_reserved = unit.read().reserved is Reserved.FOR_REGISTRANTS
+    if obstacle := try_reservations([data]):
+        raise ScoutfsError(f"the volume is fenced by persistent reservations: {obstacle}: {remedy}", errno.EOPNOTSUPP)
 
 
 def _check_new(meta: Device, data: Device, super_block: SuperBlock, request: _Request) -> None:

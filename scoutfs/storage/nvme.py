@@ -1,0 +1,145 @@
+"""Reservation commands of NVMe (NVMe 2.0 §7.2 to §7.5), sent with the ioctl NVME_IOCTL_IO_CMD.
+
+A key belongs to a host ID, and so to all paths of that host at once.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import struct
+
+from scoutfs.fencing.reservation_rules import Reserved, UnitState
+from scoutfs.storage.ports import ANSWER_SIZE, CHANGE_TIMEOUT_MS, READ_TIMEOUT_MS, CommandFailed, Failure
+
+_IOCTL_ID = 0x4E40
+_IOCTL_IO_CMD = 0xC0484E43
+_COMMAND = struct.Struct("=BBH3I2Q10I")
+
+_RESERVATION_REGISTER, _REGISTER, _UNREGISTER, _REPLACE = 0x0D, 0, 1, 2
+_IGNORE_KEY = 1 << 3
+_PERSIST = 3 << 30
+_RESERVATION_REPORT, _EXTENDED = 0x0E, 1
+_RESERVATION_ACQUIRE, _ACQUIRE, _PREEMPT_AND_ABORT = 0x11, 0, 2
+_ALL_REGISTRANTS = 5
+
+_STATUS_MASK = 0x7FF
+"""Bits of the type and the code of a status.  The others are flags, such as Do Not Retry."""
+
+_HOST_ID_INCONSISTENT, _RESERVATION_CONFLICT = 0x18, 0x83
+_UNSUPPORTED_STATUSES = {0x01: "invalid command opcode", 0x02: "invalid field in command"}
+_STATUSES = _UNSUPPORTED_STATUSES | {
+    0x04: "data transfer error",
+    0x06: "internal error",
+    0x07: "command abort requested",
+    0x0B: "invalid namespace or format",
+    0x0C: "command sequence error",
+    0x15: "operation denied",
+    _HOST_ID_INCONSISTENT: "host identifier inconsistent format",
+    0x1B: "command aborted due to preempt and abort",
+    0x20: "namespace is write protected",
+    0x82: "namespace not ready",
+    _RESERVATION_CONFLICT: "a reservation conflict",
+    0x286: "access denied",
+    0x300: "internal path error",
+    0x301: "asymmetric access persistent loss",
+    0x302: "asymmetric access inaccessible",
+    0x303: "asymmetric access transition",
+    0x360: "controller pathing error",
+    0x370: "host pathing error",
+    0x371: "command aborted by host",
+}
+
+
+class NvmePort:
+    """Open path to an NVMe namespace; see `ports.Port` for the methods."""
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+
+    def read(self) -> UnitState:
+        """Send Reservation Report."""
+        report, is_extended = self._report()
+        return parse_nvme_state(report, is_extended=is_extended)
+
+    def is_persistent(self) -> bool:
+        """Return the field PTPLS (NVMe 2.0 §7.5)."""
+        return self._report()[0][9] == 1
+
+    def register(self, key: int, *, replace: bool, persistent: bool) -> None:
+        """Send Register, and then Replace if necessary: not every device lets a host without a key replace one."""
+        try:
+            self._register(_REGISTER, 0, key, persistent=persistent)
+        except CommandFailed as error:
+            if not replace or error.failure is not Failure.CONFLICT:
+                raise
+            self._register(_REPLACE | _IGNORE_KEY, key, key, persistent=persistent)
+
+    def change(self, key: int, new: int, *, persistent: bool) -> None:
+        """Send Replace."""
+        self._register(_REPLACE, key, new, persistent=persistent)
+
+    def unregister(self, key: int, *, persistent: bool) -> None:
+        """Send Unregister."""
+        self._register(_UNREGISTER, key, 0, persistent=persistent)
+
+    def reserve(self, key: int) -> None:
+        """Send Acquire."""
+        self._change(_RESERVATION_ACQUIRE, _ALL_REGISTRANTS << 8 | _ACQUIRE, key, 0)
+
+    def preempt(self, key: int, victim: int) -> None:
+        """Send Preempt and Abort."""
+        self._change(_RESERVATION_ACQUIRE, _ALL_REGISTRANTS << 8 | _PREEMPT_AND_ABORT, key, victim)
+
+    def _register(self, action: int, key: int, new: int, *, persistent: bool) -> None:
+        self._change(_RESERVATION_REGISTER, action | (_PERSIST if persistent else 0), key, new)
+
+    def _change(self, opcode: int, dword10: int, key: int, other_key: int) -> None:
+        status, _ = self._send(opcode, struct.pack("<QQ", key, other_key), dword10, 0, CHANGE_TIMEOUT_MS)
+        _check(status)
+
+    def _report(self) -> tuple[bytes, bool]:
+        """Return the report, and True if it has the extended form.  The size of the host ID decides about that."""
+        request = (_RESERVATION_REPORT, bytes(ANSWER_SIZE), ANSWER_SIZE // 4 - 1)
+        status, report = self._send(*request, _EXTENDED, READ_TIMEOUT_MS)
+        is_extended = status & _STATUS_MASK != _HOST_ID_INCONSISTENT
+        if not is_extended:
+            status, report = self._send(*request, 0, READ_TIMEOUT_MS)
+        _check(status)
+        return report, is_extended
+
+    def _send(self, opcode: int, data: bytes, dword10: int, dword11: int, timeout_ms: int) -> tuple[int, bytes]:
+        """Run a command, and return its status and its data afterwards."""
+        buffer = ctypes.create_string_buffer(data, len(data))
+        head = (opcode, 0, 0, fcntl.ioctl(self._fd, _IOCTL_ID), 0, 0, 0, ctypes.addressof(buffer), 0, len(data))
+        command = bytearray(_COMMAND.pack(*head, dword10, dword11, 0, 0, 0, 0, timeout_ms, 0))
+        status = fcntl.ioctl(self._fd, _IOCTL_IO_CMD, command)
+        return status, buffer.raw
+
+
+def parse_nvme_state(report: bytes, *, is_extended: bool) -> UnitState:
+    """Decode the data of Reservation Report (NVMe 2.0 §7.5).  Raises OSError if it is incomplete.
+
+    A report may list a host once for each of its controllers.  The result has its key once, because it is one
+    registration: any of these controllers can remove it, and with the last one the reservation ends.
+    """
+    kind, count = struct.unpack_from("<BH", report, 4)
+    entry = struct.Struct("<8x24s32x" if is_extended else "<8x16s")
+    if (count + 1) * entry.size > len(report):
+        raise OSError(errno.EOVERFLOW, "the list of keys is incomplete")
+    # each has the key and the host ID, in an order that depends on the form
+    registrations = dict.fromkeys(entry.unpack_from(report, (index + 1) * entry.size)[0] for index in range(count))
+    keys = tuple(int.from_bytes(each[:8] if is_extended else each[8:], "little") for each in registrations)
+    return UnitState({0: Reserved.NOT, _ALL_REGISTRANTS: Reserved.FOR_REGISTRANTS}.get(kind, Reserved.OTHERWISE), keys)
+
+
+def _check(status: int) -> None:
+    """Raise CommandFailed unless the status is a success."""
+    if not status:
+        return
+    code = status & _STATUS_MASK
+    text = f"the device reports {_STATUSES.get(code, 'an error')} (NVMe status {code:#x})"
+    if code == _RESERVATION_CONFLICT:
+        raise CommandFailed(Failure.CONFLICT, text)
+    raise CommandFailed(Failure.UNSUPPORTED if code in _UNSUPPORTED_STATUSES else Failure.OTHER, text)

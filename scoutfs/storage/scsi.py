@@ -1,0 +1,175 @@
+"""Persistent reservation commands of SCSI (SPC-4 §6.15, §6.16), sent with the ioctl SG_IO."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import struct
+
+from scoutfs.fencing.reservation_rules import Reserved, UnitState
+from scoutfs.storage.ports import ANSWER_SIZE, CHANGE_TIMEOUT_MS, READ_TIMEOUT_MS, CommandFailed, Failure
+
+_SG_IO = 0x2285
+_SG_HEADER = struct.Struct("@iiBBHIPPPIIiPBBBBHHiII0P")
+_TO_DEVICE, _FROM_DEVICE = -2, -3
+
+_PERSISTENT_RESERVE_IN, _READ_KEYS, _READ_RESERVATION, _REPORT_CAPABILITIES = 0x5E, 0, 1, 2
+_PERSISTENT_RESERVE_OUT, _REGISTER, _RESERVE, _PREEMPT_AND_ABORT, _REGISTER_AND_IGNORE = 0x5F, 0, 1, 5, 6
+_ALL_REGISTRANTS = 7
+
+_CHECK_CONDITION, _RESERVATION_CONFLICT = 0x02, 0x18
+_STATUSES = {0x08: "busy", 0x28: "task set full", 0x30: "ACA active", 0x40: "task aborted"}
+_HOST_STATUSES = {
+    0x01: "there is no connection to the device",
+    0x03: "the command has timed out",
+    0x04: "the device is gone",
+    0x0E: "the connection to the device was interrupted",
+    0x0F: "the connection to the device has failed",
+}
+
+_ILLEGAL_REQUEST, _UNIT_ATTENTION = 0x5, 0x6
+_SENSE_KEYS = {
+    0x1: "recovered error",
+    0x2: "not ready",
+    0x3: "medium error",
+    0x4: "hardware error",
+    _ILLEGAL_REQUEST: "illegal request",
+    _UNIT_ATTENTION: "unit attention",
+    0x7: "data protect",
+    0xB: "aborted command",
+}
+_UNSUPPORTED_CODES = {
+    0x2000: "invalid command operation code",
+    0x2400: "invalid field in CDB",
+    0x2600: "invalid field in parameter list",
+}
+_COMMUNICATION_FAILURE = 0x0800
+_SENSE_CODES = _UNSUPPORTED_CODES | {
+    0x0400: "logical unit not ready",
+    0x0401: "logical unit is becoming ready",
+    0x040A: "asymmetric access state transition",
+    0x040B: "target port in standby state",
+    0x040C: "target port in unavailable state",
+    _COMMUNICATION_FAILURE: "logical unit communication failure",
+    0x1A00: "parameter list length error",
+    0x2002: "access denied",
+    0x2500: "logical unit not supported",
+    0x2700: "write protected",
+    0x2900: "power on or reset occurred",
+    0x2A03: "reservations preempted",
+    0x2A04: "reservations released",
+    0x2A05: "registrations preempted",
+    0x4400: "internal target failure",
+    0x5502: "insufficient reservation resources",
+    0x5503: "insufficient resources",
+    0x5504: "insufficient registration resources",
+}
+
+_CANNOT_SAVE_KEYS = (
+    "Linux's target answers like this if it cannot save the keys: with targetcli, create the directory"
+    " /etc/rtslib-fb-target/pr on the target"
+)
+
+
+class ScsiPort:
+    """Open path to a SCSI logical unit; see `ports.Port` for the methods."""
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+
+    def read(self) -> UnitState:
+        """Send READ RESERVATION and READ KEYS, until both describe the same moment."""
+        while True:
+            reservation, keys = self._reserve_in(_READ_RESERVATION), self._reserve_in(_READ_KEYS)
+            # the generation, which changes with the keys
+            if keys[:4] == reservation[:4]:
+                return parse_scsi_state(keys, reservation)
+
+    def is_persistent(self) -> bool:
+        """Return the bit PTPL_A (SPC-4 §6.15.4)."""
+        return bool(self._reserve_in(_REPORT_CAPABILITIES)[3] & 1)
+
+    def register(self, key: int, *, replace: bool, persistent: bool) -> None:
+        """Send REGISTER, or REGISTER AND IGNORE EXISTING KEY."""
+        self._reserve_out(_REGISTER_AND_IGNORE if replace else _REGISTER, 0, key, aptpl=persistent)
+
+    def change(self, key: int, new: int, *, persistent: bool) -> None:
+        """Send REGISTER with both keys."""
+        self._reserve_out(_REGISTER, key, new, aptpl=persistent)
+
+    def unregister(self, key: int, *, persistent: bool) -> None:
+        """Send REGISTER with the new key 0.  Its bit APTPL also decides about the keys that remain."""
+        self._reserve_out(_REGISTER, key, 0, aptpl=persistent)
+
+    def reserve(self, key: int) -> None:
+        """Send RESERVE."""
+        self._reserve_out(_RESERVE, key, 0, kind=_ALL_REGISTRANTS)
+
+    def preempt(self, key: int, victim: int) -> None:
+        """Send PREEMPT AND ABORT."""
+        self._reserve_out(_PREEMPT_AND_ABORT, key, victim, kind=_ALL_REGISTRANTS)
+
+    def _reserve_in(self, action: int) -> bytes:
+        command = struct.pack(">BB5xHx", _PERSISTENT_RESERVE_IN, action, ANSWER_SIZE)
+        return self._send(command, bytes(ANSWER_SIZE), _FROM_DEVICE, READ_TIMEOUT_MS)
+
+    def _reserve_out(self, action: int, key: int, action_key: int, *, kind: int = 0, aptpl: bool = False) -> None:
+        parameters = struct.pack(">QQ4xB3x", key, action_key, aptpl)
+        command = struct.pack(">BBB2xIx", _PERSISTENT_RESERVE_OUT, action, kind, len(parameters))
+        self._send(command, parameters, _TO_DEVICE, CHANGE_TIMEOUT_MS)
+
+    def _send(self, command: bytes, data: bytes, direction: int, timeout_ms: int) -> bytes:
+        """Run a command, and return its data afterwards."""
+        cdb = ctypes.create_string_buffer(command, len(command))
+        buffer = ctypes.create_string_buffer(data, len(data))
+        sense = ctypes.create_string_buffer(32)
+        sizes = (ord("S"), direction, len(cdb), len(sense), 0, len(buffer))
+        header = bytearray(_SG_HEADER.pack(*sizes, *map(ctypes.addressof, (buffer, cdb, sense)), timeout_ms, *[0] * 12))
+        fcntl.ioctl(self._fd, _SG_IO, header)
+        status, _, _, _, host_status, driver_status = _SG_HEADER.unpack(header)[13:19]
+        if status or host_status or driver_status:
+            raise _failure(command, status, host_status, sense.raw)
+        return buffer.raw
+
+
+def parse_scsi_state(keys: bytes, reservation: bytes) -> UnitState:
+    """Decode the data of READ KEYS and READ RESERVATION (SPC-4 §6.15).  Raises OSError if it is incomplete."""
+    length = int.from_bytes(keys[4:8], "big")
+    if length % 8 or 8 + length > len(keys):
+        raise OSError(errno.EOVERFLOW, "the list of keys is incomplete")
+    reserved = Reserved.NOT
+    if any(reservation[4:8]):
+        reserved = Reserved.FOR_REGISTRANTS if reservation[21] == _ALL_REGISTRANTS else Reserved.OTHERWISE
+    return UnitState(reserved, struct.unpack_from(f">{length // 8}Q", keys, 8))
+
+
+def _failure(command: bytes, status: int, host_status: int, sense: bytes) -> CommandFailed:
+    # The status of the device comes first: some kernels add a host status of their own to a conflict.
+    if status == _RESERVATION_CONFLICT:
+        return CommandFailed(Failure.CONFLICT, "the device reports a reservation conflict")
+    if status == _CHECK_CONDITION:
+        return _sense_failure(command, sense)
+    if status:
+        name = _STATUSES.get(status, "an error")
+        return CommandFailed(Failure.OTHER, f"the device reports {name} (SCSI status {status:#x})")
+    text = _HOST_STATUSES.get(host_status, "the host adapter reports an error")
+    return CommandFailed(Failure.OTHER, f"{text} (host status {host_status:#x})")
+
+
+def _sense_failure(command: bytes, sense: bytes) -> CommandFailed:
+    """Return the error for sense data in the descriptor format or in the fixed format (SPC-4 §4.5)."""
+    if sense[0] & 0x7F in (0x72, 0x73):
+        key, code = sense[1] & 0xF, int.from_bytes(sense[2:4])
+    else:
+        key, code = sense[2] & 0xF, int.from_bytes(sense[12:14])
+    words = ", ".join(filter(None, (_SENSE_KEYS.get(key, "an error"), _SENSE_CODES.get(code))))
+    text = f"the device reports {words} (sense {key:x}/{code >> 8:02x}/{code & 0xFF:02x})"
+    if key == _UNIT_ATTENTION:
+        return CommandFailed(Failure.ATTENTION, text)
+    if key == _ILLEGAL_REQUEST and code in _UNSUPPORTED_CODES:
+        return CommandFailed(Failure.UNSUPPORTED, text)
+    is_registration = command[0] == _PERSISTENT_RESERVE_OUT and command[1] in (_REGISTER, _REGISTER_AND_IGNORE)
+    if is_registration and code == _COMMUNICATION_FAILURE:
+        text = f"{text}; {_CANNOT_SAVE_KEYS}"
+    return CommandFailed(Failure.OTHER, text)
