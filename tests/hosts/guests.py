@@ -1,9 +1,10 @@
-"""Guests of user-mode Linux and their networks.  The calling process has a network namespace of its own."""
+"""Guests of user-mode Linux or QEMU, and their networks.  The calling process has a network namespace of its own."""
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import signal
 import socket
@@ -34,8 +35,9 @@ def eventually(what: str, condition: Callable[[], _Result | None], seconds: floa
     return result
 
 
+@functools.cache
 def make_networks() -> None:
-    """Make the bridges, and give this process an address in the one that is never cut."""
+    """Make the bridges once, and give this process an address in the one that is never cut."""
     for name in NETWORKS:
         _ip(f"link add {name} up type bridge")
     _ip("address add 10.9.0.254/24 dev control")
@@ -67,18 +69,9 @@ class Guest:
     def power_on(self, *arguments: str) -> None:
         """Start the kernel, with further words on its command line, and return at once."""
         self.power_off()
-        disk = f"ubd0={self._directory / self.name}.cow,{self._image}"
-        interfaces = [
-            f"vec{index}:transport=tap,ifname={network}-{self.number},mac=02:00:00:00:0{index}:0{self.number}"
-            for index, network in enumerate(NETWORKS)
-        ]
-        command = ["linux.uml", disk, "root=/dev/ubda", "rw", *interfaces, "con=null", "ssl=null", "con0=null,fd:1"]
-        # each system call in the guest switches between two processes, which is much faster on one processor
-        processors = sorted(os.sched_getaffinity(0))
-        wrappers = ["taskset", "-c", str(processors[self.number % len(processors)]), "setpriv", "--pdeathsig", "KILL"]
         with (self._directory / f"{self.name}.log").open("ab") as console:
             self._process = subprocess.Popen(
-                [*wrappers, *command, f"uml_dir={self._directory}", *self._arguments, *arguments],
+                ["setpriv", "--pdeathsig", "KILL", *self._command([*self._arguments, *arguments])],
                 stdin=subprocess.DEVNULL,
                 stdout=console,
                 stderr=console,
@@ -145,6 +138,19 @@ class Guest:
         assert status == 0, f"{self}: {script}: status {status}: {output}"
         return output
 
+    def _command(self, arguments: list[str]) -> list[str]:
+        """Return the command that runs the kernel with these words on its command line."""
+        disk = f"ubd0={self._directory / self.name}.cow,{self._image}"
+        interfaces = [
+            f"vec{index}:transport=tap,ifname={network}-{self.number},mac=02:00:00:00:0{index}:0{self.number}"
+            for index, network in enumerate(NETWORKS)
+        ]
+        command = ["linux.uml", disk, "root=/dev/ubda", "rw", *interfaces, "con=null", "ssl=null", "con0=null,fd:1"]
+        # each system call in the guest switches between two processes, which is much faster on one processor
+        processors = sorted(os.sched_getaffinity(0))
+        processor = processors[self.number % len(processors)]
+        return ["taskset", "-c", str(processor), *command, f"uml_dir={self._directory}", *arguments]
+
     def _shell(self) -> socket.socket | None:
         assert self.is_on, f"{self} is off, see {self._directory / self.name}.log"
         try:
@@ -155,6 +161,30 @@ class Guest:
     def _signal(self, number: int) -> None:
         if self._process is not None:
             self._process.send_signal(number)
+
+
+class EmulatedGuest(Guest):
+    """Machine that QEMU emulates, with only the network "control".  It forgets all writes to its disk when it ends.
+
+    kernel: directory with the files vmlinuz and initrd
+    storage: file of a second disk
+    """
+
+    def __init__(self, name: str, number: int, image: Path, directory: Path, kernel: Path, storage: Path) -> None:
+        super().__init__(name, number, image, directory, ["console=ttyS0", "quiet", "panic=-1", "mitigations=off"])
+        self._kernel, self._storage = kernel, storage
+
+    def _command(self, arguments: list[str]) -> list[str]:
+        return [
+            *("qemu-system-x86_64", "-accel", "tcg", "-cpu", "max", "-m", "3G", "-nodefaults", "-no-reboot"),
+            # its clock counts instructions, so the timeouts of nodes hold however slow the emulation is
+            *("-icount", "shift=0"),
+            *("-display", "none", "-serial", "stdio", "-append", " ".join(arguments)),
+            *("-kernel", f"{self._kernel}/vmlinuz", "-initrd", f"{self._kernel}/initrd"),
+            *("-drive", f"file={self._image},format=raw,if=virtio,snapshot=on"),
+            *("-drive", f"file={self._storage},format=raw,if=virtio,cache=unsafe"),
+            *("-nic", f"tap,ifname=control-{self.number},script=no,downscript=no,model=virtio-net-pci"),
+        ]
 
 
 def _ip(*commands: str) -> None:
