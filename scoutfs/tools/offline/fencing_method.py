@@ -48,7 +48,7 @@ def choose_method(
         )
     if wanted == RESERVATIONS:
         raise no_reservations(obstacle)
-    remedy = "For several hosts, set up scoutfs-fenced(8), or use whole devices that pass 'scoutfs check-fencing'."
+    remedy = "For several hosts, set up scoutfs-fenced(8), or use devices that pass 'scoutfs check-fencing DEVICES'."
     return DAEMON, f"Fencing is not built in: {obstacle}. {remedy}"
 
 
@@ -74,7 +74,7 @@ def try_reservations(devices: Sequence[Device]) -> str:
 
 def no_reservations(obstacle: str) -> ScoutfsError:
     """Return the error for a result of `try_reservations`."""
-    remedy = "use whole SCSI or NVMe devices that pass 'scoutfs check-fencing', or fence with scoutfs-fenced(8)"
+    remedy = "use whole SCSI or NVMe devices that pass 'scoutfs check-fencing DEVICES', or fence with scoutfs-fenced(8)"
     return ScoutfsError(f"cannot use reservations: {obstacle}: {remedy}", errno.EOPNOTSUPP)
 
 
