@@ -34,9 +34,9 @@ def test_the_documents_stay_short() -> None:
 
 
 def test_the_readme_sets_up_hosts_with_the_commands_that_test_hosts_runs() -> None:
-    _login, package, _check, mkfs, fstab, mount, _multipath = indented_blocks(GUIDE)
+    _login, package, check, mkfs, fstab, mount, _multipath = indented_blocks(GUIDE)
     commands = re.findall(r"^    (.*)", README.partition("\n## Install\n")[2], re.MULTILINE)
-    assert "\n".join(commands).startswith("\n".join((package, mkfs, fstab, mount, "")))
+    assert "\n".join(commands).startswith("\n".join((package, check, mkfs, fstab, mount, "")))
 
 
 def test_documents_name_no_commits() -> None:
