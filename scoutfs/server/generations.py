@@ -8,10 +8,10 @@ from contextlib import suppress
 import trio
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.server.trees.group_commit import GroupCommit
+from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions, QueuedChange
 from scoutfs.server.trees.volume import ServerVolume
 
-STEP_INTERVAL = 10.0
+STEP_INTERVAL = 2.0
 """Seconds between two steps while files change."""
 
 
@@ -27,3 +27,11 @@ async def advance_generation(volume: GroupCommit, test_storage: Callable[[], Awa
                 # A data device that hangs must block this task, and not the commits of all nodes.
                 await test_storage()
                 await volume.change(ServerVolume.request_step)
+
+
+def step_now(transactions: OpenTransactions) -> None:
+    """Make a step before the server begins to serve.  Blocks; raises VolumeLost.
+
+    A failed commit does not keep the server from starting: the first node that joins or leaves makes the step then.
+    """
+    transactions.run([QueuedChange(ServerVolume.request_step)])

@@ -57,6 +57,7 @@ from scoutfs.server.fencing.authority import Authority
 from scoutfs.server.fencing.client_recovery import Surroundings
 from scoutfs.server.fencing.earlier_leaders import Blocks, LeaderIdentity, fence_previous_leaders, read_all_blocks
 from scoutfs.server.fencing.eviction import Limits
+from scoutfs.server.generations import step_now
 from scoutfs.server.kernel_hosts import record_kernel_host
 from scoutfs.server.membership import MembersHandler, Slots
 from scoutfs.server.requests import MERGE_WAIT_DEFAULT_MS
@@ -374,6 +375,10 @@ class ServerRun:
         self._check_version(transactions.stable.quorum_config)
         transactions.reader.report_damage = DamageLog(server.log)
         recorded = await self._step("read the volume's records", offload(_read_recorded, transactions))
+        if recorded and all(mount.rid != own.rid for mount in recorded):
+            # Our node is new, and its data device may be a fresh snapshot.  The running nodes compare generations when
+            # they connect, which is before our node joins.  Without this step they would go on beside the snapshot.
+            await self._step("advance the generation", offload(step_now, transactions))
         self._volume = GroupCommit(transactions)
         of_module = [slot for slot, block in blocks.items() if block.is_of_module and slot != own.slot]
         if of_module and not server.keys.ring.keys:  # a stray mount must not lock out the holders of the key

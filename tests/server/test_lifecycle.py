@@ -307,6 +307,16 @@ def test_a_server_that_is_held_back_fences_no_leader(member: Member, monkeypatch
     member.logs("fencing previous leader")
 
 
+@pytest.mark.parametrize("is_new", [True, False])
+def test_the_server_of_a_new_node_advances_the_generation_first(member: Member, is_new: bool) -> None:
+    for rid in (THEM,) if is_new else (THEM, US):
+        record_mount(member.volume.volume, rid)
+    before = member.volume.read_super().generation
+    member.start()
+    member.reaches(STARTING, UP)
+    assert member.volume.read_super().generation.lead(before) == is_new
+
+
 def test_a_failed_fence_ends_the_start(member: Member) -> None:
     member.volume.elected(1, THEM, 3)
     member.start(5)

@@ -73,6 +73,10 @@ EXPLAIN_INTERVAL = 2.0
 """Seconds between two checks of the reason for which a farewell is pending."""
 
 FENCED = "this node was fenced"
+_DIVERGED = (
+    "the leader writes to another data device than {path}: either that device was rolled back, or the leader's host has"
+    " mounted a snapshot; stop all writers, and compare the devices of both hosts"
+)
 
 _Answer = TypeVar("_Answer")
 
@@ -447,8 +451,8 @@ class Client:
             await trio.sleep_forever()
         try:
             await self._belonging.check_data()
-        except OutdatedDevice as error:
-            self.end(str(error))
+        except OutdatedDevice:
+            self.end(_DIVERGED.format(path=self._volume.data_path))
             raise
         if self.shares(GreetingFlag.LEASES):
             report = self.stall.build() if self.shares(GreetingFlag.FAULTS) else b""

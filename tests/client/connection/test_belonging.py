@@ -96,7 +96,7 @@ async def test_a_node_ends_if_its_data_device_was_rolled_back(
             monkeypatch.undo()
             await trio.sleep(LENGTH)
             assert cluster.client.ended.is_set()
-            assert "earlier copy of the data device" in cluster.client.lease_text
+            assert "the leader writes to another data device than /dev/data" in cluster.client.lease_text
 
 
 async def test_a_reclaimed_node_gets_no_further_lease_from_the_module(
