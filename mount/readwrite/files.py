@@ -43,6 +43,7 @@ from scoutfs.mount.host.threads import in_own_thread, is_write, may_write, syste
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.kernel_size import Need
 from scoutfs.mount.readwrite.lookup import FileLookup, entry_ino, read_lock
+from scoutfs.mount.readwrite.loss_reports import before_link, before_rename
 from scoutfs.mount.readwrite.lost_changes import LostChanges
 from scoutfs.mount.readwrite.open_file import ReadWriteOpenFile
 from scoutfs.mount.readwrite.runner import Executor, OperationRunner
@@ -185,6 +186,8 @@ class ReadWriteFiles(FileLookup):
 
     async def link(self, ino: int, dir_ino: int, name: bytes, request: Request) -> Entry:
         self._cache.known(ino).inode_lock_seen()
+        if self.runner.lost_changes.has_names:
+            await before_link(self._client, self.runner.lost_changes, ino)
         inode = await self._client.run(link, ino, dir_ino, name, revive=ino in self._linkable)
         self._linkable.discard(ino)
         generation, entry = self._client.generation(dir_ino), self._entry(inode, dir_ino, 0.0)
@@ -209,6 +212,8 @@ class ReadWriteFiles(FileLookup):
         self._unlinked(await _as_owner(request, _FOWNER, self._client.run, rmdir, dir_ino, name))
 
     async def rename(self, names: Names, flags: int, request: Request) -> None:
+        if self.runner.lost_changes.has_names:
+            await before_rename(self._client, self.runner.lost_changes, names.old_dir, names.old_name)
         self._unlinked(await _as_owner(request, _FOWNER, self._client.rename, names, flags))
         self._cache.renamed(*names)
         if flags and flags & RenameFlag.EXCHANGE:

@@ -9,7 +9,7 @@ from scoutfs.files.items import Items
 from scoutfs.files.namespace.links import Link, links
 from scoutfs.mount.host.processes import lineage
 from scoutfs.mount.host.threads import ignores_sync_errors, system_call
-from scoutfs.mount.readwrite.lookup import read_lock
+from scoutfs.mount.readwrite.lookup import entry_ino, read_lock
 from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
 
 LOSS_TEXT = (
@@ -41,6 +41,17 @@ async def report_loss(client: VolumeClient, lost: LostChanges, ino: int, tid: in
             raise ChangesLost
 
 
+async def before_rename(client: VolumeClient, lost: LostChanges, dir_ino: int, name: bytes) -> None:
+    """Let the file with a name keep the losses of that name: programs write under one name, and sync another."""
+    if lost.named(name) and (ino := await client.ask(read_lock(dir_ino), entry_ino, dir_ino, name)) is not None:
+        await before_link(client, lost, ino)
+
+
+async def before_link(client: VolumeClient, lost: LostChanges, ino: int) -> None:
+    """Let a file keep the losses of its present names, which may be removed once it has another one."""
+    lost.inherit(ino, await _predecessors(client, lost, ino, {ino}))
+
+
 def is_untold(lost: LostChanges, pid: int) -> bool:
     """Return True if a sync of the whole volume by a process would report a loss."""
     return VOLUME in lost and lost.tell([VOLUME], [pid, *lineage(pid)], is_heard=False)
@@ -53,7 +64,7 @@ async def _predecessors(client: VolumeClient, lost: LostChanges, ino: int, below
 
     below: `ino` and the inodes on the way to it; concurrent renames could otherwise lead the walk in a circle
     """
-    found = set[int]()
+    found = set(lost.inherited_by(ino))
     for link in await client.ask(read_lock(ino), _links_of, ino):
         by_directory = lost.named(link.name)
         if by_directory and link.dir_ino not in below:

@@ -10,6 +10,9 @@ from scoutfs.files.namespace.links import Link
 VOLUME = 0
 """Stand-in for an inode number in a sync of the whole volume."""
 
+HEIRS_MAX = 10_000
+"""Number of renamed files whose earlier names are remembered; a program may create a lost name again and again."""
+
 
 @dataclass(slots=True)
 class _Loss:
@@ -36,6 +39,8 @@ class LostChanges:
         self._losses: dict[int, _Loss] = {}
         self._names: dict[bytes, dict[int, set[int]]] = {}
         """By name and directory, the inodes that were given this name in a lost change."""
+        self._inherited: dict[int, set[int]] = {}
+        """For inodes that may no longer have a lost name, the inodes that had it before; the oldest first."""
 
     def fenced(self, threads: Iterable[int]) -> None:
         """Record a fence, and the threads whose changes it may have discarded."""
@@ -59,6 +64,17 @@ class LostChanges:
     def named(self, name: bytes) -> dict[int, set[int]]:
         """Return the inodes that have lost a name, by its directory."""
         return self._names.get(name, {})
+
+    def inherit(self, ino: int, predecessors: set[int]) -> None:
+        """Record that an inode stands for lost ones, whatever its name is from now on."""
+        if predecessors:
+            self._inherited[ino] = predecessors
+            if len(self._inherited) > HEIRS_MAX:
+                del self._inherited[next(iter(self._inherited))]
+
+    def inherited_by(self, ino: int) -> set[int]:
+        """Return what `inherit` has recorded for an inode."""
+        return self._inherited.get(ino, set())
 
     def __contains__(self, ino: int) -> bool:
         return ino in self._losses

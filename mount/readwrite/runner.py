@@ -57,7 +57,8 @@ class OperationRunner:
         device: str = "",
         lost_changes: LostChanges | None = None,
     ) -> None:
-        self.report_loss = partial(report_loss, client, lost_changes or LostChanges())
+        self.lost_changes = lost_changes or LostChanges()
+        self.report_loss = partial(report_loss, client, self.lost_changes)
         """See `loss_reports.report_loss`; every kind of sync has to call it."""
         self.client, self.cache, self.preallocation = client, cache, preallocation
         self.backed = BackedPages(client, cache, self.upkeep, device)

@@ -28,6 +28,9 @@ SYNCS = {
     "name created again": "echo more >> new && sync new",
     "O_SYNC to a name created again": "echo more | dd of=new oflag=sync,append conv=notrunc",
     "path created again": "mkdir -p d/e && echo more >> d/e/file && sync d/e/file",
+    "name created again and renamed": "test -e out || { echo more >> t && mv t out; } && sync out",
+    "name created again and linked": "test -e hard || { echo more >> u && ln u hard && rm u; } && sync hard",
+    "directory created again and renamed": "test -e o || { mkdir x && echo more >> x/file && mv x o; } && sync o/file",
     "name created by another node": "sync remote",
     "lost rename": "echo more >> renamed && sync renamed",
 }
@@ -63,7 +66,7 @@ def test_each_kind_of_sync_tells_each_script_once(make_hosts: Callable[..., Host
         scripts = {name: stack.enter_context(script(top)) for name in (*SYNCS, "writer")}
         writer = scripts.pop("writer")
         assert writer("echo synced | tee old intact moved && sync old")[0]
-        assert writer("mkdir -p d/e && echo lost | tee -a old new remote d/e/file && mv moved renamed")[0]
+        assert writer("mkdir -p d/e x && echo lost | tee -a old new remote t u d/e/file x/file && mv moved renamed")[0]
         await_rejoin(mount, fence(hosts, 1))
         assert sorted(os.listdir(top)) == ["intact", "moved", "old"]
         (hosts.mounts[0].directory / "top" / "remote").touch()
