@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import NamedTuple
 
@@ -16,8 +16,10 @@ from scoutfs.mount.host.threads import in_own_thread, open_inodes
 NAMED_MAX = 20
 """Number of processes that a message names."""
 
-_LockedFiles = Mapping[int, set[int]]
-"""By inode number, the users that have locked a file.  The set is empty if Linux keeps the locks."""
+_ROOT = 0
+
+LockedFiles = Mapping[int, set[int]]
+"""By inode number, the users that have locked a file.  Root stands for users that are not known."""
 
 
 class HoldingProcess(NamedTuple):
@@ -30,121 +32,153 @@ class HoldingProcess(NamedTuple):
         return f"{self.pid} ({self.command})"
 
 
+class _Job(NamedTuple):
+    """Signaled holder, with its process group and the users who have taken its locks."""
+
+    holder: Process
+    group: int
+    lockers: frozenset[int]
+
+
 class LostLocks:
     """Locks of a fenced node, from the fence until their programs have given them up.
 
     device: MAJOR:MINOR of the mount
-    cluster_locks: returns the locks that programs have been granted and have not released; None if Linux keeps the
-        locks of this mount.  Those are lost too, because they stay behind on the inodes that rejoining retires.
-    open_files: returns the inode numbers of the open regular files
+    locked_files: returns the files with locks that are not given up yet; one of the functions below
     """
 
-    def __init__(
-        self, device: str, cluster_locks: Callable[[], Iterable[Lock]] | None, open_files: Callable[[], Iterable[int]]
-    ) -> None:
+    def __init__(self, device: str, locked_files: Callable[[], Awaitable[LockedFiles]]) -> None:
         self._device = device
-        self._cluster_locks = cluster_locks
-        self._open_files = open_files
-        self._descendants: dict[Process, Process] = {}
-        """Descendants of the signaled holders, each with the holder that it descends from."""
+        self._locked_files = locked_files
+        self._jobs: list[_Job] = []
+        self._offspring: dict[Process, _Job] = {}
+        """Processes that the signaled holders have started, as last seen."""
 
     async def are_given_up(self) -> bool:
         """Return True if no lock is left, and no process has outlived a signaled holder."""
         # In this order: a holder that dies between the two checks must be seen either with its lock or with orphans.
-        return not await self._locked_files() and not await in_own_thread(self._orphans)
+        is_locked = bool(await self._locked_files())
+        has_orphans = bool(self._jobs and await in_own_thread(self._orphans))
+        return not (is_locked or has_orphans)
 
     async def holders(self) -> list[HoldingProcess]:
         """Return the processes that keep `are_given_up` false, as far as this process can see them."""
         locked = await self._locked_files()
-
-        def find() -> list[HoldingProcess]:
-            found = {*self._holders(locked), *self._orphans()}
-            return sorted(HoldingProcess(process.pid, processes.name_of(process.pid)) for process in found)
-
-        return await in_own_thread(find)
+        return await in_own_thread(lambda: sorted(map(_named, {*self._holders(locked), *self._orphans()})))
 
     async def signal_holders(self, number: int) -> list[HoldingProcess]:
-        """Send a signal to the holders and their descendants, and return the processes that got it."""
+        """Send a signal to the holders and their offspring, and return the processes that got it."""
         locked = await self._locked_files()
         return await in_own_thread(partial(self._signal, locked, number)) if locked else []
 
-    async def _locked_files(self) -> _LockedFiles:
-        if self._cluster_locks is None:
-            inos = await in_own_thread(partial(processes.locked_inodes, self._device))
-            # a directory keeps its inode, and so its locks
-            return {ino: set() for ino in inos.intersection(self._open_files())}
-        users = defaultdict[int, set[int]](set)
-        for lock in self._cluster_locks():
-            users[lock.ino].add(lock.uid)
-        return dict(users)
-
-    def _holders(self, locked: _LockedFiles) -> dict[Process, set[int]]:
+    def _holders(self, locked: LockedFiles) -> dict[Process, frozenset[int]]:
         """Return the processes that may hold a lock, each with the users who have taken those locks.  Blocks.
 
         The PID in a lock is of no use: the child of flock(1) inherits the lock, and its parent may have exited.  So
-        these are the processes that have a locked file open, as far as the user who took the lock could signal them.
+        these are the processes that have a locked file open or mapped, as far as the lock's user could signal them.
         """
         found = {}
-        for process in filter(None, map(Process.of, processes.other_pids() if locked else ())):
-            lockers = set[int]()
-            for fd, ino in open_inodes(process.pid, self._device).items():
-                if locked.get(ino):
-                    lockers |= locked[ino]
-                elif ino in locked and processes.shows_lock(process.pid, fd):
-                    lockers |= processes.users_of(process.pid)
+        for process in _all_processes() if locked else ():
+            thread = processes.running_thread(process.pid)
+            inos = open_inodes(thread, self._device) | processes.mapped_inodes(thread, self._device)
+            lockers = frozenset(uid for ino in inos for uid in locked.get(ino, ()))
             if lockers and _may_signal(lockers, process):
                 found[process] = lockers
         return found
 
-    def _signal(self, locked: _LockedFiles, number: int) -> list[HoldingProcess]:
-        """Signal each holder with its descendants.  Blocks.
+    def _signal(self, locked: LockedFiles, number: int) -> list[HoldingProcess]:
+        """Signal each holder with its offspring.  Blocks.
 
-        A descendant need not have the file open, as under `flock --close`, and still works under the lock.
+        The offspring need not have the file open, as under `flock --close`, and still works under the lock.
         """
         holders = self._holders(locked)
+        self._jobs = [_Job(holder, processes.group_of(holder.pid), lockers) for holder, lockers in holders.items()]
+        # before the signal: the children of a process that has exited are harder to find
+        self._find_offspring()
         signaled = []
-        pending = [(holder, holder) for holder in holders]
-        while pending:
-            process, holder = pending.pop()
-            # before the signal: the children of a process that has exited cannot be found any more
-            name = processes.name_of(process.pid)
-            children = _children(process)
-            if process.send_signal(number, partial(_may_signal, holders[holder], process)):
-                signaled.append(HoldingProcess(process.pid, name))
-            for child in children - holders.keys():
-                self._descendants[child] = holder
-                pending.append((child, holder))
+        for process, job in ({job.holder: job for job in self._jobs} | self._offspring).items():
+            named = _named(process)
+            if process.send_signal(number, partial(_may_signal, job.lockers, process)):
+                signaled.append(named)
         return sorted(signaled)
 
     def _orphans(self) -> list[Process]:
-        """Return the running descendants of the signaled holders that have exited.  Blocks.
+        """Return the running offspring of the signaled holders that have exited.  Blocks.
 
         A holder that survives the signal and unlocks has decided itself that its children need the lock no longer.
         """
-        running = {}
-        pending = list(self._descendants.items())
+        self._find_offspring()
+        return [process for process, job in self._offspring.items() if not _is_running(job.holder)]
+
+    def _find_offspring(self) -> None:
+        """Update `_offspring`.  Blocks."""
+        holders = {job.holder: job for job in self._jobs}
+        found = {}
+        pending = [*holders.items(), *self._offspring.items(), *_strays(self._jobs)]
         while pending:
-            process, holder = pending.pop()
-            if process not in running and not process.is_ending:
-                running[process] = holder
-                pending += [(child, holder) for child in _children(process)]
-        self._descendants = running
-        return [process for process, holder in running.items() if holder.is_ending]
+            process, job = pending.pop()
+            if process not in found and _is_running(process):
+                found[process] = job
+                pending += [(child, holders.get(child, job)) for child in _children(process)]
+        self._offspring = {process: job for process, job in found.items() if process not in holders}
+
+
+async def granted_locks(granted: Callable[[], Iterable[Lock]]) -> LockedFiles:
+    """Return the files of the cluster's locks that programs have been granted, and have not released."""
+    users = defaultdict[int, set[int]](set)
+    for lock in granted():
+        users[lock.ino].add(lock.uid)
+    return dict(users)
+
+
+async def local_locks(device: str, open_files: Callable[[], Iterable[int]]) -> LockedFiles:
+    """Return the regular files on which Linux keeps a lock.  It would stay behind on the retired inode."""
+    inos = await in_own_thread(partial(processes.locked_inodes, device))
+    return {ino: {_ROOT} for ino in inos.intersection(open_files())}
+
+
+async def lockable_files(open_files: Callable[[], Iterable[int]]) -> LockedFiles:
+    """Return all open regular files: Linux grants local locks even on a retired inode, where they exclude nothing."""
+    return {ino: {_ROOT} for ino in open_files()}
 
 
 def holders_text(holders: list[HoldingProcess]) -> str:
     """Return the processes as a list for a message."""
     if not holders:
-        return "none is visible here, so one has mapped a locked file or runs in another PID namespace"
+        return "none is visible here; look for a loop device, an NFS export, or a process in another PID namespace"
     named = ", ".join(map(str, holders[:NAMED_MAX]))
     return named if len(holders) <= NAMED_MAX else f"{named} and {len(holders) - NAMED_MAX} more"
 
 
-def _children(process: Process) -> set[Process]:
-    pids = processes.children_of(process.pid) - {os.getpid()}
-    return set(filter(None, map(Process.of, pids)))
+def _strays(jobs: list[_Job]) -> list[tuple[Process, _Job]]:
+    """Return the processes that were started in the group of a holder after it, and whose parent has exited."""
+    found = []
+    for process in _all_processes() if jobs else ():
+        group = processes.group_of(process.pid)
+        job = next((job for job in jobs if job.group == group != 0 and job.holder.start <= process.start), None)
+        if job is not None and process.pid != group:
+            parent = processes.parent_of(process.pid)
+            if processes.group_of(parent) != group or not processes.running_thread(parent):
+                found.append((process, job))
+    return found
 
 
-def _may_signal(users: set[int], process: Process) -> bool:
+def _all_processes() -> list[Process]:
+    return list(filter(None, map(Process.of, processes.other_pids())))
+
+
+def _children(process: Process) -> list[Process]:
+    return list(filter(None, map(Process.of, processes.children_of(process.pid) - {os.getpid()})))
+
+
+def _is_running(process: Process) -> bool:
+    return Process.of(process.pid) == process and processes.running_thread(process.pid) != 0
+
+
+def _named(process: Process) -> HoldingProcess:
+    return HoldingProcess(process.pid, processes.name_of(process.pid))
+
+
+def _may_signal(users: frozenset[int], process: Process) -> bool:
     """Return True if one of the users could send a signal to a process."""
-    return 0 in users or not users.isdisjoint(processes.users_of(process.pid))
+    return _ROOT in users or not users.isdisjoint(processes.users_of(process.pid))

@@ -1,4 +1,4 @@
-"""Processes of the host as /proc shows them: their relatives, names, users and local file locks.
+"""Processes of the host as /proc shows them: their relatives, names, users, mappings and local file locks.
 
 The functions block.  A process that has exited or is hidden gives an empty result.
 """
@@ -15,6 +15,8 @@ from scoutfs.host.scheduling import read_status
 
 _LOCK = re.compile(rb"\b(?:POSIX|FLOCK|OFDLCK) .* (\w+):(\w+):(\d+) ")
 """Major and minor number in hexadecimal, and the inode number, in a line of /proc/locks."""
+_MAPPING = re.compile(rb"^\S+ \S+ \w+ (\w+):(\w+) (\d+) ", re.MULTILINE)
+"""The same in a line of /proc/PID/maps."""
 
 
 def other_pids() -> list[int]:
@@ -40,6 +42,37 @@ def children_of(pid: int) -> set[int]:
     return set()
 
 
+def group_of(pid: int) -> int:
+    """Return the process group of a process, 0 if it has exited."""
+    try:
+        return os.getpgid(pid)
+    except OSError:
+        return 0
+
+
+def parent_of(pid: int) -> int:
+    """Return the PID of the parent of a process, 0 if there is none."""
+    return next(iter(_numbers(read_status(pid), b"PPid")), 0)
+
+
+def running_thread(pid: int) -> int:
+    """Return a thread of a process that has not exited, 0 if there is none.
+
+    The first thread may exit before the others, and /proc/PID then shows neither descriptors nor mappings.
+    """
+    with suppress(OSError):
+        for tid in sorted(map(int, os.listdir(f"/proc/{pid}/task")), key=lambda tid: tid != pid):
+            if b"\nVmSize:" in read_status(tid):
+                return tid
+    return 0
+
+
+def mapped_inodes(tid: int, device: str) -> set[int]:
+    """Return the files of the filesystem "MAJOR:MINOR" that are mapped in a thread."""
+    found = _MAPPING.findall(_read(f"/proc/{tid}/maps"))
+    return {int(ino) for major, minor, ino in found if _device(major, minor) == device}
+
+
 def name_of(pid: int) -> str:
     """Return the name of a process, with "?" for each unprintable character: its user chooses it."""
     name = _read(f"/proc/{pid}/comm").removesuffix(b"\n").decode(errors="replace")
@@ -54,12 +87,11 @@ def users_of(pid: int) -> set[int]:
 def locked_inodes(device: str) -> set[int]:
     """Return the inodes of the filesystem "MAJOR:MINOR" on which Linux keeps a file lock, or has a waiter for one."""
     found = _LOCK.findall(_read("/proc/locks"))
-    return {int(ino) for major, minor, ino in found if f"{int(major, 16)}:{int(minor, 16)}" == device}
+    return {int(ino) for major, minor, ino in found if _device(major, minor) == device}
 
 
-def shows_lock(pid: int, fd: int) -> bool:
-    """Return True if a process holds a file lock that Linux keeps through a descriptor."""
-    return _LOCK.search(_read(f"/proc/{pid}/fdinfo/{fd}")) is not None
+def _device(major: bytes, minor: bytes) -> str:
+    return f"{int(major, 16)}:{int(minor, 16)}"
 
 
 def _numbers(status: bytes, field: bytes) -> list[int]:

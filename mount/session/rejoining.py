@@ -9,6 +9,7 @@ import errno
 import logging
 import math
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import trio
 
@@ -20,7 +21,7 @@ from scoutfs.format.block import FormatError
 from scoutfs.host.workers import offload
 from scoutfs.log import RepeatFilter
 from scoutfs.mount.control.state import MountView
-from scoutfs.mount.file_locks.lost import LostLocks, holders_text
+from scoutfs.mount.file_locks.lost import LostLocks, granted_locks, holders_text, local_locks, lockable_files
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.host.threads import all_threads
 from scoutfs.mount.session.attached import Attached
@@ -61,7 +62,13 @@ class Rejoining:
         self._begun = trio.current_time()
         file_locks = None if writing is None else writing.file_locks
         self._granted_locks = None if file_locks is None else file_locks.state.granted
-        self._lost_locks = LostLocks(attached.device, self._granted_locks, operations.open_files)
+        if self._granted_locks is not None:
+            locked_files = partial(granted_locks, self._granted_locks)
+        elif writing is not None:
+            locked_files = partial(lockable_files, operations.open_files)
+        else:
+            locked_files = partial(local_locks, attached.device, operations.open_files)
+        self._lost_locks = LostLocks(attached.device, locked_files)
 
     def ended(self, reason: str) -> str:
         """Record what the life has lost; return the line for the log."""

@@ -8,6 +8,7 @@ import re
 import signal
 import sqlite3
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -17,7 +18,15 @@ from tests.mounted.hosts import Hosts
 from tests.mounted.test_leases import programs_on
 from tests.mounted.test_rejoining import FLOCK, QUICK, await_holders, await_rejoin, fence
 
-LOCKF = "__import__('fcntl').lockf(fd, 6)"
+LOCKF = "__import__('fcntl').lockf(fd, 5)"
+_HIDDEN = """
+import ctypes, fcntl, os, sys, threading
+libc, fd = ctypes.CDLL(None), os.open(sys.argv[1] + "/lock", os.O_RDONLY)
+fcntl.flock(fd, fcntl.LOCK_SH)
+def ready():
+    print(os.getpid(), flush=True)
+    input()
+"""
 
 
 @pytest.fixture
@@ -76,15 +85,17 @@ def test_an_idle_transaction_cannot_undo_the_commit_of_a_healthy_host(hosts: Hos
         assert db.execute("select count(*) from t where v != 0").fetchall() == [(501,)]
 
 
-@pytest.mark.parametrize("options", [(), ("local_lock",)], ids=["cluster locks", "local locks"])
+@pytest.mark.parametrize("options", [(), ("ro",)], ids=["cluster locks", "local locks"])
 def test_the_node_waits_for_the_last_lock(hosts: Hosts, options: tuple[str, ...]) -> None:
-    _, mount = mounted(hosts, *options)
+    healthy, mount = mounted(hosts, *options)
     paths = [mount.directory / name for name in ("closed", "killed", "inherited")]
     for path in paths:
-        path.touch()
-    inheriting = ("sh", "-c", 'exec 9> "$0"; flock 9; echo $$; read line', paths[2])
+        (healthy.directory / path.name).touch()
+    hosts.clusters[0].run("scoutfs", "sync", str(healthy.directory))
+    wait_until(paths[-1].exists, "the files")
+    inheriting = ("sh", "-c", 'exec 9< "$0"; flock 9; echo $$; read line', paths[2])
     with programs_on(hosts) as start, job(*inheriting) as (shell, _):
-        closing, killed = start(paths[0], os.O_RDWR), start(paths[1], os.O_RDWR)
+        closing, killed = start(paths[0]), start(paths[1])
         on_directory = start(mount.directory)
         assert (closing(LOCKF), killed(FLOCK), on_directory(FLOCK)) == ("None", "None", "None")
         # a duplicate keeps the file open, so only the close of the descriptor shows that the lock has ended
@@ -99,6 +110,48 @@ def test_the_node_waits_for_the_last_lock(hosts: Hosts, options: tuple[str, ...]
         shell.stdin.close()
         await_rejoin(mount, rid)
         await_holders(mount)
+
+
+def test_with_local_locks_the_node_waits_for_every_open_file(hosts: Hosts) -> None:
+    """A lock through such a descriptor would succeed after the rejoin, and exclude no other process."""
+    _, mount = mounted(hosts, "local_lock")
+    with programs_on(hosts) as start:
+        daemon = start(mount.directory / "lock", os.O_RDWR | os.O_CREAT)
+        rid = fence(hosts, 1)
+        await_holders(mount, daemon.process.pid)
+        daemon("os.close(fd)")
+        await_rejoin(mount, rid)
+
+
+def test_the_signal_reaches_holders_that_show_no_descriptor(hosts: Hosts) -> None:
+    _, mount = mounted(hosts, "lost_lock_signal=KILL")
+    (mount.directory / "lock").write_text("x")
+    python = (sys.executable, "-Ic")
+    with (
+        job(*python, _HIDDEN + "libc.mmap(0, 1, 1, 1, fd, 0); os.close(fd); ready()", mount.directory) as (mapper, _),
+        job(*python, _HIDDEN + "threading.Thread(target=ready).start(); libc.pthread_exit(0)", mount.directory) as (
+            threaded,
+            _,
+        ),
+    ):
+        await_rejoin(mount, fence(hosts, 1))
+        assert (mapper.wait(60), threaded.wait(60)) == (-signal.SIGKILL, -signal.SIGKILL)
+
+
+def test_the_node_waits_for_background_jobs_of_a_signaled_holder(hosts: Hosts) -> None:
+    _, mount = mounted(hosts, "lost_lock_signal=TERM")
+    under_lock = ("flock", "--shared", "--close", mount.directory / "lock", "sh", "-c")
+    with (
+        job(*under_lock, "(trap '' TERM; sleep 600 & echo $!); read line") as (_, detached),
+        job(*under_lock, "trap 'sleep 600 & echo $!; exit' TERM; echo $$; read line") as (trapping, _),
+    ):
+        rid = fence(hosts, 1)
+        cleanup = int(trapping.stdout.readline())
+        await_holders(mount, detached, cleanup)
+        assert mount.rid == rid
+        for pid in (detached, cleanup):
+            os.kill(pid, signal.SIGKILL)
+        await_rejoin(mount, rid)
 
 
 def test_the_node_waits_for_the_children_of_a_signaled_holder(hosts: Hosts) -> None:

@@ -249,7 +249,7 @@ def _missing(volume: VolumeState, view: SlotView, silent: Collection[int]) -> st
     if view.rid in volume.dead:
         return "the processes of its node have exited"
     if _is_fenced(volume, view):
-        return "its node was fenced"
+        return "its node was fenced: if its host is running, 'scoutfs status' there says why it has not rejoined"
     if not view.agent_may_run:
         is_mounted = volume.trees is not None and view.rid in volume.trees.clients
         as_client = f"its node is only a client now: remount it with quorum_slot_nr={view.slot}, or remove the slot"
