@@ -156,7 +156,7 @@ def test_a_signature_behind_the_zeros(original, layout, offset, capsys):
 
 def test_earlier_metadata_needs_a_confirmation(original, capsys):
     with Volume.open("d", "m") as volume:
-        assert volume.raise_generation(Generation(2))
+        assert all(volume.raise_generation(Generation(number)) for number in (1, 2))
     _rescued(["m", "d"])
     assert _listed("overwritten") == _with_data(original)
     capsys.readouterr()
@@ -170,7 +170,7 @@ def test_earlier_metadata_needs_a_confirmation(original, capsys):
 
 def test_a_new_super_block_has_the_generation_of_the_data(capsys):
     with Volume.open("d", "m") as volume:
-        assert volume.raise_generation(Generation(7))
+        assert all(volume.raise_generation(Generation(number)) for number in range(1, 8))
     _erase("m", SUPER, 4096)
     _repaired(capsys, "m", "d")
     with Volume.open("d", "m") as volume:

@@ -42,6 +42,7 @@ METRICS: dict[str, Any] = {
     "errors": {"damage": 1, "internal": 0},
     "requests": {"bounds_secs": [0.001, 2.5], "kinds": {"read": {"counts": [4, 2, 1], "total_secs": 9.5}}},
     "counters": {"quorum_elected": 3},
+    "fenced": {"count": 1, "last": None, "lock_holders": [{"pid": 7, "command": "sqlite3"}]},
     "locks": {"held": 7, "grants": 9, "revocations": 2},
     "stall": {"hanging_secs": 0.5, "failing_secs": 0.0},
     "waits": {"lock_secs": 12, "transaction_secs": 0},

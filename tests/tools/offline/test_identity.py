@@ -186,6 +186,6 @@ def test_earlier_metadata_does_not_prepare_the_present_data_device(tmp_path, cap
     sparse(data, 256 * MIB)
     assert cli.main(["mkfs", "-A", SLOT, meta, data]) == 0
     with Volume.open(data, meta) as volume:
-        assert volume.raise_generation(Generation(2))
+        assert all(volume.raise_generation(Generation(number)) for number in (1, 2))
     assert cli.main(["prepare-empty-data-device", "-f", meta, data]) != 0
     assert "earlier copy of the metadata device" in capsys.readouterr().err
