@@ -342,6 +342,7 @@ class _MountProcess:
         else:
             client = connected = self._client(counters, keys)
             volume = self._volume
+            connected.writes = not self._options.read_only
             connected.is_confirmed_dead = lambda: is_confirmed(
                 volume.meta, volume.fsid, volume.quorum_config, self._rid
             )

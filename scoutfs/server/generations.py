@@ -16,13 +16,13 @@ STEP_INTERVAL = 2.0
 
 
 async def advance_generation(volume: GroupCommit, test_storage: Callable[[], Awaitable[None]]) -> None:
-    """Make a step after each interval in which files have changed, until cancelled.
+    """Make a step after each interval in which files have changed or a step has failed, until cancelled.
 
     test_storage: writes to both devices; raises ScoutfsError
     """
     while True:
         await trio.sleep(STEP_INTERVAL)
-        if volume.has_new_items:
+        if volume.owes_step:
             with suppress(ScoutfsError):  # the next interval tries again
                 # A data device that hangs must block this task, and not the commits of all nodes.
                 await test_storage()
@@ -32,6 +32,6 @@ async def advance_generation(volume: GroupCommit, test_storage: Callable[[], Awa
 def step_now(transactions: OpenTransactions) -> None:
     """Make a step before the server begins to serve.  Blocks; raises VolumeLost.
 
-    A failed commit does not keep the server from starting: the first node that joins or leaves makes the step then.
+    A failed commit does not keep the server from starting: `advance_generation` tries again.
     """
     transactions.run([QueuedChange(ServerVolume.request_step)])

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import logging
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -277,6 +278,9 @@ class Service:
         rid = mount.rid
         self._recording.append(rid)
         try:
+            # The record advances the generation.  If our data device hangs, this node waits, and not every commit.
+            with suppress(ScoutfsError):
+                await self._test_storage()
             await self._requests.record(mount)
         finally:
             self._recording.remove(rid)

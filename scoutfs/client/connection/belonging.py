@@ -15,6 +15,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.block import BlockError
 from scoutfs.format.keys import Key, Zone
 from scoutfs.format.quorum import Event, QuorumBlock
+from scoutfs.format.superblock import Generation
 from scoutfs.metadata.btree import tree_of
 from scoutfs.storage.device import DeviceError
 from scoutfs.storage.volume import Volume, VolumeError, outdated_text, read_super_block
@@ -43,18 +44,24 @@ class Belonging:
         self._is_data_checked = False
         """True if the data device has passed its check during this connection."""
 
-    async def prove(self, slot: int, term: int) -> int:
+    async def prove(self, slot: int, term: int, *, needs_step: bool) -> int:
         """Check a connection that the server of `term` in `slot` has accepted, and return the rid of that leader.
 
         Raises NotRecorded, at the first connection also OutdatedDevice, and ScoutfsError if the server writes to
-        another metadata device.
+        another metadata device, or if there is no proof yet.
+
+        needs_step: True if the node will write, and the server is of a kind that advances the generation
         """
         await self.check_record()
         leader = await self._offload(_check_server, self._volume, slot, term)
         # Later connections leave the data device to `check_data`: if it hangs, the node still has to report its locks.
         self._is_data_checked = False
         if not self.is_proved:
-            await self._offload(_check_data_device, self._volume)
+            generation = await self._offload(_check_data_device, self._volume)
+            # a snapshot has every generation from before it was opened; our own server has our devices
+            if needs_step and leader != self._rid and generation == self._volume.super.generation:
+                text = "the leader cannot write to its data device, so this node cannot verify that it has the same one"
+                raise ScoutfsError(f"{text}: check the storage of the leader's host", errno.EIO)
             self.is_proved = self._is_data_checked = True
         return int(leader)
 
@@ -105,10 +112,11 @@ def _check_server(volume: Volume, slot: int, term: int) -> int:
     return elect.rid
 
 
-def _check_data_device(volume: Volume) -> None:
-    """Raise OutdatedDevice unless the generations of both devices match, and ScoutfsError if one cannot be read."""
+def _check_data_device(volume: Volume) -> Generation:
+    """Return the generation.  Raises OutdatedDevice unless both devices match, ScoutfsError if one cannot be read."""
     # in this order: a server writes each generation to the data device first
     meta_super = volume.read_super()
     data_super = read_super_block(volume.data)
     if text := outdated_text(volume.meta, meta_super, volume.data, data_super):
         raise OutdatedDevice(text, errno.ESTALE)
+    return meta_super.generation

@@ -101,6 +101,8 @@ class Client:
     """Blocking check for a confirmation of the death of this mount (spec 07 §2.4); set it before `run`."""
     on_end: Callable[[str], str] = staticmethod(lambda reason: f"{reason}: all requests fail")
     """Function that gets the reason for `end` before any request fails, and returns the line for the log."""
+    writes = False
+    """True for a node that may write to the data device; set it before `run`."""
     file_locks: FileLocks | None = None
     """File locks of the mount, after `share_file_locks`."""
 
@@ -558,10 +560,13 @@ class Client:
 
     async def _accepted(self, connection: Connection, server: FoundServer, greeting: Greeting, frame: Frame) -> None:
         """Handle the response to the greeting.  Nothing else is sent or received before the node has proved itself."""
-        term = self._session.answer_in(frame, greeting).server_term
+        answer = self._session.answer_in(frame, greeting)
+        needs_step = self.writes and bool(answer.flags & EXTENSIONS)
         try:
             if not self._leaving:  # otherwise it gets no further lease, and its record may be gone
-                self._server_rid = await self._belonging.prove(server.leader.slot, term)
+                self._server_rid = await self._belonging.prove(
+                    server.leader.slot, answer.server_term, needs_step=needs_step
+                )
         except (NotRecorded, OutdatedDevice) as error:
             if self._belonging.is_proved:
                 self.end(FENCED)

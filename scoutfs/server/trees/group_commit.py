@@ -283,9 +283,9 @@ class GroupCommit:
         return self._transactions.stable
 
     @property
-    def has_new_items(self) -> bool:
-        """See `ServerVolume.has_new_items`."""
-        return self._transactions.current.has_new_items
+    def owes_step(self) -> bool:
+        """See `ServerVolume.owes_step`."""
+        return self._transactions.current.owes_step
 
     @property
     def seqs(self) -> SequenceNumbers:

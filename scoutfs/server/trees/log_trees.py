@@ -137,7 +137,7 @@ def commit_transaction(volume: ServerVolume, rid: int, committed: Any) -> None:
     if committed.srch_file.blocks >= LOG_BLOCK_LIMIT:
         rotate_srch_log(volume, committed)
     committed.commit_trans_seq = committed.get_trans_seq
-    volume.has_new_items |= committed.item_root != trees.item_root
+    volume.owes_step |= committed.item_root != trees.item_root
     store(volume, committed)
 
 

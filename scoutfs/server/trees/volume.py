@@ -99,8 +99,8 @@ class ServerVolume:
         """Increments of the counters of the mount, which take effect with the commit."""
         self.raise_generation: Callable[[Generation], bool] = lambda generation: False
         """`Volume.raise_generation`, which a commit calls if a mount has joined or left, or on request."""
-        self.has_new_items = False
-        """True if a node has committed changes of files since the last step of the generation."""
+        self.owes_step = False
+        """True if a node has committed changes of files since the last step of the generation, or a step has failed."""
         self._is_step_due = False
         # One tag for all steps: the retry of a commit that may have reached the disk must write the same generation.
         self._tag = secrets.randbits(GENERATION_TAG_BITS)
@@ -142,6 +142,7 @@ class ServerVolume:
         self.writer.write()
         super_block = self._next_super()
         if self._is_step_due or super_block.raw.mounted_clients != self.stable.raw.mounted_clients:
+            self.owes_step = True
             generation = super_block.generation.next(self._tag)
             if self.raise_generation(generation):
                 super_block.raw.id = generation.id
@@ -150,7 +151,7 @@ class ServerVolume:
         device.flush(since=self.failed_flushes)
         device.write(SUPER_OFFSET, data, durable=True)
         if super_block.generation != self.stable.generation:
-            self.has_new_items = False
+            self.owes_step = False
         self._is_step_due = False
         self.stable = super_block
         self.allocator.swap(clients)

@@ -60,6 +60,36 @@ async def test_a_snapshot_of_both_devices_is_refused(autojump_clock: MockClock, 
         await assert_refused(cluster, world, "/dev/meta: the leader writes to another metadata device")
 
 
+@pytest.mark.parametrize("is_snapshot", [False, True])
+async def test_a_writer_waits_until_the_leader_can_advance_the_generation(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, is_snapshot: bool
+) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise DeviceError("/dev/data", "writing: Input/output error", errno.EIO)
+
+    async with mounted(member=False) as cluster:
+        cluster.client.writes = True
+        monkeypatch.setattr(cluster.volume.volume.data, "write", fail)
+        if is_snapshot:
+            cluster.volume.data = snapshot().data
+        async with cluster.server(1, B, 5):
+            assert not await gets_lease(cluster)
+            assert "the leader cannot write to its data device" in cluster.client.waiting_for
+            monkeypatch.undo()
+            assert await gets_lease(cluster) != is_snapshot
+            assert cluster.client.refused.is_set() == is_snapshot
+
+
+async def test_a_new_node_is_not_recorded_while_the_data_device_of_the_leader_hangs(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The commit of its record would hang, and with it those of all other nodes."""
+    monkeypatch.setattr(World, "test_storage", lambda _: trio.sleep_forever())
+    async with mounted(member=False) as cluster, cluster.server(1, B, 5) as world:
+        assert not await gets_lease(cluster)
+        assert await world.volume.change(recorded_mounts) == []
+
+
 async def test_a_server_on_a_snapshot_gets_no_request(autojump_clock: MockClock) -> None:
     copy = snapshot()
     record_mount(copy.volume, US, member=False)
