@@ -19,7 +19,7 @@ NAMED_MAX = 20
 _ROOT = 0
 
 LockedFiles = Mapping[int, set[int]]
-"""By inode number, the users that have locked a file.  Root stands for users that are not known."""
+"""By inode number, the users that have locked a file.  The set is empty if Linux knows the holders."""
 
 
 class HoldingProcess(NamedTuple):
@@ -33,10 +33,10 @@ class HoldingProcess(NamedTuple):
 
 
 class _Job(NamedTuple):
-    """Signaled holder, with its process group and the users who have taken its locks."""
+    """Signaled holder, whether it leads its process group, and the users who have taken its locks."""
 
     holder: Process
-    group: int
+    leads_group: bool
     lockers: frozenset[int]
 
 
@@ -80,8 +80,11 @@ class LostLocks:
         found = {}
         for process in _all_processes() if locked else ():
             thread = processes.running_thread(process.pid)
-            inos = open_inodes(thread, self._device) | processes.mapped_inodes(thread, self._device)
+            opened = open_inodes(thread, self._device)
+            inos = {*opened.values(), *processes.mapped_inodes(thread, self._device)}
             lockers = frozenset(uid for ino in inos for uid in locked.get(ino, ()))
+            if not lockers and any(processes.shows_lock(thread, fd) for fd, ino in opened.items() if ino in locked):
+                lockers = frozenset(processes.users_of(process.pid))
             if lockers and _may_signal(lockers, process):
                 found[process] = lockers
         return found
@@ -92,7 +95,9 @@ class LostLocks:
         The offspring need not have the file open, as under `flock --close`, and still works under the lock.
         """
         holders = self._holders(locked)
-        self._jobs = [_Job(holder, processes.group_of(holder.pid), lockers) for holder, lockers in holders.items()]
+        self._jobs = [
+            _Job(holder, processes.group_of(holder.pid) == holder.pid, lockers) for holder, lockers in holders.items()
+        ]
         # before the signal: the children of a process that has exited are harder to find
         self._find_offspring()
         signaled = []
@@ -134,7 +139,7 @@ async def granted_locks(granted: Callable[[], Iterable[Lock]]) -> LockedFiles:
 async def local_locks(device: str, open_files: Callable[[], Iterable[int]]) -> LockedFiles:
     """Return the regular files on which Linux keeps a lock.  It would stay behind on the retired inode."""
     inos = await in_own_thread(partial(processes.locked_inodes, device))
-    return {ino: {_ROOT} for ino in inos.intersection(open_files())}
+    return {ino: set() for ino in inos.intersection(open_files())}
 
 
 async def lockable_files(open_files: Callable[[], Iterable[int]]) -> LockedFiles:
@@ -151,16 +156,13 @@ def holders_text(holders: list[HoldingProcess]) -> str:
 
 
 def _strays(jobs: list[_Job]) -> list[tuple[Process, _Job]]:
-    """Return the processes that were started in the group of a holder after it, and whose parent has exited."""
-    found = []
-    for process in _all_processes() if jobs else ():
-        group = processes.group_of(process.pid)
-        job = next((job for job in jobs if job.group == group != 0 and job.holder.start <= process.start), None)
-        if job is not None and process.pid != group:
-            parent = processes.parent_of(process.pid)
-            if processes.group_of(parent) != group or not processes.running_thread(parent):
-                found.append((process, job))
-    return found
+    """Return the processes in the groups that the holders lead, which includes those whose parent has exited.
+
+    The group of any other holder belongs to the script that has started it, and may contain unrelated programs.
+    """
+    leaders = {job.holder.pid: job for job in jobs if job.leads_group}
+    found = ((process, leaders.get(processes.group_of(process.pid))) for process in _all_processes() if leaders)
+    return [(process, job) for process, job in found if job is not None]
 
 
 def _all_processes() -> list[Process]:

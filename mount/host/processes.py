@@ -50,11 +50,6 @@ def group_of(pid: int) -> int:
         return 0
 
 
-def parent_of(pid: int) -> int:
-    """Return the PID of the parent of a process, 0 if there is none."""
-    return next(iter(_numbers(read_status(pid), b"PPid")), 0)
-
-
 def running_thread(pid: int) -> int:
     """Return a thread of a process that has not exited, 0 if there is none.
 
@@ -88,6 +83,11 @@ def locked_inodes(device: str) -> set[int]:
     """Return the inodes of the filesystem "MAJOR:MINOR" on which Linux keeps a file lock, or has a waiter for one."""
     found = _LOCK.findall(_read("/proc/locks"))
     return {int(ino) for major, minor, ino in found if _device(major, minor) == device}
+
+
+def shows_lock(tid: int, fd: int) -> bool:
+    """Return True if a process holds a file lock that Linux keeps through a descriptor."""
+    return _LOCK.search(_read(f"/proc/{tid}/fdinfo/{fd}")) is not None
 
 
 def _device(major: bytes, minor: bytes) -> str:

@@ -1,7 +1,7 @@
 """Threads of the host as /proc shows them: those that sleep uninterruptibly, and their system calls.
 
-A read of `syscall` waits for a thread that is preempted or in execve(2), so the event loop never makes one.  Nobody
-reads `fdinfo`: that of an epoll waits, even after SIGKILL, for a page fault of its user.
+A read of `syscall` waits for a thread that is preempted or in execve(2), so the event loop never makes one.  This
+module reads no `fdinfo`: that of an epoll waits, even after SIGKILL, for a page fault of its user.
 """
 
 from __future__ import annotations
@@ -167,12 +167,15 @@ def may_write(tid: int, ino: int) -> bool:
         return True
 
 
-def open_inodes(pid: int, device: str) -> set[int]:
-    """Return the files that a process has open on the filesystem "MAJOR:MINOR", as far as it can be seen.  Blocks."""
+def open_inodes(pid: int, device: str) -> dict[int, int]:
+    """Return {descriptor: inode number} for the files that a process has open on the filesystem "MAJOR:MINOR".
+
+    Empty if the process cannot be seen.  Blocks.
+    """
     with suppress(OSError):
-        files = (_file(pid, int(fd)) for fd in os.listdir(f"/proc/{pid}/fd"))
-        return {file.ino for file in files if f"{file.major}:{file.minor}" == device}
-    return set()
+        files = {int(fd): _file(pid, int(fd)) for fd in os.listdir(f"/proc/{pid}/fd")}
+        return {fd: file.ino for fd, file in files.items() if f"{file.major}:{file.minor}" == device}
+    return {}
 
 
 def all_threads() -> Iterator[tuple[int, int]]:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.mounted.cluster import Mount, at_once, wait_until
+from tests.mounted.cluster import Mount, at_once, is_running, wait_until
 from tests.mounted.hosts import Hosts
 from tests.mounted.test_leases import programs_on
 from tests.mounted.test_rejoining import FLOCK, QUICK, await_holders, await_rejoin, fence
@@ -152,6 +152,22 @@ def test_the_node_waits_for_background_jobs_of_a_signaled_holder(hosts: Hosts) -
         for pid in (detached, cleanup):
             os.kill(pid, signal.SIGKILL)
         await_rejoin(mount, rid)
+
+
+def test_the_signal_spares_other_programs(hosts: Hosts) -> None:
+    """One has the locked file open on a mount where Linux knows the holders, and one was started by the same script."""
+    healthy, mount = mounted(hosts, "ro", "lost_lock_signal=KILL")
+    path = mount.directory / "lock"
+    (healthy.directory / "lock").touch()
+    hosts.clusters[0].run("scoutfs", "sync", str(healthy.directory))
+    wait_until(path.exists, "the file")
+    script = 'flock --shared "$0" sh -c "echo 0; exec sleep 600" & (sleep 600 & echo $!)'
+    with programs_on(hosts) as start, job("sh", "-c", script, path) as (shell, first):
+        service = max(first, int(shell.stdout.readline()))
+        reader = start(path)
+        await_rejoin(mount, fence(hosts, 1))
+        assert is_running(service)
+        assert reader("os.pread(fd, 1, 0)") == "EIO"
 
 
 def test_the_node_waits_for_the_children_of_a_signaled_holder(hosts: Hosts) -> None:
