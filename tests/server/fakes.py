@@ -38,6 +38,7 @@ class FakeVolume:
     """New volume in memory with quorum blocks that tests set; a block may be an error."""
 
     metadata_path = "/dev/meta"
+    data_path = "/dev/data"
 
     def __init__(self, config: QuorumConfig) -> None:
         self.volume = memory_volume()
