@@ -120,6 +120,7 @@ def test_destructive_advice_begins_with_its_condition() -> None:
     advised = [
         (path.name, text[: found.end()])
         for path in sources
+        if path.name != "protocols.py"  # it only spells the commands, for messages that have their own conditions
         for text in _statements(ast.parse(path.read_text()))
         for found in DESTRUCTIVE.finditer(text.partition("examples:")[0])
     ]

@@ -91,9 +91,9 @@ async def test_a_mount_that_cannot_write_is_fenced_and_its_lock_is_granted(secon
 @pytest.mark.parametrize("fault", ["hangs", "fails"])
 async def test_the_holder_of_a_lock_is_not_blamed_for_the_storage_of_the_leader(fault: str, autojump_clock: MockClock):
     async with serving() as world:
+        holder, _ = await contended(world)
         world.storage_hangs = fault == "hangs"
         world.storage_error = ScoutfsError("meta: Input/output error", errno.EIO)
-        holder, _ = await contended(world)
         async with reporting(holder, lambda: 0):
             await trio.sleep(REVOKE_WARNING + 2)
         assert world.log.has("this host's storage is failing or hung, and other nodes are waiting for a lock")
