@@ -404,7 +404,9 @@ class Cluster:
         # processes that no signal has ended get errors now
         for process in self._started:
             process.communicate(timeout=10)
-        for device in self._loops:
+        while self._loops:
+            # only once: afterwards the number may belong to another test
+            device = self._loops.pop(0)
             subprocess.run(["losetup", "--detach", device], check=False, timeout=30, capture_output=True)
         assert self.mounted() == []
 

@@ -47,16 +47,17 @@ def test_a_connection_is_aborted(directory: str):
 
 def test_the_next_mount_with_the_same_number_is_not_aborted(directory: str):
     fuse, device = attached(directory)
-    with open_abort(device) as abort:
-        for _ in range(100):
+    for _ in range(100):
+        with open_abort(device) as abort:
             syscalls.detach(directory)
             os.close(fuse)
-            # the kernel reuses the lowest free number, but other tests mount too
-            fuse, number = attached(directory)
-            if number == device:
+            # The kernel reuses the lowest free number.  Another test may take that one, or free a lower one for good.
+            earlier = device
+            fuse, device = attached(directory)
+            if device == earlier:
+                abort.write(b"1")
                 break
-        assert number == device
-        abort.write(b"1")
+    assert device == earlier
     assert os.read(fuse, 1 << 17)
     os.close(fuse)
 

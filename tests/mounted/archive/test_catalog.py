@@ -56,6 +56,7 @@ def test_a_restored_volume_equals_the_old_one_and_owns_the_archive_after_adopt(c
     for action in ("release", "collect"):
         assert "archive adopt" in new.refusal(action, new.root)
     path, data = old.file("later", action="release")
+    await_catalog(old)  # adopt fails if the old volume adds a catalog at the same moment
     assert "is newer" in new.refusal("adopt", new.root)
     new.archive("adopt", "--force", new.root)
     new.file("own", action="release")
