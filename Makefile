@@ -92,7 +92,7 @@ deb: ## Build a Debian package into dist/, for this host's release
 test-deb: deb ## Install the Debian package in a new chroot, use a volume there, and purge it (root, a few minutes)
 	@scripts/packages/test-deb
 
-test-hosts: $(ready) deb ## Inject faults into virtual hosts on iSCSI and NVMe targets (root, 40 minutes); ARGS="-k freeze" selects tests
+test-hosts: $(ready) deb ## Inject faults into virtual hosts on iSCSI and NVMe targets (root, an hour); ARGS="-k freeze" selects tests
 	@scripts/test-hosts $(ARGS)
 
 test-preempt: $(ready) ## Check coherence on a preemptible kernel, emulated by QEMU (root); ARGS go to pytest
