@@ -5,18 +5,19 @@ from __future__ import annotations
 import errno
 import os
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from scoutfs.api import ScoutfsError
 from scoutfs.archive import catalog, marks
 from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
+from scoutfs.archive.lock_files import PACKS, RECORDS
 from scoutfs.archive.marks import ArchiveState
 from scoutfs.archive.policy import Policy
-from scoutfs.archive.scanner import Scanner
+from scoutfs.archive.scanner import FileMarker, Scanner, readable_files
 from scoutfs.archive.targets import MARKER, ObjectExists, Target, TargetError
-from scoutfs.archive.volume import PACKS, RECORDS, ArchivedVolume, open_target
+from scoutfs.archive.volume import ArchivedVolume, open_target
 
 
 def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bool = False) -> None:
@@ -81,12 +82,23 @@ def adopt(volume: ArchivedVolume, *, force: bool = False) -> None:
 
 
 def set_rule(volume: ArchivedVolume, inos: Sequence[int], rule: bytes | None) -> None:
-    """Pin or skip files and trees; None removes their rules."""
+    """Pin or skip files and trees; None removes their rules.
+
+    The rule holds at once, since each copy and release looks it up.  The marks of the files below a directory follow
+    with `update_marks`, or when the service comes across them.
+    """
     with volume.locked(RECORDS):
-        policy = volume.policy
         for ino in inos:
             volume.set_hidden(ino, {marks.RULE: rule})
-        volume.set_policy(policy._replace(generation=policy.generation + 1))
+        volume.sync()
+
+
+def update_marks(volume: ArchivedVolume, inos: Iterable[int]) -> None:
+    """Move files to the queues and totals that their rules demand."""
+    volume.refresh()
+    marker = FileMarker(volume)
+    for file in readable_files(volume, inos):
+        marker.mark(file)
 
 
 def _contents(target: Target) -> set[tuple[str, int]]:

@@ -18,10 +18,11 @@ from typing import NamedTuple, TypeVar
 from scoutfs.api import rule_text
 from scoutfs.archive import rows
 from scoutfs.archive.contents import ATTEMPTS
+from scoutfs.archive.lock_files import RECORDS
 from scoutfs.archive.rows import CatalogHeader, CatalogRow, DamagedCatalog
 from scoutfs.archive.scanner import ChangeFeed, skipping_damage
 from scoutfs.archive.targets import NoSuchObject, ObjectExists, StoredObject, Target, TargetError
-from scoutfs.archive.volume import RECORDS, ArchivedVolume
+from scoutfs.archive.volume import ArchivedVolume
 
 ROWS_MAX = 5000
 """Number of changed inodes in one object."""
@@ -71,6 +72,8 @@ def owned_head(volume: ArchivedVolume) -> CatalogHead:
     head, target = CatalogHead(**volume.note("head")), volume.target
     if not head.volume:
         raise TargetError(READS_ONLY, errno.EROFS)
+    if not volume.policy.fsid:
+        volume.set_policy(volume.policy)  # from now on version 0.2.0 refuses to work on this archive
     last = max(objects(target, head.number), default=0)
     if head.token and last == head.number + 1 and read(target, last)[0].token == head.token:
         head = head._replace(number=last, token="")
@@ -98,7 +101,10 @@ def append(volume: ArchivedVolume, new: Iterable[CatalogRow], full_after: Catalo
         volume.sync()
         base = full_after.number + 1 if full_after and full_after.volume == head.volume else 0
         head = head._replace(number=head.number + 1, base=max(base, head.base))
-        data = rows.build_lines([CatalogHeader(*head, volume.policy.build().decode(), rules)]) + body
+        data = (
+            rows.build_lines([CatalogHeader(*head, volume.policy.build().decode(), rules, int(volume.clock.now()))])
+            + body
+        )
         with suppress(ObjectExists):  # a put of the previous holder has arrived late, or this one was repeated
             volume.target.put(name := rows.object_name(head.number), [data])
             volume.set_note("head", **head._replace(token="")._asdict())

@@ -18,10 +18,11 @@ from typing import NamedTuple
 from scoutfs.api import ScoutfsError
 from scoutfs.archive import catalog, copier, packs
 from scoutfs.archive.catalog import CatalogKeeper
+from scoutfs.archive.lock_files import PACKS, RECORDS
 from scoutfs.archive.policy import DAY
 from scoutfs.archive.rows import DamagedCatalog
 from scoutfs.archive.targets import ColdObject, Target, TargetError
-from scoutfs.archive.volume import PACKS, RECORDS, ArchivedVolume
+from scoutfs.archive.volume import ArchivedVolume
 
 GRACE = DAY
 """Seconds between the condemnation and the deletion of a pack."""

@@ -15,12 +15,13 @@ from typing import IO
 from scoutfs.api import Description, ScoutfsError
 from scoutfs.archive import catalog, marks, packs
 from scoutfs.archive.contents import FileChanged, FileContents, OnlineContents, PackReader, checksummed
+from scoutfs.archive.lock_files import PACKS, RECORDS
 from scoutfs.archive.marks import ArchiveState
 from scoutfs.archive.packs import BLOCK_SIZE, LINE_SIZE, PIECE_SIZE, CopyRecord
 from scoutfs.archive.rows import CatalogRow, to_text
 from scoutfs.archive.scanner import FileMarker, skipping_damage
 from scoutfs.archive.targets import ObjectExists, Target, TargetError
-from scoutfs.archive.volume import GONE, PACKS, RECORDS, ArchivedVolume
+from scoutfs.archive.volume import GONE, ArchivedVolume
 
 PACK_SIZE, FILES_MAX = 256 << 20, 5000
 """Bytes and files after which a pack is closed.  A larger file has a pack of its own."""
@@ -170,7 +171,7 @@ class _Pack:
         identity = inode.size, inode.data_version, inode.data_seq, inode.mtime
         self._records[inode.ino] = CopyRecord(
             self._volume.target.archive, self.name, digest.hexdigest(), *place, *identity
-        )
+        ).bound(self._volume.fsid, inode)
 
 
 def _upload(target: Target, pack: str, stream: Iterator[bytes]) -> None:

@@ -8,9 +8,9 @@ from itertools import chain, groupby
 from typing import NamedTuple
 
 from scoutfs.archive import catalog
+from scoutfs.archive.lock_files import ROOT_INO
 from scoutfs.archive.rows import CatalogRow, DamagedCatalog, to_bytes
 from scoutfs.archive.targets import Target
-from scoutfs.archive.volume import ROOT_INO
 from scoutfs.host.sorter import sorted_values
 
 Names = tuple[bytes, ...]

@@ -21,7 +21,11 @@ END = bytes(2 * tarfile.BLOCKSIZE)
 Segment = tuple[int, int]
 """First byte of a part of a file, and the byte after it."""
 
-_RECORD = re.compile(rb"([0-9a-f]{16}) ([0-9a-f]{32}) ([0-9a-f]{64})((?: [0-9]{1,20}){7} -?[0-9]{1,30})")
+_RECORD = re.compile(
+    rb"(?P<names>[0-9a-f]{16} [0-9a-f]{32} [0-9a-f]{64})"
+    rb"(?P<numbers>(?: [0-9]{1,20}){7} -?[0-9]{1,30})"
+    rb"(?: (?P<fsid>[0-9a-f]{16}) (?P<ino>[0-9]{1,20}))?"
+)
 
 
 class CopyRecord(NamedTuple):
@@ -31,6 +35,7 @@ class CopyRecord(NamedTuple):
     offset, stored: position in the pack and length of its data, without holes
     list_offset, pieces: position in the pack and number of lines of its list
     size, version, data_seq, mtime: those of the file when it was copied
+    fsid, ino: volume and inode on which alone the record counts; empty and 0 in a record of version 0.2.0
     """
 
     archive: str
@@ -44,21 +49,38 @@ class CopyRecord(NamedTuple):
     version: int
     data_seq: int
     mtime: int
+    fsid: str = ""
+    ino: int = 0
 
     @classmethod
     def parse(cls, data: bytes) -> CopyRecord | None:
         """Decode a record; None if it is not valid."""
         found = _RECORD.fullmatch(data)
-        return cls._make([*map(bytes.decode, found.groups()[:3]), *map(int, found[4].split())]) if found else None
+        if found is None:
+            return None
+        names = found["names"].decode().split()
+        numbers = map(int, found["numbers"].split())
+        fsid = (found["fsid"] or b"").decode()
+        return cls._make([*names, *numbers, fsid, int(found["ino"] or 0)])
 
     def build(self) -> bytes:
         """Encode the record."""
-        return " ".join(map(str, self)).encode()
+        words = self if self.fsid else self[:-2]
+        return " ".join(map(str, words)).encode()
+
+    def bound(self, fsid: str, inode: Inode) -> CopyRecord:
+        """Return the record for an inode that has the contents of this copy, on the volume `fsid`."""
+        return self._replace(version=inode.data_version, data_seq=inode.data_seq, fsid=fsid, ino=inode.ino)
 
     def objects(self) -> list[str]:
         """Return the names of the objects that the copy needs."""
-        last = (self.list_offset + self.pieces * LINE_SIZE) // OBJECT_SIZE
-        return [object_name(self.pack, number) for number in range(self.offset // OBJECT_SIZE, last + 1)]
+        return list(self.least_sizes())
+
+    def least_sizes(self) -> dict[str, int]:
+        """Return the bytes that each object of the copy must have at least, by its name."""
+        end = self.list_offset + self.pieces * LINE_SIZE
+        numbers = range(self.offset // OBJECT_SIZE, end // OBJECT_SIZE + 1)
+        return {object_name(self.pack, number): min(end - number * OBJECT_SIZE, OBJECT_SIZE) for number in numbers}
 
 
 class Checksum(NamedTuple):

@@ -14,6 +14,8 @@ XATTR = b"scoutfs.hide.archive.policy"
 DAY = 86400
 
 DURATION = MappingProxyType({"s": 1, "m": 60, "h": 3600, "d": DAY})
+_LONG_DURATION = MappingProxyType({"s": 1, "h": 3600, "d": DAY})
+"""Units of a time for which `m` could be meant as months."""
 SIZE = MappingProxyType({"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40, "P": 1 << 50})
 _PERCENT = MappingProxyType({"%": 1})
 _UNITS = MappingProxyType(
@@ -24,7 +26,8 @@ _UNITS = MappingProxyType(
         "release-above": _PERCENT,
         "release-to": _PERCENT,
         "release-min-size": SIZE,
-        "keep-deleted": DURATION,
+        "keep-deleted": _LONG_DURATION,
+        "scrub": _PERCENT,
     }
 )
 
@@ -33,7 +36,9 @@ class Policy(NamedTuple):
     """Settings of an archive, in seconds, percent of the data device, and bytes.
 
     archive: random name, which the marker of the target has too
-    generation: changes with `pin` and `skip`, so that all files are looked at again
+    scrub: percent of the stored data that each audit reads
+    fsid: volume to which the policy belongs; empty in a policy of version 0.2.0
+    hold: reason why nothing may be deleted from the archive; empty for none
     """
 
     archive: str
@@ -44,13 +49,17 @@ class Policy(NamedTuple):
     release_to: int = 70
     release_min_size: int = 64 << 10
     keep_deleted: int = 30 * DAY
-    generation: int = 0
+    scrub: int = 2
+    fsid: str = ""
+    hold: str = ""
 
     @classmethod
     def parse(cls, data: bytes | str) -> Policy:
         """Decode a policy.  Raises ScoutfsError."""
         try:
-            found = cls(**json.loads(data))
+            fields = dict(json.loads(data))
+            fields.pop("generation", None)  # written by version 0.2.0
+            found = cls(**fields)
             if list(map(type, found)) == list(map(type, cls("", ""))):
                 return found
         except (ValueError, TypeError):
@@ -60,6 +69,10 @@ class Policy(NamedTuple):
     def build(self) -> bytes:
         """Encode the policy."""
         return json.dumps(self._asdict()).encode()
+
+    def belongs_to(self, fsid: str) -> bool:
+        """Return False if the policy was copied from another volume than `fsid`."""
+        return self.fsid in ("", fsid)
 
     def settings(self) -> dict[str, str]:
         """Return the settings as `changed` takes them."""
@@ -73,11 +86,15 @@ class Policy(NamedTuple):
             name, equals, text = setting.partition("=")
             if name not in _UNITS or not equals:
                 raise ScoutfsError(f"'{setting}' is not NAME=VALUE with one of the names {', '.join(_UNITS)}")
+            if name == "keep-deleted" and re.fullmatch(r"[0-9.]+[mM]", text):
+                raise ScoutfsError(f"'{setting}' could mean minutes or months: use days or hours, such as 180d or 12h")
             fields[name.replace("-", "_")] = parse_amount(text, units) if (units := _UNITS[name]) else text
         found = Policy(**fields)
         if not found.release_to <= found.release_above <= 100:
             text = f"release-to={found.release_to}% must not exceed release-above={found.release_above}%"
             raise ScoutfsError(f"{text}, and that must not exceed 100%")
+        if found.scrub > 100:
+            raise ScoutfsError(f"scrub={found.scrub}% must not exceed 100%")
         return found
 
 

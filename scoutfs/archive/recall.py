@@ -11,11 +11,12 @@ from scoutfs.api import Inode, ScoutfsError
 from scoutfs.archive import catalog, marks, packs, space
 from scoutfs.archive.contents import NO_COPY, BadCopy, FileChanged, PackReader, StoredCopy
 from scoutfs.archive.copier import Outcome, Progress
+from scoutfs.archive.lock_files import SPACE
 from scoutfs.archive.packs import BLOCK_SIZE, PIECE_SIZE, Segment
 from scoutfs.archive.releaser import SORTED_MAX, in_pack_order, outcome_of
 from scoutfs.archive.scanner import FileMarker
 from scoutfs.archive.targets import ColdObject
-from scoutfs.archive.volume import SPACE, ArchivedVolume
+from scoutfs.archive.volume import ArchivedVolume
 
 STEP = 8 * PIECE_SIZE
 """Bytes after which a recall turns to the block that is waited for by then."""
@@ -63,8 +64,8 @@ def recall(
         if isinstance(error, BadCopy):
             FileMarker(volume).mark(now, marks.failed(now, error))
         raise
-    if marks.failure(file):
-        FileMarker(volume).mark(volume.describe(ino) or file, {marks.FAILURE: None})
+    # The mark RELEASED must go now, even if no service runs: the next write makes the record stale.
+    FileMarker(volume).mark(volume.describe(ino) or file, {marks.FAILURE: None} if marks.failure(file) else {})
 
 
 def _punch_holes(volume: ArchivedVolume, inode: Inode, copy: StoredCopy) -> None:

@@ -20,11 +20,12 @@ from scoutfs.api import Description, ScoutfsError
 from scoutfs.archive import catalog, marks, packs
 from scoutfs.archive.contents import NO_COPY, BadCopy, FileChanged, OnlineContents, PackReader, checksummed
 from scoutfs.archive.copier import Outcome, Progress
+from scoutfs.archive.lock_files import RECORDS
 from scoutfs.archive.marks import PIN
 from scoutfs.archive.packs import BLOCK_SIZE, CopyRecord
 from scoutfs.archive.scanner import FileMarker, skipping_damage
 from scoutfs.archive.targets import ColdObject, TargetError, UnreadableObject
-from scoutfs.archive.volume import RECORDS, ArchivedVolume
+from scoutfs.archive.volume import ArchivedVolume
 from scoutfs.host.quoting import shell_quoted, shown
 
 TURN = 1.0

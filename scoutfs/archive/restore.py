@@ -18,10 +18,11 @@ from scoutfs.api import ScoutfsError, parse_rule
 from scoutfs.archive import catalog, history, marks
 from scoutfs.archive.catalog import CatalogHead
 from scoutfs.archive.history import CatalogFile, Names
+from scoutfs.archive.lock_files import FOLDER, PACKS
 from scoutfs.archive.policy import Policy
 from scoutfs.archive.rows import CatalogHeader, CatalogRow, DamagedCatalog, to_bytes
 from scoutfs.archive.targets import MARKER, Target
-from scoutfs.archive.volume import FOLDER, PACKS, ArchivedVolume, open_target
+from scoutfs.archive.volume import ArchivedVolume, open_target
 
 Report = Callable[[Names, str], None]
 """Callback for each path, with its problem or an empty text."""
@@ -179,7 +180,7 @@ class _Builder:
             if row.size and (record := row.copy):
                 self._volume.set_attributes(ino, size=row.size, data_version=record.version, size_offline=True)
                 new = self._volume.describe(ino)
-                record = record._replace(data_seq=new.inode.data_seq if new else 0)
+                record = record.bound(self._volume.fsid, new.inode) if new else record
                 self._volume.set_hidden(ino, {marks.RECORD: record.build()})
             self._apply(fd, row)
             os.link(_path_of(fd), name, dst_dir_fd=parent)

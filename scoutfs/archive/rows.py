@@ -16,9 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 from scoutfs.api import Description, ScoutfsError
 from scoutfs.archive import marks
 from scoutfs.archive.packs import CopyRecord
-from scoutfs.archive.policy import XATTR, Policy
-
-_NOT_STORED = marks.RECORD, marks.FAILURE, marks.REQUEST, XATTR
+from scoutfs.archive.policy import Policy
 
 
 class DamagedCatalog(ScoutfsError):
@@ -34,6 +32,7 @@ class CatalogHeader(NamedTuple):
     base: first object that is needed with this one to restore the volume; 0 while there is no complete catalog
     volume: random name for the inode numbers of the rows
     token: random number by which the volume recognizes its own object
+    time: seconds since 1970 by the clock of the host, 0 in an object of version 0.2.0
     """
 
     number: int = 0
@@ -42,6 +41,7 @@ class CatalogHeader(NamedTuple):
     token: str = ""
     policy: str = ""
     quota_rules: list[str] = []
+    time: int = 0
 
 
 class CatalogRow(NamedTuple):
@@ -75,7 +75,10 @@ class CatalogRow(NamedTuple):
     def of(cls, file: Description, policy: Policy) -> CatalogRow:
         """Return the row of an inode."""
         inode = file.inode
-        kept = (name for name in file.xattrs if not marks.is_mark(name) and name not in _NOT_STORED)
+        record = file.xattrs.get(marks.RECORD, b"")
+        if CopyRecord.parse(record) and not marks.own_record(file, policy):
+            record = b""  # it has come with a duplicate, and a restore would return the bytes of another file
+        kept = (name for name in file.xattrs if name == marks.RULE or not marks.is_own(name))
         return cls(
             **{name: getattr(inode, name) for name in cls._fields if name != "rdev" and hasattr(inode, name)},
             rdev=inode.device_number,
@@ -84,7 +87,7 @@ class CatalogRow(NamedTuple):
             target=to_text(file.target),
             xattrs={to_text(name): b64encode(file.xattrs[name]).decode() for name in kept},
             lacks_xattrs=file.lacks_xattrs,
-            record=to_text(file.xattrs.get(marks.RECORD, b"")),
+            record=to_text(record),
             is_current=marks.current_record(file, policy) is not None,
         )
 

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import errno
 import logging
-import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
 from itertools import dropwhile
@@ -18,8 +17,9 @@ from typing import NamedTuple
 
 from scoutfs.api import Description, MountedVolume, ScoutfsError
 from scoutfs.archive import marks, quotas
+from scoutfs.archive.lock_files import ROOT_INO
 from scoutfs.archive.marks import PIN, RULE, SKIP, ArchiveState
-from scoutfs.archive.volume import GONE, ROOT_INO, ArchivedVolume
+from scoutfs.archive.volume import GONE, ArchivedVolume
 
 DEPTH_MAX = 2048
 """Number of directories above a file that are followed: as many as a path can have."""
@@ -101,9 +101,11 @@ class FileMarker(Ancestry):
 
     def __init__(self, volume: ArchivedVolume) -> None:
         super().__init__(volume)
-        self._archived, self._kinds, policy = volume, quotas.counted_kinds(volume), volume.stored_policy
-        self.basis = [self._kinds, policy and [policy.archive, policy.release_min_size, policy.generation]]
-        """Settings on which marks depend."""
+        self._archived = volume
+        self._kinds = quotas.counted_kinds(volume)
+        policy = volume.stored_policy
+        self.basis = [self._kinds, policy and [policy.archive, policy.release_min_size]]
+        """Settings on which the marks of all files depend."""
 
     def state(self, file: Description) -> ArchiveState:
         """Return the state of a file."""
@@ -120,7 +122,7 @@ class FileMarker(Ancestry):
         changed, policy = file._replace(xattrs=xattrs), self._archived.stored_policy
         wanted = quotas.quota_marks(self._volume, changed, self._kinds)
         if policy and file.inode.is_regular:
-            wanted |= marks.archive_marks(changed, policy, self.rule(changed), int(time.time()))
+            wanted |= marks.archive_marks(changed, policy, self.rule(changed), int(self._archived.clock.now()))
         try:
             if new := marks.differences(file.xattrs, {**wanted, **changes}):
                 self._volume.set_hidden(file.inode.ino, new, file.inode.data_version if changes else 0)
@@ -136,29 +138,52 @@ class Scanner:
 
     def __init__(self, volume: ArchivedVolume) -> None:
         note = volume.note("scan")
-        self._volume, self._basis, self._saved_at = volume, note.get("basis"), float("-inf")
-        self._feed, self._caught_up_at = ChangeFeed(volume, note.get("cursor", -1)), note.get("time", 0)
+        self._volume = volume
+        self._basis = note.get("basis")
+        self._feed = ChangeFeed(volume, note.get("cursor", -1))
+        self._caught_up_at = note.get("time", 0)
+        self._saved_at = float("-inf")
 
     def run(self) -> None:
         """Make one pass, and commit its marks."""
-        volume, has_marked = self._volume, False
+        volume = self._volume
         volume.refresh()
-        if (marker := FileMarker(volume)).basis != self._basis:
-            self._basis, self._feed, self._caught_up_at = marker.basis, ChangeFeed(volume), 0
+        marker = FileMarker(volume)
+        if marker.basis != self._basis:
+            self._basis = marker.basis
+            self._feed = ChangeFeed(volume)
+            self._caught_up_at = 0
+        has_marked = False
         for inos in self._feed.poll():
-            for ino in inos:
-                with skipping_damage(volume, ino):
-                    if file := volume.describe(ino, committed=True):
-                        has_marked |= marker.mark(file)
-            if time.monotonic() - self._saved_at > SAVE_INTERVAL:
+            for file in readable_files(volume, inos):
+                with skipping_damage(volume, file.inode.ino):
+                    has_marked |= marker.mark(file)
+            if volume.clock.uptime() - self._saved_at > SAVE_INTERVAL:
                 self._save(self._caught_up_at)
-        if has_marked or abs(time.time() - self._caught_up_at) > SAVE_INTERVAL:
-            self._save(time.time())
+        now = volume.clock.now()
+        if has_marked or abs(now - self._caught_up_at) > SAVE_INTERVAL:
+            self._save(now)
             volume.sync()
 
     def _save(self, caught_up_at: float) -> None:
         self._volume.set_note("scan", basis=self._basis, cursor=self._feed.cursor, time=caught_up_at)
-        self._saved_at, self._caught_up_at = time.monotonic(), caught_up_at
+        self._saved_at = self._volume.clock.uptime()
+        self._caught_up_at = caught_up_at
+
+
+def readable_files(volume: ArchivedVolume, inos: Iterable[int]) -> Iterator[Description]:
+    """Yield the committed descriptions of those inodes that exist; a damaged one is logged and left out."""
+    for ino, found in volume.describe_all(inos):
+        if isinstance(found, ScoutfsError):
+            report_damage(volume, ino, found)
+        elif found is not None:
+            yield found
+
+
+def report_damage(volume: ArchivedVolume, ino: int, error: ScoutfsError) -> None:
+    """Log that an inode cannot be read.  Raises ScoutfsError if the fault is not that of this inode."""
+    volume.refresh()
+    _log.warning("%s: inode %d was skipped: %s", volume.name, ino, error)
 
 
 @contextmanager
@@ -169,5 +194,4 @@ def skipping_damage(volume: ArchivedVolume, ino: int) -> Iterator[None]:
     except ScoutfsError as error:
         if error.errno != errno.EIO:
             raise
-        volume.refresh()  # fails if the fault is not that of this inode
-        _log.warning("%s: inode %d was skipped: %s", volume.name, ino, error)
+        report_damage(volume, ino, error)

@@ -24,10 +24,11 @@ from scoutfs.api import MountedVolume, ScoutfsError
 from scoutfs.archive import catalog, collector, marks, quotas, recall, space, status
 from scoutfs.archive.catalog import CatalogKeeper
 from scoutfs.archive.copier import FILES_MAX
+from scoutfs.archive.lock_files import SERVICE
 from scoutfs.archive.marks import WorkQueue
 from scoutfs.archive.policy import DAY
 from scoutfs.archive.scanner import FileMarker, Scanner, skipping_damage
-from scoutfs.archive.volume import SERVICE, ArchivedVolume, read_policy
+from scoutfs.archive.volume import ArchivedVolume, read_fsid, read_policy
 from scoutfs.archive.waiters import RECALLS_MAX, WaiterService
 from scoutfs.host import linux, mount_table
 
@@ -86,7 +87,7 @@ def _open_when_needed(directory: str) -> ArchivedVolume:
     while True:
         try:
             with MountedVolume(root, directory) as volume:
-                if read_policy(volume) or quotas.own_rules(volume):
+                if read_policy(volume, read_fsid(root)) or quotas.own_rules(volume):
                     return ArchivedVolume(root, directory)
         except (ScoutfsError, OSError) as error:
             if reported != (reported := str(error)):

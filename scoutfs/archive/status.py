@@ -13,13 +13,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from scoutfs.api import Description, MountedVolume
-from scoutfs.archive import marks, quotas
+from scoutfs.archive import lock_files, marks, quotas
 from scoutfs.archive.catalog import READS_ONLY
 from scoutfs.archive.contents import NO_COPY
+from scoutfs.archive.lock_files import RECORDS
 from scoutfs.archive.marks import ArchiveState, WorkQueue
 from scoutfs.archive.policy import Policy
 from scoutfs.archive.scanner import Ancestry
-from scoutfs.archive.volume import FOLDER, RECORDS, read_note, read_policy
+from scoutfs.archive.volume import read_fsid, read_note, read_policy
 from scoutfs.host.paths import run_directory
 
 SILENT_AFTER, LOCAL_SILENT_AFTER = 120.0, 10.0
@@ -91,10 +92,13 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
     others: further mounts of the volume on this host
     """
     with MountedVolume(root) as volume:
-        if (policy := read_policy(volume)) is None and not quotas.own_rules(volume):
+        fsid = read_fsid(root)
+        if (policy := read_policy(volume, fsid)) is None and not quotas.own_rules(volume):
             return None
         names = "service", "catalog", "scan", "head", "collect", "restore"
-        service, catalog, scan, head, collect, restore = (read_note(Path(root, FOLDER, RECORDS), it) for it in names)
+        numbers = lock_files.find(volume, Path(root), fsid)
+        records = volume.describe(numbers[RECORDS]) if numbers else None
+        service, catalog, scan, head, collect, restore = (read_note(records, fsid, it) for it in names)
         totals = {total.name[1]: total for total in volume.totals(marks.TOTALS)}
         by_state = {state.name.lower(): totals.get(state) for state in ArchiveState if state}
         ancestry, now = Ancestry(volume), time.time()

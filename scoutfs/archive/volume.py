@@ -11,31 +11,32 @@ import fcntl
 import importlib
 import json
 import os
+import struct
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
-from scoutfs.api import MountedVolume, ScoutfsError
+from scoutfs.api import Description, MountedVolume, ScoutfsError
+from scoutfs.archive import lock_files
+from scoutfs.archive.clock import HostClock
+from scoutfs.archive.lock_files import FOLDER, PACKS, RECORDS, ROOT_INO
+from scoutfs.archive.marks import PREFIX
 from scoutfs.archive.policy import XATTR, Policy
 from scoutfs.archive.targets import DirectoryTarget, Target, TargetError
 
-ROOT_INO = 1
-FOLDER = ".scoutfs-archive"
-LOCKS = SERVICE, SPACE, PACKS, RECORDS = "service", "space", "packs", "records"
-"""Lock files, in the order in which they are taken:
-
-service: held by the service that does the background work
-space: held to free space for a waiter
-packs: held while a pack has no row in the catalog yet, and to collect packs
-records: held to change a record, the catalog or the policy, and to release a file
-"""
 EXTRAS = "/opt/scoutfs-extras"
 """Place for boto3, which our packages cannot include because of its licence."""
 GONE = errno.ENOENT, errno.ESTALE
 """Errors for a file that was deleted or changed meanwhile."""
+
+_HOLDER = "holder"
+"""Field of every note that names the volume and the inode on which it was written."""
+_UPLOAD_NUMBERS = 1 << 62
+_FLOCK = struct.Struct("hhqqi4x")
+"""`struct flock` of Linux: type, whence, start, length and PID."""
 
 
 class ArchivedVolume(MountedVolume):
@@ -45,10 +46,16 @@ class ArchivedVolume(MountedVolume):
     """
 
     def __init__(self, root: str, name: str = "", on_wait: Callable[[], None] = lambda: None) -> None:
-        self.root, self.name, self._on_wait = Path(root), name or root, on_wait
-        self._locks = _lock_files(self.root, self.name)
-        self.own_inos = {*self._locks.values(), (self.root / FOLDER).lstat().st_ino}
-        super().__init__(self.root / FOLDER / RECORDS, self.name)
+        self.root = Path(root)
+        self.name = name or root
+        self.fsid = read_fsid(root)
+        self.clock = HostClock()
+        self._on_wait = on_wait
+        with MountedVolume(root, self.name) as whole:
+            self._lock_files = lock_files.provide(whole, self.root, self.name, self.fsid)
+            with open(whole.open(self._lock_files[RECORDS]), "rb") as records:
+                super().__init__(f"/proc/self/fd/{records.fileno()}", self.name)
+        self.own_inos = set(self._lock_files.values())
         self.has_cluster_locks = "local_lock" not in (self.root / ".scoutfs/options").read_text().strip().split(",")
         self._target: tuple[tuple[str, ...], Target] | None = None
         self._opening = threading.Lock()
@@ -64,7 +71,7 @@ class ArchivedVolume(MountedVolume):
 
     def refresh(self) -> None:
         """Make committed descriptions show all commits so far, and read the policy again."""
-        self.stored_policy = read_policy(self)
+        self.stored_policy = read_policy(self, self.fsid)
 
     @property
     def policy(self) -> Policy:
@@ -74,8 +81,8 @@ class ArchivedVolume(MountedVolume):
         return self.stored_policy
 
     def set_policy(self, policy: Policy) -> None:
-        """Store a policy; the caller holds `RECORDS`."""
-        self.set_hidden(ROOT_INO, {XATTR: policy.build()})
+        """Store a policy as that of this volume; the caller holds `RECORDS`."""
+        self.set_hidden(ROOT_INO, {XATTR: policy._replace(fsid=self.fsid).build()})
         self.sync()
         self.refresh()
 
@@ -91,9 +98,7 @@ class ArchivedVolume(MountedVolume):
     @contextmanager
     def locked(self, name: str) -> Iterator[None]:
         """Hold one of `LOCKS` against all other threads and hosts."""
-        if not self.has_cluster_locks:
-            raise ScoutfsError(f"{self.name} is mounted with local_lock: use another host", errno.ENOLCK)
-        with open(self.open(self._locks[name]), "rb", buffering=0) as file:
+        with self._lock_file(name) as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -102,13 +107,57 @@ class ArchivedVolume(MountedVolume):
             self.refresh()
             yield
 
+    @contextmanager
+    def uploading(self, pack: str) -> Iterator[None]:
+        """Tell all hosts that a pack is being written, and so has no row in the catalog yet.  This never waits."""
+        with self._lock_file(PACKS) as file:
+            _range_lock(file, fcntl.F_OFD_SETLK, fcntl.F_RDLCK, upload_number(pack), 1)
+            self.refresh()
+            yield
+
+    def uploads(self) -> set[int]:
+        """Return the `upload_number` of each pack that is being written during all of this call, and maybe others."""
+        found = set[int]()
+        unsearched = [range(_UPLOAD_NUMBERS)]
+        with self._lock_file(PACKS) as file:
+            while unsearched:
+                part = unsearched.pop()
+                kind, start = _range_lock(file, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, part.start, len(part))
+                if kind == fcntl.F_UNLCK:
+                    continue
+                if start not in part:
+                    text = f"another program has locked {self.name}/{FOLDER}/{PACKS}: see scoutfs locks DIR"
+                    raise ScoutfsError(text, errno.EBUSY)
+                found.add(start)
+                unsearched += filter(None, [range(part.start, start), range(start + 1, part.stop)])
+        return found
+
     def note(self, name: str) -> dict[str, Any]:
         """Return what `set_note` has stored on any host."""
-        return read_note(self.fileno(), name)
+        return read_note(self.describe(self._lock_files[RECORDS]), self.fsid, name)
 
     def set_note(self, name: str, **fields: Any) -> None:
         """Replace a note; `sync` makes it durable."""
-        self.set_hidden(self._locks[RECORDS], {f"scoutfs.hide.archive.{name}".encode(): json.dumps(fields).encode()})
+        ino = self._lock_files[RECORDS]
+        value = json.dumps(fields | {_HOLDER: [self.fsid, ino]})
+        self.set_hidden(ino, {PREFIX + name.encode(): value.encode()})
+
+    def _lock_file(self, name: str) -> BinaryIO:
+        if not self.has_cluster_locks:
+            raise ScoutfsError(f"{self.name} is mounted with local_lock: use another host", errno.ENOLCK)
+        return open(self.open(self._lock_files[name]), "rb", buffering=0)
+
+
+def upload_number(pack: str) -> int:
+    """Return the byte of the lock file `PACKS` that is locked while a pack is written."""
+    return int(pack, 16) % _UPLOAD_NUMBERS
+
+
+def _range_lock(file: BinaryIO, command: int, kind: int, start: int, length: int) -> tuple[int, int]:
+    """Run a command of fcntl(2) for byte-range locks; return the type and the start from its result."""
+    result = fcntl.fcntl(file, command, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
+    kind, _, start, _, _ = _FLOCK.unpack(result)
+    return kind, start
 
 
 def no_archive(mount: str) -> ScoutfsError:
@@ -116,21 +165,29 @@ def no_archive(mount: str) -> ScoutfsError:
     return ScoutfsError(f"{mount} has no archive: set one up with scoutfs archive init DIR TARGET", errno.ENODATA)
 
 
-def read_policy(volume: MountedVolume) -> Policy | None:
-    """Return the committed policy, None if the volume has none."""
+def read_fsid(root: str | Path) -> str:
+    """Return the fsid of the volume at a mount point, as 16 hexadecimal digits."""
+    return Path(root, ".scoutfs/fsid").read_text().strip()
+
+
+def read_policy(volume: MountedVolume, fsid: str) -> Policy | None:
+    """Return the committed policy, None if the volume has none of its own."""
     volume.changes(1 << 63)  # for the latest commits
     root = volume.describe(ROOT_INO, committed=True)
-    return Policy.parse(root.xattrs[XATTR]) if root and XATTR in root.xattrs else None
+    if root is None or XATTR not in root.xattrs:
+        return None
+    policy = Policy.parse(root.xattrs[XATTR])
+    return policy if policy.belongs_to(fsid) else None
 
 
-def read_note(file: int | Path, name: str) -> dict[str, Any]:
-    """Return a note from the lock file `RECORDS`, empty if there is none."""
-    try:
-        return dict(json.loads(os.getxattr(file, f"scoutfs.hide.archive.{name}")))
-    except OSError as error:
-        if error.errno not in (errno.ENODATA, errno.ENOENT):
-            raise
+def read_note(records: Description | None, fsid: str, name: str) -> dict[str, Any]:
+    """Return a note from the lock file `RECORDS`; empty if there is none, or if it was copied from another file."""
+    if records is None:
         return {}
+    fields = dict(json.loads(records.xattrs.get(PREFIX + name.encode(), b"{}")))
+    holder = [fsid, records.inode.ino]
+    # the notes of version 0.2.0 name no holder
+    return fields if fields.pop(_HOLDER, holder) == holder else {}
 
 
 def open_target(policy: Policy) -> Target:
@@ -148,31 +205,3 @@ def open_target(policy: Policy) -> Target:
         text = f"S3 needs boto3 on this host: run python3 -m pip install --target {EXTRAS} boto3"
         raise TargetError(text, errno.ENOPKG) from error
     return S3Target(policy.target, policy.archive, policy.endpoint_url)
-
-
-def _lock_files(root: Path, name: str) -> dict[str, int]:
-    """Return the inode numbers of the lock files, which are made if they are missing."""
-    folder, found = root / FOLDER, {}
-    with suppress(FileExistsError):
-        folder.mkdir(0o755)
-    if folder.is_symlink() or not folder.is_dir() or folder.stat().st_uid:
-        raise ScoutfsError(
-            f"{name}/{FOLDER} must be a directory owned by root: move it away, or chown it", errno.EEXIST
-        )
-    if missing := [lock for lock in LOCKS if not (folder / lock).exists()]:
-        # Setting this option begins a new group of inodes, so the notes take no cluster lock from other files.
-        option = root / ".scoutfs/mount_options/ino_alloc_per_lock"
-        option.write_text(option.read_text())
-        for lock in missing:
-            os.close(os.open(folder / lock, os.O_CREAT | os.O_NOFOLLOW, 0o600))
-        option.write_text(option.read_text())
-    for lock in LOCKS:
-        with MountedVolume(folder / lock, name) as file:
-            found[lock] = (inode := file.own_inode()).ino
-            try:
-                if not inode.retention:  # with a new file in its place, the lock would have two holders
-                    file.set_attributes(inode.ino, retention=True)
-            except ScoutfsError:
-                if not file.own_inode().retention:  # unless another host was faster
-                    raise
-    return found

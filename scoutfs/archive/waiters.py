@@ -13,9 +13,10 @@ from typing import Any, NamedTuple, NoReturn
 from scoutfs.api import BlockedCall, ScoutfsError
 from scoutfs.archive import space
 from scoutfs.archive.contents import PackReader
+from scoutfs.archive.lock_files import SPACE
 from scoutfs.archive.recall import recall
 from scoutfs.archive.targets import ColdObject, TargetError
-from scoutfs.archive.volume import SPACE, ArchivedVolume
+from scoutfs.archive.volume import ArchivedVolume
 
 RECALLS_MAX, USER_RECALLS_MAX = 6, 4
 """Numbers of files that a host recalls at the same time: in all, and for one user."""

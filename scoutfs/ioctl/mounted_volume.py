@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from itertools import groupby
 from types import SimpleNamespace
@@ -178,6 +178,18 @@ class MountedVolume:
             elif found and found.inode.nlink:
                 found = found._replace(target=read_target(items, found.inode))
         return found
+
+    def describe_all(self, inos: Iterable[int]) -> Iterator[tuple[int, Description | ScoutfsError | None]]:
+        """Yield each inode number with its committed description, or with the error (EIO) if that cannot be read."""
+        for ino in inos:
+            try:
+                found = self.describe(ino, committed=True)
+            except ScoutfsError as error:
+                if error.errno != errno.EIO:
+                    raise
+                yield ino, error
+            else:
+                yield ino, found
 
     def extents(self, ino: int, offset: int = 0, *, committed: bool = False) -> Iterator[DataExtent]:
         """Yield the extents of a file that end after `offset`, with their flags; all else is a hole.

@@ -13,9 +13,10 @@ from itertools import chain, groupby
 from scoutfs.api import Description, MountedVolume
 from scoutfs.archive import administration, copier, marks, policy, recall, releaser, space
 from scoutfs.archive.catalog import batches
+from scoutfs.archive.lock_files import FOLDER
 from scoutfs.archive.marks import ArchiveState
 from scoutfs.archive.scanner import Ancestry
-from scoutfs.archive.volume import FOLDER, ArchivedVolume, no_archive
+from scoutfs.archive.volume import ArchivedVolume, no_archive, read_fsid
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.quoting import quoting
 from scoutfs.tools.archive.mounts import mount_point, opened
@@ -35,13 +36,12 @@ def run(args: argparse.Namespace) -> int:
             with opened(root) as volume:
                 rule = None if args.remove else args.action.encode()
                 administration.set_rule(volume, [os.stat(path).st_ino for path in same], rule)
-        if args.remove:
-            return 0
+    action = "remove rule" if args.action in ("pin", "skip") and args.remove else args.action
     prints = (args.json or args.action == "ls") and sys.stdout.isatty()
     with shown_progress(lambda: None, wanted=not prints) as advance:
         for _, on_device in groupby(_regular_files(paths, problems), lambda found: found[1].st_dev):
             for batch in batches(on_device, copier.FILES_MAX):
-                for path, result in _results(args.action, batch, lambda size: advance(0, size)):
+                for path, result in _results(action, batch, lambda size: advance(0, size)):
                     advance(1, 0)
                     if "error" in result:
                         problems(os.fsencode(path), str(result["error"]))
@@ -104,13 +104,21 @@ def _work(action: str, volume: ArchivedVolume, inos: list[int], progress: copier
         return chain.from_iterable(copier.copy(volume, inos, progress))
     if action == "release":
         return space.copy_and_release(volume, inos, progress)
-    return (releaser.verify if action == "verify" else recall.recall_all)(volume, inos, progress)
+    if action == "verify":
+        return releaser.verify(volume, inos, progress)
+    if action != "recall":
+        administration.update_marks(volume, inos)
+    if action == "remove rule":
+        return [(ino, None) for ino in inos]
+    return recall.recall_all(volume, inos, progress)
 
 
 def _without_target(action: str, root: str, batch: list[_Found]) -> Iterator[tuple[str, dict[str, object]]]:
     if not (stored := _xattrs(root, policy.XATTR)):
         raise no_archive(root)
     settings = policy.Policy.parse(stored[policy.XATTR])
+    if not settings.belongs_to(read_fsid(root)):
+        raise no_archive(root)
     with MountedVolume(root) as volume:
         ancestry = Ancestry(volume)
         for path, found in batch:
@@ -122,7 +130,10 @@ def _without_target(action: str, root: str, batch: list[_Found]) -> Iterator[tup
             state = marks.state_of(file, settings, ancestry.rule(file))
             record = marks.current_record(file, settings)
             fields: dict[str, object] = {"state": state.name.lower(), "size": file.inode.size}
-            fields |= {"objects": record.objects() if record else [], "reason": marks.failure(file) or None}
+            fields |= {
+                "objects": record.objects() if record else [],
+                "reason": marks.conflict(file) or marks.failure(file) or None,
+            }
             if action == "release" and file.inode.online_blocks:
                 fields["state"] = "requested"
             yield path, {} if action == "recall" else fields
@@ -136,7 +147,7 @@ def _as_user(action: str, path: str) -> Description:
         while action == "recall" and file.own_inode().offline_blocks and os.read(file.fileno(), 1 << 20):
             pass
         skipped = marks.total_name(0, ArchiveState.SKIPPED)
-        xattrs = _xattrs(file.fileno(), marks.RECORD, marks.FAILURE, skipped)
+        xattrs = _xattrs(file.fileno(), marks.RECORD, marks.FAILURE, marks.CONFLICT, marks.RELEASED, skipped)
         return Description(file.own_inode(), xattrs | ({marks.RULE: marks.SKIP} if skipped in xattrs else {}), [])
 
 

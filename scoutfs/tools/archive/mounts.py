@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 
 from scoutfs.api import MountedVolume
-from scoutfs.archive.volume import ArchivedVolume, no_archive, read_policy
+from scoutfs.archive.volume import ArchivedVolume, no_archive, read_fsid, read_policy
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.mount_table import mount_of, mount_table
 from scoutfs.tools.arguments import CommandParser
@@ -103,7 +103,7 @@ def opened(path: str, *, needs_archive: bool = True) -> ArchivedVolume:
     if os.statvfs(root := mount_point(path)).f_flag & os.ST_RDONLY:
         raise ScoutfsError(f"{root} is mounted read-only: use a host that can write", errno.EROFS)
     with MountedVolume(root) as volume:
-        if needs_archive and read_policy(volume) is None:
+        if needs_archive and read_policy(volume, read_fsid(root)) is None:
             raise no_archive(root)
         volume.quota_rules()  # fails for format version 1, which has no indexes of attributes either
         volume.commit()

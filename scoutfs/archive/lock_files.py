@@ -1,0 +1,101 @@
+"""Lock files of the archiver (spec 08 §1).
+
+All hosts must lock the same inodes, whatever happens to their names and owners.  So the files are retained, which only
+root can do or undo, and an attribute of the root directory has their inode numbers.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from scoutfs.api import MountedVolume, ScoutfsError
+from scoutfs.archive.marks import PREFIX
+
+ROOT_INO = 1
+FOLDER = ".scoutfs-archive"
+LOCKS = SERVICE, SPACE, PACKS, RECORDS = "service", "space", "packs", "records"
+"""Lock files, in the order in which they are taken:
+
+service: held by the service that does the background work
+space: held to free space for a waiter
+packs: held to change the archive of a volume, or its owner; each upload locks one byte of it
+records: held to change a record, the catalog or the policy, and to release a file; it also has the notes
+"""
+
+_NUMBERS = PREFIX + b"locks"
+
+
+def find(volume: MountedVolume, root: Path, fsid: str) -> dict[str, int]:
+    """Return the inode number of each lock file, and that of `FOLDER`, by name; empty unless all of them exist."""
+    return _recorded(volume, fsid) or _named(volume, root)
+
+
+def provide(volume: MountedVolume, root: Path, name: str, fsid: str) -> dict[str, int]:
+    """Return what `find` does; missing files are made first.  Raises ScoutfsError and OSError.
+
+    name: the mount in messages
+    """
+    found = _recorded(volume, fsid)
+    if not found:
+        found = _named(volume, root) or _create(volume, root, name)
+        volume.set_hidden(ROOT_INO, {_NUMBERS: json.dumps({fsid: found}).encode()})
+    return found
+
+
+def _recorded(volume: MountedVolume, fsid: str) -> dict[str, int]:
+    root = volume.describe(ROOT_INO)
+    if root is None:
+        return {}
+    found = json.loads(root.xattrs.get(_NUMBERS, b"{}")).get(fsid, {})
+    return found if _are_retained(volume, found) else {}
+
+
+def _named(volume: MountedVolume, root: Path) -> dict[str, int]:
+    folder = root / FOLDER
+    if folder.is_symlink():
+        return {}
+    try:
+        found = {lock: (folder / lock).lstat().st_ino for lock in LOCKS}
+    except (FileNotFoundError, NotADirectoryError):
+        return {}
+    found[FOLDER] = folder.lstat().st_ino
+    return found if _are_retained(volume, found) else {}
+
+
+def _are_retained(volume: MountedVolume, numbers: dict[str, int]) -> bool:
+    if not numbers:
+        return False
+    files = (volume.describe(numbers[lock]) for lock in LOCKS)
+    return all(file and file.inode.retention and not file.inode.size for file in files)
+
+
+def _create(volume: MountedVolume, root: Path, name: str) -> dict[str, int]:
+    folder = root / FOLDER
+    with suppress(FileExistsError):
+        folder.mkdir(0o755)
+    refusal = ScoutfsError(
+        f"{name}/{FOLDER} must be a directory owned by root, with empty files: move it away", errno.EEXIST
+    )
+    if folder.is_symlink() or not folder.is_dir() or folder.stat().st_uid:
+        raise refusal
+    # Setting this option begins a new group of inodes, so the notes take no cluster lock from other files.
+    option = root / ".scoutfs/mount_options/ino_alloc_per_lock"
+    option.write_text(option.read_text())
+    for lock in LOCKS:
+        os.close(os.open(folder / lock, os.O_CREAT | os.O_NOFOLLOW, 0o600))
+    option.write_text(option.read_text())
+    for lock in LOCKS:
+        with MountedVolume(folder / lock, name) as file:
+            try:
+                file.set_attributes(file.own_inode().ino, retention=True)
+            except ScoutfsError:
+                if not file.own_inode().retention:  # unless another host was faster
+                    raise
+    found = _named(volume, root)
+    if not found:
+        raise refusal
+    return found
