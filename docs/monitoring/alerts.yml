@@ -175,3 +175,39 @@ groups:
         annotations:
           summary: "{{ $value }} files of ScoutFS volume {{ $labels.fsid }} have no usable copy"
           description: "scoutfs archive status names them."
+
+      - alert: ScoutfsArchiveConflict
+        expr: max by (fsid) (scoutfs_archive_files{state="conflict"}) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} files of ScoutFS volume {{ $labels.fsid }} disagree with their archived copies"
+          description: "scoutfs archive status names them. Both sides are kept until you run scoutfs archive resolve."
+
+      - alert: ScoutfsArchiveDamaged
+        expr: max by (fsid) (scoutfs_archive_audit_findings) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The last audit has found damage in the archive of ScoutFS volume {{ $labels.fsid }}"
+          description: "scoutfs archive status has the findings."
+
+      - alert: ScoutfsArchiveAuditLate
+        expr: min by (fsid) (scoutfs_archive_audit_age_seconds) > 14 * 86400
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The archive of ScoutFS volume {{ $labels.fsid }} was last audited {{ $value | humanizeDuration }} ago"
+          description: "Run scoutfs archive collect to see why."
+
+      - alert: ScoutfsArchiveOnHold
+        expr: max by (fsid) (scoutfs_archive_on_hold) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The archive may have files that ScoutFS volume {{ $labels.fsid }} has lost"
+          description: "Nothing is deleted from it meanwhile. scoutfs archive status says how to bring them back."

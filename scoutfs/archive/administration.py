@@ -10,11 +10,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from scoutfs.api import ScoutfsError
-from scoutfs.archive import catalog, marks
+from scoutfs.archive import audit, catalog, marks
 from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
-from scoutfs.archive.lock_files import PACKS, RECORDS
+from scoutfs.archive.lock_files import PACKS, RECORDS, ROOT_INO
 from scoutfs.archive.marks import ArchiveState
-from scoutfs.archive.policy import Policy
+from scoutfs.archive.policy import END_HOLD, Policy
+from scoutfs.archive.reconcile import reconcile
+from scoutfs.archive.rows import DamagedCatalog
 from scoutfs.archive.scanner import FileMarker, Scanner, readable_files
 from scoutfs.archive.targets import MARKER, ObjectExists, Target, TargetError
 from scoutfs.archive.volume import ArchivedVolume, open_target
@@ -40,45 +42,68 @@ def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bo
             target.put(MARKER, [f"{name}\n".encode()])
         target.check()
         _try(target)
-        for note in ("init", "catalog", "collect"):
+        for note in ("init", "catalog", "collect", "scrub", "restore"):
             volume.set_note(note)
         volume.set_note("head", **CatalogHead(0, 1, secrets.token_hex(8))._asdict())
+        volume.set_hidden(ROOT_INO, {marks.REPAIRED: None})  # there is no catalog to compare the volume with
         volume.set_policy(policy)
         catalog.append(volume, ())
 
 
-def change(volume: ArchivedVolume, settings: Sequence[str]) -> None:
-    """Change settings.  A new target must hold the same archive."""
+def change(volume: ArchivedVolume, settings: Sequence[str], *, force: bool = False) -> None:
+    """Change settings.  A new target must hold the same archive; without `force`, all that the volume needs of it."""
     with volume.locked(RECORDS):
-        if (policy := volume.policy.changed(settings))[:3] == volume.policy[:3]:
-            return volume.set_policy(policy)
+        policy = volume.policy.changed(settings)
+        if (policy.target, policy.endpoint_url) == (volume.policy.target, volume.policy.endpoint_url):
+            volume.set_policy(policy)
+            return
     with volume.locked(PACKS), volume.locked(RECORDS):
-        target = _checked_target(volume, policy := volume.policy.changed(settings))
+        policy = volume.policy.changed(settings)
+        target = _checked_target(volume, policy)
         target.check()
-        missing = set[tuple[str, int]]()
-        with suppress(TargetError):  # the old place may be gone
-            missing = _contents(volume.target)
-        if missing := missing - _contents(target):
-            text = f"{target.url} lacks {len(missing)} objects, such as {min(missing)[0]}"
-            raise ScoutfsError(f"{text}: stop scoutfs-archive on all hosts, and copy them first", errno.ENOENT)
-        return volume.set_policy(policy)
+        if not force:
+            _check_mirror(volume, target)
+        volume.set_policy(policy)
 
 
 def adopt(volume: ArchivedVolume, *, force: bool = False) -> None:
-    """Make a volume the owner of its archive; any other one only reads from then on."""
+    """Make a volume the owner of its archive; any other one only reads from then on.
+
+    force: even if the archive has files that the volume may lack; it is then put on hold, so that they stay
+    """
+    reconcile(volume)
     with volume.locked(PACKS), volume.locked(RECORDS):
-        head, last = CatalogHead(**volume.note("head")), max(catalog.objects(volume.target), default=0)
-        if volume.note("restore"):
-            raise ScoutfsError("the restore was interrupted: recreate the volume and restore again", errno.EINVAL)
-        if last > head.number and not force:
-            text = "the archive is newer than this volume, so another volume may still be using it; with --force, that"
-            raise ScoutfsError(
-                f"{text} volume loses the files that are missing here once keep-deleted expires", errno.EBUSY
-            )
+        head = CatalogHead(**volume.note("head"))
+        last = max(catalog.objects(volume.target), default=0)
+        if doubt := _doubt_of_adoption(volume, head, last):
+            if not force:
+                consequence = f"with --force, nothing is deleted from the archive until you run {END_HOLD}"
+                raise ScoutfsError(f"{doubt}; {consequence}", errno.EBUSY)
+            hold = "the archive may have files that this volume lacked when it was adopted: undelete those you need"
+            volume.set_policy(volume.policy._replace(hold=volume.policy.hold or hold))
+        volume.set_note("restore")
         volume.set_note("head", **CatalogHead(last, 0, secrets.token_hex(8))._asdict())
         catalog.append(volume, ())
     CatalogKeeper(volume).write_full()
     volume.sync()
+
+
+def end_hold(volume: ArchivedVolume) -> None:
+    """Let the collector delete again.  The files that the volume lacks count as deleted by their users from now on."""
+    reconcile(volume)
+    with volume.locked(PACKS), volume.locked(RECORDS):
+        if volume.policy.hold:
+            volume.set_note("rounds")  # keep-deleted begins anew
+            volume.set_policy(volume.policy._replace(hold=""))
+
+
+def _doubt_of_adoption(volume: ArchivedVolume, head: CatalogHead, last: int) -> str:
+    if restore := volume.note("restore"):
+        reason = restore.get("reason", "it was interrupted")
+        return f"the restore is incomplete ({reason}): run scoutfs archive restore DIR TARGET again"
+    if last > head.number:
+        return "the archive is newer than this volume, so another volume may still be using it"
+    return ""
 
 
 def set_rule(volume: ArchivedVolume, inos: Sequence[int], rule: bytes | None) -> None:
@@ -101,8 +126,39 @@ def update_marks(volume: ArchivedVolume, inos: Iterable[int]) -> None:
         marker.mark(file)
 
 
-def _contents(target: Target) -> set[tuple[str, int]]:
-    return {(each.name, each.size) for folder in ("catalog", "packs") for each in target.list(folder)}
+def _check_mirror(volume: ArchivedVolume, mirror: Target) -> None:
+    """Raise ScoutfsError unless a mirror can restore the volume, and has all that the old target still has."""
+    head = CatalogHead(**volume.note("head"))
+    stored = _contents(mirror)
+    lacking = list[str]()
+    with suppress(TargetError):  # the old place may be gone
+        lacking = sorted(name for name, size in _contents(volume.target).items() if stored.get(name) != size)
+    if lacking:
+        problem = f"lacks {len(lacking)} objects, such as {lacking[0]}"
+    else:
+        problem = _restore_problem(mirror, head, stored)
+    if problem:
+        remedy = "stop scoutfs-archive on all hosts, and complete the mirror; if no better one exists, add --force"
+        raise ScoutfsError(f"{mirror.url} {problem}: {remedy}", errno.ENOENT)
+
+
+def _restore_problem(mirror: Target, head: CatalogHead, stored: dict[str, int]) -> str:
+    try:
+        # a restored volume has no base of its own
+        base = head.base or catalog.read(mirror, head.number)[0].base or head.number
+    except DamagedCatalog as error:
+        return f"is incomplete: {error}"
+    survey = audit.survey(mirror, base, head._replace(base=base), stored)
+    if survey.damage:
+        return f"is incomplete: {survey.damage[min(survey.damage)]}"
+    count = sum(1 for _ in survey.suspects)
+    return f"lacks the copies of {count} files" if count else ""
+
+
+def _contents(target: Target) -> dict[str, int]:
+    """Return the sizes of the complete objects of the catalog and the packs, by their names."""
+    listed = (each for folder in ("catalog", "packs") for each in target.list(folder))
+    return {each.name: each.size for each in listed if not each.name.endswith(".tmp")}
 
 
 def _check_unneeded(volume: ArchivedVolume, force: bool) -> None:
@@ -114,7 +170,7 @@ def _check_unneeded(volume: ArchivedVolume, force: bool) -> None:
         raise ScoutfsError(f"{text}, or start a new one with --force", errno.EEXIST)
     volume.sync()
     Scanner(volume).run()
-    needed = ArchiveState.OFFLINE, ArchiveState.LOST
+    needed = ArchiveState.OFFLINE, ArchiveState.LOST, ArchiveState.CONFLICT
     if count := sum(total.count for total in volume.totals(marks.TOTALS) if total.name[1] in needed):
         raise ScoutfsError(f"{count} offline files need {volume.policy.target}: recall or delete them", errno.EBUSY)
 

@@ -174,10 +174,11 @@ class StoredCopy:
             at = min(piece.offset + piece.length, end)
         return b"".join(filter(None, [*parts, bytes(end - at)]))
 
-    def verify(self) -> None:
-        """Read all pieces."""
+    def verify(self) -> bool:
+        """Read all pieces; return True if the list of checksums is intact too."""
         for piece in self._between(0, self._record.size):
             self._checked(partial(self._fetch, piece))
+        return True
 
     def _between(self, start: int, end: int) -> Iterator[Checksum]:
         numbers = range(self._record.pieces)

@@ -12,6 +12,7 @@ from scoutfs.api import ScoutfsError
 
 XATTR = b"scoutfs.hide.archive.policy"
 DAY = 86400
+END_HOLD = "scoutfs archive collect --end-hold DIR"
 
 DURATION = MappingProxyType({"s": 1, "m": 60, "h": 3600, "d": DAY})
 _LONG_DURATION = MappingProxyType({"s": 1, "h": 3600, "d": DAY})

@@ -18,6 +18,9 @@ from scoutfs.archive import marks
 from scoutfs.archive.packs import CopyRecord
 from scoutfs.archive.policy import Policy
 
+BODY_MAX = 8 << 20
+"""Bytes of rows, before compression, after which an object is closed.  Users decide how large a row is."""
+
 
 class DamagedCatalog(ScoutfsError):
     """An object of the catalog is missing or cannot be decoded (EBADMSG)."""
@@ -124,8 +127,21 @@ def build_lines(lines: Iterable[CatalogHeader | CatalogRow]) -> bytes:
     """Encode lines; an object is the result for its header, followed by that for its rows and an empty row."""
     with gzip.GzipFile(fileobj=(data := io.BytesIO()), mode="wb", compresslevel=3) as file:
         for line in lines:
-            file.write(json.dumps({name: value for name, value in zip(line._fields, line) if value}).encode() + b"\n")
+            file.write(_build_line(line))
     return data.getvalue()
+
+
+def build_body(rest: Iterator[CatalogRow]) -> bytes:
+    """Take the rows for one object, up to about `BODY_MAX` bytes; return what follows its header."""
+    lines, size = [], 0
+    while size < BODY_MAX and (row := next(rest, None)):
+        lines.append(_build_line(row))
+        size += len(lines[-1])
+    return gzip.compress(b"".join([*lines, _build_line(CatalogRow())]), compresslevel=3)
+
+
+def _build_line(line: CatalogHeader | CatalogRow) -> bytes:
+    return json.dumps({name: value for name, value in zip(line._fields, line) if value}).encode() + b"\n"
 
 
 def parse_object(number: int, data: bytes) -> tuple[CatalogHeader, Iterator[CatalogRow]]:

@@ -15,19 +15,23 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
 from scoutfs.api import MountedVolume, ScoutfsError
-from scoutfs.archive import catalog, collector, marks, quotas, recall, space, status
+from scoutfs.archive import catalog, collector, copier, marks, quotas, recall, space, status
 from scoutfs.archive.catalog import CatalogKeeper
 from scoutfs.archive.copier import FILES_MAX
+from scoutfs.archive.decisions import RestWatch, has_waited
+from scoutfs.archive.lanes import SizeLanes
 from scoutfs.archive.lock_files import SERVICE
 from scoutfs.archive.marks import WorkQueue
 from scoutfs.archive.policy import DAY
-from scoutfs.archive.scanner import FileMarker, Scanner, skipping_damage
+from scoutfs.archive.reconcile import reconcile
+from scoutfs.archive.retention import round_interval
+from scoutfs.archive.scanner import FileMarker, Scanner, readable_files, skipping_damage
 from scoutfs.archive.volume import ArchivedVolume, read_fsid, read_policy
 from scoutfs.archive.waiters import RECALLS_MAX, WaiterService
 from scoutfs.host import linux, mount_table
@@ -54,7 +58,10 @@ def serve(directories: Collection[str]) -> NoReturn:
                 while ended := os.waitpid(-1, os.WNOHANG)[0]:
                     children = {mount: pid for mount, pid in children.items() if pid != ended}
             for mount in mounts.values() - children.keys():
-                children[mount] = os.fork() or _fatally(mount.target, partial(_serve_mount, mount.target))
+                pid = os.fork()
+                if pid == 0:
+                    _fatally(mount.target, partial(_serve_mount, mount.target))
+                children[mount] = pid
             changes.poll(1000 * TICK)
 
 
@@ -122,8 +129,11 @@ class _Background:
     def __init__(self, volume: ArchivedVolume) -> None:
         self._volume = volume
         self._errors: dict[str, str] = {}
+        """Reason why each job fails, by its name."""
         self._scanner: Scanner | None = None
         self._keeper: CatalogKeeper | None = None
+        self._watches = {queue: RestWatch() for queue in (WorkQueue.NEW, WorkQueue.FAILED)}
+        self._lanes = SizeLanes()
 
     def run(self) -> NoReturn:
         """Wait for the turn of this host, and keep it."""
@@ -138,9 +148,11 @@ class _Background:
         _log.info("%s: this host is running the background jobs", volume.name)
         _start(volume, partial(self._repeat, "counting", self._scan, lambda: TICK, needs_archive=False))
         jobs: dict[str, tuple[Callable[[], None], Callable[[], float]]] = {
-            "copying": (partial(space.copy_resting, volume, WorkQueue.NEW), lambda: volume.policy.copy_after / 4),
+            "copying": (partial(self._copy, WorkQueue.NEW), lambda: volume.policy.copy_after / 4),
+            "copying large files": (partial(self._drain, 0), lambda: TICK),
+            "copying huge files": (partial(self._drain, 1), lambda: TICK),
             "releasing": (partial(space.keep_marks, volume), lambda: min(volume.policy.copy_after, 10)),
-            "releasing for users": (self._release_requested, lambda: TICK),
+            "releasing for users": (self._serve_requests, lambda: TICK),
             "cataloging": (self._catalog, lambda: min(volume.policy.copy_after, 60)),
             "reviewing": (self._review, lambda: min(6 * max(volume.policy.copy_after, 1), REVIEW_INTERVAL)),
             "collecting": (self._collect, lambda: REVIEW_INTERVAL),
@@ -187,16 +199,33 @@ class _Background:
         quotas.prioritize(self._volume)
 
     def _catalog(self) -> None:
+        reconcile(self._volume)
         keeper, self._keeper = self._keeper or CatalogKeeper(self._volume), None
         keeper.update()
         self._keeper = keeper
 
-    def _release_requested(self) -> None:
+    def _copy(self, queue: WorkQueue) -> None:
+        inodes = space.resting(self._volume, queue, self._watches[queue])
+        self._copy_files(self._lanes.divert(inodes, self._copy_files))
+
+    def _copy_files(self, inos: Iterable[int]) -> None:
+        for _ in copier.copy(self._volume, inos):
+            pass
+
+    def _drain(self, lane: int) -> None:
+        for work, inos in self._lanes.take(lane):
+            work(inos)
+
+    def _serve_requests(self) -> None:
+        queued = (ino for _, ino in self._volume.indexed(WorkQueue.REQUESTED))
+        inodes = (file.inode for file in readable_files(self._volume, queued))
+        self._release_requested(self._lanes.divert(inodes, self._release_requested))
+
+    def _release_requested(self, inos: Iterable[int]) -> None:
         volume = self._volume
-        for batch in catalog.batches((ino for _, ino in volume.indexed(WorkQueue.REQUESTED)), FILES_MAX):
-            asked = [
-                ino for ino in batch if (it := volume.describe(ino)) and it.inode.nlink and marks.REQUEST in it.xattrs
-            ]
+        for batch in catalog.batches(inos, FILES_MAX):
+            files = filter(None, map(volume.describe, batch))
+            asked = [file.inode.ino for file in files if file.inode.nlink and marks.REQUEST in file.xattrs]
             for ino, _ in space.copy_and_release(volume, asked):
                 with suppress(ScoutfsError, OSError), open(volume.open(ino), "rb") as file:
                     os.removexattr(file.fileno(), marks.REQUEST)
@@ -204,21 +233,25 @@ class _Background:
     def _review(self) -> None:
         """Try failed files again, and find those whose directory has moved out of a pinned or skipped tree."""
         volume, marker = self._volume, FileMarker(self._volume)
-        for _, ino in volume.indexed(WorkQueue.HELD):
-            with skipping_damage(volume, ino):
-                if file := volume.describe(ino, committed=True):
-                    marker.mark(file)
-                    if file.inode.offline_blocks and marker.rule(file) == marks.PIN:  # as after a restore
-                        list(recall.recall_all(volume, [ino]))
-        space.copy_resting(volume, WorkQueue.FAILED)
+        for file in readable_files(volume, (ino for _, ino in volume.indexed(WorkQueue.HELD))):
+            with skipping_damage(volume, file.inode.ino):
+                marker.mark(file)
+                if file.inode.offline_blocks and marker.rule(file) == marks.PIN:  # as after a restore
+                    list(recall.recall_all(volume, [file.inode.ino]))
+        self._copy(WorkQueue.FAILED)
 
     def _collect(self) -> None:
         volume = self._volume
-        note, interval = volume.note("collect"), max(volume.policy.keep_deleted / 4, 1.1 * DAY)
+        note, now = volume.note("collect"), volume.clock.now()
         if not note or not volume.note("head").get("volume"):
-            volume.set_note("collect", time=time.time())
-        elif abs(time.time() - note["time"]) > (DAY if note.get("error") else interval):
-            _log.info("%s: %s", volume.name, collector.collect(volume))
+            volume.set_note("collect", time=now)
+            return
+        collector.count_time(volume)
+        if has_waited(note["time"], now, DAY if note.get("error") else round_interval(volume.policy)):
+            collected = collector.collect(volume, is_scheduled=True)
+            _log.info("%s: %s", volume.name, collector.summary(collected))
+            for problem in collected.problems:
+                _log.error("%s: %s", volume.name, problem)
 
 
 def _start(volume: ArchivedVolume, work: Callable[[], object]) -> None:

@@ -3,33 +3,35 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Collection, Iterator
 
 from scoutfs.api import Inode
-from scoutfs.archive import copier, releaser
+from scoutfs.archive import catalog, copier, decisions, releaser
 from scoutfs.archive.contents import BadCopy, FileChanged
-from scoutfs.archive.marks import SECOND, WorkQueue
-from scoutfs.archive.packs import BLOCK_SIZE
-from scoutfs.archive.scanner import Scanner, skipping_damage
-from scoutfs.archive.targets import TargetError
+from scoutfs.archive.copier import Outcome, Progress, no_progress
+from scoutfs.archive.decisions import CopyPurpose, RestWatch
+from scoutfs.archive.marks import WorkQueue
+from scoutfs.archive.scanner import FileMarker, Scanner, readable_files
+from scoutfs.archive.targets import TargetError, UnreadableObject
 from scoutfs.archive.volume import ArchivedVolume
 
 URGENT_PERCENT = 90
 """Used space down to which a waiter has files released that are not at rest yet."""
 ROOM_MIN = 4 << 20
 """Free bytes with which a waiter can go on: other nodes keep a few blocks."""
+_QUEUED_AT_ONCE = 256
+"""Number of files of a queue that are read together; a release often needs only the first few."""
 
 _log = logging.getLogger(__name__)
 
 
-def copy_resting(volume: ArchivedVolume, queue: WorkQueue) -> None:
-    """Copy the files of a queue that have not changed for `copy-after`."""
+def resting(volume: ArchivedVolume, queue: WorkQueue, watch: RestWatch) -> Iterator[Inode]:
+    """Yield the files of a queue whose data has not changed for `copy-after`."""
     rest = volume.policy.copy_after
-    # a ctime in the future is that of a wrong clock
-    inodes = (it for it in _queued(volume, queue, rest) if abs(time.time() - it.ctime / SECOND) >= rest)
-    for _ in copier.copy(volume, (inode.ino for inode in inodes)):
-        pass
+    watch.begin_pass()
+    for inode in _queued(volume, queue, rest):
+        if watch.is_at_rest(inode, rest, volume.clock.now(), volume.clock.uptime()):
+            yield inode
 
 
 def keep_marks(volume: ArchivedVolume) -> None:
@@ -79,39 +81,43 @@ def make_room(volume: ArchivedVolume, kept: Collection[int]) -> bool:
     return False
 
 
-def copy_and_release(volume: ArchivedVolume, inos: list[int], progress: copier.Progress = int) -> list[copier.Outcome]:
-    """Release files, after a copy of those that have none, or a bad one."""
+def copy_and_release(volume: ArchivedVolume, inos: list[int], progress: Progress = no_progress) -> list[Outcome]:
+    """Release files, after a copy of those that have none, a bad one, or one that cannot be read now."""
     outcomes = dict(releaser.release(volume, inos, progress))
-    again = [ino for ino, error in outcomes.items() if isinstance(error, BadCopy | FileChanged)]
-    for copied in copier.copy(volume, again):
-        outcomes.update(copied)
-        outcomes.update(releaser.release(volume, (ino for ino, error in copied if not error), progress))
+    missing = [ino for ino, error in outcomes.items() if isinstance(error, BadCopy | FileChanged)]
+    unreadable = [ino for ino, error in outcomes.items() if isinstance(error, UnreadableObject)]
+    for again, purpose in (missing, CopyPurpose.MISSING), (unreadable, CopyPurpose.SPARE):
+        for copied in copier.copy(volume, again, purpose=purpose):
+            outcomes.update(copied)
+            outcomes.update(releaser.release(volume, (ino for ino, error in copied if not error), progress))
     return list(outcomes.items())
 
 
 def _release_down_to(volume: ArchivedVolume, percent: int, inodes: Iterator[Inode], *, copies: bool = False) -> int:
     """Return the number of bytes freed; with `copies`, files that lack a copy get one first."""
-    freed = 0
-    while (excess := min(_excess(volume, percent), copier.PACK_SIZE)) > 0:
-        batch, sizes = list[int](), list[int]()
-        while excess > 0 and len(batch) < copier.FILES_MAX and (inode := next(inodes, None)):
-            batch.append(inode.ino)
-            excess -= inode.online_blocks * BLOCK_SIZE or inode.size  # it may be preallocated
-        if not batch:
-            break
-        list((copy_and_release if copies else releaser.release)(volume, batch, sizes.append))
-        freed += sum(sizes)
-    return freed
+    release = copy_and_release if copies else releaser.release
+    freed: list[int] = []
+    while batch := decisions.release_batch(inodes, min(_excess(volume, percent), copier.PACK_SIZE), copier.FILES_MAX):
+        list(release(volume, batch, freed.append))
+        freed[:] = [sum(freed)]
+    return sum(freed)
 
 
 def _excess(volume: ArchivedVolume, percent: int) -> int:
-    free, total = volume.data_space()
-    return total - free - total * percent // 100
+    return decisions.excess(*volume.data_space(), percent)
 
 
 def _queued(volume: ArchivedVolume, queue: WorkQueue, seconds: int = 0) -> Iterator[Inode]:
-    """Yield the files that have been in a queue for some time, the oldest first."""
-    for _, ino in volume.indexed(queue, max(int(time.time()) - seconds, 0)) if seconds else volume.indexed(queue):
-        with skipping_damage(volume, ino):
-            if (file := volume.describe(ino, committed=True)) and file.inode.nlink:
+    """Yield the files that have been in a queue for some time, the oldest first.
+
+    A file whose time is in the future gets the present one, so that its age grows from now on.
+    """
+    now = volume.clock.now()
+    due = ((since, ino) for since, ino in volume.indexed(queue) if decisions.has_waited(since, now, seconds))
+    for batch in catalog.batches(due, _QUEUED_AT_ONCE):
+        from_future = {ino for since, ino in batch if since > now + seconds}
+        for file in readable_files(volume, [ino for _, ino in batch]):
+            if file.inode.ino in from_future:
+                FileMarker(volume).mark(file)
+            if file.inode.nlink:
                 yield file.inode

@@ -15,10 +15,12 @@ from typing import Any, NamedTuple
 from scoutfs.api import Description, MountedVolume
 from scoutfs.archive import lock_files, marks, quotas
 from scoutfs.archive.catalog import READS_ONLY
+from scoutfs.archive.clock import HostClock
+from scoutfs.archive.comparison import RESOLVE
 from scoutfs.archive.contents import NO_COPY
 from scoutfs.archive.lock_files import RECORDS
 from scoutfs.archive.marks import ArchiveState, WorkQueue
-from scoutfs.archive.policy import Policy
+from scoutfs.archive.policy import END_HOLD, Policy
 from scoutfs.archive.scanner import Ancestry
 from scoutfs.archive.volume import read_fsid, read_note, read_policy
 from scoutfs.host.paths import run_directory
@@ -27,7 +29,7 @@ SILENT_AFTER, LOCAL_SILENT_AFTER = 120.0, 10.0
 """Seconds without a sign after which the background work, and the service of this host, count as stopped."""
 LATE = 3600.0
 """Seconds by which the catalog may be late, and a copy later than twice `copy-after`."""
-NAMED_MAX = 5
+NAMED_MAX, CONFLICTS_NAMED_MAX = 5, 100
 START = "run systemctl enable --now scoutfs-archive"
 
 
@@ -41,6 +43,9 @@ class ArchiveStatus(NamedTuple):
     has_recaller: the service runs for this mount; None if that is read-only, and needs none
     errors: reasons why jobs fail, by their names
     failures: some files that are lost or cannot be copied, with the reason
+    conflicts: some files that disagree with their copies, with the reason
+    audit_age, findings: of the last round
+    verified_age: time within which every copy has been read
     """
 
     policy: Policy | None
@@ -54,6 +59,10 @@ class ArchiveStatus(NamedTuple):
     has_recaller: bool | None
     errors: dict[str, str]
     failures: dict[str, str]
+    conflicts: dict[str, str]
+    audit_age: float | None
+    findings: list[str]
+    verified_age: float | None
     waiters: list[dict[str, Any]]
     requests: dict[str, int]
 
@@ -79,6 +88,12 @@ class ArchiveStatus(NamedTuple):
         yield from (f"{path}: {text}" for path, text in self.failures.items())
         if (more := self.files["lost"] + self.files["failed"] - len(self.failures)) > 0:
             yield f"{more} more files are lost or cannot be copied: see scoutfs archive ls DIR"
+        yield from (f"{path}: {text}; {RESOLVE}" for path, text in self.conflicts.items())
+        if (more := self.files["conflict"] - len(self.conflicts)) > 0:
+            yield f"{more} more files are in conflict with their copies: see scoutfs archive ls DIR"
+        yield from self.findings
+        if self.policy and self.policy.hold:
+            yield hold_text(self.policy)
 
     def fields(self) -> dict[str, Any]:
         """Return the state for `--json`."""
@@ -95,18 +110,22 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
         fsid = read_fsid(root)
         if (policy := read_policy(volume, fsid)) is None and not quotas.own_rules(volume):
             return None
-        names = "service", "catalog", "scan", "head", "collect", "restore"
         numbers = lock_files.find(volume, Path(root), fsid)
         records = volume.describe(numbers[RECORDS]) if numbers else None
-        service, catalog, scan, head, collect, restore = (read_note(records, fsid, it) for it in names)
+        names = "service", "catalog", "scan", "head", "collect", "restore", "scrub"
+        service, catalog, scan, head, collect, restore, scrub = (read_note(records, fsid, it) for it in names)
         totals = {total.name[1]: total for total in volume.totals(marks.TOTALS)}
         by_state = {state.name.lower(): totals.get(state) for state in ArchiveState if state}
-        ancestry, now = Ancestry(volume), time.time()
+        ancestry, now = Ancestry(volume), HostClock().now()
         local = [_read_local(it) for it in (root, *others) if not os.statvfs(it).f_flag & os.ST_RDONLY]
 
         def path(file: Description | None) -> str:
             text = os.path.join(root, os.fsdecode(ancestry.path(file))) if file else "(deleted)"
             return text if text.isprintable() else ascii(text)
+
+        def age(since: float | None) -> float | None:
+            # a time in the future must not look fresh for ever
+            return abs(now - since) if since else None
 
         def first(queue: WorkQueue, count: int) -> list[tuple[int, Description]]:
             found = ((since, volume.describe(ino, committed=True)) for since, ino in volume.indexed(queue))
@@ -114,30 +133,39 @@ def read_status(root: str, *others: str) -> ArchiveStatus | None:
 
         failed = first(WorkQueue.FAILED, NAMED_MAX)
         oldest = min(first(WorkQueue.NEW, 1) + failed, default=None, key=lambda each: each[0])
-        is_working = now - service.get("time", 0) < SILENT_AFTER
+        is_working = abs(now - service.get("time", 0)) < SILENT_AFTER
         errors = {
             "collecting": collect.get("error"),
             "recalling": max((it.get("error", "") for it in local), default=""),
         }
         errors |= service["errors"] if is_working else {}
         if policy and not head.get("volume"):
-            errors = {"copying": "the restore of this volume has not finished" if restore else READS_ONLY}
+            errors = {"copying": "the restore of this volume is incomplete: run it again" if restore else READS_ONLY}
         waiters = [waiter for it in local for waiter in it.get("waiters", ())]
         return ArchiveStatus(
             policy=policy,
             files={name: total.count if total else 0 for name, total in by_state.items()},
             bytes={name: total.total if total else 0 for name, total in by_state.items()},
-            oldest_age=max(now - oldest[0], 0) if oldest else None,
+            oldest_age=age(oldest[0]) if oldest else None,
             oldest_path=path(oldest[1]) if oldest else "",
-            catalog_age=max(now - catalog["time"], 0) if catalog else None,
-            count_age=max(now - scan["time"], 0) if scan.get("time") else None,
+            catalog_age=age(catalog.get("time")),
+            count_age=age(scan.get("time")),
             worker=service["host"] if is_working else "",
             has_recaller=all(local) if local else None,
             errors={name: text for name, text in errors.items() if text},
             failures={path(it): marks.failure(it) or NO_COPY for _, it in first(WorkQueue.LOST, NAMED_MAX) + failed},
+            conflicts={path(it): marks.conflict(it) for _, it in first(WorkQueue.CONFLICT, CONFLICTS_NAMED_MAX)},
+            audit_age=age(collect["time"]) if "problems" in collect else None,
+            findings=collect.get("problems", []),
+            verified_age=age(scrub.get("verified")),
             waiters=[it | {"path": path(volume.describe(it["ino"], committed=True))} for it in waiters],
             requests=sum((Counter(it.get("requests")) for it in local), Counter[str]()),
         )
+
+
+def hold_text(policy: Policy) -> str:
+    """Return why an archive is on hold, and how to end that."""
+    return f"nothing is deleted from the archive, because {policy.hold}; then run {END_HOLD}"
 
 
 def local_file(device: int) -> Path:
@@ -155,6 +183,7 @@ def age_text(seconds: float | None) -> str:
 
 def _read_local(root: str) -> dict[str, Any]:
     with suppress(FileNotFoundError):
-        if time.time() - (path := local_file(os.stat(root).st_dev)).stat().st_mtime < LOCAL_SILENT_AFTER:
+        path = local_file(os.stat(root).st_dev)
+        if time.time() - path.stat().st_mtime < LOCAL_SILENT_AFTER:
             return json.loads(path.read_text())
     return {}

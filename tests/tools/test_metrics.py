@@ -65,7 +65,25 @@ def complete(tmp_path_factory: pytest.TempPathFactory) -> Families:
     view = LiveMount('/mnt/"a"\n', volume.quorum.fsid, 2, 0, STATUS, True)
     mount = MountState(view.path, "", view, True, "10.0.0.1:1", 7, metrics=METRICS, read_at=1000.0)
     sums = {"lost": 1}
-    archive = ArchiveStatus(Policy("a", "/t"), sums, sums, 5.0, "/f", 6.0, 7.0, "host", True, {}, {}, [], {"get": 1})
+    archive = ArchiveStatus(
+        policy=Policy("a", "/t"),
+        files=sums,
+        bytes=sums,
+        oldest_age=5.0,
+        oldest_path="/f",
+        catalog_age=6.0,
+        count_age=7.0,
+        worker="host",
+        has_recaller=True,
+        errors={},
+        failures={},
+        conflicts={},
+        audit_age=8.0,
+        findings=[],
+        verified_age=9.0,
+        waiters=[],
+        requests={"get": 1},
+    )
     return families([replace(judge(volume.quorum.fsid, volume, (mount,), Thresholds()), archive=archive)])
 
 

@@ -11,9 +11,10 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial
 
-from scoutfs.archive import administration, collector, restore, service
+from scoutfs.archive import administration, collector, conflicts, restore, service
 from scoutfs.archive.history import Names
-from scoutfs.archive.status import START, read_status
+from scoutfs.archive.policy import Policy
+from scoutfs.archive.status import START, hold_text, read_status
 from scoutfs.archive.volume import no_archive
 from scoutfs.errors import ScoutfsError
 from scoutfs.tools.archive import files
@@ -36,15 +37,17 @@ settings, with their defaults:
   release-to=70%        stop releasing at this level
   release-min-size=64K  leave smaller files online
   keep-deleted=30d      keep the copies of deleted and overwritten files for this long
+  scrub=2%              read this much of the archived data in each audit
   endpoint-url=URL      server of an S3 target, if it is not AWS
   target=TARGET         new location of the archive, after you have moved it
 """
 _FOR_FILES = (
-    ("ls", "print the state of files: new, copied, offline, lost, failed, skipped or empty"),
+    ("ls", "print the state of files: new, copied, offline, lost, failed, conflict, skipped or empty"),
     ("copy", "copy files to the target now"),
     ("release", "free the blocks of files, copying them first if necessary"),
     ("recall", "bring files back online"),
     ("verify", "read the copies of files, and compare them with the online data"),
+    ("resolve", "end conflicts between files and their copies, by taking one side"),
     ("pin", "recall files and trees, and keep them online"),
     ("skip", "recall files and trees, and keep them out of the archive"),
 )
@@ -59,11 +62,17 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("-f", "--force", action="store_true", help="replace an archive that no offline file needs")
     parser = actions.add("set", "change and print the settings", "/mnt copy-after=1h", _set, _SETTINGS)
     parser.add_argument("settings", metavar="NAME=VALUE", nargs="*", default=[], help="a setting")
+    parser.add_argument("-f", "--force", action="store_true", help="accept an incomplete mirror as the new target")
     add_json(parser)
     add_json(actions.add("status", "show the oldest data without a copy, waiters and problems", "/mnt", _status))
     for name, text in _FOR_FILES:
         more = "Directories are processed recursively."
-        _add_paths(parser := actions.add(name, text, "/mnt/films", files.run, more, has_mount=False))
+        example = "--take copy /mnt/films" if name == "resolve" else "/mnt/films"
+        parser = actions.add(name, text, example, files.run, more, has_mount=False)
+        _add_paths(parser)
+        if name == "resolve":
+            text = "copy: discard the data on the volume; volume: archive it as the new version"
+            parser.add_argument("--take", choices=conflicts.SIDES, required=True, help=text)
         if name in ("pin", "skip"):
             parser.add_argument("--remove", action="store_true", help="remove the rule instead")
     example = "--at '2026-05-01 12:00' --to /mnt/old /mnt/films"
@@ -76,8 +85,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     _add_time(parser)
     add_json(parser)
     parser = actions.add("adopt", "make a restored volume the only writer of its archive", "/mnt", _adopt)
-    parser.add_argument("-f", "--force", action="store_true", help="even if the archive has later changes")
-    add_json(actions.add("collect", "look for unreferenced copies now instead of at the weekly run", "/mnt", _collect))
+    parser.add_argument("-f", "--force", action="store_true", help="even if the archive has files that it lacks")
+    parser = actions.add("collect", "audit the archive and delete expired copies now", "--dry-run /mnt", _collect)
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument("-n", "--dry-run", action="store_true", help="only show what would be deleted")
+    either.add_argument("--end-hold", action="store_true", help="treat the files that the volume lacks as deleted")
+    add_json(parser)
     parser = actions.add("serve", "run the archive service in the foreground", "", _serve, has_mount=False)
     parser.add_argument("mounts", metavar="DIR", nargs="*", default=[], help="serve only these mounts")
     return actions.run(argv)
@@ -115,7 +128,7 @@ def _init(args: argparse.Namespace) -> int:
 def _set(args: argparse.Namespace) -> int:
     with opened(args.mount) as volume:
         if args.settings:
-            administration.change(volume, args.settings)
+            administration.change(volume, args.settings, force=args.force)
         found = volume.policy.settings()
     print(json_line(found) if args.json else "".join(f"{name}={value}\n" for name, value in found.items()), end="")
     return 0
@@ -186,14 +199,33 @@ def _adopt(args: argparse.Namespace) -> int:
     with opened(args.mount) as volume:
         administration.adopt(volume, force=args.force)
         print(f"{volume.name} now owns {volume.policy.target}")
+        _print_hold(volume.policy)
     return 0
+
+
+def _print_hold(policy: Policy) -> None:
+    if policy.hold:
+        print(hold_text(policy).replace("nothing", "Nothing", 1))
 
 
 def _collect(args: argparse.Namespace) -> int:
     with opened(args.mount) as volume:
-        collected = collector.collect(volume)
-    print(json_line(collected._asdict()) if args.json else f"{collected}\n", end="")
-    return 0
+        if args.end_hold:
+            administration.end_hold(volume)
+        collected = collector.collect(volume, dry_run=args.dry_run)
+        policy = volume.policy
+    if args.json:
+        print(json_line(collected._asdict() | {"hold": policy.hold or None}), end="")
+    else:
+        print(collector.summary(collected, dry_run=args.dry_run))
+        _print_hold(policy)
+    problems = Problems("archive collect")
+    for text in collected.problems:
+        problems(os.fsencode(args.mount), text)
+    if collected.conflicts:
+        text = f"{collected.conflicts} files disagree with their copies: see scoutfs archive status DIR"
+        problems(os.fsencode(args.mount), text)
+    return problems.status
 
 
 def _serve(args: argparse.Namespace) -> int:

@@ -9,13 +9,16 @@ import stat
 import sys
 from collections.abc import Iterable, Iterator
 from itertools import chain, groupby
+from typing import NamedTuple
 
 from scoutfs.api import Description, MountedVolume
-from scoutfs.archive import administration, copier, marks, policy, recall, releaser, space
+from scoutfs.archive import administration, audit, conflicts, copier, marks, policy, recall, releaser, space
 from scoutfs.archive.catalog import batches
 from scoutfs.archive.lock_files import FOLDER
 from scoutfs.archive.marks import ArchiveState
+from scoutfs.archive.reconcile import reconcile
 from scoutfs.archive.scanner import Ancestry
+from scoutfs.archive.status import hold_text
 from scoutfs.archive.volume import ArchivedVolume, no_archive, read_fsid
 from scoutfs.errors import ScoutfsError, UsageError
 from scoutfs.host.quoting import quoting
@@ -25,23 +28,51 @@ from scoutfs.tools.mounted.many_files import listed_rows
 from scoutfs.tools.progress import shown_progress
 from scoutfs.tools.reading.problems import Problems
 
-_Found = tuple[str, os.stat_result]
+
+class _Found(NamedTuple):
+    """Regular file; `is_named` if it was given itself, and not as part of a tree."""
+
+    path: str
+    status: os.stat_result
+    is_named: bool
 
 
 def run(args: argparse.Namespace) -> int:
     """Run an action, and return the exit status."""
     problems, paths = Problems(f"archive {args.action}"), given_paths(args)
     if args.action in ("pin", "skip"):
-        for root, same in groupby(paths := list(paths), mount_point):
+        paths = list(paths)
+        for root, same in groupby(paths, mount_point):
             with opened(root) as volume:
                 rule = None if args.remove else args.action.encode()
                 administration.set_rule(volume, [os.stat(path).st_ino for path in same], rule)
-    action = "remove rule" if args.action in ("pin", "skip") and args.remove else args.action
+    if args.action == "verify" and len(args.operands) == 1 and os.path.ismount(args.operands[0]):
+        _verify_volume(args, args.operands[0], problems)
+    else:
+        _run_on_files(args, paths, problems)
+    return problems.status
+
+
+def _verify_volume(args: argparse.Namespace, root: str, problems: Problems) -> None:
+    """Verify all files, and the catalog too."""
+    with opened(root) as volume:
+        begun = volume.clock.now()
+        reconcile(volume)
+        _run_on_files(args, [root], problems)
+        if not problems.status:
+            audit.note_all_verified(volume, begun)
+        for text in audit.check_chain(volume):
+            problems(os.fsencode(root), text)
+        if volume.policy.hold:
+            problems(os.fsencode(root), hold_text(volume.policy))
+
+
+def _run_on_files(args: argparse.Namespace, paths: Iterable[str], problems: Problems) -> None:
     prints = (args.json or args.action == "ls") and sys.stdout.isatty()
     with shown_progress(lambda: None, wanted=not prints) as advance:
-        for _, on_device in groupby(_regular_files(paths, problems), lambda found: found[1].st_dev):
+        for _, on_device in groupby(_regular_files(paths, problems), lambda found: found.status.st_dev):
             for batch in batches(on_device, copier.FILES_MAX):
-                for path, result in _results(action, batch, lambda size: advance(0, size)):
+                for path, result in _results(args, batch, lambda size: advance(0, size)):
                     advance(1, 0)
                     if "error" in result:
                         problems(os.fsencode(path), str(result["error"]))
@@ -50,7 +81,6 @@ def run(args: argparse.Namespace) -> int:
                     elif "state" in result:
                         line = "{state:9} {size:>14} ".format_map(result).encode()
                         sys.stdout.buffer.write(line + quoting()(os.fsencode(path)) + b"\n")
-    return problems.status
 
 
 def given_paths(args: argparse.Namespace) -> Iterable[str]:
@@ -74,42 +104,50 @@ def _regular_files(paths: Iterable[str], problems: Problems) -> Iterator[_Found]
                 if stat.S_ISDIR(found.st_mode) and found.st_dev == device and os.path.basename(path) != FOLDER:
                     stack.append(entry.path for entry in os.scandir(path))
                 elif stat.S_ISREG(found.st_mode):
-                    yield path, found
+                    yield _Found(path, found, path is top)
                 elif path is top and stat.S_ISLNK(found.st_mode):
                     problems(os.fsencode(path), "a symbolic link: name its target")
             except (OSError, ValueError) as error:
                 problems(os.fsencode(path), error if isinstance(error, OSError) else str(error))
 
 
-def _results(action: str, batch: list[_Found], progress: copier.Progress) -> Iterator[tuple[str, dict[str, object]]]:
+def _results(
+    args: argparse.Namespace, batch: list[_Found], progress: copier.Progress
+) -> Iterator[tuple[str, dict[str, object]]]:
     """Yield each file of one mount with its fields for `--json`."""
-    root = mount_point(batch[0][0])
-    if os.stat(root).st_dev != batch[0][1].st_dev:
-        raise ScoutfsError(f"{batch[0][0]} was replaced concurrently", errno.ESTALE)
-    if action == "ls" or (os.geteuid() and action in ("release", "recall")):
-        yield from _without_target(action, root, batch)
+    root = mount_point(batch[0].path)
+    if os.stat(root).st_dev != batch[0].status.st_dev:
+        raise ScoutfsError(f"{batch[0].path} was replaced concurrently", errno.ESTALE)
+    if args.action == "ls" or (os.geteuid() and args.action in ("release", "recall")):
+        yield from _without_target(args.action, root, batch)
         return
     paths: dict[int, list[str]] = {}
-    for path, found in batch:
-        paths.setdefault(found.st_ino, []).append(path)
+    for found in batch:
+        paths.setdefault(found.status.st_ino, []).append(found.path)
+    named = {found.status.st_ino for found in batch if found.is_named}
     with opened(root) as volume:
-        for ino, error in _work(action, volume, list(paths), progress):
+        reconcile(volume)
+        for ino, error in _work(args, volume, list(paths), named, progress):
             for path in paths[ino]:
                 yield path, {"error": str(error)} if error else {}
         volume.sync()
 
 
-def _work(action: str, volume: ArchivedVolume, inos: list[int], progress: copier.Progress) -> Iterable[copier.Outcome]:
-    if action == "copy":
+def _work(
+    args: argparse.Namespace, volume: ArchivedVolume, inos: list[int], named: set[int], progress: copier.Progress
+) -> Iterable[copier.Outcome]:
+    if args.action == "copy":
         return chain.from_iterable(copier.copy(volume, inos, progress))
-    if action == "release":
+    if args.action == "release":
         return space.copy_and_release(volume, inos, progress)
-    if action == "verify":
+    if args.action == "verify":
         return releaser.verify(volume, inos, progress)
-    if action != "recall":
+    if args.action == "resolve":
+        return conflicts.resolve(volume, inos, args.take, named)
+    if args.action in ("pin", "skip"):
         administration.update_marks(volume, inos)
-    if action == "remove rule":
-        return [(ino, None) for ino in inos]
+        if args.remove:
+            return [(ino, None) for ino in inos]
     return recall.recall_all(volume, inos, progress)
 
 
@@ -121,7 +159,7 @@ def _without_target(action: str, root: str, batch: list[_Found]) -> Iterator[tup
         raise no_archive(root)
     with MountedVolume(root) as volume:
         ancestry = Ancestry(volume)
-        for path, found in batch:
+        for path, found, _ in batch:
             try:
                 file = (not os.geteuid() and volume.describe(found.st_ino)) or _as_user(action, path)
             except (ScoutfsError, OSError) as error:

@@ -152,6 +152,10 @@ def _add_archive(found: Families, archive: ArchiveStatus, labels: dict[str, str]
         ("oldest_uncopied_seconds", "Age of the oldest data without a copy.", archive.oldest_age or 0),
         ("copy_after_seconds", "Value of the copy-after setting.", archive.policy.copy_after),
         ("catalog_age_seconds", "Time since the catalog was up to date.", archive.catalog_age),
+        ("audit_age_seconds", "Time since the last audit of the archive.", archive.audit_age),
+        ("audit_findings", "Number of problems that the last audit has found.", len(archive.findings)),
+        ("verified_age_seconds", "Time within which every copy has been verified.", archive.verified_age),
+        ("on_hold", "1 if nothing is deleted until an administrator allows it.", bool(archive.policy.hold)),
         ("recaller_up", "1 if the archive service is running on this host.", archive.has_recaller),
         ("waiters", "Number of files that programs are waiting for on this host.", len(archive.waiters)),
     ):

@@ -19,12 +19,17 @@ def archive_rows(found: ArchiveStatus) -> list[tuple[str, str]]:
     if found.oldest_age is not None:
         missing = f"for {age_text(found.oldest_age)}: {found.oldest_path}; {amount('new', 'failed')} in all"
     counted = "still counting" if found.count_age is None else f"as of {age_text(found.count_age)} ago"
+    audited = "none yet" if found.audit_age is None else f"{age_text(found.audit_age)} ago"
+    verified = "not every copy has been verified yet"
+    if found.verified_age is not None:
+        verified = f"every copy was verified within the last {age_text(found.verified_age)}"
     rows = [
         ("Archive", found.policy.target + (found.worker and f", written by {found.worker}")),
         ("No copy", f"{missing} ({counted})"),
         ("Catalog", "not complete yet" if found.catalog_age is None else f"{age_text(found.catalog_age)} old"),
+        ("Audit", f"{audited}; {verified}"),
         *((state.capitalize(), amount(state)) for state in ("copied", "offline")),
-        *((state.capitalize(), amount(state)) for state in ("skipped", "lost") if found.files[state]),
+        *((state.capitalize(), amount(state)) for state in ("skipped", "lost", "conflict") if found.files[state]),
         *(("Waiting", "{path} (user {uid}) for {for}".format_map(waiter)) for waiter in found.waiters[:NAMED_MAX]),
     ]
     if len(found.waiters) > NAMED_MAX:

@@ -46,6 +46,10 @@ tests:
       - {series: 'scoutfs_archive_recaller_up{fsid="1", instance="a"}', values: "0x180"}
       - {series: 'scoutfs_archive_faults{fsid="1", instance="a"}', values: "1x180"}
       - {series: 'scoutfs_archive_files{fsid="1", instance="a", state="lost"}', values: "1x180"}
+      - {series: 'scoutfs_archive_files{fsid="1", instance="a", state="conflict"}', values: "1x180"}
+      - {series: 'scoutfs_archive_audit_findings{fsid="1", instance="a"}', values: "1x180"}
+      - {series: 'scoutfs_archive_audit_age_seconds{fsid="1", instance="a"}', values: "2000000x180"}
+      - {series: 'scoutfs_archive_on_hold{fsid="1", instance="a"}', values: "1x180"}
     promql_expr_test:
       # each rule of alerts.yml fires
-      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 170m, exp_samples: [{labels: "{}", value: 19}]}
+      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 170m, exp_samples: [{labels: "{}", value: 23}]}

@@ -10,6 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from scoutfs.api import Inode, MountedVolume
+from scoutfs.archive.lock_files import RECORDS
+from scoutfs.archive.policy import DAY
+from scoutfs.archive.volume import ArchivedVolume
 from tests.mounted.archive.servers import credentials
 from tests.mounted.cluster import Cluster, Mount, Volume, wait_until
 
@@ -19,7 +22,7 @@ CONSTANTS = {
     "scoutfs.archive.service.TICK": 0.2,
     "scoutfs.archive.packs.OBJECT_SIZE": 10 * MIB,
     "scoutfs.archive.copier.PACK_SIZE": 16 * MIB,
-    "scoutfs.archive.collector.REPACK_GAIN": 0,
+    "scoutfs.archive.retention.REPACK_GAIN": 0,
 }
 
 
@@ -59,6 +62,18 @@ class Site:
 
     def await_problem(self, text: str) -> None:
         wait_until(lambda: text in "\n".join(self.status()["problems"]), f"the problem '{text}'", 60)
+
+    def let_days_pass(self, days: float, target: Path | None = None) -> None:
+        """Advance both clocks by which copies expire: the objects get older, and so do the rounds of the volume."""
+        for path in (target or self.target).rglob("*"):
+            os.utime(path, (0, path.stat().st_mtime - days * DAY))
+        self.advance_uptime(days)
+
+    def advance_uptime(self, days: float) -> None:
+        volume = ArchivedVolume(str(self.root))
+        with volume, volume.locked(RECORDS):
+            if note := volume.note("rounds"):
+                volume.set_note("rounds", **note | {"uptime": note["uptime"] - days * DAY})
 
     def listed(self, path: Path) -> dict[str, Any]:
         return json.loads(self.archive("ls", "--json", path).stdout)

@@ -127,7 +127,7 @@ def test_undelete(cluster: Cluster):
 
 def test_the_collector_deletes_only_what_nothing_has_needed_for_long(cluster: Cluster):
     def collect_after(days: float) -> None:
-        age(site.target, days)
+        site.let_days_pass(days)
         site.archive("collect", site.root)
 
     site = Site(cluster).init()
@@ -143,13 +143,13 @@ def test_the_collector_deletes_only_what_nothing_has_needed_for_long(cluster: Cl
         for days in (0, 2, 27, 4, 0.9):  # the fourth round condemns
             collect_after(days)
             assert all(pack.exists() for pack in packs.values())
-        age(site.target, 0.2)
+        site.let_days_pass(0.2)
         good = (catalog := sorted(site.target.glob("catalog/*"))[-4]).read_bytes()
         for damage in (lambda: catalog.write_bytes(good[:-9]), catalog.unlink):
             damage()
             assert catalog.name in site.refusal("collect", site.root)
             assert all(pack.exists() for pack in packs.values())
-        site.await_problem("collecting is failing")
+        site.await_problem(f"{catalog.name} of the archive is unusable")
         catalog.write_bytes(good)
         collect_after(0)
         assert {name for name, pack in packs.items() if pack.exists()} == {"orphan", "alive", "foreign"}
@@ -169,6 +169,7 @@ def test_wrong_setups_are_refused(cluster: Cluster):
         ("neither s3", "init", site.root, "ftp://host"),
         ("followed by s or m", "init", site.root, site.target, "copy-after=5"),
         ("must not exceed", "init", site.root, site.target, "release-to=90%"),
+        ("minutes or months", "init", site.root, site.target, "keep-deleted=6m"),
         ("is not an archive", "restore", site.root, site.target),
     ):
         assert text in site.refusal(*words)
@@ -178,7 +179,9 @@ def test_wrong_setups_are_refused(cluster: Cluster):
     assert "has no file scoutfs-archive" in site.refusal("set", site.root, f"target={cluster.directory}")
     half = shutil.copytree(site.target, cluster.directory / "half", ignore=shutil.ignore_patterns("*.tar"))
     assert "lacks 1 objects" in site.refusal("set", site.root, f"target={half}")
-    site.archive("set", site.root, f"target={site.target.rename(cluster.directory / 'moved')}")
+    moved = site.target.rename(cluster.directory / "moved")
+    assert "lacks the copies of 1 files" in site.refusal("set", site.root, f"target={half}")
+    site.archive("set", site.root, f"target={moved}")
     site.archive("recall", site.root)
 
 

@@ -60,16 +60,23 @@ def test_a_recall_changes_nothing_and_logs_nothing(site: Site, other: Path, size
     assert "offline" not in (other / ".scoutfs/log").read_text()
 
 
+@pytest.mark.parametrize("side", ["copy", "volume"])
 @pytest.mark.parametrize("offset", [8192, 6 * MIB], ids=["data", "hole"])
-def test_new_bytes_under_the_old_version(site: Site, offset: int):
-    """STAGE leaves what the crash of a kernel mount does: other bytes, but the same version and times."""
-    data = bytearray(sparse(path := site.root / f"staged{offset}"))
+def test_new_bytes_under_the_old_version(site: Site, offset: int, side: str):
+    """STAGE leaves what rot or the crash of a kernel host does: other bytes, but the same version and times."""
+    original = sparse(path := site.root / f"staged{offset}{side}")
+    data = bytearray(original)
+    site.cluster.run("scoutfs", "set-attr-x", "-t", "1", str(path))
     site.archive("copy", path)
     data[offset : offset + 4096] = b"N" * 4096
     with MountedVolume(site.root) as volume:
         volume.stage(path.stat().st_ino, offset, b"N" * 4096, inode_of(path).data_version)
+    assert "archive resolve" in site.refusal("release", path)
+    assert (site.state(path), read(path) == data) == ("conflict", True)
+    site.await_problem(f"{path}: it has different contents")
+    site.archive("resolve", "--take", side, path)
     site.archive("release", path)
-    assert (site.state(path), read(path) == data) == ("offline", True)
+    assert (site.state(path), read(path) == (original if side == "copy" else data)) == ("offline", True)
 
 
 def test_a_partly_offline_file_is_compared_too(site: Site):
@@ -80,7 +87,8 @@ def test_a_partly_offline_file_is_compared_too(site: Site):
         assert inode_of(path).online_blocks == 0
         volume.stage(path.stat().st_ino, 0, b"N" * 4096, inode_of(path).data_version)
     assert "different contents" in site.refusal("release", path)
-    assert read(path) == b"N" * 4096 + data[4096:]
+    site.archive("resolve", "--take", "volume", path)
+    assert (site.state(path), read(path) == b"N" * 4096 + data[4096:]) == ("copied", True)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,177 @@
+"""Audit of the archive: proof that it can restore the volume (spec 08 §7).
+
+A survey reads the catalog, and compares its references with the listing of the packs.  The copies that look missing,
+and a share of all others, are then read.  Whatever is bad and still online is copied again.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
+
+from scoutfs.archive import catalog, copier, releaser
+from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
+from scoutfs.archive.comparison import DataConflict
+from scoutfs.archive.contents import BadCopy
+from scoutfs.archive.inode_set import InodeSet
+from scoutfs.archive.lock_files import RECORDS
+from scoutfs.archive.retention import PackReferences
+from scoutfs.archive.rows import DamagedCatalog
+from scoutfs.archive.scanner import Ancestry
+from scoutfs.archive.targets import ColdObject, Target
+from scoutfs.archive.volume import GONE, ArchivedVolume
+from scoutfs.host.quoting import shown
+
+
+class CatalogSurvey(NamedTuple):
+    """Result of reading the catalog.
+
+    suspects: files whose copies are missing from the listing, or too short
+    damage: error of each object that cannot be used, by its number
+    """
+
+    references: PackReferences
+    suspects: InodeSet
+    damage: dict[int, DamagedCatalog]
+
+
+class ScrubProgress(NamedTuple):
+    """Note `scrub`; times are in seconds since 1970, 0 for never.
+
+    after: last pack that the present pass has read, empty before the first
+    begun: start of the present pass
+    has_gaps: a copy could not be read during this pass
+    verified: start of the last pass that has read every copy
+    """
+
+    after: str = ""
+    begun: float = 0.0
+    has_gaps: bool = False
+    verified: float = 0.0
+
+    def advanced(self, after: str, begun: float, has_gaps: bool) -> ScrubProgress:
+        """Return the note after a round that started at `begun` and has read up to `after`, or to the end.  Pure."""
+        if self.after:
+            begun = self.begun
+            has_gaps = has_gaps or self.has_gaps
+        if after:
+            return ScrubProgress(after, begun, has_gaps, self.verified)
+        return ScrubProgress(verified=self.verified if has_gaps else begun)
+
+
+class CopyChecks(NamedTuple):
+    """Result of reading copies.
+
+    checked, conflicts: numbers of files
+    problems: findings that no file's state shows for long
+    has_gaps: a copy or a file could not be read now
+    """
+
+    checked: int
+    conflicts: int
+    problems: list[str]
+    has_gaps: bool
+
+
+def stored_packs(target: Target) -> dict[str, int]:
+    """Return the size of each object among the packs, by its name.  Raises TargetError."""
+    found = {each.name: each.size for each in target.list("packs")}
+    target.check()  # an unmounted share lists nothing
+    return found
+
+
+def survey(target: Target, first: int, head: CatalogHead, stored: dict[str, int]) -> CatalogSurvey:
+    """Read the catalog from the object `first` to the head.  Raises TargetError.
+
+    stored: result of `stored_packs` from after the head was written
+    """
+    found = CatalogSurvey(PackReferences(), InodeSet(), {})
+    for number in range(first, head.number + 1):
+        try:
+            for row in catalog.read(target, number)[1]:
+                record = row.copy
+                if row.record and record is None:
+                    raise DamagedCatalog(number, f"inode {row.ino} has a record that this version cannot read")
+                is_present = number >= head.base
+                if is_present:
+                    found.suspects.discard(row.ino)  # only its last row counts
+                if record is None:
+                    continue
+                is_live = is_present and row.is_current
+                found.references.add(record, is_live=is_live)
+                if is_live and any(stored.get(name, -1) < size for name, size in record.least_sizes().items()):
+                    found.suspects.add(row.ino)
+        except DamagedCatalog as error:
+            found.references.is_complete = False
+            found.damage[number] = error
+    return found
+
+
+def files_in(target: Target, head: CatalogHead, *groups: Collection[str]) -> list[InodeSet]:
+    """Return, for each group of packs, the files of the present catalog that have a copy in one of them."""
+    found = [InodeSet() for _ in groups]
+    for number in range(head.base, head.number + 1) if any(groups) else ():
+        for row in catalog.read(target, number)[1]:
+            record = row.copy
+            for packs, inos in zip(groups, found):
+                if record and record.pack in packs:
+                    inos.add(row.ino)
+    return found
+
+
+def check_copies(volume: ArchivedVolume, inos: Iterable[int]) -> CopyChecks:
+    """Verify files, and copy those again that have a bad copy and are online.  Raises TargetError."""
+    counts = Counter[str]()
+    bad = InodeSet()
+    unreadable = ""
+    for ino, error in releaser.verify(volume, inos):
+        counts["checked"] += 1
+        if isinstance(error, BadCopy):
+            counts["bad"] += 1
+            bad.add(ino)
+        elif isinstance(error, DataConflict):
+            counts["conflicts"] += 1
+        elif error and not isinstance(error, ColdObject) and error.errno not in GONE:
+            counts["unreadable"] += 1
+            unreadable = unreadable or f"{_path(volume, ino)}: {error}"
+    for _ in copier.copy(volume, bad):
+        pass
+    problems = list(_problems(counts, unreadable))
+    return CopyChecks(counts["checked"], counts["conflicts"], problems, has_gaps=bool(counts["unreadable"]))
+
+
+def check_chain(volume: ArchivedVolume) -> list[str]:
+    """Read the objects that a restore needs; if one is bad, write a full catalog.  Return the problems."""
+    head = CatalogHead(**volume.note("head"))
+    if not head.base:
+        return []
+    damage = survey(volume.target, head.base, head, {}).damage
+    with volume.locked(RECORDS):
+        base = CatalogHead(**volume.note("head")).base  # a round may have deleted objects meanwhile
+    errors = [error for number, error in damage.items() if number >= base]
+    if errors:
+        CatalogKeeper(volume).write_full()
+    return [f"{error}; a new full catalog has been written" for error in errors]
+
+
+def note_all_verified(volume: ArchivedVolume, begun: float) -> None:
+    """Record that every copy was read since the time `begun`, other than by the scrub."""
+    with volume.locked(RECORDS):
+        volume.set_note("scrub", **ScrubProgress(verified=begun)._asdict())
+        volume.sync()
+
+
+def _problems(counts: Counter[str], unreadable: str) -> Iterator[str]:
+    if counts["bad"]:
+        text = f"the target has lost or damaged the copies of {counts['bad']} files; online ones are copied again"
+        yield f"{text}: check its storage and its lifecycle rules, then run scoutfs archive collect DIR"
+    if counts["unreadable"]:
+        yield f"{counts['unreadable']} files could not be verified, such as {unreadable}"
+
+
+def _path(volume: ArchivedVolume, ino: int) -> str:
+    ((_, file),) = volume.describe_all([ino])
+    if file is None or isinstance(file, Exception):
+        return f"inode {ino}"
+    return f"{volume.name}/{shown(Ancestry(volume).path(file))[-200:]}"
