@@ -100,7 +100,7 @@ def end_hold(volume: ArchivedVolume) -> None:
 def _doubt_of_adoption(volume: ArchivedVolume, head: CatalogHead, last: int) -> str:
     if restore := volume.note("restore"):
         reason = restore.get("reason", "it was interrupted")
-        return f"the restore is incomplete ({reason}): run scoutfs archive restore DIR TARGET again"
+        return f"the restore is incomplete ({reason}): run scoutfs archive restore DIR TARGET"
     if last > head.number:
         return "the archive is newer than this volume, so another volume may still be using it"
     return ""

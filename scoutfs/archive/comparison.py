@@ -23,7 +23,7 @@ from scoutfs.archive.volume import ArchivedVolume
 from scoutfs.host.quoting import shown
 
 DIFFERS = "it has different contents than its copy, although no program has changed it"
-RESOLVE = "both are kept: choose one with scoutfs archive resolve --take copy|volume PATH"
+RESOLVE = "both are kept until you run scoutfs archive resolve --take copy PATH, or the same with --take volume"
 
 _log = logging.getLogger(__name__)
 
