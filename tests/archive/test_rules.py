@@ -59,6 +59,17 @@ def test_a_record_counts_only_for_its_contents(fields: dict[str, int], state: st
     assert marks.current_record(file, POLICY._replace(archive="f" * 16)) is None
 
 
+def test_a_released_file_stays_offline_after_fallocate_and_a_truncation_to_its_size():
+    """The kernel module's fallocate gives a new version without a recall, and the truncation a new data_seq."""
+    fields = {"mode": 0o100644, "size": 100, "data_version": 5, "data_seq": 9, "offline_blocks": 1}
+    released = Description(Inode(**dict.fromkeys(Inode._fields, 0) | fields), {marks.RECORD: RECORD.build()}, [])
+    released.xattrs.update(marks.archive_marks(released, POLICY, b"", 1))
+    extended = released._replace(inode=released.inode._replace(size=9000, data_version=6, data_seq=10))
+    assert marks.state_of(extended, POLICY, b"").name == "OFFLINE"
+    rewritten = extended._replace(inode=extended.inode._replace(offline_blocks=3))  # and released by hand
+    assert marks.state_of(rewritten, POLICY, b"").name == "LOST"
+
+
 @pytest.mark.parametrize("row", [*({"names": [[1, name]]} for name in ("..", "a/b", "", 7)), {"uid": "0"}, {"new": 1}])
 def test_a_hostile_row_is_refused(row: dict[str, object]):
     with pytest.raises(rows.DamagedCatalog):
