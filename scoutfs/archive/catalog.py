@@ -74,7 +74,7 @@ def read(target: Target, number: int) -> tuple[CatalogHeader, Iterator[CatalogRo
 def owned_head(volume: ArchivedVolume) -> CatalogHead:
     """Return the end of the chain; the caller holds `RECORDS`.  Raises TargetError (EROFS) if it is foreign."""
     if is_repaired(volume):
-        raise TargetError(NOT_RECONCILED, errno.EROFS)
+        raise TargetError(NOT_RECONCILED, errno.EAGAIN)
     head, target = CatalogHead(**volume.note("head")), volume.target
     if not head.volume:
         raise TargetError(READS_ONLY, errno.EROFS)

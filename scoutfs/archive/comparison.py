@@ -70,8 +70,13 @@ def mark_finding(volume: ArchivedVolume, file: Description, finding: BadCopy | D
         raise FileChanged from finding
     changes = marks.in_conflict(finding.reason) if isinstance(finding, DataConflict) else marks.failed(now, finding)
     marker = FileMarker(volume)
-    if marker.mark(now, changes):
-        _log.warning("%s/%s: %s", volume.name, shown(marker.path(now)), finding)
+    if not marker.mark(now, changes):
+        return
+    path = f"{volume.name}/{shown(marker.path(now))}"
+    if isinstance(finding, BadCopy) and not now.inode.offline_blocks:
+        _log.warning("%s: %s; it will be copied again", path, finding)
+    else:
+        _log.info("%s: %s", path, finding)  # a command reports it as an error
 
 
 def data_in_holes(volume: ArchivedVolume, ino: int, copy: StoredCopy) -> Iterator[Segment]:
