@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from scoutfs.api import ScoutfsError
-from scoutfs.archive import audit, catalog, marks
+from scoutfs.archive import audit, catalog, index, marks
 from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
 from scoutfs.archive.lock_files import PACKS, RECORDS, ROOT_INO
 from scoutfs.archive.marks import ArchiveState
@@ -81,6 +81,7 @@ def adopt(volume: ArchivedVolume, *, force: bool = False) -> None:
                 raise ScoutfsError(f"{doubt}; {consequence}", errno.EBUSY)
             hold = "the archive may have files that this volume lacked when it was adopted: undelete those you need"
             volume.set_policy(volume.policy._replace(hold=volume.policy.hold or hold))
+        index.prune(volume.target, 1, last)
         volume.set_note("restore")
         volume.set_note("head", **CatalogHead(last, 0, secrets.token_hex(8))._asdict())
         catalog.append(volume, ())

@@ -16,7 +16,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from scoutfs.api import ScoutfsError
-from scoutfs.archive import audit, catalog, copier, packs, retention
+from scoutfs.archive import audit, catalog, copier, index, packs, retention
 from scoutfs.archive.audit import CatalogSurvey, CopyChecks, ScrubProgress
 from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
 from scoutfs.archive.decisions import CopyPurpose
@@ -147,6 +147,7 @@ class _Round:
         with suppress(UnreadableObject, ColdObject):  # the next round tries again
             for _ in copier.copy(volume, to_move, purpose=CopyPurpose.REPACK):
                 pass
+        self._update_indexes()
         return self._result(plan._replace(repacked=frozenset(sparse)), survey, checks)
 
     def predict(self) -> Collected:
@@ -158,6 +159,13 @@ class _Round:
     def _head(self) -> CatalogHead:
         with self._volume.locked(RECORDS):
             return catalog.owned_head(self._volume)
+
+    def _update_indexes(self) -> None:
+        target = self._volume.target
+        last = self._head().number
+        first = min(catalog.objects(target), default=last)
+        index.prune(target, first, last)
+        index.extend(target, first, last)
 
     def _idle_packs(self) -> dict[str, int]:
         """Return the sizes of the packs that have their rows by now, or will never get any.

@@ -21,8 +21,8 @@ from functools import partial
 from typing import NoReturn
 
 from scoutfs.api import MountedVolume, ScoutfsError
-from scoutfs.archive import catalog, collector, copier, marks, quotas, recall, space, status
-from scoutfs.archive.catalog import CatalogKeeper
+from scoutfs.archive import catalog, collector, copier, index, marks, quotas, recall, space, status
+from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
 from scoutfs.archive.copier import FILES_MAX
 from scoutfs.archive.decisions import RestWatch, has_waited
 from scoutfs.archive.lanes import SizeLanes
@@ -203,6 +203,8 @@ class _Background:
         keeper, self._keeper = self._keeper or CatalogKeeper(self._volume), None
         keeper.update()
         self._keeper = keeper
+        head = CatalogHead(**self._volume.note("head"))
+        index.extend_recent(self._volume.target, head.base, head.number)
 
     def _copy(self, queue: WorkQueue) -> None:
         inodes = space.resting(self._volume, queue, self._watches[queue])

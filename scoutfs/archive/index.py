@@ -1,0 +1,255 @@
+"""Indexes of the catalog, which tell in which objects a name or an inode occurs (spec 08 §6.1).
+
+An index holds nothing that the catalog lacks.  If one is missing or damaged, its objects are read instead.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import struct
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import NamedTuple
+
+from scoutfs.archive import catalog
+from scoutfs.archive.rows import DamagedCatalog, to_bytes
+from scoutfs.archive.targets import ColdObject, NoSuchObject, ObjectExists, Target, UnreadableObject
+
+ENTRIES_MAX = 400_000
+"""Number of entries after which an index takes no further object.  A row has about two."""
+OBJECTS_DUE = 100
+"""Number of objects that are worth an index, however small they are."""
+BYTES_DUE = 4 << 20
+"""Bytes of catalog objects that are worth an index: about 50,000 rows."""
+PAGE_ENTRIES = 1024
+THREADS = 16
+"""Number of indexes that are searched at the same time."""
+
+_KEY_SIZE, _DIGEST_SIZE = 8, 16
+_ENTRY = struct.Struct(">8sI8s")
+"""Key, number of the object less that of the first one, and key of the inode."""
+
+
+class IndexHit(NamedTuple):
+    """Catalog object in which a key occurs; `inode` is the `inode_key` of the row, or zeros for a `directory_key`."""
+
+    number: int
+    inode: bytes
+
+
+def inode_key(volume: str, ino: int) -> bytes:
+    """Return the key for the rows of an inode."""
+    return _key(b"i%d/%s" % (ino, to_bytes(volume)))
+
+
+def name_key(parent: int, name: bytes) -> bytes:
+    """Return the key for the rows that have a name in a directory, on any volume."""
+    return _key(b"n%d/%s" % (parent, name))
+
+
+def directory_key(parent: int) -> bytes:
+    """Return the key for the rows that have any name in a directory, on any volume."""
+    return _key(b"d%d" % parent)
+
+
+def extend(target: Target, first: int, last: int, *, at_least: int = 0) -> None:
+    """Index the objects from `first` to `last` that no index covers, except damaged ones.  Raises TargetError.
+
+    at_least: bytes that a run of such objects must have, unless it has `OBJECTS_DUE` objects
+    """
+    for gap in _gaps(_indexes(target), first, last):
+        sizes = {number: each.size for number, each in catalog.objects(target, gap.start).items() if number in gap}
+        if len(sizes) >= OBJECTS_DUE or sum(sizes.values()) >= at_least:
+            _write_indexes(target, sorted(sizes))
+
+
+def extend_recent(target: Target, first: int, last: int) -> None:
+    """Index the newest of these objects if that is due.  A backlog would keep the caller busy, and is left alone."""
+    extend(target, max(first, last - 2 * OBJECTS_DUE), last, at_least=BYTES_DUE)
+
+
+def prune(target: Target, first: int, last: int) -> None:
+    """Delete the indexes that end before object `first` or after `last`, or are cut short.  Raises TargetError.
+
+    After the loss of the newest objects, `adopt` uses their numbers again.  An index of the lost ones would then hide
+    the rows of the new ones.
+    """
+    for each in _indexes(target):
+        if not (first <= each.last <= last and _has_last_page(target, each)):
+            target.delete(each.name)
+
+
+class CatalogIndex:
+    """All indexes of a target.  Raises TargetError."""
+
+    def __init__(self, target: Target) -> None:
+        self._target = target
+        self._indexes = _indexes(target)
+        self.pages_read = 0
+
+    def uncovered(self, first: int, last: int) -> list[range]:
+        """Return the runs of objects that `find` knows nothing about.  They grow when it meets a damaged index."""
+        return list(_gaps(self._indexes, first, last))
+
+    def find(self, keys: Collection[bytes]) -> dict[bytes, set[IndexHit]]:
+        """Return the occurrences of each key.  Two keys may have the same hash, so the rows have the last word."""
+        found = defaultdict[bytes, set[IndexHit]](set)
+        usable = []
+        with ThreadPoolExecutor(THREADS) as pool:
+            results = pool.map(partial(_search, self._target, sorted(keys)), self._indexes)
+            for each, result in zip(self._indexes, results):
+                if result is None:
+                    continue
+                usable.append(each)
+                self.pages_read += result.pages_read
+                for key, hit in result.hits:
+                    found[key].add(hit)
+        self._indexes = usable
+        return found
+
+
+class _Index(NamedTuple):
+    """Index of the catalog objects from `first` to `last`, with its size in bytes."""
+
+    first: int
+    last: int
+    size: int
+
+    @property
+    def name(self) -> str:
+        return f"index/{self.first:012}-{self.last:012}"
+
+    @property
+    def pages(self) -> int:
+        return max(1, -(-self.size // _page_size()))
+
+    def digest(self, page: int, entries: bytes) -> bytes:
+        """Return the checksum of a page.  It includes the size, so every page shows that an index was cut short."""
+        return hashlib.sha256(f"{self.name} {self.size} {page}\n".encode() + entries).digest()[:_DIGEST_SIZE]
+
+
+class _Result(NamedTuple):
+    hits: list[tuple[bytes, IndexHit]]
+    pages_read: int
+
+
+class _DamagedIndex(Exception):
+    """A page cannot be read, or has the wrong checksum."""
+
+
+def _key(text: bytes) -> bytes:
+    return hashlib.sha256(text).digest()[:_KEY_SIZE]
+
+
+def _page_size() -> int:
+    return PAGE_ENTRIES * _ENTRY.size + _DIGEST_SIZE
+
+
+def _indexes(target: Target) -> list[_Index]:
+    return [
+        _Index(int(found[1]), int(found[2]), each.size)
+        for each in target.list("index")
+        if (found := re.fullmatch(r"index/([0-9]{12})-([0-9]{12})", each.name))
+    ]
+
+
+def _gaps(indexes: Iterable[_Index], first: int, last: int) -> Iterator[range]:
+    """Yield the runs of numbers from `first` to `last` that none of the indexes covers."""
+    for each in sorted(indexes):
+        if gap := range(first, min(each.first, last + 1)):
+            yield gap
+        first = max(first, each.last + 1)
+    if first <= last:
+        yield range(first, last + 1)
+
+
+def _write_indexes(target: Target, numbers: Iterable[int]) -> None:
+    """Index ascending objects.  No index spans a missing or damaged one, which may yet be put back."""
+    run = range(0)
+    entries: list[bytes] = []
+    for number in numbers:
+        if number != run.stop or len(entries) >= ENTRIES_MAX:
+            _put(target, run, entries)
+            run = range(number, number)
+            entries = []
+        with suppress(DamagedCatalog, UnreadableObject, ColdObject):
+            entries += _entries(target, number, number - run.start)
+            run = range(run.start, number + 1)
+    _put(target, run, entries)
+
+
+def _entries(target: Target, number: int, position: int) -> set[bytes]:
+    header, found = catalog.read(target, number)
+    entries = set()
+    parents = set()
+    for row in found:
+        inode = inode_key(header.volume, row.ino)
+        entries.add(_ENTRY.pack(inode, position, inode))
+        for parent, name in row.names:
+            entries.add(_ENTRY.pack(name_key(parent, to_bytes(name)), position, inode))
+            parents.add(parent)
+    entries.update(_ENTRY.pack(directory_key(parent), position, b"") for parent in parents)
+    return entries
+
+
+def _put(target: Target, run: range, entries: list[bytes]) -> None:
+    if not run:
+        return
+    entries.sort()
+    starts = range(0, max(1, len(entries)), PAGE_ENTRIES)
+    index = _Index(run[0], run[-1], len(entries) * _ENTRY.size + len(starts) * _DIGEST_SIZE)
+    pages = (b"".join(entries[start : start + PAGE_ENTRIES]) for start in starts)
+    with suppress(ObjectExists):  # another host was faster
+        target.put(index.name, (data + index.digest(page, data) for page, data in enumerate(pages)))
+
+
+def _read_page(target: Target, index: _Index, page: int) -> list[tuple[bytes, int, bytes]]:
+    try:
+        data = b"".join(target.get(index.name, page * _page_size(), _page_size()))
+    except (NoSuchObject, UnreadableObject, ColdObject) as error:
+        raise _DamagedIndex from error
+    entries = data[:-_DIGEST_SIZE]
+    if data[-_DIGEST_SIZE:] != index.digest(page, entries) or len(entries) % _ENTRY.size:
+        raise _DamagedIndex
+    return list(_ENTRY.iter_unpack(entries))
+
+
+def _has_last_page(target: Target, index: _Index) -> bool:
+    try:
+        _read_page(target, index, index.pages - 1)
+    except _DamagedIndex:
+        return False
+    return True
+
+
+def _search(target: Target, keys: list[bytes], index: _Index) -> _Result | None:
+    """Look up ascending keys in one index; return None if it is damaged."""
+    read = lru_cache(maxsize=4)(partial(_read_page, target, index))
+    try:
+        hits = [
+            (key, IndexHit(index.first + position, inode))
+            for key in keys
+            for _, position, inode in _entries_of(key, read, index.pages)
+        ]
+    except _DamagedIndex:
+        return None
+    return _Result(hits, read.cache_info().misses)
+
+
+def _entries_of(
+    key: bytes, read: Callable[[int], list[tuple[bytes, int, bytes]]], pages: int
+) -> Iterator[tuple[bytes, int, bytes]]:
+    """Yield the entries with a key.  Hashes are spread evenly, so they are on or near the page that is tried first."""
+    page = int.from_bytes(key) * pages >> 8 * _KEY_SIZE
+    while page > 0 and read(page)[0][0] >= key:
+        page -= 1
+    for entries in map(read, range(page, pages)):
+        for position in range(bisect_left(entries, (key,)), len(entries)):
+            if entries[position][0] != key:
+                return
+            yield entries[position]
