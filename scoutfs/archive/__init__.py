@@ -8,7 +8,7 @@ Archiving never changes what a file reads as.  The target alone is enough to mak
     releaser   hashes a file and its copy again, and releases it under the version that it had before
     recall     checks each piece before it stages it; `waiters` decides which file is next
     collector  deletes the packs that no catalog refers to, in two rounds
-    restore    makes offline files from the catalog
+    restore    makes offline files from the catalog, of which `undelete` reads only what the `index` names
 
 Marks are hints: each step checks the file again.  Records count, and change only under a lock (`volume`).  The
 `service` and the commands run the same steps.  This package reaches the volume only through `scoutfs.api`.

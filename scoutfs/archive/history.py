@@ -1,90 +1,360 @@
-"""Tree of files that catalog objects describe.  Only the directories are kept in memory."""
+"""Tree of files that catalog objects describe, in a temporary database.
+
+Rows are from different times, so they may contradict each other: several inodes may claim one name, and a directory
+may be missing, or below itself.  The walk resolves that without dropping a file that has a copy.
+"""
 
 from __future__ import annotations
 
+import marshal
+import sqlite3
 import stat
+import zlib
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, groupby
+from contextlib import contextmanager
+from itertools import chain
 from typing import NamedTuple
 
 from scoutfs.archive import catalog
 from scoutfs.archive.lock_files import ROOT_INO
 from scoutfs.archive.rows import CatalogRow, DamagedCatalog, to_bytes
+from scoutfs.archive.scratch import scratch_database
 from scoutfs.archive.targets import Target
-from scoutfs.host.sorter import sorted_values
 
 Names = tuple[bytes, ...]
 """Path, as the names from the root on."""
+InodeId = tuple[str, int]
+"""Name of a volume in the catalog, and an inode number of that volume."""
+
+LOST_AND_FOUND = b"lost+found"
+_COMPRESS_ABOVE = 1024
+
+_TABLES = (
+    # The last row of each inode that had a name.  Its names and its record are in the tables below.
+    """rows (volume, ino, number, parent, is_directory, has_contents, has_links, is_compressed, data,
+        PRIMARY KEY (volume, ino))""",
+    # The last row without a name.
+    "deletions (volume, ino, number, PRIMARY KEY (volume, ino)) WITHOUT ROWID",
+    # The last current record, or else the last one.  Versions do not order them, since a repair can set those back.
+    "records (volume, ino, is_current, number, record, PRIMARY KEY (volume, ino))",
+    # Each name with the last object that has it.  It still holds if that is the object of the inode's last row.
+    "names (volume, parent, name, ino, number, PRIMARY KEY (volume, parent, name, ino)) WITHOUT ROWID",
+    # The state of the walk: the names that are still to come at each depth, and the directories that it has entered.
+    "pending (depth, name, volume, ino, PRIMARY KEY (depth, name, volume, ino)) WITHOUT ROWID",
+    "entered (volume, ino, PRIMARY KEY (volume, ino)) WITHOUT ROWID",
+)
+_CLAIMS = """
+    SELECT volume, ino, rows.number, is_directory, has_contents, records.number IS NOT NULL AS has_copy,
+        coalesce(deletions.number, 0) > rows.number OR rows.number < :base
+    FROM pending CROSS JOIN rows USING (volume, ino)
+        LEFT JOIN records USING (volume, ino) LEFT JOIN deletions USING (volume, ino)
+    WHERE depth = :depth AND name = :name ORDER BY rows.number DESC, ino DESC
+"""
 
 
 class CatalogFile(NamedTuple):
-    """Last row of an inode of a volume, and the number of its object."""
+    """Inode of a volume with its last row, which has no `names`; `has_links` tells if it had several."""
 
     volume: str
-    number: int
     row: CatalogRow
-    is_deleted: bool = False
+    has_links: bool = False
+
+    @property
+    def inode(self) -> InodeId:
+        return self.volume, self.row.ino
 
 
-def tree(
-    target: Target, numbers: Iterable[int], damaged: Callable[[DamagedCatalog], None], *, with_deleted: bool = False
-) -> Iterator[tuple[Names, CatalogFile]]:
-    """Yield each path with its inode: directories before their contents, and of equal paths the newest first.
+class TreeEntry(NamedTuple):
+    """Name in the directory that the walk has last yielded at `depth - 1`; the root has the depth 0.
 
-    Rows are from different times, so a directory may be missing, or below itself.  Its files are in lost+found.
-
-    damaged: called for each object that is left out
-    with_deleted: include deleted inodes, with their last names; otherwise only a file whose successor has no copy
+    file: None for a directory that the catalog lacks
     """
-    parents: dict[tuple[str, int], tuple[int, str]] = {}
 
-    def by_inode() -> Iterator[tuple[bytes, CatalogFile]]:
-        for number in numbers:
+    depth: int
+    name: bytes
+    file: CatalogFile | None
+
+
+class NameClaim(NamedTuple):
+    """Inode whose last row, in object `number`, has a certain name."""
+
+    volume: str
+    ino: int
+    number: int
+    is_directory: bool
+    has_contents: bool
+    has_copy: bool
+    is_deleted: bool
+
+    @property
+    def inode(self) -> InodeId:
+        return self.volume, self.ino
+
+    @property
+    def lacks_copy(self) -> bool:
+        return self.has_contents and not self.has_copy
+
+
+@contextmanager
+def catalog_tree(target: Target, damaged: Callable[[DamagedCatalog], None]) -> Iterator[CatalogTree]:
+    """Return an empty tree.  `damaged` is called for each object that cannot be loaded.  Raises ScoutfsError."""
+    with scratch_database() as database:
+        yield CatalogTree(database, target, damaged)
+
+
+class CatalogTree:
+    """What the loaded objects say about each inode, whatever the order in which they were loaded.
+
+    base: inodes whose last row is before this object count as deleted, since a full catalog has left them out
+    with_deleted: the walk includes deleted inodes, and takes the last copy of a file that was emptied
+    keeps_rivals: the walk gives other names to the files that lose a name, since they may just have been renamed
+    is_intact: no object has turned out to be damaged
+    """
+
+    def __init__(self, database: sqlite3.Connection, target: Target, damaged: Callable[[DamagedCatalog], None]) -> None:
+        self.base = 0
+        self.with_deleted = False
+        self.keeps_rivals = False
+        self.is_intact = True
+        self._execute = database.execute
+        self._target = target
+        self._damaged = damaged
+        self._outcomes: dict[int, bool] = {}
+        self._volumes: set[str] = set()
+        for table in _TABLES:
+            self._execute(f"CREATE TABLE {table}")
+
+    # -- loading -------------------------------------------------------------------------------------------------------
+
+    def load(self, number: int) -> bool:
+        """Add the rows of an object, unless that was done; return False if it is damaged.  Raises TargetError."""
+        if number not in self._outcomes:
+            self._outcomes[number] = False
             try:
-                header, found = catalog.read(target, number)
+                header, found = catalog.read(self._target, number)
+                self._volumes.add(header.volume)
                 for row in found:
-                    if stat.S_ISDIR(row.mode) and row.names:
-                        parents[header.volume, row.ino] = tuple(row.names[0])
-                    key = f"{header.volume} {row.ino:020} {number:012}"
-                    yield key.encode(), CatalogFile(header.volume, number, row)
-            except DamagedCatalog as error:
-                damaged(error)
+                    self._add(header.volume, number, row)
+                self._outcomes[number] = True
+            except (DamagedCatalog, OverflowError) as error:  # SQLite takes no number of more than 63 bits
+                self.is_intact = False
+                self._damaged(error if isinstance(error, DamagedCatalog) else DamagedCatalog(number, error))
+        return self._outcomes[number]
 
-    def path(volume: str, ino: int, name: str) -> Names:
-        names, seen = [name], set()
-        while ino != ROOT_INO:
-            if ino in seen or (volume, ino) not in parents:
-                names += [f"#{ino}", "lost+found"]
+    @property
+    def loaded(self) -> Iterable[int]:
+        """Numbers of the intact objects that were loaded."""
+        return [number for number, is_intact in self._outcomes.items() if is_intact]
+
+    def _add(self, volume: str, number: int, row: CatalogRow) -> None:
+        inode = volume, row.ino
+        if not (row.names or row.ino == ROOT_INO):
+            self._execute(
+                "INSERT INTO deletions VALUES (?, ?, ?)"
+                " ON CONFLICT (volume, ino) DO UPDATE SET number = max(number, excluded.number)",
+                (*inode, number),
+            )
+            return
+        data = marshal.dumps(tuple(row._replace(names=[])))
+        is_compressed = len(data) > _COMPRESS_ABOVE
+        self._execute(
+            "REPLACE INTO rows SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9"
+            " WHERE NOT EXISTS (SELECT 1 FROM rows WHERE volume = ?1 AND ino = ?2 AND number > ?3)",
+            (
+                *inode,
+                number,
+                row.names[0][0] if row.names else 0,
+                stat.S_ISDIR(row.mode),
+                row.has_contents,
+                len(row.names) > 1,
+                is_compressed,
+                zlib.compress(data, 1) if is_compressed else data,
+            ),
+        )
+        if row.record:
+            self._execute(
+                "INSERT INTO records VALUES (?, ?, ?, ?, ?) ON CONFLICT (volume, ino) DO UPDATE"
+                " SET is_current = excluded.is_current, number = excluded.number, record = excluded.record"
+                " WHERE (excluded.is_current, excluded.number) >= (is_current, number)",
+                (*inode, row.is_current, number, row.record),
+            )
+        for parent, name in row.names:
+            self._execute(
+                "INSERT INTO names VALUES (?, ?, ?, ?, ?)"
+                " ON CONFLICT (volume, parent, name, ino) DO UPDATE SET number = max(number, excluded.number)",
+                (volume, parent, to_bytes(name), row.ino, number),
+            )
+
+    # -- lookups -------------------------------------------------------------------------------------------------------
+
+    def roots(self) -> list[InodeId]:
+        """Return the root directory of each volume."""
+        return [(volume, ROOT_INO) for volume in sorted(self._volumes)]
+
+    def ever_in(self, directory: InodeId, name: bytes | None = None) -> Iterator[InodeId]:
+        """Yield the inodes of which any row has a name, or this name, in a directory."""
+        query = "SELECT volume, ino FROM names WHERE volume = ? AND parent = ?"
+        if name is None:
+            return self._execute(query, directory)
+        return self._execute(f"{query} AND name = ?", (*directory, name))
+
+    def subdirectories(self, directory: InodeId, name: bytes | None = None) -> list[InodeId]:
+        """Return the directories, deleted ones too, whose last row has a name, or this name, in a directory."""
+        query = (
+            "SELECT volume, ino FROM names CROSS JOIN rows USING (volume, ino, number)"
+            " WHERE volume = ? AND names.parent = ? AND is_directory"
+        )
+        if name is None:
+            return self._execute(query, directory).fetchall()
+        return self._execute(f"{query} AND name = ?", (*directory, name)).fetchall()
+
+    def needs(self, inode: InodeId, number: int) -> bool:
+        """Return True if a row in object `number` could change what is known about an inode."""
+        superseded = self._execute(
+            "SELECT 1 FROM rows LEFT JOIN records USING (volume, ino) WHERE volume = ?1 AND ino = ?2"
+            " AND rows.number > ?3 AND (is_directory OR is_current AND records.number > ?3)",
+            (*inode, number),
+        )
+        return superseded.fetchone() is None
+
+    def newest(self, directories: Iterable[InodeId]) -> CatalogFile | None:
+        """Return the directory with the latest row, None if none of them has a row."""
+        query = "SELECT number, volume, ino FROM rows WHERE volume = ? AND ino = ?"
+        found = max(chain.from_iterable(self._execute(query, each) for each in directories), default=None)
+        return self.file(found[1:]) if found else None
+
+    def file(self, inode: InodeId) -> CatalogFile:
+        """Return an inode that has a row, with its best record: a row may be from before that was committed."""
+        has_links, is_compressed, data, record = self._execute(
+            "SELECT has_links, is_compressed, data, coalesce(record, '')"
+            " FROM rows LEFT JOIN records USING (volume, ino) WHERE volume = ? AND ino = ?",
+            inode,
+        ).fetchone()
+        row = CatalogRow._make(marshal.loads(zlib.decompress(data) if is_compressed else data))
+        if record != row.record:
+            row = row._replace(record=record, is_current=False)
+        if self.with_deleted and not row.size and (copy := row.copy):
+            row = row._replace(size=copy.size, is_current=False)
+        return CatalogFile(inode[0], row, bool(has_links))
+
+    # -- walks ---------------------------------------------------------------------------------------------------------
+
+    def walk_all(self) -> Iterator[TreeEntry]:
+        """Yield all that is below the root, and then what is not as lost+found/#INO."""
+        self._execute("DELETE FROM entered")
+        for root in self.roots():
+            self._enter(root, 1)
+        yield from self._walk(1, [])
+        above = [TreeEntry(1, LOST_AND_FOUND, None)]
+        for directory in self._execute("SELECT DISTINCT volume, parent FROM names"):
+            if not self._is_entered(directory):
+                top = self._top_of(directory)
+                self._enter(top, 3)
+                above.append(TreeEntry(2, b"#%d" % top[1], None))
+                yield from self._walk(3, above)
+
+    def walk(self, parents: Iterable[InodeId], name: bytes, depth: int) -> Iterator[TreeEntry]:
+        """Yield what has a name in any of the `parents`, with that `depth`, and all that is below it."""
+        self._execute("DELETE FROM entered")
+        for parent in parents:
+            self._execute(
+                "INSERT OR IGNORE INTO pending SELECT ?, name, volume, ino"
+                " FROM names CROSS JOIN rows USING (volume, ino, number)"
+                " WHERE volume = ? AND names.parent = ? AND name = ?",
+                (depth, *parent, name),
+            )
+        return self._walk(depth, [])
+
+    def _walk(self, top: int, withheld: list[TreeEntry]) -> Iterator[TreeEntry]:
+        """Yield the pending names from the depth `top` down, each directory before its contents.
+
+        withheld: the directories without a row that lead here; they are yielded only if they turn out to have contents
+        """
+        depth = top
+        while depth >= top:
+            (name,) = self._execute("SELECT min(name) FROM pending WHERE depth = ?", (depth,)).fetchone()
+            if name is None:
+                depth -= 1
+                if withheld and withheld[-1].depth == depth:
+                    withheld.pop()
+                continue
+            winner, is_outdated = self._winner(depth, name)
+            if winner:
+                yield from withheld
+                withheld.clear()
+                yield from self._rivals(depth, name, winner)
+                file = self.file(winner.inode)
+                if is_outdated:
+                    file = file._replace(row=file.row._replace(is_current=False))
+                yield TreeEntry(depth, name, file)
+            else:
+                withheld.append(TreeEntry(depth, name, None))
+            is_directory = winner is None or winner.is_directory
+            if is_directory:
+                # All directories that have had this name become one.
+                for claim in self._claims(depth, name):
+                    if claim.is_directory:
+                        self._enter(claim.inode, depth + 1)
+            self._execute("DELETE FROM pending WHERE depth = ? AND name = ?", (depth, name))
+            if is_directory:
+                depth += 1
+
+    def _claims(self, depth: int, name: bytes) -> Iterator[NameClaim]:
+        """Yield the inodes that claim a pending name, the one with the latest row first."""
+        for claim in map(NameClaim._make, self._execute(_CLAIMS, {"depth": depth, "name": name, "base": self.base})):
+            if not (claim.is_directory and self._is_entered(claim.inode)):
+                yield claim
+
+    def _winner(self, depth: int, name: bytes) -> tuple[NameClaim | None, bool]:
+        """Return the inode that gets a name, if any, and whether a file without a copy has replaced it since."""
+        usable = uncopied = predecessor = None
+        for claim in self._claims(depth, name):
+            if claim.is_deleted and not self.with_deleted:
+                if claim.has_copy:
+                    predecessor = predecessor or claim
+            elif claim.lacks_copy:
+                uncopied = uncopied or claim
+            elif usable is None or (self.keeps_rivals and claim.is_directory and not usable.is_directory):
+                usable = claim
+        if uncopied is None:
+            return usable, False
+        # After a save by rename, the file that was replaced is better than none.
+        winner = usable or predecessor or uncopied
+        return winner, uncopied.number >= winner.number
+
+    def _rivals(self, depth: int, name: bytes, winner: NameClaim) -> Iterator[TreeEntry]:
+        """Yield the files that have lost a name, as NAME.~INO~.  Those of another volume are just older versions."""
+        if not self.keeps_rivals:
+            return
+        for claim in self._claims(depth, name):
+            if claim == winner or claim.is_deleted or claim.is_directory or claim.lacks_copy:
+                continue
+            if claim.volume == winner.volume or winner.is_directory:
+                yield TreeEntry(depth, b"%s.~%d~" % (name[:230], claim.ino), self.file(claim.inode))
+
+    def _enter(self, directory: InodeId, depth: int) -> None:
+        """Make the names in a directory pending at `depth`."""
+        self._execute("INSERT INTO entered VALUES (?, ?)", directory)
+        self._execute(
+            "INSERT OR IGNORE INTO pending SELECT ?, name, volume, ino"
+            " FROM names CROSS JOIN rows USING (volume, ino, number) WHERE volume = ? AND names.parent = ?",
+            (depth, *directory),
+        )
+
+    def _is_entered(self, directory: InodeId) -> bool:
+        return bool(self._execute("SELECT 1 FROM entered WHERE volume = ? AND ino = ?", directory).fetchone())
+
+    def _top_of(self, directory: InodeId) -> InodeId:
+        """Return the highest directory above this one that was not entered, or one of the cycle above it."""
+        query = "SELECT volume, parent FROM rows WHERE volume = ? AND ino = ? AND is_directory"
+        # Brent's algorithm: the mark moves up after 1, 2, 4, ... steps, so a cycle leads back to it.
+        mark = directory
+        steps = 0
+        while (parent := self._execute(query, directory).fetchone()) and not self._is_entered(parent):
+            directory = parent
+            if directory == mark:
                 break
-            seen.add(ino)
-            ino, name = parents[volume, ino]
-            names.append(name)
-        return tuple(map(to_bytes, reversed(names)))
-
-    def by_path() -> Iterator[tuple[bytes, tuple[Names, CatalogFile]]]:
-        for _, versions in groupby(sorted_values(by_inode()), lambda file: (file.volume, file.row.ino)):
-            file = _latest(versions)
-            paths = [()] if file.row.ino == ROOT_INO else [path(file.volume, *name) for name in file.row.names]
-            for names in paths:
-                # A file without a copy is no reason to leave out the one that it has replaced.
-                rank = b"\0\0%d%012d" % (file.row.lacks_copy, 10**12 - file.number)
-                yield b"\0".join(names) + rank, (names, file._replace(row=file.row._replace(names=file.row.names[:2])))
-
-    for _, same in groupby(sorted_values(by_path()), lambda each: each[0]):
-        rivals = list(same)
-        live = [each for each in rivals if with_deleted or not each[1].is_deleted]
-        if live and all(file.row.lacks_copy for _, file in live):  # as after a save by rename
-            yield from [each for each in rivals if each[1].row.copy and each not in live][:1]
-        yield from live
-
-
-def _latest(versions: Iterator[CatalogFile]) -> CatalogFile:
-    """Return the last row with a name, and the newest record: a row may have been read before that was committed."""
-    best, file = None, next(versions)
-    for later in chain([file], versions):
-        file = later if later.row.names or later.row.ino == ROOT_INO else file._replace(is_deleted=True)
-        if (record := file.row.copy) and (best is None or record.version >= best.version):
-            best = record
-    if best and best != file.row.copy:
-        return file._replace(row=file.row._replace(record=best.build().decode(), is_current=False))
-    return file
+            steps += 1
+            if steps.bit_count() == 1:
+                mark = directory
+        return directory

@@ -1,247 +1,288 @@
-"""Offline files from the catalog: a whole volume, or deleted files.
-
-Users may own the directories in which this works.  So it follows no symbolic link, replaces nothing, and changes only
-inodes that it has just made, through their descriptors.
-"""
+"""Offline files from the catalog: a whole volume, or deleted files (spec 08 §6.2)."""
 
 from __future__ import annotations
 
 import errno
 import os
 import stat
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
-from itertools import groupby, takewhile
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import chain, takewhile
 from typing import NamedTuple
 
 from scoutfs.api import ScoutfsError, parse_rule
-from scoutfs.archive import catalog, history, marks
+from scoutfs.archive import new_inodes
+from scoutfs.archive.builder import PackSizes, Report, TreeBuilder
 from scoutfs.archive.catalog import CatalogHead
-from scoutfs.archive.history import CatalogFile, Names
-from scoutfs.archive.lock_files import FOLDER, PACKS
+from scoutfs.archive.history import CatalogTree, InodeId, Names, TreeEntry, catalog_tree
+from scoutfs.archive.lock_files import FOLDER, PACKS, RECORDS
 from scoutfs.archive.policy import Policy
-from scoutfs.archive.rows import CatalogHeader, CatalogRow, DamagedCatalog, to_bytes
+from scoutfs.archive.rows import CatalogHeader, DamagedCatalog
+from scoutfs.archive.scratch import scratch_database
+from scoutfs.archive.search import CatalogSearch, with_first_missing
 from scoutfs.archive.targets import MARKER, Target
+from scoutfs.archive.timeline import Moment, Timeline
 from scoutfs.archive.volume import ArchivedVolume, open_target
+from scoutfs.host.quoting import shown
 
-Report = Callable[[Names, str], None]
-"""Callback for each path, with its problem or an empty text."""
-
-_ACLS = b"system.posix_acl_access", b"system.posix_acl_default"
-_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+INTERRUPTED = "it was interrupted"
+NO_SUCH_FILE = "the catalog has no such file; if it was renamed, or has another link, try --list and --at"
 
 
-def restore(volume: ArchivedVolume, url: str, endpoint: str, at: float | None, report: Report) -> int:
-    """Fill an empty volume from a target, as of its last catalog or of a time; return the number of names."""
+class FileVersion(NamedTuple):
+    """Version of a file, with the object that first shows it, and the time of that in seconds since 1970."""
+
+    number: int
+    time: int
+    size: int
+    has_copy: bool
+
+
+def restore(volume: ArchivedVolume, url: str, endpoint: str, at: Moment, report: Report, *, merge: bool = False) -> int:
+    """Fill a new volume from a target, or go on with that; return the number of new names.  Raises ScoutfsError.
+
+    The note `restore` has a `reason` until a run has made every file that has a copy.
+
+    merge: accept a volume that has files, and add those that it lacks
+    """
     target = open_target(Policy("", url, endpoint))
     target.archive = target.marker()
     if not target.archive:
         raise ScoutfsError(f"{url} is not an archive: it has no {MARKER}", errno.ENOENT)
-    with volume.locked(PACKS):
-        if volume.stored_policy or os.listdir(volume.root) != [FOLDER]:
-            text = f"{volume.name} has files or an archive: restore needs a new volume from mkfs.scoutfs"
-            raise ScoutfsError(text, errno.ENOTEMPTY)
-        header = _last_complete(target, at, report)
-        volume.root.chmod(0o700)
-        volume.set_note("restore", is_incomplete=True)
-        volume.set_note("head", **CatalogHead(header.number)._asdict())
-        volume.set_policy(Policy.parse(header.policy)._replace(target=url, endpoint_url=endpoint))
-        files = history.tree(target, range(header.base, header.number + 1), lambda error: report((), str(error)))
-        count = _Builder(volume, report, is_new_volume=True).build(files)
+    failures = _Failures(report)
+    with volume.locked(PACKS), catalog_tree(target, failures.damaged) as tree, scratch_database() as database:
+        timeline = Timeline(target, volume.clock.now())
+        last = _last_object(volume, timeline, at, merge)
+        header = _last_complete(timeline, last)
+        state = {"is_incomplete": True, "archive": target.archive, "at": str(at), "last": last}
+        if _is_empty(volume):
+            volume.root.chmod(new_inodes.UNFINISHED)
+        volume.set_note("restore", **state, reason=INTERRUPTED)
+        _attach(volume, header, url, endpoint)
+
+        _load_state(tree, timeline, header, last)
+        tree.keeps_rivals = True
+        builder = TreeBuilder(volume, tree, database, report, failures, is_undelete=False)
+        builder.build(tree.newest(tree.roots()), tree.walk_all())
         for rule in header.quota_rules:
-            with suppress(ScoutfsError):  # the service may have added the second rule of a limit
+            with suppress(ScoutfsError):  # the service, or an earlier run, may have added it
                 volume.add_quota_rule(parse_rule(rule))
-        volume.set_note("restore")
+
         volume.sync()
-    return count
+        if failures.count:
+            volume.set_note("restore", **state, reason=failures.summary())
+        else:
+            volume.set_note("restore")
+        volume.sync()
+    return builder.count
 
 
-def undelete(volume: ArchivedVolume, places: dict[Names, Names], at: float | None, report: Report) -> int:
-    """Bring back files and trees that do not exist; return the number of names.
+def undelete(volume: ArchivedVolume, places: dict[Names, Names], at: Moment, report: Report) -> int:
+    """Bring back files and trees that do not exist; return the number of new names.  Raises ScoutfsError.
+
+    It needs no lock: a pack is deleted no sooner than a day after the last row that names it, and the catalog has the
+    new files by then.
 
     places: new path for each old one
-    at: take them as they were at that time; by default each as it was last
+    at: take them as they were at that moment; by default each as it was last
     """
-    target, unseen = volume.target, set(places)
-
-    def chosen() -> Iterator[tuple[Names, CatalogFile]]:
-        for names, file in history.tree(target, numbers, lambda error: report((), str(error)), with_deleted=not at):
-            if tops := [names[:depth] for depth in range(len(names) + 1) if names[:depth] in places]:
-                unseen.difference_update(tops)
-                yield places[tops[0]] + names[len(tops[0]) :], file
-            elif names in above and stat.S_ISDIR(file.row.mode):
-                yield names, file
-
-    above = {old[:depth] for old, new in places.items() if old == new for depth in range(len(old))}
-    with volume.locked(PACKS):
-        header = _last_complete(target, at, report)
-        numbers = range(header.base, header.number + 1) if at else list(catalog.objects(target))
-        count = _Builder(volume, report, is_new_volume=False).build(chosen())
-        volume.sync()
-    for names in unseen:
-        report(names, "the catalog has no such file; if it was renamed, or has another link, use --at")
-    return count
+    volume.refresh()
+    timeline = Timeline(volume.target, volume.clock.now())
+    with catalog_tree(volume.target, _Failures(report).damaged) as tree, scratch_database() as database:
+        builder = TreeBuilder(volume, tree, database, report, report, is_undelete=True)
+        builder.build(None, _Paths(tree, timeline, at, report).entries(places))
+    volume.sync()
+    return builder.count
 
 
-def _last_complete(target: Target, at: float | None, report: Report) -> CatalogHeader:
-    for number, stored in reversed(catalog.objects(target).items()):
-        try:
-            if (at is None or stored.time <= at) and (header := catalog.read(target, number)[0]).base:
-                return header
-        except DamagedCatalog as error:
-            report((), str(error))
-    raise ScoutfsError(f"{target.url} has no complete catalog{' for that time' if at else ''}", errno.ENOENT)
+def versions(volume: ArchivedVolume, path: Names, at: Moment, report: Report) -> list[FileVersion]:
+    """Return the versions that a path has had up to a moment, oldest first.  Raises ScoutfsError."""
+    timeline = Timeline(volume.target, volume.clock.now())
+    damaged = _Failures(report).damaged
+    found: dict[tuple[int, ...], FileVersion] = {}
+    with catalog_tree(volume.target, damaged) as tree, scratch_database() as database:
+        search = CatalogSearch(tree, timeline, _last_at(timeline, at))
+        packs = PackSizes(database, volume.target)
+        rows = search.rows_named(set(search.parents(path)[-1]), path[-1], damaged) if path else ()
+        for number, row in rows:
+            record = row.copy if row.is_current else None
+            has_copy = not packs.problem(record) if record else not row.has_contents
+            version = (row.crtime,) if stat.S_ISDIR(row.mode) else (row.crtime, row.mtime, row.size)
+            if version not in found or (has_copy and not found[version].has_copy):
+                found[version] = FileVersion(number, timeline.time_of(number), row.size, has_copy)
+    if not found:
+        report(path, "the catalog has no such file; if a directory above it was renamed, use its new name")
+    return sorted(found.values())
 
 
-class _Open(NamedTuple):
-    """Directory on the present path; `row` has the attributes that it gets when it is left."""
+class _Failures:
+    """Callback that reports and counts the problems that leave a result incomplete."""
 
-    name: bytes
-    fd: int
-    row: CatalogRow | None
-    rule: bytes
+    def __init__(self, report: Report) -> None:
+        self.count = 0
+        self._report = report
+        self._first = ""
+        self._damage: set[str] = set()
 
-
-class _Builder:
-    """Maker of files in the order of `history.tree`."""
-
-    def __init__(self, volume: ArchivedVolume, report: Report, *, is_new_volume: bool) -> None:
-        self._volume, self._report, self._is_new_volume = volume, report, is_new_volume
-        self._path = [_Open(b"", os.open(volume.root, os.O_RDONLY), None, b"")]
-        self._linked: dict[tuple[str, int], int] = {}
-        self._retained: list[int] = []
-        self._count = 0
-
-    def build(self, files: Iterable[tuple[Names, CatalogFile]]) -> int:
-        """Make the files, and return the number of new names."""
-        for names, same in groupby(files, lambda each: each[0]):
-            rivals = [file for _, file in same]
-            if self._is_new_volume:  # the loser of a name may have been renamed, so it is kept under another one
-                rivals.sort(key=lambda file: not stat.S_ISDIR(file.row.mode))
-                for file in rivals[1:]:
-                    if not (stat.S_ISDIR(file.row.mode) or file.row.lacks_copy):
-                        self._try((*names[:-1], b"%s.~%d~" % (names[-1][:230], file.row.ino)), file)
-            if any(file.row.lacks_copy and file.number >= rivals[0].number for file in rivals):
-                rivals[0] = rivals[0]._replace(row=rivals[0].row._replace(is_current=False))
-            self._try(names, rivals[0])
-        self._leave(0)
-        for ino in self._retained:  # last, because a retained file takes no further link
-            self._volume.set_attributes(ino, retention=True)
-        return self._count
-
-    def _try(self, names: Names, file: CatalogFile) -> None:
-        try:
-            if names:
-                self._make(names, file)
-            elif self._is_new_volume:
-                self._path[0] = self._path[0]._replace(row=file.row, rule=file.row.attributes().get(marks.RULE, b""))
-        except (OSError, ScoutfsError) as error:
-            self._volume.refresh()  # fails if the fault is not that of this file
-            if error.errno != errno.EEXIST:
-                self._report(names, getattr(error, "strerror", None) or str(error))
-
-    def _make(self, names: Names, file: CatalogFile) -> None:
-        row, name = file.row, names[-1]
-        common = list(takewhile(lambda pair: pair[0] == pair[1].name, zip(names[:-1], self._path[1:])))
-        self._leave(len(common) + 1)
-        for missing in names[len(common) : -1]:
-            self._enter(missing, None)
-        parent, problem = self._path[-1], "only 1 MiB of its user attributes was archived" * row.lacks_xattrs
-        if stat.S_ISDIR(row.mode):
-            if self._enter(name, row):
-                self._count += 1
-                is_skipped = row.attributes().get(marks.RULE) == marks.SKIP
-                self._report(
-                    names, "it was skipped: only files that had a copy are restored" if is_skipped else problem
-                )
-            return
-        if not self._is_new_volume and os.access(name, os.F_OK, dir_fd=parent.fd, follow_symlinks=False):
-            return
-        if stat.S_ISREG(row.mode) and row.size and not row.is_current:
-            if row.attributes().get(marks.RULE, parent.rule) == marks.SKIP:
-                return
-            if row.copy is None or row.copy.archive != self._volume.policy.archive:
-                raise ScoutfsError("not restored: it had no copy", errno.ENODATA)
-            row, problem = row._replace(size=row.copy.size, mtime=row.copy.mtime), "restored from an earlier version"
-        if ino := self._linked.get((file.volume, row.ino)):
-            with _closed(self._volume.open(ino, os.O_PATH)) as fd:
-                os.link(_path_of(fd), name, dst_dir_fd=parent.fd)
-        else:
-            ino = (self._regular if stat.S_ISREG(row.mode) else self._special)(parent.fd, name, row)
-            if len(row.names) > 1:
-                self._linked[file.volume, row.ino] = ino
-            self._retained += [ino] * row.retention
-        self._count += 1
+    def __call__(self, names: Names, problem: str) -> None:
+        if not self.count:
+            self._first = f"{shown(b'/'.join(names))[:200]}: {problem}" if names else problem
+        self.count += 1
         self._report(names, problem)
 
-    def _regular(self, parent: int, name: bytes, row: CatalogRow) -> int:
-        with _closed(os.open(".", os.O_WRONLY | os.O_TMPFILE, 0o600, dir_fd=parent)) as fd:
-            ino = os.fstat(fd).st_ino
-            if row.size and (record := row.copy):
-                self._volume.set_attributes(ino, size=row.size, data_version=record.version, size_offline=True)
-                new = self._volume.describe(ino)
-                record = record.bound(self._volume.fsid, new.inode) if new else record
-                self._volume.set_hidden(ino, {marks.RECORD: record.build()})
-            self._apply(fd, row)
-            os.link(_path_of(fd), name, dst_dir_fd=parent)
-        return ino
+    def damaged(self, error: DamagedCatalog) -> None:
+        """Report a catalog object, once."""
+        if str(error) not in self._damage:
+            self._damage.add(str(error))
+            self((), str(error))
 
-    def _special(self, parent: int, name: bytes, row: CatalogRow) -> int:
-        if stat.S_ISLNK(row.mode):
-            os.symlink(to_bytes(row.target), name, dir_fd=parent)
-        else:
-            os.mknod(name, stat.S_IFMT(row.mode), row.rdev, dir_fd=parent)
-        with _closed(os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)) as fd:
-            if not _is_new(fd, row):
-                raise ScoutfsError("it was replaced concurrently", errno.ESTALE)
-            return self._apply(fd, row)
-
-    def _enter(self, name: bytes, row: CatalogRow | None) -> bool:
-        """Open a directory below the present one; return True if it was made."""
-        parent = self._path[-1]
-        rule = row.attributes().get(marks.RULE, parent.rule) if row else parent.rule
-        with suppress(FileExistsError):
-            os.mkdir(name, 0 if row else 0o700, dir_fd=parent.fd)
-        fd = os.open(name, _DIRECTORY, dir_fd=parent.fd)
-        self._path.append(_Open(name, fd, row if row and _is_new(fd, row) else None, rule))
-        return self._path[-1].row is not None
-
-    def _leave(self, depth: int) -> None:
-        while len(self._path) > depth:
-            _, fd, row, _ = self._path.pop()
-            with _closed(fd):
-                if row:
-                    self._apply(fd, row)
-
-    def _apply(self, fd: int, row: CatalogRow) -> int:
-        """Set the attributes of a new inode, and return its number."""
-        path, ino = _path_of(fd), os.fstat(fd).st_ino
-        if not (self._is_new_volume or stat.S_ISLNK(row.mode)):
-            for inherited in set(map(os.fsencode, os.listxattr(path))).intersection(_ACLS):
-                os.removexattr(path, inherited)
-        os.chown(path, row.uid, row.gid)
-        for name, value in row.attributes().items():
-            os.setxattr(path, name, value)
-        if not stat.S_ISLNK(row.mode):
-            os.chmod(path, stat.S_IMODE(row.mode))
-        os.utime(path, ns=(row.atime, row.mtime))
-        self._volume.set_attributes(ino, crtime=row.crtime, project_id=row.project)
-        return ino
+    def summary(self) -> str:
+        more = f" (and {self.count - 1} more)" if self.count > 1 else ""
+        return self._first[:400] + more
 
 
-def _is_new(fd: int, row: CatalogRow) -> bool:
-    """Return True for an inode of root without permissions, as this run or an interrupted one has made it."""
-    found, mode = os.fstat(fd), stat.S_IFMT(row.mode) | 0o777 * stat.S_ISLNK(row.mode)
-    return (found.st_uid, found.st_mode & ~stat.S_ISGID) == (0, mode)
+# -- restore -----------------------------------------------------------------------------------------------------------
 
 
-def _path_of(fd: int) -> str:
-    return f"/proc/self/fd/{fd}"
+def _is_empty(volume: ArchivedVolume) -> bool:
+    return volume.stored_policy is None and os.listdir(volume.root) == [FOLDER]
 
 
-@contextmanager
-def _closed(fd: int) -> Iterator[int]:
-    try:
-        yield fd
-    finally:
-        os.close(fd)
+def _last_object(volume: ArchivedVolume, timeline: Timeline, at: Moment, merge: bool) -> int:
+    """Return the last catalog object to restore from.  Raises ScoutfsError if the volume is not fit for that."""
+    archive = timeline.target.archive
+    earlier = volume.note("restore")
+    if volume.stored_policy and volume.stored_policy.archive != archive:
+        text = f"{volume.name} has the archive {volume.policy.target}: restore needs a new volume from mkfs.scoutfs"
+        raise ScoutfsError(text, errno.ENOTEMPTY)
+    if merge or _is_empty(volume):
+        return _last_at(timeline, at)
+    if earlier.get("archive") != archive:
+        text = f"{volume.name} has files or an archive: restore needs a new volume from mkfs.scoutfs"
+        raise ScoutfsError(f"{text}, or --merge to add the files that are missing", errno.ENOTEMPTY)
+    if earlier["at"] != str(at):
+        text = f"the restore of {volume.name} was begun for another time: give --at as you did then"
+        raise ScoutfsError(f"{text}, or --merge to add the files that are missing", errno.EINVAL)
+    # The archive may have grown.  Files of two states would not fit together, as after a rename.
+    return earlier["last"]
+
+
+def _last_at(timeline: Timeline, at: Moment) -> int:
+    last = timeline.last_at(at)
+    if not last:
+        raise _no_catalog(timeline.target, at is not None)
+    return last
+
+
+def _last_complete(timeline: Timeline, last: int) -> CatalogHeader:
+    header = _complete_until(timeline, last)
+    if header is None:
+        raise _no_catalog(timeline.target, last != timeline.last_at(None))
+    return header
+
+
+def _complete_until(timeline: Timeline, last: int) -> CatalogHeader | None:
+    """Return the last header that has a full catalog."""
+    return next((header for header in timeline.headers_back(last) if 0 < header.base <= header.number), None)
+
+
+def _no_catalog(target: Target, has_time: bool) -> ScoutfsError:
+    return ScoutfsError(f"{target.url} has no complete catalog{' for that time' if has_time else ''}", errno.ENOENT)
+
+
+def _attach(volume: ArchivedVolume, header: CatalogHeader, url: str, endpoint: str) -> None:
+    """Give a volume read-only access to the archive, unless it owns that."""
+    with volume.locked(RECORDS):
+        if volume.stored_policy and CatalogHead(**volume.note("head")).volume:
+            volume.sync()
+            return
+        policy = volume.stored_policy or Policy.parse(header.policy)
+        volume.set_note("head", **CatalogHead(header.number)._asdict())
+        volume.set_policy(policy._replace(target=url, endpoint_url=endpoint))
+
+
+def _load_state(tree: CatalogTree, timeline: Timeline, header: CatalogHeader, last: int) -> None:
+    """Load the objects from the full catalog of `header` to `last`, and earlier ones until a full catalog is intact.
+
+    Later objects that belong to no full catalog yet, as during an `adopt`, are loaded only to report their damage.
+    """
+    for number in with_first_missing(timeline.numbers, range(header.number + 1, last + 1)):
+        if timeline.header(number) is None:
+            tree.load(number)
+    run = range(header.base, header.number + 1)
+    while not _load_chain(tree, timeline, run):
+        earlier = _complete_until(timeline, run.start - 1)
+        # Without an earlier full catalog, the oldest objects are still better than nothing.
+        run = range(max(earlier.base if earlier else 0, timeline.numbers[0]), run.start)
+        if not run:
+            return
+
+
+def _load_chain(tree: CatalogTree, timeline: Timeline, run: range) -> bool:
+    """Load objects; return True if they begin with an intact full catalog."""
+    damaged = [number for number in with_first_missing(timeline.numbers, run) if not tree.load(number)]
+    intact_until = damaged[0] - 1 if damaged else run[-1]
+    header = _complete_until(timeline, intact_until)
+    return header is not None and header.base == run.start
+
+
+# -- undelete ----------------------------------------------------------------------------------------------------------
+
+
+class _Paths:
+    """Paths in the catalog as of a moment."""
+
+    def __init__(self, tree: CatalogTree, timeline: Timeline, at: Moment, report: Report) -> None:
+        self._tree = tree
+        self._timeline = timeline
+        self._at = at
+        self._report = report
+        last = _last_at(timeline, at)
+        tree.with_deleted = at is None
+        self._base = 0 if at is None else next(timeline.headers_back(last), CatalogHeader()).base
+        self._search = CatalogSearch(tree, timeline, last)
+
+    def entries(self, places: dict[Names, Names]) -> Iterator[TreeEntry]:
+        """Yield what is at each old path under its new one, after the directories that lead there."""
+        entered: Names = ()
+        for old, new in sorted(places.items(), key=lambda place: place[1]):
+            if any(old[:depth] in places for depth in range(len(old))):
+                continue
+            parents, found = self._find(old, new)
+            first = next(found, None)
+            if first is None:
+                self._report(old, NO_SUCH_FILE)
+                continue
+            above = new[:-1] if old else new
+            for depth in range(_common_length(entered, above), len(above)):
+                directory = self._tree.newest(parents[depth + 1]) if old == new else None
+                yield TreeEntry(depth + 1, above[depth], directory)
+            entered = above
+            yield from chain([first._replace(name=new[-1]) if old else first], found)
+
+    def _find(self, old: Names, new: Names) -> tuple[list[list[InodeId]], Iterator[TreeEntry]]:
+        """Return the directories on the way to a path, as `CatalogSearch.parents` does, and the walk of the path."""
+        if not old:
+            self._search.load_all()
+            self._apply_base()
+            return [], (entry._replace(depth=entry.depth + len(new)) for entry in self._tree.walk_all())
+        parents = self._search.parents(old)
+        if self._at is not None and not any(any(self._tree.ever_in(each, old[-1])) for each in parents[-1]):
+            parents[-1] = self._latest_parents(old)
+            self._search.load_name(parents[-1], old[-1])
+        self._search.load_below([it for each in parents[-1] for it in self._tree.subdirectories(each, old[-1])])
+        self._apply_base()
+        return parents, self._tree.walk(parents[-1], old[-1], len(new))
+
+    def _latest_parents(self, path: Names) -> list[InodeId]:
+        """Return the directories that have the place of a path's parent now.  `versions` lists what was in them."""
+        with catalog_tree(self._timeline.target, lambda error: None) as latest:
+            return CatalogSearch(latest, self._timeline, self._timeline.last_at(None)).parents(path)[-1]
+
+    def _apply_base(self) -> None:
+        """Trust the full catalog to have every file, unless an object has turned out to be damaged."""
+        self._tree.base = self._base if self._tree.is_intact else 0
+
+
+def _common_length(one: Names, other: Names) -> int:
+    return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(one, other)))

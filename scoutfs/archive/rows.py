@@ -100,9 +100,9 @@ class CatalogRow(NamedTuple):
         return CopyRecord.parse(to_bytes(self.record))
 
     @property
-    def lacks_copy(self) -> bool:
-        """True for a file with contents, of which no version has a copy."""
-        return stat.S_ISREG(self.mode) and self.size > 0 and not self.record
+    def has_contents(self) -> bool:
+        """True for a regular file that is not empty, and so needs a copy."""
+        return stat.S_ISREG(self.mode) and self.size > 0
 
     def attributes(self) -> dict[bytes, bytes]:
         """Return the decoded `xattrs`."""

@@ -14,11 +14,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scoutfs.api import Description, IndexedInode, Inode, MountedVolume, ScoutfsError
-from scoutfs.archive import history, marks, rows
+from scoutfs.archive import marks, rows
 from scoutfs.archive.packs import CopyRecord
 from scoutfs.archive.policy import Policy
 from scoutfs.archive.scanner import ChangeFeed
-from scoutfs.archive.targets import MARKER, DirectoryTarget
 
 POLICY = Policy("a" * 16, "/target")
 RECORD = CopyRecord(POLICY.archive, "b" * 32, "c" * 64, 512, 100, 1024, 1, size=100, version=5, data_seq=9, mtime=-1)
@@ -82,19 +81,6 @@ def test_no_part_of_an_object_passes_for_the_whole():
     for size in range(len(data)):
         with pytest.raises(rows.DamagedCatalog):
             rows.parse_object(1, data[:size])
-
-
-def test_rows_of_different_times_lose_no_file(tmp_path: Path):
-    def row(ino: int, mode: int, parent: int, name: str) -> dict[str, object]:
-        return {"ino": ino, "mode": mode << 12, "names": [[parent, name]]}
-
-    target = DirectoryTarget(str(tmp_path), "name")
-    target.put(MARKER, [b"name"])
-    target.put(rows.object_name(1), [catalog(1, row(2, 4, 3, "a"), row(4, 8, 2, "f"), row(5, 8, 1, "gone"))])
-    target.put(rows.object_name(2), [catalog(2, row(3, 4, 2, "b"), row(6, 8, 9, "g"), {"ino": 5})])
-    damage: list[Exception] = []
-    found = [b"/".join(names) for names, file in history.tree(target, [1, 2, 3], damage.append) if file.row.ino > 3]
-    assert (found, len(damage)) == ([b"lost+found/#2/b/a/f", b"lost+found/#9/g"], 1)
 
 
 @given(st.permutations(range(1, 7)), st.lists(st.sampled_from([0, 1, 700, 1400]), min_size=6, max_size=6))

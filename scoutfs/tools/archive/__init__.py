@@ -5,23 +5,16 @@ from __future__ import annotations
 import argparse
 import logging
 import os
-import resource
-import sys
-from collections.abc import Callable, Sequence
-from datetime import datetime
-from functools import partial
+from collections.abc import Sequence
 
-from scoutfs.archive import administration, collector, conflicts, restore, service
-from scoutfs.archive.history import Names
+from scoutfs.archive import administration, collector, conflicts, service
 from scoutfs.archive.policy import Policy
 from scoutfs.archive.status import START, hold_text, read_status
 from scoutfs.archive.volume import no_archive
-from scoutfs.errors import ScoutfsError
-from scoutfs.tools.archive import files
-from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened, split_at_mount
-from scoutfs.tools.json_output import json_line, json_name
+from scoutfs.tools.archive import files, restoring
+from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened
+from scoutfs.tools.json_output import json_line
 from scoutfs.tools.mounted.many_files import add_list
-from scoutfs.tools.progress import shown_progress
 from scoutfs.tools.reading.arguments import add_json
 from scoutfs.tools.reading.problems import Problems
 from scoutfs.tools.status.archive import archive_rows
@@ -76,13 +69,16 @@ def main(argv: Sequence[str] | None = None) -> int:
         if name in ("pin", "skip"):
             parser.add_argument("--remove", action="store_true", help="remove the rule instead")
     example = "--at '2026-05-01 12:00' --to /mnt/old /mnt/films"
-    parser = actions.add("undelete", "restore deleted files and trees", example, _undelete, has_mount=False)
+    parser = actions.add("undelete", "restore deleted files and trees", example, restoring.undelete, has_mount=False)
     _add_paths(parser)
-    _add_time(parser)
+    restoring.add_moment(parser)
     parser.add_argument("--to", metavar="DIR", help="put them into this directory of the volume")
-    parser = actions.add("restore", "fill a new volume with offline files", "/mnt s3://bucket/prefix", _restore)
+    parser.add_argument("--list", action="store_true", help="only list the versions of each path, for --at")
+    example = "/mnt s3://bucket/prefix"
+    parser = actions.add("restore", "fill a new volume with offline files", example, restoring.restore_volume)
     _add_target(parser)
-    _add_time(parser)
+    restoring.add_moment(parser)
+    parser.add_argument("--merge", action="store_true", help="add what is missing to a volume that has files")
     add_json(parser)
     parser = actions.add("adopt", "make a restored volume the only writer of its archive", "/mnt", _adopt)
     parser.add_argument("-f", "--force", action="store_true", help="even if the archive has files that it lacks")
@@ -108,13 +104,6 @@ def _add_target(parser: argparse.ArgumentParser) -> None:
 def _add_paths(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("operands", metavar="PATH", nargs="*", default=[], help="a file or directory on a mount")
     add_list(parser)
-
-
-def _add_time(parser: argparse.ArgumentParser) -> None:
-    def time(text: str) -> float:
-        return datetime.fromisoformat(text).timestamp()
-
-    parser.add_argument("--at", metavar="TIME", type=time, help="as of this time, such as '2026-05-01 12:00'")
 
 
 def _init(args: argparse.Namespace) -> int:
@@ -145,54 +134,6 @@ def _status(args: argparse.Namespace) -> int:
         lines = [f"{label:<10} {text}" for label, text in archive_rows(found)]
         print(*lines, *(["", "Problems:", *problems] if problems else []), sep="\n")
     return int(bool(problems))
-
-
-def _undelete(args: argparse.Namespace) -> int:
-    def names(path: str) -> Names:
-        root, found = split_at_mount(path)
-        if root != volume.name:
-            raise ScoutfsError(f"{path} is not on {volume.name}")
-        return found
-
-    if not (paths := list(files.given_paths(args))):
-        return 0
-    with opened(split_at_mount(paths[0])[0]) as volume:
-        places = {old: names(args.to) + old[-1:] if args.to else old for old in map(names, paths)}
-        return _restoring(args, volume.name, partial(restore.undelete, volume, places, args.at))
-
-
-def _restore(args: argparse.Namespace) -> int:
-    with opened(args.mount, needs_archive=False) as volume:
-        status = _restoring(
-            args, volume.name, partial(restore.restore, volume, args.target, args.endpoint_url, args.at)
-        )
-    if not args.json:
-        print(
-            "The volume has read-only access to the archive.  If the old volume is gone, run scoutfs archive adopt"
-            f" {volume.name}"
-        )
-    return status
-
-
-def _restoring(args: argparse.Namespace, root: str, work: Callable[[restore.Report], int]) -> int:
-    """Run work that makes files, and return the exit status."""
-    problems = Problems(f"archive {args.action}")
-
-    def report(names: Names, problem: str) -> None:
-        path = os.path.join(os.fsencode(root), *names)
-        advance(1, 0)
-        if problem:
-            problems(path, problem)
-        if args.json:
-            print(json_line(json_name("file", path) | ({"error": problem} if problem else {})), end="")
-
-    # a descriptor for each directory of a path
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with shown_progress(lambda: None, wanted=not (args.json and sys.stdout.isatty())) as advance:
-        count = work(report)
-    if not args.json:
-        print(f"Files and directories restored: {count}" + (" (existing ones are never replaced)" if not count else ""))
-    return problems.status
 
 
 def _adopt(args: argparse.Namespace) -> int:

@@ -6,7 +6,6 @@ import os
 import shutil
 import time
 from collections.abc import Callable
-from datetime import datetime
 from pathlib import Path
 
 from tests.mounted.archive.site import MIB, Site, inode_of, read, tree_of
@@ -105,7 +104,6 @@ def test_a_clone_of_the_volume_only_reads(cluster: Cluster):
 def test_undelete(cluster: Cluster):
     site = Site(cluster).init()
     _, first = site.file("tree/below/file", action="copy")
-    age(site.target, 2)
     path, second = site.file("tree/below/file", action="copy")
     kept, _ = site.file("tree/kept", action="copy")
     shutil.rmtree(path.parent)
@@ -119,7 +117,8 @@ def test_undelete(cluster: Cluster):
     site.refusal("undelete", "--to", site.root, link / "kept")
     assert [(site.root / "kept").exists(), (link / "file").exists()] == [False, False]
     site.archive("undelete", site.root / "tree")
-    site.archive("undelete", "--at", datetime.fromtimestamp(time.time() - 86400), "--to", site.root / "old", path)
+    oldest = site.archive("undelete", "--list", path).stdout.split()[1]
+    site.archive("undelete", "--at", oldest, "--to", site.root / "old", path)
     site.archive("recall", site.root)
     assert [read(path), read(site.root / "old/file"), read(kept)] == [second, first, b"newer"]
     assert "no such file" in site.refusal("undelete", site.root / "never")

@@ -1,0 +1,305 @@
+"""Directories and offline files from a walk of the catalog.  A second run completes what the first has left."""
+
+from __future__ import annotations
+
+import errno
+import os
+import sqlite3
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import islice
+from typing import NamedTuple
+
+from scoutfs.api import Description, ScoutfsError
+from scoutfs.archive import marks, new_inodes
+from scoutfs.archive.history import CatalogFile, CatalogTree, InodeId, Names, TreeEntry
+from scoutfs.archive.packs import CopyRecord
+from scoutfs.archive.rows import CatalogRow
+from scoutfs.archive.targets import Target, TargetError
+from scoutfs.archive.volume import ArchivedVolume
+
+Report = Callable[[Names, str], None]
+"""Callback for each path, with its problem or an empty text.  A path beyond PATH_MAX has `...` for its middle."""
+
+EARLIER_VERSION = "restored from an earlier version"
+NO_COPY = "not restored: it had no copy"
+OTHER_CONTENTS = "not restored: a different file has this name; move that away, and run the restore again"
+
+_PATH_MAX = 4096
+_SHOWN_NAMES = 4
+"""Number of names at each end of a shortened path."""
+_LISTED_AT_ONCE = 1000
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+
+
+class PackSizes:
+    """Sizes of the objects among the packs, listed page by page as they are needed.  Raises TargetError."""
+
+    def __init__(self, database: sqlite3.Connection, target: Target) -> None:
+        self._database = database
+        self._target = target
+        database.execute("CREATE TABLE sizes (name PRIMARY KEY, size) WITHOUT ROWID")
+
+    def problem(self, record: CopyRecord) -> str:
+        """Return why the objects cannot hold a copy, empty if they can."""
+        for name, least in record.least_sizes().items():
+            size = self._size(name)
+            if size is None:
+                return f"its copy is missing: the archive has no {name}"
+            if size < least:
+                return f"its copy is missing: {name} of the archive is too short"
+        return ""
+
+    def _size(self, name: str) -> int | None:
+        query = "SELECT size FROM sizes WHERE name = ?"
+        if found := self._database.execute(query, (name,)).fetchone():
+            return found[0]
+        page = islice(self._target.list("packs", name[:-1]), _LISTED_AT_ONCE)
+        sizes = {name: None} | {each.name: each.size for each in page}
+        if sizes[name] is None:
+            self._target.check()  # an unmounted share lists nothing
+        self._database.executemany("REPLACE INTO sizes VALUES (?, ?)", sizes.items())
+        return sizes[name]
+
+
+class _Level(NamedTuple):
+    """Directory on the present path.
+
+    path_size: bytes of its path
+    unfinished: inode whose attributes it gets when it is left; None if it was complete, or has no row
+    """
+
+    name: bytes
+    ino: int
+    path_size: int
+    rule: bytes
+    unfinished: InodeId | None
+
+
+class TreeBuilder:
+    """Maker of the entries of a walk.  It holds one descriptor, however deep the tree is.
+
+    failed: takes the place of `report` for a problem that leaves the result incomplete
+    is_undelete: leave out a file whose copy is missing, and do not compare the files that exist
+    count: number of names that were made
+    """
+
+    def __init__(
+        self,
+        volume: ArchivedVolume,
+        tree: CatalogTree,
+        database: sqlite3.Connection,
+        report: Report,
+        failed: Report,
+        *,
+        is_undelete: bool,
+    ) -> None:
+        self.count = 0
+        self._volume = volume
+        self._tree = tree
+        self._database = database
+        self._report = report
+        self._failed = failed
+        self._is_undelete = is_undelete
+        self._packs = PackSizes(database, volume.target)
+        self._path: list[_Level] = []
+        self._fd = -1
+        # The new inodes that have several names, or are to be retained.
+        database.execute("CREATE TABLE made (volume, ino, new_ino, retention, PRIMARY KEY (volume, ino)) WITHOUT ROWID")
+
+    def build(self, root: CatalogFile | None, entries: Iterable[TreeEntry]) -> None:
+        """Make the entries, and give an unfinished root directory its attributes.  Raises ScoutfsError and OSError."""
+        self._fd = os.open(self._volume.root, os.O_RDONLY)
+        try:
+            found = os.fstat(self._fd)
+            self._path = [_Level(b"", found.st_ino, 0, _rule(root, b""), _unfinished(found, root))]
+            for entry in entries:
+                if entry.depth <= len(self._path):  # otherwise a directory above it has failed
+                    self._leave(entry.depth)
+                    with self._reporting(entry.name):
+                        self._make(entry)
+            self._leave(1)
+            self._retain()
+            self._finish(self._fd, self._path[0])
+        finally:
+            os.close(self._fd)
+
+    @contextmanager
+    def _reporting(self, name: bytes) -> Iterator[None]:
+        """Report the failure of one name in the present directory, and go on."""
+        try:
+            yield
+        except TargetError:
+            raise
+        except (OSError, ScoutfsError) as error:
+            self._volume.refresh()  # fails if the fault is not that of this file
+            self._failed(self._names(name), getattr(error, "strerror", None) or str(error))
+
+    def _names(self, name: bytes) -> Names:
+        """Return the path of a name in the present directory, in a time that does not grow with the depth."""
+        if not name:
+            return ()
+        if self._path[-1].path_size + len(name) < _PATH_MAX:
+            return (*(level.name for level in self._path[1:]), name)
+        first = (level.name for level in self._path[1 : 1 + _SHOWN_NAMES])
+        last = (level.name for level in self._path[1 - _SHOWN_NAMES :])
+        return (*first, b"...", *last, name)
+
+    def _make(self, entry: TreeEntry) -> None:
+        if entry.file is None or stat.S_ISDIR(entry.file.row.mode):
+            self._enter(entry.name, entry.file)
+        elif not self._exists(entry.name):
+            self._make_file(entry.name, entry.file)
+        elif not self._is_undelete:
+            self._check_existing(entry.name, entry.file)
+
+    # -- directories ---------------------------------------------------------------------------------------------------
+
+    def _enter(self, name: bytes, file: CatalogFile | None) -> None:
+        """Go down into a directory, which is made if it is missing."""
+        is_new = False
+        with suppress(FileExistsError):
+            os.mkdir(name, new_inodes.UNFINISHED if file else 0o700, dir_fd=self._fd)
+            is_new = True
+        if file and is_new:
+            self.count += 1
+            is_skipped = _rule(file, b"") == marks.SKIP
+            skipped = "it was skipped: only files that had a copy are restored"
+            self._report(self._names(name), skipped if is_skipped else _loss(file.row))
+        above = self._fd
+        self._fd = os.open(name, _DIRECTORY, dir_fd=above)
+        os.close(above)
+        found = os.fstat(self._fd)
+        parent = self._path[-1]
+        path_size = parent.path_size + len(name) + 1
+        self._path.append(_Level(name, found.st_ino, path_size, _rule(file, parent.rule), _unfinished(found, file)))
+
+    def _leave(self, depth: int) -> None:
+        """Go up to the directory whose entries have this depth, and finish those that are left."""
+        while len(self._path) > depth:
+            level = self._path.pop()
+            below = self._fd
+            self._fd = self._open_parent(below, self._path[-1].ino)
+            with new_inodes.closing_fd(below):
+                self._finish(below, level)
+
+    def _open_parent(self, fd: int, ino: int) -> int:
+        parent = os.open("..", _DIRECTORY, dir_fd=fd)
+        if os.fstat(parent).st_ino == ino:
+            return parent
+        # A user has moved the directory, and the remaining files must not follow it into a directory of that user.
+        os.close(parent)
+        if ino == self._path[0].ino:
+            return os.open(self._volume.root, os.O_RDONLY)
+        return self._volume.open(ino, _DIRECTORY)
+
+    def _finish(self, fd: int, level: _Level) -> None:
+        if level.unfinished:
+            with self._reporting(level.name):
+                new_inodes.apply_attributes(self._volume, fd, self._tree.file(level.unfinished).row)
+
+    # -- files ---------------------------------------------------------------------------------------------------------
+
+    def _exists(self, name: bytes) -> bool:
+        return os.access(name, os.F_OK, dir_fd=self._fd, follow_symlinks=False)
+
+    def _make_file(self, name: bytes, file: CatalogFile) -> None:
+        if self._is_skipped(file):
+            return
+        row = self._restorable(file.row)
+        if row is None:
+            self._report(self._names(name), NO_COPY)
+            return
+        missing = self._missing_copy(row)
+        if missing and self._is_undelete:
+            raise ScoutfsError(f"not restored: {missing}", errno.ENOENT)
+        if ino := self._made_for(file):
+            if row.retention:  # an earlier run may have set it, and a retained file takes no further link
+                self._volume.set_attributes(ino, retention=False)
+            new_inodes.make_link(self._volume, self._fd, name, ino)
+        elif stat.S_ISREG(row.mode):
+            self._remember(file, new_inodes.make_regular(self._volume, self._fd, name, row))
+        else:
+            self._remember(file, new_inodes.make_special(self._volume, self._fd, name, row))
+        self.count += 1
+        if missing:
+            self._failed(self._names(name), missing)
+        else:
+            self._report(self._names(name), _loss(row) if row is file.row else EARLIER_VERSION)
+
+    def _check_existing(self, name: bytes, file: CatalogFile) -> None:
+        """Take up a file that an earlier run has made, and report one that is in the way of a copy."""
+        if not stat.S_ISREG(file.row.mode):
+            new_inodes.remove_temporary(self._fd, file.row)
+        row = None if self._is_skipped(file) else self._restorable(file.row)
+        found = self._volume.describe(os.stat(name, dir_fd=self._fd, follow_symlinks=False).st_ino)
+        if row is None or found is None:
+            return
+        is_same = _has_version(found, row) or _has_version(found, file.row)
+        if row.has_contents:
+            is_offline = found.inode.offline_blocks > 0
+            record = marks.current_record(found, self._volume.policy)
+            if not is_same or (is_offline and record is None):
+                raise ScoutfsError(OTHER_CONTENTS, errno.EEXIST)
+            if is_offline and record and (missing := self._packs.problem(record)):
+                self._failed(self._names(name), missing)
+        # Only root can set a crtime, so no user can slip a file in to which further names would then be given.
+        if is_same and found.inode.crtime == row.crtime:
+            self._remember(file, found.inode.ino)
+
+    def _is_skipped(self, file: CatalogFile) -> bool:
+        """Return True for a file that had no current copy on purpose."""
+        is_uncopied = file.row.has_contents and not file.row.is_current
+        return is_uncopied and _rule(file, self._path[-1].rule) == marks.SKIP
+
+    def _restorable(self, row: CatalogRow) -> CatalogRow | None:
+        """Return the row itself, or else one for the last version with a copy; None if no version has one."""
+        if not row.has_contents:
+            return row
+        record = row.copy
+        if row.record and record is None:
+            raise ScoutfsError("not restored: its record needs a newer version of scoutfs", errno.EBADMSG)
+        if record is None or record.archive != self._volume.policy.archive:
+            return None
+        return row if row.is_current else row._replace(size=record.size, mtime=record.mtime)
+
+    def _missing_copy(self, row: CatalogRow) -> str:
+        record = row.copy if row.has_contents else None
+        return self._packs.problem(record) if record else ""
+
+    def _remember(self, file: CatalogFile, ino: int) -> None:
+        if file.has_links or file.row.retention:
+            self._database.execute(
+                "INSERT OR IGNORE INTO made VALUES (?, ?, ?, ?)", (*file.inode, ino, file.row.retention)
+            )
+
+    def _made_for(self, file: CatalogFile) -> int | None:
+        found = self._database.execute("SELECT new_ino FROM made WHERE volume = ? AND ino = ?", file.inode).fetchone()
+        return found[0] if found else None
+
+    def _retain(self) -> None:
+        """Set retention, now that the files have all their names."""
+        for (ino,) in self._database.execute("SELECT new_ino FROM made WHERE retention"):
+            found = self._volume.describe(ino)
+            if found and not found.inode.retention:
+                self._volume.set_attributes(ino, retention=True)
+
+
+def _rule(file: CatalogFile | None, inherited: bytes) -> bytes:
+    return file.row.attributes().get(marks.RULE, inherited) if file else inherited
+
+
+def _unfinished(directory: os.stat_result, file: CatalogFile | None) -> InodeId | None:
+    return file.inode if file and new_inodes.is_unfinished(directory, file.row) else None
+
+
+def _has_version(file: Description, row: CatalogRow) -> bool:
+    inode = file.inode
+    if (stat.S_IFMT(inode.mode), inode.mtime) != (stat.S_IFMT(row.mode), row.mtime):
+        return False
+    return not inode.is_regular or inode.size == row.size
+
+
+def _loss(row: CatalogRow) -> str:
+    return "only 1 MiB of its user attributes was archived" if row.lacks_xattrs else ""

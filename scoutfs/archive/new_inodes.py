@@ -1,0 +1,131 @@
+"""New inodes from catalog rows.
+
+Users may own the directories in which this works.  So it follows no symbolic link, replaces nothing, and changes only
+inodes that it has made, through their descriptors.
+
+It may be killed at any point.  A file gets its name only when it is complete.  A directory needs its name first, so it
+has a mode that marks it as unfinished, up to the last change.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from scoutfs.api import AclTag, ScoutfsError
+from scoutfs.archive import marks
+from scoutfs.archive.rows import CatalogRow, to_bytes
+from scoutfs.archive.volume import ArchivedVolume
+
+UNFINISHED = stat.S_ISVTX | stat.S_IRWXU
+"""Mode of a directory whose attributes are still to come.  A sticky bit is of no other use without access by others."""
+
+_ACCESS_ACL = b"system.posix_acl_access"
+_DEFAULT_ACL = b"system.posix_acl_default"
+_ACL_HEADER_SIZE = 4
+_ACL_ENTRY = struct.Struct("<HHI")
+"""Tag, permissions and ID."""
+
+
+def make_regular(volume: ArchivedVolume, parent: int, name: bytes, row: CatalogRow) -> int:
+    """Make a file in the directory with the descriptor `parent`, offline unless it is empty; return its number."""
+    with closing_fd(os.open(".", os.O_WRONLY | os.O_TMPFILE, 0o600, dir_fd=parent)) as fd:
+        ino = os.fstat(fd).st_ino
+        if row.size and (record := row.copy):
+            volume.set_attributes(ino, size=row.size, data_version=record.version, size_offline=True)
+            new = volume.describe(ino)
+            if new is None:
+                raise ScoutfsError("its new inode has vanished", errno.ESTALE)
+            volume.set_hidden(ino, {marks.RECORD: record.bound(volume.fsid, new.inode).build()})
+        apply_attributes(volume, fd, row)
+        os.link(_path_of(fd), name, dst_dir_fd=parent)
+    return ino
+
+
+def make_special(volume: ArchivedVolume, parent: int, name: bytes, row: CatalogRow) -> int:
+    """Make a symbolic link, device, FIFO or socket, and return its number."""
+    remove_temporary(parent, row)
+    temporary = _temporary_name(row)
+    if stat.S_ISLNK(row.mode):
+        os.symlink(to_bytes(row.target), temporary, dir_fd=parent)
+        mode = stat.S_IFLNK | 0o777
+    else:
+        mode = stat.S_IFMT(row.mode)
+        os.mknod(temporary, mode, row.rdev, dir_fd=parent)
+    try:
+        with closing_fd(os.open(temporary, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)) as fd:
+            found = os.fstat(fd)
+            if (found.st_uid, found.st_mode, found.st_nlink) != (os.geteuid(), mode, 1):
+                raise ScoutfsError("it was replaced concurrently", errno.ESTALE)
+            apply_attributes(volume, fd, row)
+            os.link(_path_of(fd), name, dst_dir_fd=parent)
+    finally:
+        remove_temporary(parent, row)
+    return found.st_ino
+
+
+def remove_temporary(parent: int, row: CatalogRow) -> None:
+    """Remove the name that a killed `make_special` may have left."""
+    with suppress(FileNotFoundError):
+        os.unlink(_temporary_name(row), dir_fd=parent)
+
+
+def make_link(volume: ArchivedVolume, parent: int, name: bytes, ino: int) -> None:
+    """Give an inode another name."""
+    with closing_fd(volume.open(ino, os.O_PATH)) as fd:
+        os.link(_path_of(fd), name, dst_dir_fd=parent)
+
+
+def is_unfinished(directory: os.stat_result, row: CatalogRow) -> bool:
+    """Return True for a directory that this or an earlier run has made for a row, and not completed."""
+    is_marked = directory.st_mode & (stat.S_ISVTX | stat.S_IRWXG | stat.S_IRWXO) == stat.S_ISVTX
+    return is_marked and directory.st_uid in (os.geteuid(), row.uid)
+
+
+def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow) -> None:
+    """Give a new inode the attributes of its row, the mode last."""
+    path = _path_of(fd)
+    is_symlink = stat.S_ISLNK(row.mode)
+    if not is_symlink:
+        for inherited in {_ACCESS_ACL, _DEFAULT_ACL}.intersection(map(os.fsencode, os.listxattr(path))):
+            os.removexattr(path, inherited)
+    os.chown(path, row.uid, row.gid)
+    for name, value in row.attributes().items():
+        os.setxattr(path, name, _without_access(value) if name == _ACCESS_ACL else value)
+    os.utime(path, ns=(row.atime, row.mtime))
+    volume.set_attributes(os.fstat(fd).st_ino, crtime=row.crtime, project_id=row.project)
+    if not is_symlink:
+        os.chmod(path, stat.S_IMODE(row.mode))
+
+
+@contextmanager
+def closing_fd(fd: int) -> Iterator[int]:
+    """Close a descriptor at the end."""
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def _without_access(acl: bytes) -> bytes:
+    """Return an ACL that leaves a directory marked as unfinished.  chmod(2) fills in the two entries that it clears."""
+    entries = acl[_ACL_HEADER_SIZE:]
+    if len(entries) % _ACL_ENTRY.size:
+        return acl  # Linux refuses it
+    cleared = (
+        _ACL_ENTRY.pack(tag, 0 if tag in (AclTag.MASK, AclTag.OTHER) else permissions, owner)
+        for tag, permissions, owner in _ACL_ENTRY.iter_unpack(entries)
+    )
+    return acl[:_ACL_HEADER_SIZE] + b"".join(cleared)
+
+
+def _temporary_name(row: CatalogRow) -> bytes:
+    return b".scoutfs-restore.%d.%d" % (row.ino, row.crtime)
+
+
+def _path_of(fd: int) -> str:
+    return f"/proc/self/fd/{fd}"

@@ -1,0 +1,26 @@
+"""Temporary databases, for tables that may not fit into memory."""
+
+from __future__ import annotations
+
+import errno
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+from scoutfs.api import ScoutfsError
+
+CACHE_KIB = 16 << 10
+
+
+@contextmanager
+def scratch_database() -> Iterator[sqlite3.Connection]:
+    """Return an empty database in a file without a name, in $TMPDIR or /var/tmp.  Raises ScoutfsError."""
+    try:
+        with closing(sqlite3.connect("", isolation_level=None)) as database:
+            database.execute("PRAGMA journal_mode = OFF")
+            database.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
+            database.execute("BEGIN")  # never committed, so pages are written only when the cache is full
+            yield database
+    except sqlite3.OperationalError as error:
+        text = f"cannot use a temporary file: {error}; set TMPDIR to a directory with more space, and try again"
+        raise ScoutfsError(text, errno.ENOSPC) from error

@@ -1,0 +1,102 @@
+"""Times of the catalog objects, and the object that belongs to a time.
+
+Numbers give the order of the objects.  Times only label them, and come from clocks that can be wrong.
+"""
+
+from __future__ import annotations
+
+import zlib
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cached_property, lru_cache
+from typing import NamedTuple
+
+from scoutfs.archive import catalog, rows
+from scoutfs.archive.rows import CatalogHeader, CatalogRow, DamagedCatalog
+from scoutfs.archive.targets import NoSuchObject, Target
+
+_HEADER_SIZE = 8192
+"""Bytes that hold all but the longest headers."""
+_GZIP = 16 + zlib.MAX_WBITS
+
+
+class CatalogNumber(NamedTuple):
+    """Moment just after a catalog object was written.  Unlike a time, it tells the objects of one second apart."""
+
+    number: int
+
+    def __str__(self) -> str:
+        return f"catalog:{self.number}"
+
+
+Moment = float | CatalogNumber | None
+"""Seconds since 1970, an object, or None for the end of the catalog."""
+
+
+class Timeline:
+    """Catalog objects of a target as they are listed at `now`, in seconds since 1970.  Raises TargetError."""
+
+    def __init__(self, target: Target, now: float) -> None:
+        self.target = target
+        self._now = int(now)
+        self._stored_times = {number: int(each.time) for number, each in catalog.objects(target).items()}
+        self.numbers = sorted(self._stored_times)
+        self.header = lru_cache(maxsize=64)(self._header)
+        """Return the header of an object, None if it is damaged."""
+
+    def last_at(self, at: Moment) -> int:
+        """Return the number of the last object at a moment, 0 if there is none."""
+        if at is None:
+            count = len(self.numbers)
+        elif isinstance(at, CatalogNumber):
+            count = bisect_right(self.numbers, at.number)
+        else:
+            count = bisect_right(self.numbers, at, key=self.time_of)
+        return self.numbers[count - 1] if count else 0
+
+    def headers_back(self, last: int) -> Iterator[CatalogHeader]:
+        """Yield the readable headers from object `last` back to the first."""
+        positions = reversed(range(bisect_right(self.numbers, last)))
+        return filter(None, (self.header(self.numbers[position]) for position in positions))
+
+    def time_of(self, number: int) -> int:
+        """Return the time of an object in seconds.  One that contradicts both its neighbours is put between them."""
+        later = (self.numbers[position] for position in range(bisect_right(self.numbers, number), len(self.numbers)))
+        before = next(map(self._claimed_time, self.headers_back(number - 1)), 0)
+        after = next(map(self._claimed_time, filter(None, map(self.header, later))), self._now)
+        header = self.header(number)
+        if header is None:
+            return before  # the earliest possibility, so that a restore which may need the object reports it
+        claimed = self._claimed_time(header)
+        if before > after or before <= claimed <= after:
+            return claimed
+        stored = self._stored_times.get(number, 0)
+        return stored if before <= stored <= after else (before + after + 1) // 2
+
+    def _claimed_time(self, header: CatalogHeader) -> int:
+        """Return the time in a header.  Version 0.2.0 wrote none, and a mirror may have the time of the copy."""
+        return header.time or min(self._stored_times.get(header.number, 0), self._first_header_time)
+
+    @cached_property
+    def _first_header_time(self) -> int:
+        """Time at which the objects of version 0.2.0 were all there."""
+
+        def time_until(number: int) -> int:
+            return next(self.headers_back(number), CatalogHeader()).time
+
+        first = bisect_left(self.numbers, True, key=lambda number: time_until(number) > 0)
+        return max(map(time_until, self.numbers[first : first + 2]), default=self._now)
+
+    def _header(self, number: int) -> CatalogHeader | None:
+        # The header is a gzip member of its own, with a checksum, so the rows need not be fetched.
+        with suppress(NoSuchObject, DamagedCatalog, zlib.error):
+            start = b"".join(self.target.get(rows.object_name(number), 0, _HEADER_SIZE))
+            member = zlib.decompressobj(_GZIP)
+            member.decompress(start)
+            if member.eof:
+                without_rows = start[: len(start) - len(member.unused_data)] + rows.build_lines([CatalogRow()])
+                return rows.parse_object(number, without_rows)[0]
+        with suppress(DamagedCatalog):
+            return catalog.read(self.target, number)[0]
+        return None

@@ -1,0 +1,117 @@
+"""`scoutfs archive restore` and `scoutfs archive undelete`."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import sys
+from collections.abc import Callable
+from datetime import datetime
+from functools import partial
+
+from scoutfs.archive import restore
+from scoutfs.archive.builder import Report
+from scoutfs.archive.history import Names
+from scoutfs.archive.timeline import CatalogNumber, Moment
+from scoutfs.archive.volume import ArchivedVolume
+from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.host.quoting import quoting
+from scoutfs.tools.archive import files
+from scoutfs.tools.archive.mounts import opened, split_at_mount
+from scoutfs.tools.json_output import json_line, json_name, json_time
+from scoutfs.tools.progress import shown_progress
+from scoutfs.tools.reading.problems import Problems
+
+
+def add_moment(parser: argparse.ArgumentParser) -> None:
+    """Add the option `--at`."""
+
+    def time(text: str) -> Moment:
+        if found := re.fullmatch(r"catalog:([0-9]{1,12})", text):
+            return CatalogNumber(int(found[1]))
+        if re.fullmatch(r"[0-9]+\.[0-9]{9}", text):  # as --json prints times
+            return float(text)
+        return datetime.fromisoformat(text).timestamp()
+
+    text = "as of a time such as '2026-05-01 12:00', or of catalog:NUMBER from undelete --list"
+    parser.add_argument("--at", metavar="TIME", type=time, help=text)
+
+
+def restore_volume(args: argparse.Namespace) -> int:
+    """Run `restore`, and return the exit status."""
+    with opened(args.mount, needs_archive=False) as volume:
+        work = partial(restore.restore, volume, args.target, args.endpoint_url, args.at, merge=args.merge)
+        status = _make_files(args, volume.name, work)
+        if args.json:
+            return status
+        if volume.note("restore"):
+            print("The restore is incomplete.  Fix the problems above, and run the same command again.")
+        elif not volume.note("head").get("volume"):
+            adopt = f"If the old volume is gone, run scoutfs archive adopt {volume.name}"
+            print(f"The volume has read-only access to the archive.  {adopt}")
+    return status
+
+
+def undelete(args: argparse.Namespace) -> int:
+    """Run `undelete`, and return the exit status."""
+
+    def names(path: str) -> Names:
+        root, found = split_at_mount(path)
+        if root != volume.name:
+            raise ScoutfsError(f"{path} is not on {volume.name}")
+        return found
+
+    if args.list and args.to:
+        raise UsageError("--list restores nothing, so it takes no --to")
+    paths = list(files.given_paths(args))
+    if not paths:
+        return 0
+    with opened(split_at_mount(paths[0])[0]) as volume:
+        if args.list:
+            return _list_versions(args, volume, list(map(names, paths)))
+        places = {old: names(args.to) + old[-1:] if args.to else old for old in map(names, paths)}
+        return _make_files(args, volume.name, partial(restore.undelete, volume, places, args.at))
+
+
+def _list_versions(args: argparse.Namespace, volume: ArchivedVolume, paths: list[Names]) -> int:
+    problems = Problems("archive undelete")
+
+    def report(names: Names, problem: str) -> None:
+        problems(_path(volume.name, names), problem)
+
+    for names in paths:
+        path = _path(volume.name, names)
+        for version in restore.versions(volume, names, args.at, report):
+            at = str(CatalogNumber(version.number))
+            if args.json:
+                fields: dict[str, object] = {"time": json_time(version.time * 10**9), "at": at}
+                fields |= {"size": version.size, "has_copy": version.has_copy}
+                print(json_line(json_name("file", path) | fields), end="")
+            else:
+                time = datetime.fromtimestamp(version.time).astimezone().isoformat()
+                line = f"{time} {at:<15} {version.size:>14} {'copied' if version.has_copy else 'no-copy':<7} "
+                sys.stdout.buffer.write(line.encode() + quoting()(path) + b"\n")
+    return problems.status
+
+
+def _make_files(args: argparse.Namespace, root: str, work: Callable[[Report], int]) -> int:
+    """Run work that makes files, and return the exit status."""
+    problems = Problems(f"archive {args.action}")
+
+    def report(names: Names, problem: str) -> None:
+        advance(1, 0)
+        if problem:
+            problems(_path(root, names), problem)
+        if args.json:
+            print(json_line(json_name("file", _path(root, names)) | ({"error": problem} if problem else {})), end="")
+
+    with shown_progress(lambda: None, wanted=not (args.json and sys.stdout.isatty())) as advance:
+        count = work(report)
+    if not args.json:
+        print(f"Files and directories restored: {count}" + ("" if count else " (existing ones are never replaced)"))
+    return problems.status
+
+
+def _path(root: str, names: Names) -> bytes:
+    return os.path.join(os.fsencode(root), *names)

@@ -1,0 +1,197 @@
+"""`undelete` finds the same files with and without indexes, and with them reads little (spec 08 §6.1)."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from scoutfs.archive import catalog as catalog_module
+from scoutfs.archive import index, restore, search
+from scoutfs.archive.builder import EARLIER_VERSION
+from scoutfs.archive.timeline import CatalogNumber
+from tests.archive.written_catalog import (
+    START,
+    DirectoryVolume,
+    WrittenCatalog,
+    copied,
+    damage,
+    deleted,
+    directory,
+    names_of,
+    uncopied,
+)
+
+
+@pytest.fixture
+def catalog(tmp_path: Path) -> WrittenCatalog:
+    return WrittenCatalog(tmp_path / "target")
+
+
+@pytest.fixture
+def volume(tmp_path: Path, catalog: WrittenCatalog) -> DirectoryVolume:
+    return DirectoryVolume(tmp_path / "volume", catalog)
+
+
+@pytest.fixture
+def objects_read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    numbers = []
+    read = catalog_module.read
+    monkeypatch.setattr(catalog_module, "read", lambda target, number: numbers.append(number) or read(target, number))
+    return numbers
+
+
+@pytest.fixture(autouse=True)
+def small_indexes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(index, "PAGE_ENTRIES", 16)
+    monkeypatch.setattr(index, "ENTRIES_MAX", 300)
+
+
+def index_all(catalog: WrittenCatalog, at_least: int = 0) -> list[Path]:
+    index.extend(catalog.target, 1, catalog.header.number, at_least=at_least)
+    return sorted(catalog.path.glob("index/*"))
+
+
+def busy_tree(catalog: WrittenCatalog) -> None:
+    """Write home/N/M for 100 directories; like the copier, each object repeats the directories above its files."""
+    catalog.full()
+    for number in range(100):
+        ino = 100 + 10 * number
+        files = (copied(ino + each, ino, str(each)) for each in range(1, 4))
+        catalog.append(directory(2, 1, "home"), directory(ino, 2, str(number)), *files)
+
+
+@pytest.mark.parametrize(("path", "count"), [("home/42/2", 1), ("home/42", 3)])
+def test_a_file_or_small_tree_takes_few_objects(
+    catalog: WrittenCatalog, volume: DirectoryVolume, objects_read: list[int], path: str, count: int
+):
+    busy_tree(catalog)
+    index_all(catalog)
+    objects_read.clear()
+    catalog.target.requests.clear()
+    volume.locked = None
+    assert len(volume.undelete(path)) == count
+    assert len(objects_read) <= 2
+    assert catalog.target.requests["get"] < 100
+    assert (volume.root / "home").stat().st_mode == 0o40755
+
+
+@pytest.mark.parametrize("harm", ["delete", "truncate", "zero"])
+def test_a_bad_index_only_costs_time(catalog: WrittenCatalog, volume: DirectoryVolume, harm: str):
+    busy_tree(catalog)
+    for path in index_all(catalog):
+        if harm == "delete":
+            path.unlink()
+        elif harm == "truncate":
+            os.truncate(path, 16 * 20 + 16)  # exactly one page
+        else:
+            path.write_bytes(bytes(path.stat().st_size))
+    assert volume.undelete("home/42/2") == {"home/42/2": 1}
+    assert not volume.problems
+
+
+def test_no_index_covers_a_damaged_object(catalog: WrittenCatalog, volume: DirectoryVolume):
+    catalog.full()
+    good = (path := catalog.append(copied(2, 1, "f"))).read_bytes()
+    catalog.append()
+    damage(path)
+    index_all(catalog)
+    assert volume.undelete("f") == {}
+    assert path.name in volume.problems[""]
+    path.write_bytes(good)
+    assert volume.undelete("f") == {"f": 1}
+
+
+def test_extend_waits_for_enough_objects_and_reads_none_twice(catalog: WrittenCatalog, objects_read: list[int]):
+    catalog.full()
+    assert index_all(catalog, at_least=1 << 20) == []
+    for _ in range(98):
+        catalog.append()
+    assert [path.name for path in index_all(catalog, at_least=1 << 20)] == ["000000000001-000000000100"]
+    index_all(catalog)
+    assert objects_read == list(range(1, 101))
+
+
+def test_prune_leaves_only_the_indexes_of_objects_that_exist(catalog: WrittenCatalog):
+    for _ in range(5):
+        catalog.full(copied(2, 1, "f"))
+        indexes = index_all(catalog)
+    os.truncate(indexes[2], 10)
+    index.prune(catalog.target, 4, 9)
+    assert sorted(catalog.path.glob("index/*")) == [indexes[1], indexes[3]]
+
+
+def test_an_emptied_file_comes_back_from_its_last_copy(catalog: WrittenCatalog, volume: DirectoryVolume):
+    catalog.full(copied(2, 1, "f", 7))
+    catalog.full(uncopied(2, 1, "f", size=0))
+    catalog.append(deleted(2))
+    index_all(catalog)
+    assert volume.undelete("f") == {"f": 7}
+    assert volume.problems == {"f": EARLIER_VERSION}
+
+
+def test_a_file_whose_copy_is_missing_does_not_take_the_name(catalog: WrittenCatalog, volume: DirectoryVolume):
+    catalog.full(file := copied(2, 1, "f"))
+    catalog.pack_of(file).unlink()
+    assert volume.undelete("f") == {}
+    assert "its copy is missing" in volume.problems["f"]
+
+
+def test_each_listed_version_can_be_undeleted(catalog: WrittenCatalog, volume: DirectoryVolume):
+    catalog.full(directory(2, 1, "before"), lost := copied(3, 2, "f", 1))
+    catalog.append(uncopied(3, 2, "f", 2))
+    catalog.append(copied(3, 2, "f", 2))
+    catalog.append(copied(4, 2, "f", 3), deleted(3), time=catalog.header.time)
+    catalog.append(directory(2, 1, "after"), uncopied(4, 2, "f", 4))
+    catalog.pack_of(lost).unlink()
+    index_all(catalog)
+    listed = restore.versions(volume, names_of("after/f"), None, volume.report)
+    assert listed == [
+        (1, START + 60, 1, False),
+        (4, START + 240, 2, True),
+        (5, START + 240, 3, True),
+        (6, START + 360, 4, False),
+    ]
+    for version in listed[1:3]:
+        assert volume.undelete("after/f", at=CatalogNumber(version.number)) == {"after/f": version.size}
+        (volume.root / "after/f").unlink()
+
+
+def test_at_leaves_out_what_a_full_catalog_lacks(catalog: WrittenCatalog, volume: DirectoryVolume):
+    catalog.full(copied(2, 1, "gone"), copied(3, 1, "kept"))
+    catalog.full(copied(3, 1, "kept"))
+    assert volume.undelete("", at=START + 1000) == {"kept": 1}
+
+
+def random_history(catalog: WrittenCatalog, random: Random) -> None:
+    catalog.full()
+    for size in range(1, 40):
+        if random.random() < 0.05:
+            catalog.adopt()
+        new = []
+        for ino in random.sample(range(2, 20), 3):
+            place = ino, random.randrange(1, min(ino, 6)), random.choice("ab")
+            choices = [directory(*place)] if ino < 6 else [copied(*place, size), uncopied(*place)]
+            new.append(random.choice([*choices, *choices, deleted(ino)]))
+        catalog.append(*new)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_indexes_change_no_result(catalog: WrittenCatalog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int):
+    def results(name: str) -> list[Any]:
+        found = []
+        for path in ("a", "b", "a/a", "a/b", "b/a/b"):
+            for at in (None, CatalogNumber(25)):
+                volume = DirectoryVolume(tmp_path / name / str(len(found)), catalog)
+                listed = restore.versions(volume, names_of(path), at, volume.report)
+                found.append((listed, volume.undelete(path, at=at), volume.problems))
+        return found
+
+    monkeypatch.setattr(search, "PAGES_PER_OBJECT", 10**6)
+    random_history(catalog, Random(seed))
+    expected = results("without")
+    index.extend(catalog.target, 1, catalog.header.number - 2)
+    assert results("with") == expected
