@@ -77,7 +77,7 @@ class _Level(NamedTuple):
     unfinished: InodeId | None
 
 
-class TreeBuilder:
+class TreeRestorer:
     """Maker of the entries of a walk.  It holds one descriptor, however deep the tree is.
 
     failed: takes the place of `report` for a problem that leaves the result incomplete

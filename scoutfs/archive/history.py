@@ -158,8 +158,8 @@ class CatalogTree:
         data = marshal.dumps(tuple(row._replace(names=[])))
         is_compressed = len(data) > _COMPRESS_ABOVE
         self._execute(
-            "REPLACE INTO rows SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9"
-            " WHERE NOT EXISTS (SELECT 1 FROM rows WHERE volume = ?1 AND ino = ?2 AND number > ?3)",
+            "REPLACE INTO rows SELECT ?, ?, ?, ?, ?, ?, ?, ?, ?"
+            " WHERE NOT EXISTS (SELECT 1 FROM rows WHERE volume = ? AND ino = ? AND number > ?)",
             (
                 *inode,
                 number,
@@ -169,6 +169,8 @@ class CatalogTree:
                 len(row.names) > 1,
                 is_compressed,
                 zlib.compress(data, 1) if is_compressed else data,
+                *inode,
+                number,
             ),
         )
         if row.record:
@@ -211,9 +213,9 @@ class CatalogTree:
     def needs(self, inode: InodeId, number: int) -> bool:
         """Return True if a row in object `number` could change what is known about an inode."""
         superseded = self._execute(
-            "SELECT 1 FROM rows LEFT JOIN records USING (volume, ino) WHERE volume = ?1 AND ino = ?2"
-            " AND rows.number > ?3 AND (is_directory OR is_current AND records.number > ?3)",
-            (*inode, number),
+            "SELECT 1 FROM rows LEFT JOIN records USING (volume, ino) WHERE volume = ? AND ino = ?"
+            " AND rows.number > ? AND (is_directory OR is_current AND records.number > ?)",
+            (*inode, number, number),
         )
         return superseded.fetchone() is None
 

@@ -5,19 +5,19 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, takewhile
 from typing import NamedTuple
 
 from scoutfs.api import ScoutfsError, parse_rule
 from scoutfs.archive import new_inodes
-from scoutfs.archive.builder import PackSizes, Report, TreeBuilder
+from scoutfs.archive.builder import PackSizes, Report, TreeRestorer
 from scoutfs.archive.catalog import CatalogHead
 from scoutfs.archive.history import CatalogTree, InodeId, Names, TreeEntry, catalog_tree
 from scoutfs.archive.lock_files import FOLDER, PACKS, RECORDS
 from scoutfs.archive.policy import Policy
-from scoutfs.archive.rows import CatalogHeader, DamagedCatalog
+from scoutfs.archive.rows import CatalogHeader, CatalogRow, DamagedCatalog
 from scoutfs.archive.scratch import scratch_database
 from scoutfs.archive.search import CatalogSearch, with_first_missing
 from scoutfs.archive.targets import MARKER, Target
@@ -62,7 +62,7 @@ def restore(volume: ArchivedVolume, url: str, endpoint: str, at: Moment, report:
 
         _load_state(tree, timeline, header, last)
         tree.keeps_rivals = True
-        builder = TreeBuilder(volume, tree, database, report, failures, is_undelete=False)
+        builder = TreeRestorer(volume, tree, database, report, failures, is_undelete=False)
         builder.build(tree.newest(tree.roots()), tree.walk_all())
         for rule in header.quota_rules:
             with suppress(ScoutfsError):  # the service, or an earlier run, may have added it
@@ -89,7 +89,7 @@ def undelete(volume: ArchivedVolume, places: dict[Names, Names], at: Moment, rep
     volume.refresh()
     timeline = Timeline(volume.target, volume.clock.now())
     with catalog_tree(volume.target, _Failures(report).damaged) as tree, scratch_database() as database:
-        builder = TreeBuilder(volume, tree, database, report, report, is_undelete=True)
+        builder = TreeRestorer(volume, tree, database, report, report, is_undelete=True)
         builder.build(None, _Paths(tree, timeline, at, report).entries(places))
     volume.sync()
     return builder.count
@@ -99,20 +99,13 @@ def versions(volume: ArchivedVolume, path: Names, at: Moment, report: Report) ->
     """Return the versions that a path has had up to a moment, oldest first.  Raises ScoutfsError."""
     timeline = Timeline(volume.target, volume.clock.now())
     damaged = _Failures(report).damaged
-    found: dict[tuple[int, ...], FileVersion] = {}
     with catalog_tree(volume.target, damaged) as tree, scratch_database() as database:
         search = CatalogSearch(tree, timeline, _last_at(timeline, at))
-        packs = PackSizes(database, volume.target)
         rows = search.rows_named(set(search.parents(path)[-1]), path[-1], damaged) if path else ()
-        for number, row in rows:
-            record = row.copy if row.is_current else None
-            has_copy = not packs.problem(record) if record else not row.has_contents
-            version = (row.crtime,) if stat.S_ISDIR(row.mode) else (row.crtime, row.mtime, row.size)
-            if version not in found or (has_copy and not found[version].has_copy):
-                found[version] = FileVersion(number, timeline.time_of(number), row.size, has_copy)
+        found = _versions_in(rows, timeline, PackSizes(database, volume.target))
     if not found:
         report(path, "the catalog has no such file; if a directory above it was renamed, use its new name")
-    return sorted(found.values())
+    return found
 
 
 class _Failures:
@@ -282,6 +275,30 @@ class _Paths:
     def _apply_base(self) -> None:
         """Trust the full catalog to have every file, unless an object has turned out to be damaged."""
         self._tree.base = self._base if self._tree.is_intact else 0
+
+
+def _versions_in(rows: Iterable[tuple[int, CatalogRow]], timeline: Timeline, packs: PackSizes) -> list[FileVersion]:
+    """Return each copy in the rows of a name, and each state that has never got one.
+
+    The crtime identifies a file, since a restore keeps that but not its number.
+    """
+    copies: dict[tuple[int, int, str], FileVersion] = {}
+    states: dict[tuple[int, ...], FileVersion] = {}
+    copied_states = set()
+    for number, row in rows:
+        record = row.copy if row.has_contents else None
+        if record:
+            key = row.crtime, record.version, record.digest
+            has_copy = not packs.problem(record)
+            # The copy of a version whose pack is missing may have been made again.
+            if key not in copies or (has_copy and not copies[key].has_copy):
+                copies[key] = FileVersion(number, timeline.time_of(number), record.size, has_copy)
+        state = (row.crtime,) if stat.S_ISDIR(row.mode) else (row.crtime, row.mtime, row.size)
+        if record and row.is_current:
+            copied_states.add(state)
+        elif state not in states:
+            states[state] = FileVersion(number, timeline.time_of(number), row.size, not row.has_contents)
+    return sorted([*copies.values(), *(version for state, version in states.items() if state not in copied_states)])
 
 
 def _common_length(one: Names, other: Names) -> int:

@@ -160,6 +160,13 @@ def test_each_listed_version_can_be_undeleted(catalog: WrittenCatalog, volume: D
         (volume.root / "after/f").unlink()
 
 
+def test_versions_differ_by_their_copies_and_not_by_their_times(catalog: WrittenCatalog, volume: DirectoryVolume):
+    catalog.full(copied(2, 1, "f", version=1))
+    catalog.append(copied(2, 1, "f", version=2))
+    catalog.append(copied(2, 1, "f", version=2, mtime=77))
+    assert [version.number for version in restore.versions(volume, (b"f",), None, volume.report)] == [1, 3]
+
+
 def test_at_leaves_out_what_a_full_catalog_lacks(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(copied(2, 1, "gone"), copied(3, 1, "kept"))
     catalog.full(copied(3, 1, "kept"))

@@ -42,7 +42,7 @@ def directory(ino: int, parent: int, name: str, **fields: Any) -> CatalogRow:
 
 def copied(ino: int, parent: int, name: str, size: int = 1, version: int = 1, **fields: Any) -> CatalogRow:
     """Return the row of a file with a current copy.  Tests tell versions apart by their sizes."""
-    record = CopyRecord(ARCHIVE, f"{size:032x}", "c" * 64, 512, size, 1024, 1, size, version, 1, ino)
+    record = CopyRecord(ARCHIVE, f"{size:032x}", f"{size:064x}", 512, size, 1024, 1, size, version, 1, ino)
     fields = {"size": size, "record": record.build().decode(), "is_current": True} | fields
     return row(ino, stat.S_IFREG | 0o640, (parent, name), **fields)
 
