@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 import errno
+import hashlib
 import io
+import re
 import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -37,6 +40,7 @@ _ERRORS = (
     ("InvalidObjectState", ColdObject, errno.EAGAIN, ""),
     ("InvalidRange", TargetError, errno.ERANGE, ""),
     ("RestoreAlreadyInProgress", TargetError, errno.EALREADY, ""),
+    ("BadDigest InvalidDigest", TargetError, errno.EIO, "it received different data than was sent: check the network"),
     ("NoSuchBucket", TargetError, errno.ENODEV, "create the bucket, or check the endpoint"),
     ("AccessDenied", TargetError, errno.EACCES, "check the permissions of this host's credentials"),
     ("ExpiredToken InvalidToken InvalidAccessKeyId SignatureDoesNotMatch", TargetError, errno.EKEYEXPIRED, _RENEW),
@@ -57,7 +61,7 @@ class S3Target(Target):
     def put(self, name: str, chunks: Iterable[bytes]) -> None:
         chunks = iter(chunks)
         if len(part := _next_part(chunks)) < PART_SIZE:
-            self._call("put", "put_object", name, Body=part, IfNoneMatch="*")
+            self._call("put", "put_object", name, Body=part, ContentMD5=_md5(part), IfNoneMatch="*")
             return
         upload = self._call("put", "create_multipart_upload", name)["UploadId"]
         try:
@@ -88,7 +92,12 @@ class S3Target(Target):
                 return
             raise
         with self._errors("get"), closing(body["Body"]) as stream:
-            yield from stream.iter_chunks(CHUNK_SIZE)
+            missing = _promised(body, offset, length)
+            for chunk in stream.iter_chunks(CHUNK_SIZE):
+                missing -= len(chunk)
+                yield chunk
+            if missing:
+                raise ConnectionError("the response is incomplete")
 
     def thaw(self, name: str) -> None:
         head = self._call("thaw", "head_object", name)
@@ -118,7 +127,7 @@ class S3Target(Target):
 
     def _put_part(self, name: str, part: bytes, where: dict[str, Any]) -> str:
         with io.BytesIO(part) as body:  # botocore keeps the body in a reference cycle
-            return self._call("put", "upload_part", name, Body=body, **where)["ETag"]
+            return self._call("put", "upload_part", name, Body=body, ContentMD5=_md5(part), **where)["ETag"]
 
     def _call(self, method: str, operation: str, name: str, **arguments: Any) -> Any:
         self.requests[method] += 1
@@ -129,12 +138,12 @@ class S3Target(Target):
     def _connect(self) -> Any:
         with self._connecting:
             if (client := self._client) is None:
-                # every object is read back, so checksums in headers would add nothing
+                # Content-MD5 protects the uploads: unlike the newer checksums, every server knows it
                 config = Config(
                     connect_timeout=TIMEOUT / 3,
                     read_timeout=TIMEOUT,
                     retries={"mode": "standard", "total_max_attempts": 3},
-                    max_pool_connections=20,
+                    max_pool_connections=32,
                     request_checksum_calculation="when_required",
                     response_checksum_validation="when_required",
                     s3={"payload_signing_enabled": False},
@@ -160,6 +169,25 @@ class S3Target(Target):
                 self._client = None  # a new session reads the credentials again
             text = ": ".join(filter(None, (self.url, f"{method} failed", " ".join(text.split()), remedy)))
             raise kind(text, number) from error
+
+
+def _md5(data: bytes) -> str:
+    """Return the value of the header Content-MD5, with which the server refuses other bytes than these."""
+    return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
+
+
+def _promised(response: dict[str, Any], offset: int, length: int | None) -> int:
+    """Return the number of bytes that the response to a GET must have.  Raises ValueError if it has another range.
+
+    Bytes from the wrong place, or too few, would look like a damaged copy.
+    """
+    if found := re.fullmatch(r"bytes (\d+)-(\d+)/(\d+)", response.get("ContentRange", "")):
+        start, end, size = int(found[1]), int(found[2]) + 1, int(found[3])
+    else:  # a server may answer with the whole object
+        start, end, size = 0, response.get("ContentLength", -1), response.get("ContentLength", 0)
+    if (start, end) != (offset, min(offset + length, size) if length else size):
+        raise ValueError("the response has another range than was requested")
+    return end - start
 
 
 def _next_part(chunks: Iterator[bytes]) -> bytes:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import errno
+import hashlib
+import heapq
 import os
 import secrets
+import threading
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -18,6 +21,10 @@ from scoutfs.host.paths import sync_directory
 MARKER = "scoutfs-archive"
 """Object that holds the name of the archive."""
 CHUNK_SIZE = 1 << 20
+READ_AHEAD_MAX = 12
+"""Requests that a process makes to a target before their bytes are needed; this bounds its memory."""
+NAMES_MAX = 100_000
+"""Names of a directory that a listing sorts at once."""
 
 
 class TargetError(ScoutfsError):
@@ -63,14 +70,15 @@ class Target(ABC):
         self.url, self.archive = url, archive
         self.requests = Counter[str]()
         """Numbers of requests by method, and of those that have `failed`."""
+        self.read_ahead_slots = threading.Semaphore(READ_AHEAD_MAX)
 
     @abstractmethod
     def put(self, name: str, chunks: Iterable[bytes]) -> None:
-        """Store a new object durably, as a whole or not at all."""
+        """Store a new object durably, as a whole or not at all, and make sure that it has exactly these bytes."""
 
     @abstractmethod
     def get(self, name: str, offset: int = 0, length: int | None = None) -> Iterator[bytes]:
-        """Yield a range of an object, as far as it exists."""
+        """Yield a range of an object, as far as it exists.  A transfer that ends earlier is an error."""
 
     @abstractmethod
     def thaw(self, name: str) -> None:
@@ -102,6 +110,13 @@ class Target(ABC):
 class DirectoryTarget(Target):
     """Target in a directory, which all hosts must have at the same path."""
 
+    _was_checked = False
+    """The directory has been the archive; before `init` it has no marker yet."""
+
+    def check(self) -> None:
+        super().check()
+        self._was_checked = True
+
     def put(self, name: str, chunks: Iterable[bytes]) -> None:
         if name != MARKER:
             self.check()
@@ -110,10 +125,17 @@ class DirectoryTarget(Target):
         with self._request("put", name):
             path.parent.mkdir(0o700, exist_ok=True)
             try:
+                written, stored = hashlib.sha256(), hashlib.sha256()
                 with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-                    file.writelines(chunks)
+                    for chunk in chunks:
+                        written.update(chunk)
+                        file.write(chunk)
                     file.flush()
                     os.fsync(file)
+                for chunk in _from_storage(temporary, 0, None):
+                    stored.update(chunk)
+                if stored.digest() != written.digest():
+                    raise TargetError(f"{self.url} returned different data than was written: check it", errno.EIO)
                 os.link(temporary, path)  # unlike a rename, it fails if the name is taken
             finally:
                 with suppress(OSError):
@@ -122,29 +144,43 @@ class DirectoryTarget(Target):
                 sync_directory(directory)
 
     def get(self, name: str, offset: int = 0, length: int | None = None) -> Iterator[bytes]:
-        with self._request("get", name), Path(self.url, name).open("rb", buffering=0) as file:
-            # a check of a copy must read the storage, not the page cache
-            os.posix_fadvise(file.fileno(), offset, length or 0, os.POSIX_FADV_DONTNEED)
-            end = offset + (1 << 62 if length is None else length)
-            while data := os.pread(file.fileno(), min(CHUNK_SIZE, end - offset), offset):
-                offset += len(data)
-                yield data
+        with self._request("get", name):
+            yield from _from_storage(Path(self.url, name), offset, length)
 
     def thaw(self, name: str) -> None:
         """Do nothing: no file is cold."""
 
     def delete(self, name: str) -> None:
-        with self._request("delete", name), suppress(FileNotFoundError):
+        with self._request("delete", name), self._unless_deleted():
             Path(self.url, name).unlink()
             sync_directory(Path(self.url, name).parent)
 
     def list(self, folder: str, after: str = "") -> Iterator[StoredObject]:
-        with self._request("list", folder), suppress(FileNotFoundError):
-            names = (f"{folder}/{entry}" for entry in os.listdir(Path(self.url, folder)))
-            for name in sorted(name for name in names if name > after):
-                with suppress(FileNotFoundError):
+        with self._request("list", folder), self._unless_deleted():
+            for name in self._names(folder, after):
+                with self._unless_deleted():
                     found = Path(self.url, name).stat()
                     yield StoredObject(name, found.st_size, found.st_mtime)
+
+    def _names(self, folder: str, after: str) -> Iterator[str]:
+        """Yield names in ascending order; the directory is read once for each `NAMES_MAX` of them."""
+        while True:
+            with os.scandir(Path(self.url, folder)) as entries:
+                every = (f"{folder}/{entry.name}" for entry in entries)
+                names = heapq.nsmallest(NAMES_MAX, filter(after.__lt__, every))
+            yield from names
+            if len(names) < NAMES_MAX:
+                return
+            after = names[-1]
+
+    @contextmanager
+    def _unless_deleted(self) -> Iterator[None]:
+        """Suppress the error for a file that does not exist, unless that is because the share has gone away."""
+        try:
+            yield
+        except FileNotFoundError:
+            if self._was_checked:
+                self.check()
 
     @contextmanager
     def _request(self, method: str, name: str) -> Iterator[None]:
@@ -158,3 +194,13 @@ class DirectoryTarget(Target):
             raise kind(
                 f"{self.url}: cannot {method} an object in {os.path.dirname(name) or '.'}: {error.strerror}", number
             ) from error
+
+
+def _from_storage(path: Path, offset: int, length: int | None) -> Iterator[bytes]:
+    """Yield a range of a file.  A check of a copy must read the storage, so this bypasses the page cache."""
+    with path.open("rb", buffering=0) as file:
+        os.posix_fadvise(file.fileno(), offset, length or 0, os.POSIX_FADV_DONTNEED)
+        end = offset + (1 << 62 if length is None else length)
+        while data := os.pread(file.fileno(), min(CHUNK_SIZE, end - offset), offset):
+            offset += len(data)
+            yield data

@@ -1,0 +1,136 @@
+"""A target stores exactly the bytes that it is given, and never passes a failure off as missing data."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import os
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from scoutfs.archive import s3, targets
+from scoutfs.archive.targets import MARKER, DirectoryTarget, TargetError
+from tests.mounted.archive.servers import credentials
+
+ARCHIVE = "a" * 16
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> DirectoryTarget:
+    (tmp_path / "share").mkdir()
+    target = DirectoryTarget(str(tmp_path / "share"), ARCHIVE)
+    assert list(target.list("packs")) == []
+    target.put(MARKER, [ARCHIVE.encode()])
+    return target
+
+
+def test_a_file_that_reads_back_differently_gets_no_name(directory: DirectoryTarget, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(os, "fsync", lambda file: isinstance(file, int) or os.pwrite(file.fileno(), b"X", 1))
+    with pytest.raises(TargetError, match="different data"):
+        directory.put("packs/one", [b"some", b"bytes"])
+    assert list(directory.list("packs")) == []
+
+
+@pytest.mark.parametrize("count", [0, 3, 4, 8, 9])
+def test_a_long_listing_is_sorted_in_parts(directory: DirectoryTarget, monkeypatch: pytest.MonkeyPatch, count: int):
+    monkeypatch.setattr(targets, "NAMES_MAX", 4)
+    names = [f"packs/{number}" for number in range(count)]
+    for name in reversed(names):
+        directory.put(name, [b"x"])
+    assert [it.name for it in directory.list("packs")] == names
+    assert [it.name for it in directory.list("packs", "packs/1")] == names[2:]
+
+
+def test_an_unmounted_share_is_no_empty_folder(directory: DirectoryTarget, tmp_path: Path):
+    for name in ("packs/one", "packs/two"):
+        directory.put(name, [b"x"])
+    begun = directory.list("packs")
+    next(begun)
+    Path(directory.url).rename(tmp_path / "away")
+    Path(directory.url).mkdir()
+    for listing in (begun, directory.list("packs")):
+        with pytest.raises(TargetError, match="mount the archive storage"):
+            list(listing)
+
+
+class Bucket(ThreadingHTTPServer):
+    """Server that takes a PUT only with a right Content-MD5, as AWS does with Object Lock; all GETs get `reply`."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.target = s3.S3Target("s3://bucket", ARCHIVE, f"http://127.0.0.1:{self.server_port}")
+        self.received: list[bytes] = []
+        self.noise = b""
+        """Bytes that are added to each upload on its way."""
+        self.reply: tuple[int, dict[str, str], bytes] = 500, {}, b""
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    server: Bucket
+
+    def do_GET(self) -> None:
+        self._send(*self.server.reply)
+
+    def do_PUT(self) -> None:
+        body = self.rfile.read(int(self.headers["Content-Length"])) + self.server.noise
+        if base64.b64decode(self.headers.get("Content-MD5", "")) != hashlib.md5(body).digest():
+            self._send(400, {}, b"<Error><Code>BadDigest</Code></Error>")
+            return
+        self.server.received.append(body)
+        self._send(200, {"ETag": "tag"}, b"")
+
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self._send(200, {}, b"<Result><UploadId>1</UploadId></Result>")
+
+    do_DELETE = do_POST
+
+    def _send(self, status: int, headers: dict[str, str], body: bytes) -> None:
+        self.send_response_only(status)
+        for name, value in {**headers, "Connection": "close"}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)
+
+
+@pytest.fixture
+def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bucket]:
+    for name, value in credentials(tmp_path).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(s3, "PART_SIZE", 4)
+    with Bucket() as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.mark.parametrize("chunks", [[b"one"], [b"1234", b"5678", b"9"]], ids=["whole", "parts"])
+def test_each_upload_has_a_checksum(bucket: Bucket, chunks: list[bytes]):
+    bucket.target.put("name", chunks)
+    assert sorted(bucket.received) == chunks
+    bucket.noise = b"x"
+    with pytest.raises(TargetError, match="different data"):
+        bucket.target.put("name", chunks)
+
+
+def test_only_the_requested_range_is_an_answer(bucket: Bucket):
+    def get(status: int, headers: dict[str, str], body: bytes) -> bytes:
+        bucket.reply = status, headers, body
+        return b"".join(bucket.target.get("name", 2, 4))
+
+    assert get(206, {"Content-Range": "bytes 2-5/10"}, b"2345") == b"2345"
+    assert get(206, {"Content-Range": "bytes 2-3/4"}, b"23") == b"23"
+    assert get(416, {}, b"<Error><Code>InvalidRange</Code></Error>") == b""
+    for reply in (
+        (206, {"Content-Range": "bytes 2-5/10"}, b"23"),
+        (206, {"Content-Range": "bytes 2-5/10", "Content-Length": "4"}, b"23"),
+        (206, {"Content-Range": "bytes 2-3/10"}, b"23"),
+        (200, {"Content-Length": "4"}, b"0123"),
+    ):
+        with pytest.raises(TargetError, match="check the server and the network"):
+            get(*reply)
