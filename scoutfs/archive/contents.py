@@ -6,8 +6,8 @@ import errno
 import hashlib
 import os
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from tempfile import SpooledTemporaryFile
 from typing import IO, Protocol, TypeVar
@@ -15,10 +15,11 @@ from typing import IO, Protocol, TypeVar
 from scoutfs.api import Inode, MountedVolume, ScoutfsError
 from scoutfs.archive import packs
 from scoutfs.archive.packs import BLOCK_SIZE, LINE_SIZE, PIECE_SIZE, Checksum, CopyRecord, Segment
+from scoutfs.archive.read_ahead import ReadAhead
 from scoutfs.archive.targets import ColdObject, NoSuchObject, Target, TargetError, UnreadableObject
 from scoutfs.archive.volume import ArchivedVolume
+from scoutfs.archive.windows import PackWindows
 
-READAHEAD_MAX = 4 << 20
 ATTEMPTS = 3
 """Reads with wrong bytes after which the object counts as damaged, and not the way to it."""
 NO_COPY = "it is offline, but has no copy in this archive"
@@ -27,7 +28,7 @@ _Result = TypeVar("_Result")
 
 
 class BadCopy(ScoutfsError):
-    """A file has no copy, or a damaged one (EIO)."""
+    """A file has no copy, or a damaged one (EIO).  A copy that only cannot be read now gives a TargetError instead."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EIO)
@@ -90,11 +91,14 @@ def checksummed(contents: FileContents, segments: list[Segment]) -> Iterator[tup
 
 
 class PackReader:
-    """Reader of packs for one thread.  It reads ahead, so that neighbours in a pack share a request."""
+    """Reader of packs.  It reads ahead, so that neighbours in a pack share a request.  Threads may share it.
 
-    def __init__(self, volume: ArchivedVolume) -> None:
+    windows: its cache, by default an empty one.  A check of copies needs a new reader, so that it sees the target.
+    """
+
+    def __init__(self, volume: ArchivedVolume, windows: PackWindows | None = None) -> None:
         self._volume = volume
-        self._name, self._start, self._data = "", 0, b""
+        self._windows = windows or PackWindows()
 
     @property
     def target(self) -> Target:
@@ -103,54 +107,69 @@ class PackReader:
 
     @contextmanager
     def open(self, record: CopyRecord) -> Iterator[StoredCopy]:
-        """Yield a copy.  Raises BadCopy and TargetError."""
-        with SpooledTemporaryFile(PIECE_SIZE) as lines:
-            yield StoredCopy(self, record, lines)
+        """Yield a copy, for one thread.  Raises BadCopy and TargetError."""
 
-    def read(self, pack: str, offset: int, length: int) -> bytes:
-        """Return unchecked bytes.  Raises BadCopy and TargetError."""
+        def fetch(start: int, end: int) -> bytes:
+            return self.read(record.pack, record.offset + start, end - start, keep=record.stored <= PIECE_SIZE)
+
+        data = ReadAhead(fetch, record.stored, self.target.read_ahead_slots)
+        with closing(data), SpooledTemporaryFile(PIECE_SIZE) as lines:
+            yield StoredCopy(self, record, data, lines)
+
+    def read(self, pack: str, offset: int, length: int, *, keep: bool = True) -> bytes:
+        """Return unchecked bytes, as far as they exist.  Raises BadCopy and TargetError.
+
+        keep: the bytes around them may be needed soon
+        """
         number, start = divmod(offset, packs.OBJECT_SIZE)
-        name, count = packs.object_name(pack, number), min(length, packs.OBJECT_SIZE - start)
-        skipped = start - self._start if name == self._name else -1
-        if not 0 <= skipped <= len(self._data) - count:
-            ahead = min(2 * len(self._data), READAHEAD_MAX) if 0 <= skipped <= 2 * len(self._data) + BLOCK_SIZE else 0
-            self.forget()
-            self._name, self._start, self._data, skipped = name, start, self._get(name, start, max(count, ahead)), 0
-        data = self._data[skipped : skipped + count]
-        return data + self.read(pack, offset + count, length - count) if count < length else data
+        count = min(length, packs.OBJECT_SIZE - start)
+        data = self._windows.read(packs.object_name(pack, number), start, start + count, self._get, keep=keep)
+        return data + self.read(pack, offset + count, length - count, keep=keep) if count < length else data
 
-    def forget(self) -> None:
-        """Drop the bytes that were read ahead."""
-        self._name, self._data = "", b""
+    def forget(self, pack: str = "") -> None:
+        """Drop the bytes that were read ahead from a pack, or from all."""
+        self._windows.forget(pack and packs.object_name(pack, 0))
 
     def cold_objects(self, record: CopyRecord) -> Iterator[str]:
-        """Yield the objects of a copy that must be thawed.  Raises BadCopy if one is missing, and TargetError."""
-        for name in record.objects():
+        """Yield the objects of a copy that must be thawed.  Raises BadCopy if data is missing, and TargetError."""
+        for number, name in enumerate(record.objects(), record.offset // packs.OBJECT_SIZE):
             try:
                 self._get(name, 0, 1)
             except ColdObject:
                 yield name
+            except BadCopy:
+                if number * packs.OBJECT_SIZE < record.offset + record.stored:  # otherwise it had only the list
+                    raise
 
-    def _get(self, name: str, offset: int, length: int) -> bytes:
+    def _get(self, name: str, start: int, end: int) -> bytes:
+        failures: list[TargetError] = []
         for _ in range(2):
             try:
-                return b"".join(self.target.get(name, offset, length))
+                return b"".join(self.target.get(name, start, end - start))
             except ColdObject:
                 raise
             except TargetError as error:
                 self.target.check()
-                failure = error
-        if isinstance(failure, NoSuchObject):
-            raise BadCopy(f"its copy is missing: {self.target.url} has no {name}") from failure
-        raise UnreadableObject(f"its copy in {name} cannot be read: {failure}", errno.EIO) from failure
+                failures.append(error)
+        # one answer is not enough: a share may have been away for just that request
+        if other := next((it for it in failures if not isinstance(it, NoSuchObject)), None):
+            raise UnreadableObject(f"its copy in {name} cannot be read: {other}", errno.EIO) from other
+        raise BadCopy(f"its copy is missing: {self.target.url} has no {name}") from failures[-1]
 
 
 class StoredCopy:
-    """Copy of a file; implements `FileContents`.  The constructor and all methods raise BadCopy and TargetError."""
+    """Copy of a file; implements `FileContents`.  The constructor and all methods raise BadCopy and TargetError.
 
-    def __init__(self, reader: PackReader, record: CopyRecord, lines: IO[bytes]) -> None:
-        self._reader, self._record, self._lines = reader, record, lines
-        self._checked(self._fetch_list)
+    lines: empty file that takes the list of checksums
+    """
+
+    def __init__(self, reader: PackReader, record: CopyRecord, data: ReadAhead, lines: IO[bytes]) -> None:
+        self._reader, self._record, self._data, self._lines = reader, record, data, lines
+        # the only line of a small file follows from its data, which saves a request
+        needs_list = not record.stored == record.size <= PIECE_SIZE
+        self._is_list_damaged = needs_list and not self._load_list()
+        if self._is_list_damaged or not needs_list:
+            self._checked(lambda: self._accept(self._rebuilt_list()))
 
     def segments(self) -> list[Segment]:
         """Return the parts that have data."""
@@ -175,7 +194,9 @@ class StoredCopy:
         return b"".join(filter(None, [*parts, bytes(end - at)]))
 
     def verify(self) -> bool:
-        """Read all pieces; return True if the list of checksums is intact too."""
+        """Read all pieces.  Return False if they are intact, but their list is not, and had to be rebuilt."""
+        if self._is_list_damaged:
+            return False  # the rebuilding has read and checked them all
         for piece in self._between(0, self._record.size):
             self._checked(partial(self._fetch, piece))
         return True
@@ -193,25 +214,55 @@ class StoredCopy:
         return Checksum.parse(self._lines.read(LINE_SIZE))
 
     def _fetch(self, piece: Checksum) -> bytes | None:
-        data = self._reader.read(self._record.pack, self._record.offset + piece.position, piece.length)
+        data = self._data.read(piece.position, piece.position + piece.length)
         return data if Checksum.of(piece.offset, piece.position, data) == piece else None
 
-    def _fetch_list(self) -> bool:
-        record, digest = self._record, hashlib.sha256()
-        self._lines.seek(0)
+    def _load_list(self) -> bool:
+        """Load the list from the pack; return False if it is damaged, cut off or missing."""
+        with suppress(BadCopy):
+            return self._checked(lambda: self._accept(self._stored_list()))
+        return False
+
+    def _stored_list(self) -> Iterator[bytes]:
+        record = self._record
         for start, end in packs.pieces([(0, record.pieces * LINE_SIZE)]):
-            if record.stored == record.size <= PIECE_SIZE:  # its only line follows from the data, which saves a request
-                lines = Checksum.of(0, 0, self._reader.read(record.pack, record.offset, record.size)).build()
-            else:
-                lines = self._reader.read(record.pack, record.list_offset + start, end - start)
-            digest.update(lines)
-            self._lines.write(lines)
-        return digest.hexdigest() == record.digest
+            yield self._reader.read(record.pack, record.list_offset + start, end - start)
+
+    def _rebuilt_list(self) -> Iterator[bytes]:
+        record, position = self._record, 0
+        segments = [(0, record.size)] if record.stored == record.size else self._sparse_map()
+        for start, end in packs.pieces(segments):
+            data = self._data.read(position, position + end - start)
+            if len(data) != end - start:
+                return
+            yield Checksum.of(start, position, data).build()
+            position += len(data)
+
+    def _sparse_map(self) -> list[Segment]:
+        """Return the segments that tar's map before the data names, none if that is damaged."""
+        record, parts = self._record, list[bytes]()
+        for end in range(record.offset, 0, -PIECE_SIZE):
+            start = max(end - PIECE_SIZE, 0)
+            data = self._reader.read(record.pack, start, end - start, keep=False)
+            parts.append(packs.sparse_map_tail(data))
+            if len(parts[-1]) != end - start:
+                break
+        return packs.parse_sparse_map(b"".join(reversed(parts)))
+
+    def _accept(self, lines: Iterable[bytes]) -> bool:
+        """Store a list, and return True if it is that of the record."""
+        digest = hashlib.sha256()
+        self._lines.seek(0)
+        for some in lines:
+            digest.update(some)
+            self._lines.write(some)
+        return digest.hexdigest() == self._record.digest
 
     def _checked(self, fetch: Callable[[], _Result | None]) -> _Result:
         for _ in range(ATTEMPTS):
             if found := fetch():
                 return found
-            self._reader.forget()
+            self._data.forget()
+            self._reader.forget(self._record.pack)
         self._reader.target.check()
         raise BadCopy(f"its copy is damaged: {self._reader.target.url}/{self._record.objects()[0]} is corrupt")

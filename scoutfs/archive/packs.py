@@ -158,6 +158,20 @@ def file_header(path: bytes, inode: Inode, segments: Sequence[Segment]) -> bytes
     return info.tobuf(tarfile.PAX_FORMAT, "utf-8") + holes
 
 
+def sparse_map_tail(data: bytes) -> bytes:
+    """Return the blocks at the end of `data` that can belong to a sparse map; the header before that has letters."""
+    header_end = len(data.rstrip(b"0123456789\n\0"))
+    return data[header_end + len(padding(header_end)) :]
+
+
+def parse_sparse_map(data: bytes) -> list[Segment]:
+    """Return the segments in a map of `file_header`; none if it is not valid."""
+    words = data.rstrip(b"\0").split()[1:]
+    if not all(word.isdigit() and len(word) <= 19 for word in words):
+        return []
+    return [(int(start), int(start) + int(length)) for start, length in zip(words[::2], words[1::2])]
+
+
 def lists_header(pack: str, size: int) -> bytes:
     """Return the bytes before the last member, which has the lists of all files."""
     info = tarfile.TarInfo(f".scoutfs-archive/{pack}.sums")

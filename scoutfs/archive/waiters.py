@@ -17,11 +17,14 @@ from scoutfs.archive.lock_files import SPACE
 from scoutfs.archive.recall import recall
 from scoutfs.archive.targets import ColdObject, TargetError
 from scoutfs.archive.volume import ArchivedVolume
+from scoutfs.archive.windows import SharedWindows
 
 RECALLS_MAX, USER_RECALLS_MAX = 6, 4
 """Numbers of files that a host recalls at the same time: in all, and for one user."""
 PAUSE_MAX, COLD_PAUSE_MAX = 5.0, 60.0
 """Longest seconds between two attempts, while the target fails and while it thaws."""
+CACHE_IDLE = 30.0
+"""Seconds without a waiter after which the windows of packs are dropped."""
 
 _log = logging.getLogger(__name__)
 
@@ -43,7 +46,8 @@ class WaiterService:
         self._running: dict[int, int] = {}
         self._delays: dict[int, _Delay] = {}
         """By inode number; 0 stands for all writers."""
-        self._idle: list[PackReader] = []
+        self._reader = PackReader(volume, SharedWindows())
+        self._busy_at = time.monotonic()
 
     def listen(self) -> None:
         """Fetch the waiters; blocks for up to a second."""
@@ -54,6 +58,11 @@ class WaiterService:
             self._delays = {
                 ino: it for ino, it in self._delays.items() if (ino in self._readers if ino else self._writers)
             }
+            if self._readers or self._running:
+                self._busy_at = time.monotonic()
+            elif time.monotonic() - self._busy_at > CACHE_IDLE:
+                # this frees the memory, and unrelated reads do not add up to large windows
+                self._reader = PackReader(self._volume, SharedWindows())
             self._changed.notify_all()
 
     def waiting(self) -> list[dict[str, Any]]:
@@ -71,12 +80,9 @@ class WaiterService:
                 while (call := self._next()) is None:
                     self._changed.wait()
                 self._running[call.ino] = call.uid
-                # the last reader may have the neighbours of its file
-                reader = self._idle.pop() if self._idle else PackReader(self._volume)
-            self._recall(call, reader)
+            self._recall(call)
             with self._changed:
                 del self._running[call.ino]
-                self._idle = [reader]
 
     def make_room(self) -> NoReturn:
         """Free space whenever writers wait, and fail them if that is impossible."""
@@ -111,7 +117,7 @@ class WaiterService:
     def _is_due(self, ino: int) -> bool:
         return ino not in self._delays or time.monotonic() >= self._delays[ino].until
 
-    def _recall(self, call: BlockedCall, reader: PackReader) -> None:
+    def _recall(self, call: BlockedCall) -> None:
         volume, ino, steps = self._volume, call.ino, count()
 
         def wanted() -> int | None:
@@ -121,7 +127,7 @@ class WaiterService:
             return waiter.offset if waiter else None
 
         try:
-            recall(volume, reader, ino, wanted)
+            recall(volume, self._reader, ino, wanted)
             if call.is_remote:
                 volume.sync()
         except TargetError as error:
