@@ -81,8 +81,11 @@ def report(volume: MountedVolume) -> list[QuotaUsage]:
 
 def quota_marks(volume: MountedVolume, file: Description, kinds: Collection[QuotaSource]) -> dict[bytes, bytes]:
     """Return the marks that charge an inode with its blocks, whether online, offline or preallocated."""
+    if not kinds:
+        return {}
     inode, end, blocks, past_eof = file.inode, whole_blocks(file.inode.size) // BLOCK_SIZE, 0, 0
-    for extent in volume.extents(inode.ino, committed=True) if kinds and inode.is_regular else ():
+    extents = volume.extents(inode.ino, committed=True) if file.extents is None else file.extents
+    for extent in extents if inode.is_regular else ():
         inside = max(min(extent.end, end) - extent.start, 0)
         blocks, past_eof = blocks + inside * bool(extent.blkno), past_eof + extent.length - inside
     if inode.offline_blocks:  # the holes of a restored file are offline too

@@ -7,19 +7,20 @@ import os
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
-from itertools import groupby
+from itertools import groupby, islice
 from types import SimpleNamespace
 from typing import NamedTuple, Self, cast
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extents import DataExtent, read_extents
 from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode
-from scoutfs.files.items import NUMBER_MAX, Items, fs_key, key_fields
+from scoutfs.files.items import NUMBER_MAX, Items, damaged, fs_key
 from scoutfs.files.namespace.links import links, read_target
 from scoutfs.files.quota_rules import Rule, decode_rule, encode_rule
 from scoutfs.files.xattr.indexes import IndexedInode, Total
 from scoutfs.files.xattr.reading import read_xattrs
 from scoutfs.format import ioctl as abi
+from scoutfs.format.block import BlockError
 from scoutfs.format.keys import FsType
 from scoutfs.format.quota import QuotaRule
 from scoutfs.host import linux
@@ -29,6 +30,10 @@ USER_XATTRS_MAX = 1 << 20
 """Bytes of `user.` attributes that a description has at most: any user can add more without a limit."""
 
 _OFFLINE_WAITS = 7 | abi.WAITS_REMOTELY
+_TYPE_AT = 9
+"""Offset of the type in the sort form of a key."""
+_INODE, _XATTR, _LINK_BACKREF = int(FsType.INODE), int(FsType.XATTR), int(FsType.LINK_BACKREF)
+_SYMLINK, _DATA_EXTENT = int(FsType.SYMLINK), int(FsType.DATA_EXTENT)
 
 
 class Description(NamedTuple):
@@ -38,6 +43,7 @@ class Description(NamedTuple):
     names: inode number of the directory, and name, of each link
     target: contents of a symbolic link
     lacks_xattrs: `user.` attributes beyond 1 MiB were left out
+    extents: all extents, if they came with the same request; otherwise None
     """
 
     inode: Inode
@@ -45,6 +51,7 @@ class Description(NamedTuple):
     names: list[tuple[int, bytes]]
     target: bytes = b""
     lacks_xattrs: bool = False
+    extents: list[DataExtent] | None = None
 
 
 class BlockedCall(NamedTuple):
@@ -160,24 +167,28 @@ class MountedVolume:
         committed: take no cluster lock, and so disturb no other node; the result may be a second older than the commits
         lasting: the `data_version` never stands for other contents, even after a crash; this may need a commit
         """
-        flags, found = committed * abi.ITEMS_COMMITTED | lasting * abi.ITEMS_LASTING, None
-        pairs = self._items(ino, flags, fs_key(0, FsType.INODE), FsType.SYMLINK)
-        for type, group in groupby(pairs, lambda pair: key_fields(pair[0])[2]):
-            if type == FsType.INODE:
-                found = Description(decode_inode(ino, next(group)[1], 2), {}, [])
-                continue
-            items = self._as_items(group)
-            if found and type == FsType.XATTR:
-                room = USER_XATTRS_MAX
-                for xattr in read_xattrs(items, ino):
-                    if not xattr.name.startswith(b"user.") or (room := room - len(xattr.name + xattr.value)) >= 0:
-                        found.xattrs[xattr.name] = xattr.value
-                found = found._replace(lacks_xattrs=True) if room < 0 else found
-            elif found and type == FsType.LINK_BACKREF:
-                found.names.extend((link.dir_ino, link.name) for link in links(items, ino))
-            elif found and found.inode.nlink:
-                found = found._replace(target=read_target(items, found.inode))
-        return found
+        flags = committed * abi.ITEMS_COMMITTED | lasting * abi.ITEMS_LASTING
+        return self._decoded(ino, self._items(ino, flags, fs_key(0, FsType.INODE), FsType.SYMLINK), None)
+
+    def describe_all(self, inos: Iterable[int]) -> Iterator[tuple[int, Description | ScoutfsError | None]]:
+        """Yield each inode number with its committed description, or with the error (EIO) if that cannot be read.
+
+        One request fetches up to 16 KiB of descriptions, so `inos` is consumed ahead of the results.
+        """
+        rest, batch = iter(inos), list[int]()
+        while batch := [*batch, *islice(rest, abi.MANY_INODES_MAX - len(batch))]:
+            try:
+                found = self._describe_first(batch)
+                # an inode that does not fit one request takes several of its own
+                singles = [] if found else batch[:1]
+            except ScoutfsError as error:
+                # single requests show which inode is damaged, and also work on a node of version 0.2.0
+                if error.errno not in (errno.EIO, errno.ENOTTY):
+                    raise
+                found, singles = [], batch
+            yield from zip(batch, found)
+            yield from ((ino, self._describe_or_error(ino)) for ino in singles)
+            batch = batch[len(found) + len(singles) :]
 
     def describe_all(self, inos: Iterable[int]) -> Iterator[tuple[int, Description | ScoutfsError | None]]:
         """Yield each inode number with its committed description, or with the error (EIO) if that cannot be read."""
@@ -253,6 +264,58 @@ class MountedVolume:
     def fail_waiters(self, ino: int, error: int, *, for_space: bool = False) -> None:
         """End the calls that wait for the data of a file, or for space for it, with an errno."""
         self._call(abi.FAIL_WAITERS, ino=ino, error=error, ops=abi.WAITS_FOR_SPACE if for_space else _OFFLINE_WAITS)
+
+    def _describe_first(self, inos: list[int]) -> list[Description | None]:
+        """Return the descriptions of as many inodes as one request yields."""
+        numbers = struct.pack(f"<{len(inos)}Q", *inos)
+        size, _, rows = self._call(abi.GET_MANY_ITEMS, os.O_RDONLY, numbers, count=len(inos), room=ROOM)
+        found: list[Description | None] = []
+        pairs: list[tuple[bytes, bytes]] = []
+        for key, value in abi.parse_pairs(rows[:size]):
+            if value is None:
+                found.append(self._decoded(inos[len(found)], pairs, []))
+                pairs = []
+            else:
+                pairs.append((key, value))
+        return found
+
+    def _describe_or_error(self, ino: int) -> Description | ScoutfsError | None:
+        try:
+            return self.describe(ino, committed=True)
+        except ScoutfsError as error:
+            if error.errno != errno.EIO:
+                raise
+            return error
+
+    def _decoded(
+        self, ino: int, pairs: Iterable[tuple[bytes, bytes]], extents: list[DataExtent] | None
+    ) -> Description | None:
+        """Return the description in the items of an inode; `extents` is an empty list if they include its extents."""
+        found = None
+        for type, group in groupby(pairs, lambda pair: pair[0][_TYPE_AT]):
+            if type == _INODE:
+                found = Description(self._inode(ino, *next(group)), {}, [], b"", False, extents)
+            elif found is None:
+                break
+            elif type == _XATTR:
+                room = USER_XATTRS_MAX
+                for name, value in read_xattrs(self._as_items(group), ino):
+                    if not name.startswith(b"user.") or (room := room - len(name) - len(value)) >= 0:
+                        found.xattrs[name] = value
+                found = found._replace(lacks_xattrs=True) if room < 0 else found
+            elif type == _LINK_BACKREF:
+                found.names.extend([(link.dir_ino, link.name) for link in links(self._as_items(group), ino)])
+            elif type == _SYMLINK and found.inode.nlink:
+                found = found._replace(target=read_target(self._as_items(group), found.inode))
+            elif type == _DATA_EXTENT and extents is not None:
+                extents += read_extents(self._as_items(group), ino, NUMBER_MAX)
+        return found
+
+    def _inode(self, ino: int, key: bytes, value: bytes) -> Inode:
+        try:
+            return decode_inode(ino, value, 2)
+        except BlockError as error:
+            damaged(self._as_items(iter([])), key, error)
 
     def _items(self, ino: int, flags: int, after: bytes, last_type: FsType) -> Iterator[tuple[bytes, bytes]]:
         while True:
