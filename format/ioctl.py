@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Collection, Iterable, Mapping
 from functools import cache
 from types import MappingProxyType
@@ -134,8 +135,8 @@ SYNC = _request(133, 0, _pad(8))
 
 POLICY_XATTR = b"scoutfs.hide.archive.policy"
 """Attribute of the root directory that says that the volume has an archiver."""
-PairHead = FixedStruct("name_bytes" / Int32ul, "value_bytes" / Int32sl)
-"""Start of a name or key with its value, which follow; `value_bytes` is -1 if there is no value."""
+PAIR_HEAD = struct.Struct("<Ii")
+"""Lengths of a name or key and of its value, which follow; the second is -1 if there is no value."""
 ListenEntry = FixedStruct(*_u64("ino block"), "uid" / Int32ul, "op" / Int32ul)
 WAITS_FOR_SPACE, WAITS_REMOTELY = 8, 16
 """`op` of a `ListenEntry`, besides those of a `WaitingEntry`."""
@@ -156,6 +157,10 @@ SET_INODE_ATTR_X = _request(142, IN, *_ATTR_X[:2], "ino" / Int64ul, *_ATTR_X[3:]
 """`ino` takes the place of `meta_seq`, which cannot be set."""
 COMMIT = _request(143, 0, _pad(8))
 """SYNC without the report of lost changes."""
+GET_MANY_ITEMS = _request(144, IN, *_u64("count rows room"))
+"""`rows` has `count` inode numbers before the call; `room` is in bytes."""
+MANY_INODES_MAX = 128
+"""Largest `count` of GET_MANY_ITEMS."""
 
 FITRIM = Ioctl(0xC0185879, FixedStruct(*_u64("start length minimum")))
 """Request of Linux for fstrim(8), in bytes."""
@@ -165,20 +170,23 @@ def build_pairs(pairs: Iterable[tuple[bytes, bytes | None]]) -> bytes:
     """Encode names or keys with their values."""
     parts = []
     for name, value in pairs:
-        head = {"name_bytes": len(name), "value_bytes": -1 if value is None else len(value)}
-        parts += [PairHead.build(head), name, value or b""]
+        parts += [PAIR_HEAD.pack(len(name), -1 if value is None else len(value)), name, value or b""]
     return b"".join(parts)
 
 
 def parse_pairs(data: bytes) -> list[tuple[bytes, bytes | None]]:
     """Decode the result of `build_pairs`.  Raises FormatError."""
-    pairs, at = [], 0
-    while (name_at := at + PairHead.sizeof()) <= len(data):
-        head = PairHead.parse(data[at:name_at])
-        value_at = name_at + head["name_bytes"]
-        at = value_at + max(head["value_bytes"], 0)
-        pairs.append((data[name_at:value_at], None if head["value_bytes"] < 0 else data[value_at:at]))
-    if at != len(data):
+    pairs: list[tuple[bytes, bytes | None]] = []
+    at, size = 0, len(data)
+    while (name_at := at + PAIR_HEAD.size) <= size:
+        name_bytes, value_bytes = PAIR_HEAD.unpack_from(data, at)
+        at = value_at = name_at + name_bytes
+        if value_bytes < 0:
+            pairs.append((data[name_at:value_at], None))
+        else:
+            at += value_bytes
+            pairs.append((data[name_at:value_at], data[value_at:at]))
+    if at != size:
         raise FormatError("the last name or value is incomplete")
     return pairs
 

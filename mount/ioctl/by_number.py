@@ -6,7 +6,8 @@ neither keep a program from being executed nor wake inotify.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import struct
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import chain
 
@@ -55,6 +56,16 @@ async def get_items(call: Call, ino: int, flags: int, rows: int, room: int, afte
     return len(data)
 
 
+async def get_many_items(call: Call, count: int, rows: int, room: int) -> int:
+    """Return the committed items of as many of the inodes as fit as a whole, without directory entries."""
+    if count > abi.MANY_INODES_MAX:
+        raise Refused(f"{count} inodes are more than {abi.MANY_INODES_MAX}")
+    inos = struct.unpack(f"<{count}Q", await call.read(rows, 8 * count))
+    data = await call.ask_committed(_many_items, inos, min(room, abi.ENVELOPE_SIZE))
+    await call.write(rows, data)
+    return len(data)
+
+
 async def set_hidden(call: Call, data_version: int, rows: int, room: int) -> int:
     """Set and remove hidden attributes in one step, which leaves the ctime as it is."""
     try:
@@ -75,11 +86,24 @@ def _items(items: Items, ino: int, after: bytes, last_type: FsType, room: int) -
     )
     found: list[tuple[bytes, bytes | None]] = []
     for key, value in chain.from_iterable(items.items(low, high) for low, high in ranges if low <= high):
-        if (room := room - len(key) - len(value) - 2 * abi.PairHead.sizeof()) < 0:
+        if (room := room - len(key) - len(value) - 2 * abi.PAIR_HEAD.size) < 0:
             return [*found, (b"", None)]
         if key != after:
             found.append((key, value))
     return found
+
+
+def _many_items(items: Items, inos: Sequence[int], room: int) -> bytes:
+    """Return the pairs of the first inodes that fit `room` bytes; a pair without a value follows each inode."""
+    parts = []
+    for ino in inos:
+        pairs = _items(items, ino, b"", FsType.DATA_EXTENT, room - abi.PAIR_HEAD.size)
+        data = abi.build_pairs([*pairs, (b"", None)])
+        if (pairs and pairs[-1][1] is None) or len(data) > room:
+            break
+        parts.append(data)
+        room -= len(data)
+    return b"".join(parts)
 
 
 def _set_hidden(batch: WriteBatch, ino: int, data_version: int, changes: list[tuple[bytes, bytes | None]]) -> None:

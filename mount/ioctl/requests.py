@@ -89,6 +89,7 @@ _TABLE = (
     _Row(abi.SYNC, _anyone, volume.sync),
     _Row(abi.COMMIT, _anyone, volume.commit),
     _Row(abi.GET_ITEMS, _administrator, by_number.get_items),
+    _Row(abi.GET_MANY_ITEMS, _administrator, by_number.get_many_items),
     _Row(abi.SET_HIDDEN, _administrator, by_number.for_inode(by_number.set_hidden)),
     _Row(abi.RELEASE_INODE, _administrator, by_number.for_inode(archive.release)),
     _Row(abi.STAGE_INODE, _administrator, by_number.for_inode(archive.stage)),

@@ -27,12 +27,14 @@ AT_ONCE = 50_000
 Item = tuple[bytes, bytes]
 
 
-def fill(device: Path, directory: bytes, count: int) -> None:
+def fill(device: Path, directory: bytes, count: int, meta: Path | None = None) -> None:
     """Create `directory` with `count` empty files file-0, file-1 and so on, in a new volume that was never mounted.
 
     The result is the same as after a mount has created the files and all logs are merged: `fsck.scoutfs` finds nothing.
+
+    meta: the metadata device, if the volume has two
     """
-    with Volume.open(device) as volume:
+    with Volume.open(device, meta) as volume:
         reader = BlockReader(volume.meta, volume.fsid)
         server = ServerVolume(reader, volume.super, lambda: secrets.randbits(64))
         ino, seq = server.next_ino, server.next_seq()

@@ -6,6 +6,7 @@ import json
 import os
 import stat
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -27,9 +28,14 @@ CONSTANTS = {
 
 
 class Site:
-    """One member of a new volume with `size` of data; `target` is an empty directory."""
+    """One member of a new volume with `size` of data; `target` is an empty directory.
 
-    def __init__(self, cluster: Cluster, *options: str, size: str = "1G") -> None:
+    prepare: called before the volume is mounted
+    """
+
+    def __init__(
+        self, cluster: Cluster, *options: str, size: str = "1G", prepare: Callable[[Volume], None] = lambda volume: None
+    ) -> None:
         self.cluster, self.target = cluster, cluster.directory / "target"
         self.target.mkdir()
         cluster.constants |= CONSTANTS
@@ -37,6 +43,7 @@ class Site:
         images, slots = [str(cluster.image(name, 64 << 30)) for name in ("meta", "data")], cluster.slot_addresses(1)
         cluster.run("mkfs.scoutfs", "-A", "-d", size, "-Q", f"0,{slots[0]}", *images)
         self.volume = Volume(images[1], slots, images[0])
+        prepare(self.volume)
         self.mount = cluster.mount(self.volume, 0, "wait=60", *options)
         self.root = self.mount.directory
 
