@@ -17,6 +17,8 @@ def join_parts(parts: list[bytes], size: int, what: str) -> bytes:
 
     Raises BlockError naming `what` for a wrong number of parts or a part of wrong length.
     """
+    if len(parts) == 1 and 0 < len(parts[0]) == size <= MAX_VALUE_SIZE:  # most attributes; scans decode millions
+        return parts[0]
     sizes = [len(part) for part in split_parts(bytes(size))]
     if len(parts) != len(sizes):
         raise BlockError(what, "number of parts", len(parts), len(sizes))

@@ -175,10 +175,12 @@ class MountedVolume:
 
         One request fetches up to 16 KiB of descriptions, so `inos` is consumed ahead of the results.
         """
-        rest, batch = iter(inos), list[int]()
+        rest, batch, count = iter(inos), list[int](), abi.MANY_INODES_MAX
         while batch := [*batch, *islice(rest, abi.MANY_INODES_MAX - len(batch))]:
             try:
-                found = self._describe_first(batch)
+                found = self._describe_first(batch[:count])
+                # the node also spends time on the inodes that do not fit
+                count = len(found) * 5 // 4 + 8
                 # an inode that does not fit one request takes several of its own
                 singles = [] if found else batch[:1]
             except ScoutfsError as error:
@@ -189,18 +191,6 @@ class MountedVolume:
             yield from zip(batch, found)
             yield from ((ino, self._describe_or_error(ino)) for ino in singles)
             batch = batch[len(found) + len(singles) :]
-
-    def describe_all(self, inos: Iterable[int]) -> Iterator[tuple[int, Description | ScoutfsError | None]]:
-        """Yield each inode number with its committed description, or with the error (EIO) if that cannot be read."""
-        for ino in inos:
-            try:
-                found = self.describe(ino, committed=True)
-            except ScoutfsError as error:
-                if error.errno != errno.EIO:
-                    raise
-                yield ino, error
-            else:
-                yield ino, found
 
     def extents(self, ino: int, offset: int = 0, *, committed: bool = False) -> Iterator[DataExtent]:
         """Yield the extents of a file that end after `offset`, with their flags; all else is a hole.
