@@ -113,7 +113,7 @@ def _many_items(items: Items, inos: Sequence[int], room: int) -> bytes:
 
 
 def _items_of_each(items: Items, inos: Sequence[int]) -> Iterator[Iterable[tuple[bytes, bytes]]]:
-    """Yield the items of each inode.  A search costs more than the items of a file, so consecutive numbers share one."""
+    """Yield the items of each inode.  A search costs more than the items of a file, so neighbours share one."""
     for _, numbered in groupby(enumerate(inos), lambda each: each[1] - each[0]):
         run = [ino for _, ino in numbered]
         following = run[0]

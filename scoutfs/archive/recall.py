@@ -84,7 +84,10 @@ def _stage(
     position, has_lock = 0, False
     with ExitStack() as stack:
         while True:
-            position = position if (offset := wanted()) is None else offset
+            offset = wanted()
+            # the kernel's read-ahead waits for blocks that are on their way, and a jump would download these twice
+            if offset is not None and not 0 < position <= offset < position + STEP:
+                position = offset
             segment = next(_offline(volume, inode, position), None) or next(_offline(volume, inode, 0), None)
             if segment is None:
                 return

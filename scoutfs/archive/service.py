@@ -73,6 +73,7 @@ def _is_served(mount: mount_table.MountEntry, directories: Collection[str]) -> b
 
 def _serve_mount(directory: str) -> NoReturn:
     linux.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    linux.use_one_heap()  # halves the memory of parallel recalls
     sys.setswitchinterval(0.001)  # a recall makes several system calls, and waits this long after each
     volume = _open_when_needed(directory)
     if volume.has_cluster_locks:

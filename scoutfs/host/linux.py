@@ -10,7 +10,7 @@ import errno
 import os
 import struct
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 SHORTAGES = frozenset({errno.ENOMEM, errno.ENOBUFS, errno.EMFILE, errno.ENFILE})
 """Errors of a host that has no memory or no descriptors at the moment."""
@@ -19,6 +19,7 @@ _PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438
 _OPEN_TREE, _OPEN_TREE_CLONE, _AT_FDCWD = 428, 1, -100
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _MFD_CLOEXEC = 1
+_M_ARENA_MAX = -8
 _CLONE_NEWNS, _CLONE_NEWNET = 0x20000, 0x40000000
 _PUNCH_HOLE_KEEP_SIZE = 3
 
@@ -56,6 +57,12 @@ def ioctl(fd: int, number: int, address: int) -> int:
 def prctl(option: int, value: int) -> None:
     """Set an option of the calling thread, see prctl(2)."""
     _call("prctl", option, value, 0, 0, 0)
+
+
+def use_one_heap() -> None:
+    """Make all threads allocate from one heap.  By default glibc has many, and each keeps its freed buffers."""
+    with suppress(OSError):  # other C libraries lack the function
+        _call("mallopt", _M_ARENA_MAX, 1)
 
 
 def await_signal(number: int, seconds: float) -> bool:
