@@ -180,7 +180,7 @@ class MountedVolume:
             try:
                 found = self._describe_first(batch[:count])
                 # the node also spends time on the inodes that do not fit
-                count = len(found) * 5 // 4 + 8
+                count = len(found) * 5 // 4 + 8 if found else count
                 # an inode that does not fit one request takes several of its own
                 singles = [] if found else batch[:1]
             except ScoutfsError as error:
