@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scoutfs.api import Inode
-from scoutfs.archive import packs, read_ahead
+from scoutfs.archive import packs, read_ahead, recall
 from scoutfs.archive.contents import BadCopy, PackReader
 from scoutfs.archive.packs import LINE_SIZE, Checksum, CopyRecord, Segment
 from scoutfs.archive.read_ahead import ReadAhead
@@ -264,6 +264,20 @@ def test_a_large_file_comes_in_parallel_requests(store: Store, action):
     (file,) = store.pack([24 * MIB])
     together, store.fault = threading.Barrier(4), meet
     action(store.reader(), file)
+
+
+def test_a_recall_jumps_only_to_blocks_that_are_not_on_their_way(store: Store):
+    def extents(ino: int, offset: int) -> Iterator[SimpleNamespace]:
+        for start, end in packs.joined((at, at + MIB) for at in range(offset, 24 * MIB, MIB) if at not in staged):
+            yield SimpleNamespace(offline=True, start=start // 4096, end=end // 4096)
+
+    (file,) = store.pack([24 * MIB])
+    staged, waited_for = list[int](), iter([2 * MIB, 10 * MIB, 0])
+    volume = SimpleNamespace(extents=extents, stage=lambda ino, offset, data, version: staged.append(offset))
+    inode = Inode._make([0] * len(Inode._fields))._replace(size=24 * MIB)
+    with store.reader().open(file.record) as copy:
+        recall._stage(volume, inode, copy, lambda: next(waited_for, None), lambda size: None)
+    assert [offset // MIB for offset in staged] == [*range(2, 16), 0, 1, *range(16, 24)]
 
 
 @given(st.integers(0, 3), st.integers(1, 100), st.lists(st.tuples(st.none() | st.integers(0, 100), st.integers(1, 9))))

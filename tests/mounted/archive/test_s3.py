@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import random
 import socket
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -67,13 +69,26 @@ def test_small_files_share_requests_and_large_ones_are_cut(site: Site, proxy: Pr
     assert all((new.root / "many" / path.name).read_bytes() == data for path, data in files.items())
 
 
+@pytest.mark.parametrize("readers", [1, 8])
+def test_programs_read_small_files_in_any_order_with_few_requests(site: Site, proxy: Proxy, readers: int):
+    files, seen = dict(site.file(f"any-{readers}/{number}", 20_000) for number in range(60)), list[Exchange]()
+    paths = random.Random(readers).sample(list(files), len(files))
+    with proxy.failing(lambda it: it.status and it.method == "GET" and "/packs/" in it.path and seen.append(it)):
+        site.archive("release", paths[0].parent)
+        assert 60 * 20_000 <= sum(len(each.body) for each in seen) <= 1.15 * 60 * 20_000
+        seen.clear()
+        with ThreadPoolExecutor(readers) as pool:
+            assert list(pool.map(read, paths)) == [files[path] for path in paths]
+    assert len(seen) <= 6
+
+
 @pytest.mark.parametrize(
     ("fault", "text"),
     [
         (drop, "check the server and the network"),
         (partial(refuse_puts, 507, "QuotaExceeded"), "enlarge the target"),
         (partial(refuse_puts, 403, "AccessDenied"), "check the permissions"),
-        (partial(falsify, "GET"), "returned different data"),
+        (partial(falsify, "PUT"), "received different data"),
     ],
 )
 def test_nothing_is_released_without_a_good_copy(site: Site, proxy: Proxy, tmp_path: Path, fault, text: str):
