@@ -58,14 +58,15 @@ class ReadAhead:
     def _advance(self, start: int, end: int) -> None:
         """Get the result of the request that has the byte `start`."""
         if start != self._end or not start:
-            # after a jump a program waits, so the first request is a short one
+            # after a jump a program waits, so the first request is short, and has the network to itself
             self.forget()
-            last = self._size if self._size <= WHOLE_MAX else end
-        else:
-            self._depth = min(2 * self._depth, REQUESTS_MAX)
-            last = start + REQUEST_SIZE
+            self._start, self._end = start, self._size if self._size <= WHOLE_MAX else min(end, self._size)
+            self._data = self._fetch(self._start, self._end)
+            self._start_requests()
+            return
+        self._depth = min(2 * self._depth, REQUESTS_MAX)
+        self._start, self._end, self._data = start, min(start + REQUEST_SIZE, self._size), b""
         request = self._ahead.popleft() if self._ahead else None
-        self._start, self._end, self._data = start, min(last, self._size), b""
         if request:
             self._slots.release()  # the reader's own request needs none
         self._start_requests()
