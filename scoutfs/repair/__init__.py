@@ -6,6 +6,7 @@ table               numbers that belong to inodes
 inodes, attributes  items of each inode
 entries             directory entries and their three copies, lost+found
 extents             owners of data blocks
+archived            files whose lost data is in an archive
 new_blocks, tree, free_space
                     new blocks, trees and lists of free blocks
 rebuild             all of this, in order

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from scoutfs.archive import marks
 from scoutfs.format.acl import ACCESS_NAME
 from scoutfs.format.btree import BlockItem
 from scoutfs.format.hashes import hash64, xattr_name_hash
 from scoutfs.format.keys import FsType, Key, Zone
-from scoutfs.format.xattr import xattr_name
+from scoutfs.format.xattr import join_xattr, xattr_name
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
 from scoutfs.fsck.xattrs import CheckedXattr, XattrChecker
@@ -19,12 +20,14 @@ class AttributeMender:
     greatest_id: greatest attribute id that is kept
     is_incomplete: True if an attribute was dropped
     lost_acl: True if a damaged access control list was dropped
+    of_archiver: values of the whole attributes that the archiver uses, by name
     holds: True while the inode may turn out to be lost; `release` writes its attributes then
     """
 
     def __init__(self, ino: int, output: NewItems) -> None:
         self.greatest_id = -1
         self.is_incomplete = self.lost_acl = False
+        self.of_archiver: dict[bytes, bytes] = {}
         self.holds = False
         self._held: list[tuple[CheckedXattr, list[BlockItem]]] = []
         self._ino, self._output = ino, output
@@ -58,6 +61,8 @@ class AttributeMender:
             return
         self._names.add(attribute.name)
         self.greatest_id = max(self.greatest_id, attribute.id)
+        if marks.is_own(attribute.name):
+            self.of_archiver[attribute.name] = join_xattr([part.value for part in parts], "").value
         if self.holds:
             self._held.append((attribute, parts))
         else:

@@ -94,6 +94,8 @@ class Reason(IntFlag):
     """The file has data in a part of the data device that was erased or overwritten."""
     UNPROVEN = 512
     """The file has data, and the data device may be that of another volume."""
+    OFFLINE = 1024
+    """Extents are lost, or were removed, but an archive has the data: these blocks are offline now."""
 
 
 class NamedFile(NamedTuple):

@@ -121,11 +121,14 @@ class Extents:
         else:
             self._write(ino, extent)
 
-    def resolve(self, free: Iterable[Extent], doubts: Container[int], *, may_copy: bool) -> Counter[int]:
-        """Turn outdated extents into holes, and name all files that share blocks; return the lost blocks by inode.
+    def resolve(
+        self, free: Iterable[Extent], doubts: Container[int], has_copy: Callable[[int], bool], *, may_copy: bool
+    ) -> Counter[int]:
+        """Remove outdated extents, and name all files that share blocks; return the lost online blocks by inode.
 
         free: records of free space of the damaged volume
         doubts: inodes whose extents may be outdated
+        has_copy: returns True for an inode whose lost blocks become offline, and not holes
         may_copy: True if `separate` follows; otherwise the older one of two extents that share blocks is removed
         """
         recorded = Sorter()
@@ -144,11 +147,12 @@ class Extents:
         lost = Counter[int]()
         for claim in outdated:
             stale = _extent(claim)
-            if stale.is_offline:
+            is_archived = stale.is_online and has_copy(claim.ino)
+            if stale.is_offline or is_archived:
                 self._write(claim.ino, stale._replace(blkno=0, flags=int(ExtentFlag.OFFLINE)))
-            elif stale.is_online:
+            if stale.is_online:
                 lost[claim.ino] += claim.length
-                self._named.add(claim.ino, Reason.LOST_DATA)
+                self._named.add(claim.ino, Reason.OFFLINE if is_archived else Reason.LOST_DATA)
         return lost
 
     def separate(self, copy: Callable[[Extent, int], None]) -> None:

@@ -18,6 +18,7 @@ from scoutfs.format.inode import FIRST_READDIR_POS, known_flags
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.format.parts import split_target
 from scoutfs.host.sorter import Sorter
+from scoutfs.repair.archived import ArchiveEvidence, without_gaps
 from scoutfs.repair.attributes import AttributeMender
 from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.entries import Copy, Entries
@@ -58,6 +59,7 @@ class InodeMender:
         output: NewItems,
         entries: Entries,
         extents: Extents,
+        archive: ArchiveEvidence,
         doubts: Container[int],
         named: Named,
         fmt_vers: int,
@@ -65,6 +67,7 @@ class InodeMender:
     ) -> None:
         self._table, self._output, self._entries, self._extents = table, output, entries, extents
         self._doubts, self._named, self._fmt_vers, self._now = doubts, named, fmt_vers, now
+        self._archive = archive
         self._records = Sorter()
         self._begin(0)
 
@@ -77,7 +80,7 @@ class InodeMender:
         self._target: list[BlockItem] = []
         self._file: list[FileExtent] = []
         self._blocks = [0, 0]
-        self._last_written = -1
+        self._last_with_data = -1
         self._has_invalid_extents = False
 
     def take(self, item: BlockItem) -> None:
@@ -135,8 +138,8 @@ class InodeMender:
     def _write_extent(self, extent: FileExtent) -> None:
         self._blocks[0] += extent.length if extent.is_online else 0
         self._blocks[1] += extent.length if extent.is_offline else 0
-        if extent.is_online:
-            self._last_written = extent.end - 1
+        if extent.is_online or extent.is_offline:
+            self._last_with_data = extent.end - 1
         self._extents.add(self._ino, extent)
 
     def finish(self) -> None:
@@ -147,14 +150,16 @@ class InodeMender:
         if self._inode and self._stored and self._ino in self._doubts:
             later = self._inode, self._stored.seq
             self._file = [one for one in self._file if not is_truncated(*later, one.end, one.flags, one.seq)]
-        extents = without_overlaps(self._file)
-        for extent in extents:
-            self._write_extent(extent)
+        extents, xattrs = without_overlaps(self._file), self._attributes.of_archiver
+        self._archive.take(self._ino, xattrs)
         if self._kind is None:
             return
-        inode = self._inode
-        if inode is None:
-            inode = self.new_inode(self._ino, self._kind)
+        inode = self._inode or self.new_inode(self._ino, self._kind)
+        has_copy = False
+        if self._kind is DirentType.REG:
+            inode = self._inode or self._archive.as_recorded(inode, xattrs, extents)
+            has_copy = bool(inode.nlink) and inode.size <= SIZE_MAX and self._archive.has_copy(inode, xattrs, extents)
+        self._write_extents(inode, extents, has_copy=has_copy)
         target = self._whole_target() if self._kind is DirentType.LNK else b""
         if target is None:
             return
@@ -162,15 +167,28 @@ class InodeMender:
         if self._inode is None:
             self._named.add(self._ino, Reason.LOST_ATTRIBUTES)
         mended = self._mended(inode, self._kind, target)
-        is_short = inode.is_regular and sum(self._blocks) < inode.online_blocks + inode.offline_blocks
-        # Older versions of extents are no loss.
-        is_cut = extents != self._file and self._ino not in self._doubts
-        if inode.nlink and (is_short or is_cut or self._has_invalid_extents):
-            self._named.add(self._ino, Reason.LOST_DATA)
         if self._attributes.is_incomplete or (self._stored and self._is_changed(inode, mended, target)):
             self._named.add(self._ino, Reason.CHANGED_ATTRIBUTES)
-        self._table.add(self._ino, self._kind, unlinked=not inode.nlink)
+        self._table.add(self._ino, self._kind, unlinked=not inode.nlink, has_copy=has_copy)
         self.record(mended, self._stored)
+
+    def _write_extents(self, inode: Inode, extents: list[FileExtent], *, has_copy: bool) -> None:
+        """Write the extents that count, and name the file if others are lost."""
+        online = sum(extent.length for extent in extents if extent.is_online)
+        offline = sum(extent.length for extent in extents if extent.is_offline)
+        is_short = inode.is_regular and online + offline < inode.online_blocks + inode.offline_blocks
+        # Older versions of extents are no loss.
+        is_cut = extents != self._file and self._ino not in self._doubts
+        has_lost = is_short or is_cut or self._has_invalid_extents
+        # Older extents that show through can make up for the blocks of lost ones, so any other count is suspect.
+        is_counted = self._inode is not None and (online, offline) == (inode.online_blocks, inode.offline_blocks)
+        kept = list(without_gaps(extents, inode.size)) if has_copy and (has_lost or not is_counted) else extents
+        if kept != extents:
+            self._named.add(self._ino, Reason.OFFLINE)
+        elif inode.nlink and has_lost:
+            self._named.add(self._ino, Reason.LOST_DATA)
+        for extent in kept:
+            self._write_extent(extent)
 
     def _is_changed(self, stored: Inode, mended: Inode, target: bytes) -> bool:
         """Return True if programs may see other attributes or another target than before the damage."""
@@ -250,7 +268,7 @@ class InodeMender:
         elif kind is not DirentType.REG:
             size = 0 if kind is not DirentType.DIR else size
         elif size > SIZE_MAX:
-            size = (self._last_written + 1) * SMALL_BLOCK_SIZE
+            size = (self._last_with_data + 1) * SMALL_BLOCK_SIZE
         next_id = inode.next_xattr_id
         if next_id >= _COUNTER_MAX or next_id <= self._attributes.greatest_id:
             next_id = self._attributes.greatest_id + 1

@@ -31,6 +31,7 @@ from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import NO_ROOT, Root
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.metadata.writer import BlockWriter
+from scoutfs.repair.archived import ArchiveEvidence
 from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.entries import LOST_FOUND, Entries
 from scoutfs.repair.extents import Extents
@@ -57,11 +58,13 @@ class Rebuilt:
     fields: new fields of the super block
     named: all files that may differ from what they were before the damage
     counts: numbers of other things that were dropped or changed
+    is_archived: True if the volume has the built-in archiver's policy, or one of its records
     """
 
     fields: Mapping[str, Any]
     named: Named
     counts: Mapping[str, int]
+    is_archived: bool
 
 
 def rebuild(
@@ -81,13 +84,15 @@ def rebuild(
     Raises NoBlocks or DeviceError; the volume is unchanged then, and until the result is written to the super block.
     """
     raw = super_block.raw
-    output = NewItems(raw.seq if raw.seq < COUNTER_MAX else COUNTER_MAX - 1)
+    seq_max = min(raw.seq, COUNTER_MAX - 1)
+    output = NewItems(seq_max)
     table = InodeTable()
     data_total = min(super_block.total_data_blocks, data.size // SMALL_BLOCK_SIZE)
     survivors, named = SurvivingItems(meta, super_block, evidence, progress), Named()
     entries = Entries(table, output, survivors.doubts, named)
     extents = Extents(max(data_total, DATA_START_BLKNO), output, named)
-    inodes = InodeMender(table, output, entries, extents, survivors.doubts, named, super_block.fmt_vers, now)
+    archive = ArchiveEvidence(super_block.fsid, seq_max, partial(_read_block, data))
+    inodes = InodeMender(table, output, entries, extents, archive, survivors.doubts, named, super_block.fmt_vers, now)
     for item in survivors:
         if item.key.zone != Zone.FS:
             _keep_rule(item, output)
@@ -112,10 +117,10 @@ def rebuild(
     for ino in found:
         named.add(ino, Reason.LOST_FOUND)
     next_ino += _name(found, table, entries, inodes, next_ino)
-    dropped = extents.resolve(survivors.free_data(), survivors.doubts, may_copy=not evidence.lost)
+    dropped = extents.resolve(survivors.free_data(), survivors.doubts, table.has_copy, may_copy=not evidence.lost)
     if not evidence.lost:
         extents.separate(lambda old, new: _copy(data, old, new))
-    greatest_seq = _write_inodes(table, inodes, output, super_block.fmt_vers, dropped)
+    greatest_seq = _write_inodes(table, inodes, archive, output, super_block.fmt_vers, dropped)
     blocks = NewBlocks(meta, super_block.fsid, evidence)
     data_alloc = free_tree(super_block.fsid, blocks, extents.free())
     extents.close()
@@ -142,12 +147,16 @@ def rebuild(
         "dropped_attributes": output.dropped_attributes,
         "copied_extents": extents.copied,
     }
-    return Rebuilt(fields, named, counts)
+    return Rebuilt(fields, named, counts, archive.is_archived)
 
 
 def paths_of(items: Snapshot, ino: int) -> list[bytes]:
     """Return the absolute paths of an inode."""
     return [b"/"] if ino == ROOT else [b"/" + path for path, _ in links.paths(items, ino)]
+
+
+def _read_block(data: Device, blkno: int) -> bytes:
+    return data.read(blkno * SMALL_BLOCK_SIZE, SMALL_BLOCK_SIZE)
 
 
 def _copy(data: Device, old: Extent, new: int) -> None:
@@ -182,11 +191,16 @@ def _name(found: list[int], table: InodeTable, entries: Entries, inodes: InodeMe
 
 
 def _write_inodes(
-    table: InodeTable, inodes: InodeMender, output: NewItems, fmt_vers: int, dropped: Mapping[int, int]
+    table: InodeTable,
+    inodes: InodeMender,
+    archive: ArchiveEvidence,
+    output: NewItems,
+    fmt_vers: int,
+    dropped: Mapping[int, int],
 ) -> int:
     """Write the items of all inodes and their indexes; return the greatest seq in an inode.
 
-    dropped: online blocks that inodes have lost
+    dropped: online blocks that inodes have lost; they are offline now if the file has a copy
     """
     greatest = 0
     for record in inodes.records:
@@ -196,6 +210,10 @@ def _write_inodes(
         index = table.find(ino)
         assert index is not None
         new = inode._replace(nlink=table.links[index], online_blocks=inode.online_blocks - dropped.get(ino, 0))
+        if ino in dropped and table.has_copy(ino):
+            new = new._replace(offline_blocks=inode.offline_blocks + dropped[ino])
+        if ino == ROOT:
+            new = archive.marked(new, output)
         if inode.is_directory:
             is_deleted = not inode.nlink and not table.parents[index] and ino != ROOT
             new = new._replace(

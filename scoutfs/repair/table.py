@@ -10,6 +10,7 @@ from scoutfs.format.dirent import DirentType
 
 _KIND = 0x0F
 _UNLINKED = 0x10
+_HAS_COPY = 0x20
 ROOT = 1
 
 
@@ -30,11 +31,11 @@ class InodeTable:
     def __len__(self) -> int:
         return len(self.inos)
 
-    def add(self, ino: int, kind: DirentType, *, unlinked: bool = False) -> int:
+    def add(self, ino: int, kind: DirentType, *, unlinked: bool = False, has_copy: bool = False) -> int:
         """Add an inode, usually behind all others; return its index."""
         index = len(self) if not self.inos or ino > self.inos[-1] else bisect_left(self.inos, ino)
         self.inos.insert(index, ino)
-        self._kinds.insert(index, kind | (_UNLINKED if unlinked else 0))
+        self._kinds.insert(index, kind | (_UNLINKED if unlinked else 0) | (_HAS_COPY if has_copy else 0))
         for column in (self.links, self.sizes, self.last_pos, self.parents):
             column.insert(index, 0)
         return index
@@ -51,6 +52,11 @@ class InodeTable:
     def is_unlinked(self, index: int) -> bool:
         """Return True if the inode was recorded with no links."""
         return bool(self._kinds[index] & _UNLINKED)
+
+    def has_copy(self, ino: int) -> bool:
+        """Return True if the inode exists, and an archive has its contents."""
+        index = self.find(ino)
+        return index is not None and bool(self._kinds[index] & _HAS_COPY)
 
     def is_directory(self, ino: int) -> bool:
         """Return True if the inode exists and is a directory."""

@@ -26,14 +26,14 @@ def test_the_last_owner_keeps_its_blocks():
         (3, FileExtent(0, 4, 80, 2, 7)),
         (4, FileExtent(0, 10, 90, 0, 1)),
     )
-    assert extents.resolve([], {1, 3}, may_copy=False) == {1: 10}
+    assert extents.resolve([], {1, 3}, lambda ino: False, may_copy=False) == {1: 10}
     assert list(extents.free()) == [Extent(64, 11), Extent(85, 5), Extent(100, 100)]
 
 
 def test_an_extent_in_free_space_becomes_a_hole_if_it_may_be_outdated():
     named = Named()
     extents = _extents(*((ino, FileExtent(0, 10, 60 + 10 * ino, 0, 5)) for ino in (1, 2, 3)), named=named)
-    assert extents.resolve([Extent(79, 2)], {1, 3}, may_copy=False) == {1: 10}
+    assert extents.resolve([Extent(79, 2)], {1, 3}, lambda ino: False, may_copy=False) == {1: 10}
     assert list(extents.free()) == [Extent(64, 16), Extent(100, 100)]
     named.find_paths(lambda ino: [])
     assert [file[:2] for file in named] == [(1, Reason.LOST_DATA), (2, Reason.SHARED_DATA)]

@@ -33,6 +33,7 @@ _REASONS = {
     Reason.LOST: "the file is lost, unless it was deleted",
     Reason.OLDER: "the file may be stale, incomplete or previously deleted, or contain blocks of a lost file",
     Reason.LOST_DATA: "parts of the file read as zeros",
+    Reason.OFFLINE: "lost parts of the file are offline now, and a recall brings them back from the archive",
     Reason.SHARED_DATA: "blocks were shared with another owner: the file may contain another file's data",
     Reason.LOST_ATTRIBUTES: "the file is now owned by root, and its timestamps are those of the repair",
     Reason.CHANGED_ATTRIBUTES: "damaged attributes were changed or removed",

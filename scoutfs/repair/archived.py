@@ -1,0 +1,135 @@
+"""Files with a copy in an archive: their lost data becomes offline data, which a recall brings back (spec 08 §3)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+
+from scoutfs.api import Description
+from scoutfs.archive import marks
+from scoutfs.archive.marks import RECORD, REPAIRED, ArchiveState
+from scoutfs.archive.packs import CopyRecord
+from scoutfs.archive.policy import XATTR, Policy
+from scoutfs.errors import ScoutfsError
+from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX, Inode
+from scoutfs.files.items import NUMBER_MAX
+from scoutfs.format.extent import ExtentFlag
+from scoutfs.format.hashes import xattr_name_hash
+from scoutfs.format.keys import FsType, Key, Zone
+from scoutfs.format.xattr import Xattr, split_xattr
+from scoutfs.repair.extents import FileExtent
+from scoutfs.repair.output import NEW_SEQ, NewItems
+from scoutfs.repair.table import ROOT
+
+_WITHOUT_COPY = frozenset(marks.total_name(0, state) for state in (ArchiveState.NEW, ArchiveState.FAILED))
+"""Marks of a file that has changed since its record was written."""
+
+
+class ArchiveEvidence:
+    """Surviving attributes of the archiver, which are given in the order of the inodes.
+
+    seq_max: greatest valid seq
+    read_block: returns a block of the data device; raises DeviceError
+    is_archived: True once a policy or a record was seen
+    """
+
+    def __init__(self, fsid: int, seq_max: int, read_block: Callable[[int], bytes]) -> None:
+        self._fsid = f"{fsid:016x}"
+        self._seq_max = seq_max
+        self._read_block = read_block
+        self._policy: Policy | None = None
+        self._is_marked = False
+        self.is_archived = False
+
+    def take(self, ino: int, xattrs: Mapping[bytes, bytes]) -> None:
+        """Take the attributes of the next inode."""
+        self.is_archived |= RECORD in xattrs
+        if ino != ROOT:
+            return
+        self._is_marked = REPAIRED in xattrs
+        if XATTR in xattrs:
+            self.is_archived = True
+            with suppress(ScoutfsError):  # an unreadable policy is like a lost one
+                self._policy = Policy.parse(xattrs[XATTR])
+
+    def has_copy(self, inode: Inode, xattrs: Mapping[bytes, bytes], extents: list[FileExtent]) -> bool:
+        """Return True if an archive has the contents of a regular file.
+
+        Offline blocks prove that even if the record is lost, or another archiver has released them: a file must be
+        online before it can change.
+        """
+        if _ends_after(extents, inode.size):  # these extents are newer than the inode
+            return False
+        return bool(inode.offline_blocks) or self._is_current(inode, xattrs)
+
+    def as_recorded(self, new: Inode, xattrs: Mapping[bytes, bytes], extents: list[FileExtent]) -> Inode:
+        """Return the replacement of a lost inode, with the size and version of its record if nothing contradicts them.
+
+        If the file was overwritten since, the archiver finds a conflict, and keeps both sides.
+        """
+        record = CopyRecord.parse(xattrs.get(RECORD, b""))
+        if record is None or record.size > SIZE_MAX or record.version > NUMBER_MAX or record.data_seq > self._seq_max:
+            return new
+        recorded = new._replace(size=record.size, data_version=record.version, data_seq=record.data_seq)
+        has_changed = not _WITHOUT_COPY.isdisjoint(xattrs) or self._has_data_after(extents, record.size)
+        return recorded if self._is_current(recorded, xattrs) and not has_changed else new
+
+    def marked(self, root: Inode, output: NewItems) -> Inode:
+        """Write the attribute that makes the archiver compare the volume with its catalog; return the changed root."""
+        if self._is_marked or not self.is_archived:
+            return root
+        (value,) = split_xattr(Xattr(REPAIRED, b"1"))
+        output.item(Key(Zone.FS, ROOT, FsType.XATTR, xattr_name_hash(REPAIRED), root.next_xattr_id), value, NEW_SEQ)
+        return root._replace(next_xattr_id=root.next_xattr_id + 1)
+
+    def _is_current(self, inode: Inode, xattrs: Mapping[bytes, bytes]) -> bool:
+        record = CopyRecord.parse(xattrs.get(RECORD, b""))
+        if record is None:
+            return False
+        # A lost policy comes back from the catalog, so the records still count.
+        policy = (self._policy or Policy(record.archive, ""))._replace(fsid=self._fsid)
+        return marks.current_record(Description(inode, dict(xattrs), []), policy) is not None
+
+    def _has_data_after(self, extents: list[FileExtent], size: int) -> bool:
+        """Return True if a file with this size would lose data, if only in its last block."""
+        if _ends_after(extents, size):
+            return True
+        block, used = divmod(size, BLOCK_SIZE)
+        last = next((extent for extent in extents if extent.is_online and extent.start <= block < extent.end), None)
+        try:
+            return last is not None and any(self._read_block(last.blkno + block - last.start)[used:])
+        except ScoutfsError:
+            return False  # no program could read these bytes either
+
+
+def without_gaps(extents: list[FileExtent], size: int) -> Iterator[FileExtent]:
+    """Yield the extents of a file of `size` bytes, with each block offline that would read as zeros.
+
+    Nothing tells a lost extent from a hole, or from a preallocated extent that was written since.  A recall restores
+    the holes.
+    """
+    at, end = 0, _blocks(size)
+    for extent in extents:
+        if at < (stop := min(extent.start, end)):
+            yield _offline(at, stop)
+        at = extent.end
+        if extent.is_online or (inside := extent.shortened(min(extent.end, end))) is None:
+            yield extent
+            continue
+        yield inside._replace(flags=inside.flags | int(ExtentFlag.OFFLINE))
+        if (rest := extent.without_first(inside.length)) is not None:
+            yield rest
+    if at < end:
+        yield _offline(at, end)
+
+
+def _offline(start: int, end: int) -> FileExtent:
+    return FileExtent(start, end - start, 0, int(ExtentFlag.OFFLINE), NEW_SEQ)
+
+
+def _ends_after(extents: list[FileExtent], size: int) -> bool:
+    return any(extent.is_online and extent.end > _blocks(size) for extent in extents)
+
+
+def _blocks(size: int) -> int:
+    return -(-size // BLOCK_SIZE)
