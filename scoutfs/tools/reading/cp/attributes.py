@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 
+from scoutfs.archive import marks
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
@@ -80,6 +81,8 @@ def _apply_xattrs(files: Filesystem, inode: Inode, source: bytes, target: bytes,
         report.add(source, "xattr", error)
         return
     for name, value in xattrs:
+        if _is_archive_state(name):
+            continue
         if b"\0" in name:
             report.add(source, "xattr", "the name is not valid", name=name, value=value)
             continue
@@ -88,6 +91,14 @@ def _apply_xattrs(files: Filesystem, inode: Inode, source: bytes, target: bytes,
                 os.setxattr(target, name, value, follow_symlinks=False)
         except OSError as error:
             report.add(source, "xattr", error, name=name, value=value)
+
+
+def _is_archive_state(name: bytes) -> bool:
+    """Return True for an attribute that ties a volume or an inode to its archive.
+
+    With these, a new volume would own the archive, and delete the copies of all files that it lacks.
+    """
+    return marks.is_own(name) and name not in (marks.RULE, marks.REQUEST)
 
 
 def _value(target: bytes, name: bytes) -> bytes | None:

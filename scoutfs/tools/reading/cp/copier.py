@@ -11,6 +11,7 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Self
 
+from scoutfs.archive.lock_files import FOLDER, ROOT_INO
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import OfflineError
 from scoutfs.files.filesystem import READ_SIZE, Filesystem
@@ -29,6 +30,8 @@ PARTIAL = b".partial"
 """Suffix of incomplete copies."""
 
 _TEMPORARY = b".scoutfs-cp.%d"
+_LOCK_FILES = ROOT_INO, 1, FOLDER.encode()
+"""Start of the walk, depth and name of the archiver's directory, which each volume makes for itself."""
 _LINKS_REMEMBERED = 50_000
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 
@@ -119,7 +122,9 @@ class Copier:
                     continue
                 parent = open_directories[-1]
                 assert parent is not None
-                if visited.depth and not is_possible_name(target_name):
+                if (start.ino, visited.depth, visited.name) == _LOCK_FILES and visited.inode.is_directory:
+                    open_directories.append(None)
+                elif visited.depth and not is_possible_name(target_name):
                     # Names such as ".." or "a/b" in a damaged volume could lead out of the target.
                     self._report.add(visited.path, "create", "the name is not valid")
                     if visited.inode.is_directory:

@@ -17,6 +17,10 @@ from scoutfs.tools.reading.problems import reason
 
 _SHOWN = 10
 """Number of errors printed on standard error if --errors is not given."""
+_OFFLINE_ADVICE = (
+    "offline files were not copied; if the built-in archiver has released them, add them to a new volume with"
+    " 'scoutfs archive restore --merge DIR TARGET'"
+)
 
 
 class CopyReport:
@@ -88,6 +92,8 @@ class CopyReport:
         print(f"scoutfs: cp: {self._done()}; {errors}{where}:", file=sys.stderr)
         for (what, text), count in self._kinds.most_common():
             print(f"  {count:8} {what}: {text}", file=sys.stderr)
+        if any(what == "offline" for what, _ in self._kinds):
+            print(f"scoutfs: cp: {_OFFLINE_ADVICE}", file=sys.stderr)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the summary for JSON: the numbers of files `copied` and `kept`, and the errors by kind (`not_copied`).
