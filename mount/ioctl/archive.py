@@ -94,6 +94,9 @@ async def punch_offline(
     runner, ino, end = await _open_for_writing(call), call.ino, offset + length
     await _check_file(call, Access.WRITE)
     check_flags(flags, 0)
+    # the version stays, so the copy would count as current with data that the file no longer has
+    if not call.is_by_number and await runner.staging.has_archiver():
+        raise NotPermitted("the volume has an archive, whose copy would keep this data: use fallocate --punch-hole")
     await _check_privileges(call, ino)
     async with _changing(runner, ino, start=offset, end=end):
         while offset < end:

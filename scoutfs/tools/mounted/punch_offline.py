@@ -12,7 +12,8 @@ from scoutfs.tools.mounted.arguments import add_version, mount_parser, size
 
 _DESCRIPTION = """\
 Replace released contents of a file with a hole.  The range must consist of whole blocks of 4 KiB, all of them offline.
-This discards those contents: the range reads as zeros, even after a recall.
+This discards those contents: the range reads as zeros, even after a recall.  On a volume with the built-in
+archiver, the command is refused: use 'fallocate --punch-hole'.
 """
 _EXAMPLES = """\
   scoutfs punch-offline -V 3 -o 0 -l 1M /mnt/scoutfs/file"""
