@@ -50,6 +50,12 @@ def credentials(directory: Path, secret: str = SECRET) -> dict[str, str]:
     return {"AWS_SHARED_CREDENTIALS_FILE": str(path), "AWS_EC2_METADATA_DISABLED": "true"}
 
 
+def flipped(data: bytes) -> bytes:
+    """Return data with one bit in its middle flipped."""
+    at = len(data) // 2
+    return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
+
+
 class SeaweedFS:
     """Server with the bucket `bucket`, on an address of its own."""
 
@@ -105,8 +111,7 @@ class Exchange:
         self.status, self.body = status, f"<Error><Code>{code}</Code><Message>no</Message></Error>".encode()
 
     def falsify(self) -> None:
-        at = len(self.body) // 2
-        self.body = self.body[:at] + bytes([self.body[at] ^ 1]) + self.body[at + 1 :]
+        self.body = flipped(self.body)
 
 
 class Proxy(ThreadingHTTPServer):

@@ -2,31 +2,34 @@
 
 A fault strikes before or after a chosen request to the target, or some milliseconds later, which is during a change of
 the volume.  Copies are collected at once.  Each file must read as its model on the local filesystem does, on the volume
-and on one that is restored from the target.
+and on one that is restored from the target.  Between the faults, one side is damaged while the other is intact.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import mmap
 import os
 import random
+import re
 import shutil
 import subprocess
 import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from scoutfs.host import linux
 from tests.budget import SEED, budget, only_soak
-from tests.mounted.archive.servers import Exchange, Proxy, SeaweedFS, credentials
+from tests.mounted.archive.servers import Exchange, Proxy, SeaweedFS, credentials, flipped
 from tests.mounted.archive.site import CONSTANTS, MIB, Site, read
 from tests.mounted.cluster import cluster_in, wait_until
 from tests.mounted.hosts import Hosts
@@ -174,6 +177,107 @@ class Checker:
         self.hosts[nr].resume()
         wait_until(lambda: mount.rid != rid and mount.usable, "the rejoin", 200)
 
+    def damages(self) -> list[Callable[[int], None]]:
+        """Return the kinds of damage; each takes the host that deals with it."""
+        return [self.rot, self.lose_pack, self.flip_pack, self.flip_catalog, self.throttle, self.falsify_times]
+
+    def damage(self, kind: Callable[[int], None]) -> None:
+        nr = self.dice.randrange(3)
+        print(f"{kind.__name__} on host {nr}")
+        kind(nr)
+        self.counts[kind.__name__] += 1
+
+    def rot(self, nr: int) -> None:
+        """Flip a bit of online data under the same version.  The good copy must outlast two collections."""
+        cluster, rotten = self.hosts.clusters[nr], self.hosts.directory / "rotten"
+        with self._pinned_file(nr) as path:
+            rotten.write_bytes(flipped((self.model / path.name).read_bytes()))
+            version = cluster.run("scoutfs", "get-attr-x", "-v", str(path)).stdout.strip()
+            cluster.run("scoutfs", "stage", "-V", version, str(rotten), str(path))
+            assert self.run(nr, "verify", path, check=False).returncode == 1
+            for action in ("copy", "collect", "collect"):
+                self.run(nr, action, self.roots[nr], check=False)
+            assert self._listed(nr, path)["state"] == "conflict"
+            self.run(nr, "resolve", "--take", "copy", path)
+
+    def lose_pack(self, nr: int) -> None:
+        """Delete the pack of an online file, which a collection must notice."""
+        with self._pinned_file(nr) as path:
+            (name,) = self._listed(nr, path)["objects"]
+            self.server.client.delete_object(Bucket="bucket", Key=f"soak/{name}")
+            self.run(nr, "collect", self.roots[nr], check=False)
+            self._copy_again(nr, path, name)
+
+    def flip_pack(self, nr: int) -> None:
+        """Flip a bit in the pack of an online file."""
+        with self._pinned_file(nr) as path:
+            (name,) = self._listed(nr, path)["objects"]
+            self._flip(f"soak/{name}")
+            self.run(nr, "verify", path, check=False)  # the scrub of a service may have been faster
+            self._copy_again(nr, path, name)
+
+    def flip_catalog(self, nr: int) -> None:
+        """Flip a bit in an object of the catalog, which a full catalog must then replace."""
+        listing = self.server.client.list_objects_v2(Bucket="bucket", Prefix="soak/catalog/")
+        with contextlib.suppress(self.server.client.exceptions.NoSuchKey):  # a service has collected it
+            self._flip(self.dice.choice(listing["Contents"])["Key"])
+        wait_until(lambda: not self.run(nr, "collect", self.roots[nr], check=False).returncode, "a clean round", 200)
+
+    def throttle(self, nr: int) -> None:
+        """Answer each request for a pack with 503, which is no damage."""
+
+        def slow_down(exchange: Exchange) -> None:
+            if exchange.method == "GET" and "/packs/" in exchange.path:
+                exchange.refuse(503, "SlowDown")
+
+        with self._pinned_file(nr) as path:
+            before = self._listed(nr, path)["objects"]
+            with self.proxies[nr].failing(slow_down):
+                assert self.run(nr, "verify", path, check=False).returncode == 1
+                self.run(nr, "collect", self.roots[nr], check=False)
+            after = self._listed(nr, path)
+            assert (after["state"], after["objects"]) == ("copied", before)
+
+    def falsify_times(self, nr: int) -> None:
+        """Collect while the listings give each object a random year."""
+        years = random.Random(self.dice.random())
+
+        def falsify(exchange: Exchange) -> None:
+            if exchange.status and "list-type" in exchange.path:
+                stamp = rb"(?<=<LastModified>)[0-9]{4}-[0-9]{2}-[0-9]{2}"
+                exchange.body = re.sub(stamp, lambda _: b"%d-01-01" % years.randrange(1980, 2100), exchange.body)
+
+        with self.proxies[nr].failing(falsify):
+            for _ in range(2):
+                self.work([0, 1, 2], 2)
+                self.run(nr, "collect", self.roots[nr], check=False)
+
+    @contextlib.contextmanager
+    def _pinned_file(self, nr: int) -> Iterator[Path]:
+        """Yield an online file with a pack of its own; afterwards it must read right from its copy."""
+        name = self.dice.choice(sorted(os.listdir(self.model)))
+        path, data = self.roots[nr] / name, self.dice.randbytes(self.dice.randrange(100_000, SIZE_MAX))
+        self.run(nr, "pin", path)
+        self.run(nr, "copy", self.roots[nr])
+        for each in (path, self.model / name):
+            each.write_bytes(data)
+        self.run(nr, "copy", path)
+        yield path
+        self.run(nr, "pin", "--remove", path)
+        self.run(nr, "release", path)
+        self.compare(self.roots[self.dice.randrange(3)], [name])
+
+    def _copy_again(self, nr: int, path: Path, damaged: str) -> None:
+        self.run(nr, "copy", path)
+        assert damaged not in self._listed(nr, path)["objects"]
+
+    def _listed(self, nr: int, path: Path) -> dict[str, Any]:
+        return json.loads(self.run(nr, "ls", "--json", path).stdout)
+
+    def _flip(self, key: str) -> None:
+        data = self.server.client.get_object(Bucket="bucket", Key=key)["Body"].read()
+        self.server.client.put_object(Bucket="bucket", Key=key, Body=flipped(data))
+
     def check_all(self) -> None:
         names = sorted(os.listdir(self.model))
         self.compare(self.roots[self.dice.randrange(3)], names)
@@ -238,8 +342,9 @@ def test_every_file_reads_as_it_last_did(hosts: Hosts):
         checker, end = Checker(hosts, stack, "48M"), time.monotonic() + SECONDS
         checker.init("copy-after=3s", "release-min-size=0")
         while time.monotonic() < end:
-            for _ in range(8):
+            for kind in checker.dice.sample(checker.damages(), len(checker.damages())):
                 checker.round()
+                checker.damage(kind)
             checker.check_all()
         hosts.clusters[0].umount_all(list(hosts.mounts.values()))
         hosts.clusters[0].run("fsck.scoutfs", "-n", *map(str, hosts.images))
