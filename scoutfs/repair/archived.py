@@ -23,6 +23,14 @@ from scoutfs.repair.table import ROOT
 
 _WITHOUT_COPY = frozenset(marks.total_name(0, state) for state in (ArchiveState.NEW, ArchiveState.FAILED))
 """Marks of a file that has changed since its record was written."""
+_COMPARE = (
+    "the volume has an archive: mount it, run 'scoutfs archive verify DIR', and then 'scoutfs archive status DIR',"
+    " which names the files that need a decision"
+)
+_REATTACH = (
+    "the settings of the archive are lost: before those commands, run 'scoutfs archive restore --merge DIR TARGET' and"
+    " 'scoutfs archive adopt --force DIR', and not 'scoutfs archive init'"
+)
 
 
 class ArchiveEvidence:
@@ -30,7 +38,6 @@ class ArchiveEvidence:
 
     seq_max: greatest valid seq
     read_block: returns a block of the data device; raises DeviceError
-    is_archived: True once a policy or a record was seen
     """
 
     def __init__(self, fsid: int, seq_max: int, read_block: Callable[[int], bytes]) -> None:
@@ -39,16 +46,16 @@ class ArchiveEvidence:
         self._read_block = read_block
         self._policy: Policy | None = None
         self._is_marked = False
-        self.is_archived = False
+        self._is_archived = False
 
     def take(self, ino: int, xattrs: Mapping[bytes, bytes]) -> None:
         """Take the attributes of the next inode."""
-        self.is_archived |= RECORD in xattrs
+        self._is_archived |= RECORD in xattrs
         if ino != ROOT:
             return
         self._is_marked = REPAIRED in xattrs
         if XATTR in xattrs:
-            self.is_archived = True
+            self._is_archived = True
             with suppress(ScoutfsError):  # an unreadable policy is like a lost one
                 self._policy = Policy.parse(xattrs[XATTR])
 
@@ -76,11 +83,17 @@ class ArchiveEvidence:
 
     def marked(self, root: Inode, output: NewItems) -> Inode:
         """Write the attribute that makes the archiver compare the volume with its catalog; return the changed root."""
-        if self._is_marked or not self.is_archived:
+        if self._is_marked or not self._is_archived:
             return root
         (value,) = split_xattr(Xattr(REPAIRED, b"1"))
         output.item(Key(Zone.FS, ROOT, FsType.XATTR, xattr_name_hash(REPAIRED), root.next_xattr_id), value, NEW_SEQ)
         return root._replace(next_xattr_id=root.next_xattr_id + 1)
+
+    def advice(self) -> list[str]:
+        """Return the next steps for the administrator."""
+        if not self._is_archived:
+            return []
+        return [_COMPARE] if self._policy else [_COMPARE, _REATTACH]
 
     def _is_current(self, inode: Inode, xattrs: Mapping[bytes, bytes]) -> bool:
         record = CopyRecord.parse(xattrs.get(RECORD, b""))

@@ -58,13 +58,13 @@ class Rebuilt:
     fields: new fields of the super block
     named: all files that may differ from what they were before the damage
     counts: numbers of other things that were dropped or changed
-    is_archived: True if the volume has the built-in archiver's policy, or one of its records
+    advice: what the administrator has to do about the archive
     """
 
     fields: Mapping[str, Any]
     named: Named
     counts: Mapping[str, int]
-    is_archived: bool
+    advice: list[str]
 
 
 def rebuild(
@@ -147,7 +147,7 @@ def rebuild(
         "dropped_attributes": output.dropped_attributes,
         "copied_extents": extents.copied,
     }
-    return Rebuilt(fields, named, counts, archive.is_archived)
+    return Rebuilt(fields, named, counts, archive.advice())
 
 
 def paths_of(items: Snapshot, ino: int) -> list[bytes]:

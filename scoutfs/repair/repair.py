@@ -45,10 +45,6 @@ _NEW_SUPER_BLOCK = (
     " mkfs, if they are known; 'scoutfs quorum META-DEVICE' shows the slots, and 'scoutfs change-quorum-config"
     " --offline -Q NR,ADDRESS,PORT META-DEVICE', with one -Q for every slot, sets them"
 )
-_ARCHIVED = (
-    "the volume has an archive: mount it, run 'scoutfs archive verify DIR', and then 'scoutfs archive status DIR',"
-    " which names the files that need a decision"
-)
 
 
 @dataclass
@@ -121,8 +117,8 @@ def repair_volume(
             result.advice.append("files that had data at the start of the data device have lost it")
         if is_unproven:
             result.advice.append(f"only its size suggests that {data.path} is the data device: inspect some files")
-    if any(rebuilt.is_archived for rebuilt in result.rebuilt):
-        result.advice.append(_ARCHIVED)
+    if result.rebuilt:
+        result.advice += result.rebuilt[-1].advice
     return result
 
 

@@ -257,7 +257,9 @@ def test_records_count_without_the_policy(archived: Archived) -> None:
     result, _ = repaired(c)
     found = files_of(c, [1, ino])
     assert (found[1].xattrs, found[ino].blocks) == ({REPAIRED: b"1"}, [None] * 3)
-    assert "run 'scoutfs archive verify DIR'" in list(repair_lines("meta", result))[-1]
+    *_, compare, reattach = repair_lines("meta", result)
+    assert "run 'scoutfs archive verify DIR'" in compare
+    assert "run 'scoutfs archive restore --merge DIR TARGET'" in reattach
 
 
 def test_a_second_repair_keeps_the_mark(archived: Archived) -> None:
