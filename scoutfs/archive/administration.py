@@ -27,6 +27,10 @@ def init(volume: ArchivedVolume, url: str, settings: Sequence[str], *, force: bo
     with volume.locked(PACKS), volume.locked(RECORDS):
         if volume.stored_policy:
             _check_unneeded(volume, force)
+        elif catalog.is_repaired(volume) and not force:
+            text = f"a repair has lost the settings of the archive of {volume.name}, which offline files may need"
+            remedy = "run scoutfs archive restore --merge DIR TARGET; only if that archive is gone, add --force here"
+            raise ScoutfsError(f"{text}: {remedy}", errno.EEXIST)
         # an interrupted attempt may have left its marker
         name = volume.note("init").get("archive") or secrets.token_hex(8)
         target = _checked_target(volume, policy := Policy(name, url).changed(settings))

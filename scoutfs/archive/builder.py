@@ -302,4 +302,6 @@ def _has_version(file: Description, row: CatalogRow) -> bool:
 
 
 def _loss(row: CatalogRow) -> str:
+    if row.lacks_names:
+        return "it had more hard links than were archived"
     return "only 1 MiB of its user attributes was archived" if row.lacks_xattrs else ""

@@ -73,6 +73,7 @@ class CatalogRow(NamedTuple):
     lacks_xattrs: bool = False
     record: str = ""
     is_current: bool = False
+    lacks_names: bool = False
 
     @classmethod
     def of(cls, file: Description, policy: Policy) -> CatalogRow:
@@ -86,6 +87,7 @@ class CatalogRow(NamedTuple):
             **{name: getattr(inode, name) for name in cls._fields if name != "rdev" and hasattr(inode, name)},
             rdev=inode.device_number,
             project=inode.proj,
+            lacks_names=file.lacks_names,
             names=[[parent, to_text(name)] for parent, name in file.names],
             target=to_text(file.target),
             xattrs={to_text(name): b64encode(file.xattrs[name]).decode() for name in kept},

@@ -162,7 +162,9 @@ def _range_lock(file: BinaryIO, command: int, kind: int, start: int, length: int
 
 def no_archive(mount: str) -> ScoutfsError:
     """Return the error for a volume without a policy."""
-    return ScoutfsError(f"{mount} has no archive: set one up with scoutfs archive init DIR TARGET", errno.ENODATA)
+    text = f"{mount} has no archive: set one up with scoutfs archive init DIR TARGET"
+    rescued = "if it was rescued or repaired, and had one, use scoutfs archive restore --merge DIR TARGET"
+    return ScoutfsError(f"{text}; {rescued}", errno.ENODATA)
 
 
 def read_fsid(root: str | Path) -> str:

@@ -28,7 +28,10 @@ from scoutfs.ioctl.client import ROOM, MountedPath
 
 USER_XATTRS_MAX = 1 << 20
 """Bytes of `user.` attributes that a description has at most: any user can add more without a limit."""
+NAMES_MAX = 8 << 20
+"""Bytes of names, each with `_NAME_COST` more, that a description has at most.  That is over 100,000 short ones."""
 
+_NAME_COST = 64
 _OFFLINE_WAITS = 7 | abi.WAITS_REMOTELY
 _TYPE_AT = 9
 """Offset of the type in the sort form of a key."""
@@ -44,6 +47,7 @@ class Description(NamedTuple):
     target: contents of a symbolic link
     lacks_xattrs: `user.` attributes beyond 1 MiB were left out
     extents: all extents, if they came with the same request; otherwise None
+    lacks_names: the links beyond `NAMES_MAX` were left out
     """
 
     inode: Inode
@@ -52,6 +56,7 @@ class Description(NamedTuple):
     target: bytes = b""
     lacks_xattrs: bool = False
     extents: list[DataExtent] | None = None
+    lacks_names: bool = False
 
 
 class BlockedCall(NamedTuple):
@@ -294,7 +299,13 @@ class MountedVolume:
                         found.xattrs[name] = value
                 found = found._replace(lacks_xattrs=True) if room < 0 else found
             elif type == _LINK_BACKREF:
-                found.names.extend([(link.dir_ino, link.name) for link in links(self._as_items(group), ino)])
+                room = NAMES_MAX
+                for link in links(self._as_items(group), ino):
+                    room -= len(link.name) + _NAME_COST
+                    if room < 0:
+                        found = found._replace(lacks_names=True)
+                        break
+                    found.names.append((link.dir_ino, link.name))
             elif type == _SYMLINK and found.inode.nlink:
                 found = found._replace(target=read_target(self._as_items(group), found.inode))
             elif type == _DATA_EXTENT and extents is not None:

@@ -105,3 +105,11 @@ def test_it_needs_root(volume: MountedVolume):
     finally:
         os.seteuid(0)
     assert caught.value.errno == errno.EPERM
+
+
+def test_a_description_has_a_bounded_number_of_names(
+    site: Site, volume: MountedVolume, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("scoutfs.ioctl.mounted_volume.NAMES_MAX", 100)
+    found = [volume.describe(ino) for ino in inos_of(site, "second-name", "many/3")]
+    assert [(len(file.names), file.lacks_names) for file in found] == [(1, True), (1, False)]
