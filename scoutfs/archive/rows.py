@@ -80,8 +80,11 @@ class CatalogRow(NamedTuple):
         """Return the row of an inode."""
         inode = file.inode
         record = file.xattrs.get(marks.RECORD, b"")
-        if CopyRecord.parse(record) and not marks.own_record(file, policy):
+        own = marks.own_record(file, policy)
+        if CopyRecord.parse(record) and not own:
             record = b""  # it has come with a duplicate, and a restore would return the bytes of another file
+        if own and marks.conflict(file) and not inode.size:
+            inode = inode._replace(size=own.size)  # a repair has emptied it, and a restore must return the copy
         kept = (name for name in file.xattrs if name == marks.RULE or not marks.is_own(name))
         return cls(
             **{name: getattr(inode, name) for name in cls._fields if name != "rdev" and hasattr(inode, name)},
