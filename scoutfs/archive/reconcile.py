@@ -124,7 +124,8 @@ class _Comparison:
                 raise file
             if (record := row.copy) is None:
                 continue
-            if row.is_current:
+            # no user can lower a version, so such a file was in conflict after an earlier repair
+            if row.is_current or (file and file.inode.data_version < record.version):
                 effect = repair_effect(row, record, file, volume.policy)
             else:  # a user had changed the file, and this is the last version that has a copy
                 effect = RepairEffect.NONE if file else RepairEffect.FILE_LOST
