@@ -1,137 +1,282 @@
-"""An archived volume without a mount, with the real target in a directory."""
+"""An archived volume without a mount.
+
+The requests of `MountedVolume` go to a table of inodes, which has transactions.  The policy and the notes are handled
+by the real `ArchivedVolume`.
+"""
 
 from __future__ import annotations
 
-import contextlib
+import copy
 import errno
 import os
+import secrets
 import stat
-from collections.abc import Callable, Iterator, Mapping
-from pathlib import Path
-from typing import Any
+import threading
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import NamedTuple
 
-from scoutfs.api import Description, IndexedInode, Inode, ScoutfsError
-from scoutfs.archive import copier, marks, packs, releaser
-from scoutfs.archive.catalog import CatalogKeeper
-from scoutfs.archive.policy import DAY, Policy
-from scoutfs.archive.targets import MARKER, DirectoryTarget
-from scoutfs.archive.volume import ROOT_INO
+from scoutfs.api import Description, IndexedInode, Inode, Rule, ScoutfsError
+from scoutfs.archive.lock_files import FOLDER, LOCKS, ROOT_INO
+from scoutfs.archive.volume import ArchivedVolume, upload_number
+from scoutfs.files.data.extents import DataExtent, ExtentFlag
+from scoutfs.files.xattr.indexes import Total
+from tests.archive.memory_host import Killed, MemoryHost, MemoryRoot
 
-_EMPTY = Inode._make([0] * len(Inode._fields))._replace(nlink=1)
+BLOCK = 4096
+CAPACITY = 1 << 30
 
-
-class FaultyTarget(DirectoryTarget):
-    """Target with a hook; `after_put` gets the path of each new object."""
-
-    after_put: Callable[[Path], object] | None = None
-
-    def put(self, name, chunks):
-        super().put(name, chunks)
-        if self.after_put is not None:
-            self.after_put(Path(self.url, name))
+Blocks = Mapping[int, bytes | None]
+"""Contents of the blocks of a file by their numbers; None is offline, and a missing one is a hole."""
 
 
-class MemoryVolume:
-    """Stand-in for `ArchivedVolume`: one directory of files without holes, whose changes are committed at once."""
+class MemoryInode(NamedTuple):
+    """Inode with all of its items.  It is never changed in place, so a commit need not copy it."""
 
-    name = "volume"
-    own_inos: frozenset[int] = frozenset()
+    inode: Inode
+    xattrs: Mapping[bytes, bytes] = {}
+    names: tuple[tuple[int, bytes], ...] = ()
+    blocks: Blocks = {}
 
-    def __init__(self, directory: Path) -> None:
-        self.storage = directory / "target"
-        self.storage.mkdir()
-        self.policy = self.stored_policy = Policy("a" * 16, str(self.storage))
-        self.target = FaultyTarget(self.policy.target, self.policy.archive)
-        self.target.put(MARKER, [self.policy.archive.encode()])
-        self._directory = directory
-        self._seq = 1
-        self._notes: dict[str, dict[str, Any]] = {"head": {"volume": "v" * 16}}
-        self._files = {ROOT_INO: Description(_EMPTY._replace(ino=ROOT_INO, mode=stat.S_IFDIR), {}, [])}
-        CatalogKeeper(self).write_full()
 
-    # -- for tests ---------------------------------------------------------------------------------------------------
+class MemoryVolume(ArchivedVolume):
+    """Empty volume that is mounted on `host`."""
+
+    def __init__(self, host: MemoryHost) -> None:
+        self.host, self.clock, self.root = host, host.clock, MemoryRoot(self)
+        self.name, self.fsid, self.has_cluster_locks = "volume", secrets.token_hex(8), True
+        self.nodes: dict[int, MemoryInode] = {}
+        self.unreadable: set[int] = set()
+        """Inodes whose metadata is in a damaged block."""
+        self._committed: dict[int, MemoryInode] = {}
+        self._seq, self._last_ino = 1, 0
+        self._held: list[str] = []
+        self._uploads: set[int] = set()
+        self._target, self._opening = None, threading.Lock()
+        self.create(stat.S_IFDIR | 0o755)
+        self.link(folder := self.create(stat.S_IFDIR | 0o755), ROOT_INO, FOLDER.encode())
+        self._lock_files = {name: self.create(stat.S_IFREG | 0o600) for name in LOCKS}
+        for name, ino in self._lock_files.items():
+            self.link(ino, folder, name.encode())
+        self.own_inos = {folder, *self._lock_files.values()}
+        self.commit()
+        self.refresh()
+
+    # -- for tests and system calls ----------------------------------------------------------------------------------
+
+    def clone(self) -> MemoryVolume:
+        """Return a snapshot, whose changes do not affect this volume."""
+        other = copy.copy(self)
+        other.nodes, other.root, other._held = dict(self.nodes), MemoryRoot(other), []
+        return other
+
+    def lose_power(self) -> None:
+        """Discard the open transaction."""
+        self.nodes = {ino: node for ino, node in self._committed.items() if node.inode.nlink}
+        self.refresh()
+
+    def inode(self, ino: int) -> Inode:
+        if ino not in self.nodes:
+            raise ScoutfsError(f"inode {ino} does not exist", errno.ENOENT)
+        return self.nodes[ino].inode
+
+    def entries(self, directory: int) -> dict[bytes, int]:
+        return {name: ino for ino, node in self.nodes.items() for parent, name in node.names if parent == directory}
+
+    def paths(self, directory: int = ROOT_INO) -> dict[str, int]:
+        """Return the regular files of users below a directory."""
+        found = {}
+        for name, ino in sorted(self.entries(directory).items()):
+            if self.inode(ino).is_regular:
+                found[name.decode()] = ino
+            elif ino not in self.own_inos:
+                found |= {f"{name.decode()}/{path}": below for path, below in self.paths(ino).items()}
+        return found
+
+    def create(self, mode: int) -> int:
+        """Return a new inode without a name."""
+        self.host.step("create")
+        self._last_ino += 1
+        now = self._now()
+        inode = Inode._make([0] * len(Inode._fields))._replace(ino=self._last_ino, mode=mode, crtime=now, mtime=now)
+        self.nodes[inode.ino] = MemoryInode(inode)
+        self.replace(inode.ino, ctime=now)
+        return inode.ino
+
+    def link(self, ino: int, parent: int, name: bytes) -> None:
+        self.host.step("link")
+        self.replace(ino, names=(*self.nodes[ino].names, (parent, name)), ctime=self._now())
+        self.replace(parent, ctime=self._now(), mtime=self._now())
+
+    def unlink(self, parent: int, name: bytes) -> None:
+        ino = self.entries(parent)[name]
+        self.replace(ino, names=tuple(it for it in self.nodes[ino].names if it != (parent, name)), ctime=self._now())
+        self.replace(parent, ctime=self._now(), mtime=self._now())
+        self.drop_if_orphan(ino)
+
+    def drop_if_orphan(self, ino: int) -> None:
+        if ino in self.nodes and not self.inode(ino).nlink:
+            del self.nodes[ino]
 
     def write(self, ino: int, data: bytes) -> None:
-        """Create a file, or replace its contents under a new data version."""
-        self._seq += 1
-        self.data_path(ino).write_bytes(data)
-        blocks = packs.whole_blocks(len(data)) // packs.BLOCK_SIZE
-        inode = _EMPTY._replace(ino=ino, mode=stat.S_IFREG, size=len(data), online_blocks=blocks)
-        inode = inode._replace(data_version=self._seq, data_seq=self._seq)
-        xattrs = self._files[ino].xattrs if ino in self._files else {}
-        self._files[ino] = Description(inode, xattrs, [(ROOT_INO, b"%d" % ino)])
+        """Replace the contents of a file under a new data version; blocks of zeros become holes."""
+        blocks = {number: block for number, block in _split(0, data).items() if any(block)}
+        version = self.inode(ino).data_version + 1
+        self.replace(ino, blocks=blocks, size=len(data), data_version=version, data_seq=self._seq)
+        self.replace(ino, ctime=self._now(), mtime=self._now(), version=self.inode(ino).version + 1)
 
-    def add_copied(self, ino: int, data: bytes) -> Path:
-        """Create a file and copy it; return its pack."""
-        self.write(ino, data)
-        assert list(copier.copy(self, [ino])) == [[(ino, None)]]
-        return self.pack_of(ino)
+    def read(self, ino: int, offset: int = 0, length: int = CAPACITY) -> bytes:
+        """Return bytes of a file.  Offline ones give EAGAIN, as with O_NONBLOCK."""
+        end = min(offset + length, self.inode(ino).size)
+        blocks = [self.nodes[ino].blocks.get(number, bytes(BLOCK)) for number in range(offset // BLOCK, _count(end))]
+        if None in blocks:
+            raise OSError(errno.EAGAIN, "the data is offline")
+        return b"".join(blocks)[offset % BLOCK :][: max(end - offset, 0)]
 
-    def try_release(self, ino: int) -> ScoutfsError | None:
-        """Let the archiver release a file; return the reason if it has not."""
-        ((_, error),) = releaser.release(self, [ino])
-        return error
+    def set_inode(self, ino: int, **fields: int) -> None:
+        """Change fields as a system call does."""
+        self.host.step("setattr")
+        self.replace(ino, **{"ctime": self._now(), **fields})
 
-    def delete(self, ino: int) -> None:
-        del self._files[ino]
-
-    def data_path(self, ino: int) -> Path:
-        return self._directory / str(ino)
-
-    def pack_of(self, ino: int) -> Path:
-        return self.storage / marks.current_record(self._files[ino], self.policy).objects()[0]
-
-    def is_online(self, ino: int) -> bool:
-        return not self._files[ino].inode.offline_blocks
-
-    def has_record(self, ino: int) -> bool:
-        return marks.RECORD in self._files[ino].xattrs
-
-    def let_days_pass(self, days: float) -> None:
-        """Make all objects older; the collector uses only the clock of the target."""
-        for path in self.storage.rglob("*"):
-            os.utime(path, (0, path.stat().st_mtime - days * DAY))
+    def replace(self, ino: int, **fields: object) -> None:
+        """Change fields of a `MemoryInode` or of its inode in the open transaction, without any check."""
+        node = self.nodes[ino]._replace(**{name: fields.pop(name) for name in MemoryInode._fields if name in fields})
+        offline = sum(block is None for block in node.blocks.values())
+        fields |= {"online_blocks": len(node.blocks) - offline, "offline_blocks": offline}
+        fields |= {"meta_seq": self._seq, "nlink": len(node.names) + (ino == ROOT_INO)}
+        self.nodes[ino] = node._replace(inode=node.inode._replace(**fields))
 
     # -- for the archiver --------------------------------------------------------------------------------------------
 
-    @contextlib.contextmanager
+    @contextmanager
     def locked(self, name: str) -> Iterator[None]:
-        yield
+        """Hold a lock.  A job that interrupts its holder would wait for ever, so it is killed."""
+        if name in self._held:
+            raise Killed(f"waiting for the lock {name}")
+        self._held.append(name)
+        try:
+            self.refresh()
+            yield
+        finally:
+            self._held.remove(name)
 
-    def sync(self) -> None:
-        pass
+    @contextmanager
+    def uploading(self, pack: str) -> Iterator[None]:
+        self._uploads.add(upload_number(pack))
+        try:
+            self.refresh()
+            yield
+        finally:
+            self._uploads.remove(upload_number(pack))
 
-    def quota_rules(self) -> list[object]:
-        return []
+    def uploads(self) -> set[int]:
+        return set(self._uploads)
 
-    def note(self, name: str) -> dict[str, Any]:
-        return self._notes.get(name, {})
+    def commit(self) -> None:
+        self.host.step("commit")
+        self._committed = dict(self.nodes)
+        self._seq += 1
 
-    def set_note(self, name: str, **fields: Any) -> None:
-        self._notes[name] = fields
+    def data_space(self) -> tuple[int, int]:
+        return CAPACITY - sum(node.inode.online_blocks for node in self._committed.values()) * BLOCK, CAPACITY
 
     def changes(self, seq: int, ino: int = 0) -> tuple[int, list[IndexedInode]]:
-        index = sorted(IndexedInode(file.inode.data_seq, number) for number, file in self._files.items())
-        return self._seq, [entry for entry in index if entry >= (seq, ino)]
+        index = (IndexedInode(node.inode.meta_seq, number) for number, node in self._committed.items())
+        return self._seq - 1, sorted(entry for entry in index if entry >= (seq, ino))[: self.CHANGES_MAX]
+
+    def indexed(self, major: int, last_minor: int = 1 << 64) -> Iterator[tuple[int, int]]:
+        found = ((numbers[1], ino) for ino, numbers, _ in self._tagged(b"indx", 2) if numbers[0] == major)
+        yield from sorted(entry for entry in found if entry[0] <= last_minor)
+
+    def totals(self, first_number: int) -> Iterator[Total]:
+        values: dict[tuple[int, ...], list[int]] = {}
+        for _, numbers, value in self._tagged(b"totl", 3):
+            values.setdefault(numbers, []).append(int(value))
+        return (Total(name, sum(each), len(each)) for name, each in sorted(values.items()) if name[0] == first_number)
+
+    def quota_rules(self) -> list[Rule]:
+        return []
 
     def describe(self, ino: int, *, committed: bool = False, lasting: bool = False) -> Description | None:
-        return self._files.get(ino)
+        if ino in self.unreadable:
+            raise _unreadable(ino)
+        if lasting and ino in self.nodes and self.inode(ino).data_seq == self._seq:
+            self.commit()
+        node = (self._committed if committed else self.nodes).get(ino)
+        return node and Description(node.inode, dict(node.xattrs), list(node.names))
 
-    def open(self, ino: int, flags: int) -> int:
-        return os.open(self.data_path(ino), os.O_RDONLY)
+    def describe_all(self, inos: Iterable[int]) -> Iterator[tuple[int, Description | ScoutfsError | None]]:
+        for ino in inos:
+            yield ino, _unreadable(ino) if ino in self.unreadable else self.describe(ino, committed=True)
 
-    def set_hidden(self, ino: int, changes: Mapping[bytes, bytes | None], data_version: int = 0) -> None:
-        file = self._with_version(ino, data_version) if data_version else self._files[ino]
-        xattrs = {name: value for name, value in {**file.xattrs, **changes}.items() if value is not None}
-        self._files[ino] = file._replace(xattrs=xattrs)
+    def extents(self, ino: int, offset: int = 0, *, committed: bool = False) -> Iterator[DataExtent]:
+        node = (self._committed if committed else self.nodes).get(ino)
+        for number, block in sorted(node.blocks.items()) if node else ():
+            if number >= offset // BLOCK:
+                yield DataExtent(number, 1, 0, ExtentFlag.OFFLINE) if block is None else DataExtent(number, 1, 1, 0)
+
+    def open(self, ino: int, flags: int = os.O_RDONLY) -> int:
+        if ino not in self.nodes:
+            raise ScoutfsError(f"inode {ino} has no name", errno.ESTALE)
+        return self.host.os.descriptor(self, ino)
+
+    def set_hidden(self, ino: int, xattrs: Mapping[bytes, bytes | None], data_version: int = 0) -> None:
+        self.host.step("set_hidden")
+        self._check_version(ino, data_version or self.inode(ino).data_version)
+        merged = {**self.nodes[ino].xattrs, **xattrs}
+        self.replace(ino, xattrs={name: value for name, value in merged.items() if value is not None})
+
+    def set_attributes(self, ino: int, *, size_offline: bool = False, **new: int) -> None:
+        self.host.step("set_attributes")
+        assert not new.pop("retention", False), "retention is not simulated"
+        if "project_id" in new:
+            new["proj"] = new.pop("project_id")
+        if size_offline:
+            self.replace(ino, blocks=dict.fromkeys(range(_count(new["size"]))), data_seq=self._seq)
+        self.replace(ino, **new)
 
     def release(self, ino: int, offset: int, length: int, data_version: int) -> None:
-        file = self._with_version(ino, data_version)
-        inode = file.inode._replace(online_blocks=0, offline_blocks=file.inode.online_blocks)
-        self._files[ino] = file._replace(inode=inode)
-        self.data_path(ino).unlink()
+        self.host.step("release")
+        self._check_version(ino, data_version)
+        blocks, numbers = self.nodes[ino].blocks, range(offset // BLOCK, _count(offset + length))
+        self.replace(ino, blocks={number: None if number in numbers else block for number, block in blocks.items()})
 
-    def _with_version(self, ino: int, data_version: int) -> Description:
-        if self._files[ino].inode.data_version != data_version:
+    def stage(self, ino: int, offset: int, data: bytes, data_version: int) -> None:
+        self.host.step("stage")
+        self._check_version(ino, data_version)
+        blocks = {**self.nodes[ino].blocks, **_split(offset, data)}
+        self.replace(ino, blocks=blocks, version=self.inode(ino).version + 1)
+
+    def punch_offline(self, ino: int, offset: int, length: int, data_version: int) -> None:
+        self.host.step("punch")
+        self._check_version(ino, data_version)
+        blocks, numbers = self.nodes[ino].blocks, range(offset // BLOCK, _count(offset + length))
+        if any(blocks.get(number) for number in numbers):
+            raise ScoutfsError("a block is allocated", errno.EINVAL)
+        self.replace(ino, blocks={number: block for number, block in blocks.items() if number not in numbers})
+
+    def _check_version(self, ino: int, data_version: int) -> None:
+        if self.inode(ino).data_version != data_version:
             raise ScoutfsError("it has another data version", errno.ESTALE)
-        return self._files[ino]
+
+    def _tagged(self, tag: bytes, count: int) -> Iterator[tuple[int, tuple[int, ...], bytes]]:
+        """Yield the inode, the last numbers of the name, and the value of the committed attributes with a tag."""
+        for ino, node in self._committed.items():
+            for name, value in node.xattrs.items():
+                if name.startswith(b"scoutfs.hide.%s." % tag):
+                    yield ino, tuple(map(int, name.split(b".")[-count:])), value
+
+    def _now(self) -> int:
+        return int(self.clock.now()) * 10**9
+
+
+def _unreadable(ino: int) -> ScoutfsError:
+    return ScoutfsError(f"inode {ino} is in a damaged block", errno.EIO)
+
+
+def _count(size: int) -> int:
+    return -(-size // BLOCK)
+
+
+def _split(offset: int, data: bytes) -> dict[int, bytes]:
+    return {(offset + at) // BLOCK: data[at : at + BLOCK].ljust(BLOCK, b"\0") for at in range(0, len(data), BLOCK)}

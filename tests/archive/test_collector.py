@@ -1,99 +1,272 @@
-"""The collector deletes a pack only if no catalog of the last `keep-deleted` days refers to it (spec 08 §7)."""
+"""A round audits the archive, and deletes only packs that no catalog of `keep-deleted` refers to (spec 08 §7)."""
 
 from __future__ import annotations
 
-from pathlib import Path
+import errno
 
 import pytest
 
-from scoutfs.archive import collector, marks, rows
-from scoutfs.archive.rows import DamagedCatalog
+from scoutfs.api import ScoutfsError
+from scoutfs.archive import administration, collector, retention, rows
 from scoutfs.archive.targets import TargetError
 from tests.archive.memory_volume import MemoryVolume
+from tests.archive.model import DAY, RECORD, ArchiveModel
 
-INO = 2
 KEEP_DELETED = 30
 """Days of the default policy."""
+YEAR = 365 * DAY
 
 
-@pytest.fixture
-def volume(tmp_path: Path) -> MemoryVolume:
-    return MemoryVolume(tmp_path)
-
-
-def collect_after(volume: MemoryVolume, *intervals: float) -> None:
-    """Run one round after each interval, in days."""
-    for days in intervals:
-        volume.let_days_pass(days)
-        collector.collect(volume)
-
-
-def condemned_pack(volume: MemoryVolume) -> Path:
-    """Return the pack of a deleted file, which the last round has condemned."""
-    pack = volume.add_copied(INO, b"deleted")
-    volume.delete(INO)
-    collect_after(volume, 0, KEEP_DELETED + 1)
-    assert [path.read_text() for path in volume.storage.glob("condemned/*")] == [pack.stem]
+def deleted_pack(model: ArchiveModel) -> str:
+    """Return the pack of a file that was deleted before the last round."""
+    pack = model.recorded_pack(model.add_copied("deleted"))
+    model.delete("deleted")
+    model.collect()
     return pack
 
 
-def test_the_pack_of_an_existing_file_is_never_deleted(volume: MemoryVolume):
-    pack = volume.add_copied(INO, b"released")
-    assert volume.try_release(INO) is None
-    collect_after(volume, 0, 100, 100, 100)
-    assert pack.exists()
+def condemned_pack(model: ArchiveModel) -> str:
+    """Return the pack of a deleted file, which the last round has condemned."""
+    pack = deleted_pack(model)
+    model.let_days_pass(KEEP_DELETED + 1)
+    assert [f"packs/{model.store.data[name].decode()}.tar" for name in model.store.names("condemned")] == [pack]
+    return pack
 
 
-def test_the_pack_of_a_deleted_file_stays_for_keep_deleted(volume: MemoryVolume):
-    pack = volume.add_copied(INO, b"deleted")
-    volume.delete(INO)
-    collect_after(volume, 0, 2, 2, KEEP_DELETED - 5)
-    assert pack.exists()
-    collect_after(volume, 2, 2)
-    assert not pack.exists()
+def collect_after(model: ArchiveModel, days: float, **options: bool) -> collector.Collected:
+    model.let_pass(days * DAY)
+    return collector.collect(model.volume, **options)
 
 
-def test_a_condemned_pack_stays_for_a_day(volume: MemoryVolume):
-    pack = condemned_pack(volume)
-    collect_after(volume, 0, 0.9)
-    assert pack.exists()
-    collect_after(volume, 0.2)
-    assert not pack.exists()
+# -- references --------------------------------------------------------------------------------------------------------
 
 
-def test_a_condemned_pack_stays_if_it_has_a_reference_again(volume: MemoryVolume):
-    pack = volume.add_copied(INO, b"undeleted")
-    record = volume.describe(INO).xattrs[marks.RECORD]
-    volume.set_hidden(INO, {marks.RECORD: None})
-    collect_after(volume, 0, KEEP_DELETED + 1)
-    assert list(volume.storage.glob("condemned/*"))
-    volume.set_hidden(INO, {marks.RECORD: record})
-    collect_after(volume, 2)
-    assert pack.exists()
+def test_the_pack_of_an_existing_file_is_never_deleted(model: ArchiveModel):
+    pack = model.recorded_pack(model.add_released("a"))
+    model.let_days_pass(0, 100, 100, 100)
+    assert pack in model.store.data
 
 
-def test_a_damaged_catalog_ends_the_round(volume: MemoryVolume):
-    pack = condemned_pack(volume)
-    max(volume.storage.glob("catalog/*")).write_bytes(b"damaged")
-    with pytest.raises(DamagedCatalog):
-        collect_after(volume, 2)
-    assert pack.exists()
+def test_the_pack_of_a_deleted_file_stays_for_keep_deleted(model: ArchiveModel):
+    pack = deleted_pack(model)
+    model.let_days_pass(2, 2, KEEP_DELETED - 5)
+    assert pack in model.store.data
+    model.let_days_pass(2, 2)
+    assert pack not in model.store.data
 
 
-def test_a_record_that_cannot_be_decoded_ends_the_round(volume: MemoryVolume):
+def test_a_condemned_pack_stays_for_a_day(model: ArchiveModel):
+    pack = condemned_pack(model)
+    model.let_days_pass(0, 0.9)
+    assert pack in model.store.data
+    model.let_days_pass(0.2)
+    assert pack not in model.store.data
+
+
+def test_a_condemned_pack_stays_if_it_has_a_reference_again(model: ArchiveModel):
+    volume, ino = model.volume, model.add_copied("a")
+    pack, record = model.recorded_pack(ino), volume.nodes[ino].xattrs[RECORD]
+    volume.set_hidden(ino, {RECORD: None})
+    collect_after(model, 0)
+    assert collect_after(model, KEEP_DELETED + 1).condemned == 1
+    volume.set_hidden(ino, {RECORD: record})
+    collect_after(model, 2)
+    assert pack in model.store.data
+
+
+def test_a_pack_is_not_deleted_during_its_upload(model: ArchiveModel):
+    ino = model.write("a")
+    with model.host.once("after put packs/", lambda: model.let_days_pass(0, 2, 2)):
+        model.copy([ino])
+    assert model.recorded_pack(ino) in model.store.data
+
+
+def test_a_mostly_dead_pack_is_repacked(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(retention, "REPACK_GAIN", 0)
+    kept = model.write("kept")
+    model.release([kept, model.write("deleted", "sparse")])
+    pack = model.recorded_pack(kept)
+    model.delete("deleted")
+    assert collect_after(model, 0).repacked == 1
+    model.let_days_pass(0, KEEP_DELETED + 1, 2)
+    assert pack not in model.store.data
+    assert model.state(kept) == "offline"
+
+
+# -- doubts ------------------------------------------------------------------------------------------------------------
+
+
+def test_nothing_is_deleted_while_a_kept_catalog_is_damaged(model: ArchiveModel):
+    pack = condemned_pack(model)
+    model.damage_catalog(1, "flip")
+    assert "is unusable" in collect_after(model, 2).problems[0]
+    assert pack in model.store.data
+    model.let_days_pass(KEEP_DELETED + 1, 2)
+    assert pack not in model.store.data
+
+
+def test_nothing_is_deleted_while_a_record_cannot_be_decoded(model: ArchiveModel):
     """It may be a reference that a later version has written."""
-    pack = condemned_pack(volume)
-    volume.write(INO, b"newer")
-    volume.set_hidden(INO, {marks.RECORD: b"unknown format"})
-    with pytest.raises(DamagedCatalog, match="cannot read"):
-        collect_after(volume, 2)
-    assert pack.exists()
+    pack = condemned_pack(model)
+    model.volume.set_hidden(model.write("newer"), {RECORD: b"unknown format"})
+    model.volume.commit()
+    assert "cannot read" in collect_after(model, 2).problems[0]
+    assert pack in model.store.data
 
 
-def test_nothing_is_deleted_once_another_volume_writes_to_the_archive(volume: MemoryVolume):
-    pack = condemned_pack(volume)
-    foreign = rows.object_name(volume.note("head")["number"] + 1)
-    volume.target.put(foreign, [b"from another volume"])
+def test_nothing_is_deleted_while_an_inode_cannot_be_read(model: ArchiveModel):
+    ino = model.add_released("a")
+    model.volume.unreadable.add(ino)
+    for days in 0, KEEP_DELETED + 1, 2:
+        assert "fsck" in collect_after(model, days).problems[0]
+    assert model.recorded_pack(ino) in model.store.data
+
+
+def test_nothing_is_deleted_once_another_volume_writes_to_the_archive(model: ArchiveModel):
+    pack = condemned_pack(model)
+    foreign = rows.object_name(model.volume.note("head")["number"] + 1)
+    model.volume.target.put(foreign, [b"from another volume"])
     with pytest.raises(TargetError, match="another volume"):
-        collect_after(volume, 2)
-    assert pack.exists()
+        collect_after(model, 2)
+    assert pack in model.store.data
+
+
+def test_a_dry_run_changes_nothing(model: ArchiveModel):
+    condemned_pack(model)
+    before = dict(model.store.data), dict(model.volume.nodes)
+    assert collect_after(model, 2, dry_run=True).deleted == 1
+    assert (model.store.data, model.volume.nodes) == before
+    assert collect_after(model, 0).deleted == 1
+
+
+# -- clocks ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("host", "target"), [(0, 1), (1, 0), (1, 1)], ids=["target", "host", "both"])
+def test_jumps_of_wall_clocks_do_not_end_keep_deleted(model: ArchiveModel, host: int, target: int):
+    pack = deleted_pack(model)
+    for years in 1, 2:
+        model.set_clocks(host * years * YEAR, target * years * YEAR)
+        model.let_days_pass(2)
+    assert pack in model.store.data
+
+
+def test_uptime_alone_does_not_end_keep_deleted(model: ArchiveModel):
+    pack = deleted_pack(model)
+    for _ in range(2):
+        model.clock.uptime_error += YEAR
+        model.let_days_pass(2)
+    assert pack in model.store.data
+
+
+def test_the_uptime_of_another_boot_does_not_count(model: ArchiveModel):
+    pack = deleted_pack(model)
+    model.clock.reboot(uptime=YEAR)
+    model.set_clocks(host=0, target=YEAR)
+    model.let_days_pass(0, 2, 2)
+    assert pack in model.store.data
+
+
+def test_a_reboot_loses_no_time_that_the_service_has_counted(model: ArchiveModel):
+    pack = deleted_pack(model)
+    for _ in range(KEEP_DELETED + 1):
+        model.let_pass(DAY)
+        collector.count_time(model.volume)
+        model.clock.reboot()
+        collector.count_time(model.volume)
+    model.let_days_pass(0, 2)
+    assert pack not in model.store.data
+
+
+@pytest.mark.parametrize("text", ["6m", "6M"])
+def test_keep_deleted_takes_no_unit_that_could_mean_months(model: ArchiveModel, text: str):
+    with pytest.raises(ScoutfsError, match="minutes or months"):
+        administration.change(model.volume, [f"keep-deleted={text}"])
+
+
+# -- audits ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("how", ["lose", "truncate"])
+def test_a_round_notices_missing_copies_and_replaces_those_of_online_files(model: ArchiveModel, how: str):
+    online, offline = model.add_copied("online"), model.add_released("offline")
+    pack = model.recorded_pack(online)
+    model.damage_pack(online, how)
+    model.damage_pack(offline, how)
+    assert "copies of 2 files" in collect_after(model, 0).problems[0]
+    assert (model.state(online), model.state(offline)) == ("copied", "lost")
+    assert model.recorded_pack(online) != pack
+
+
+def test_a_lost_file_recovers_when_its_pack_is_back(model: ArchiveModel):
+    ino = model.add_released("a")
+    mirror = dict(model.store.data)
+    model.damage_pack(ino, "lose")
+    model.collect()
+    model.store.data |= mirror
+    model.collect()
+    assert model.state(ino) == "offline"
+
+
+def test_the_scrub_reads_every_copy_in_turn(model: ArchiveModel):
+    administration.change(model.volume, ["scrub=25%"])
+    inos = [model.add_released(name) for name in "abcd"]
+    for ino in inos:
+        model.damage_pack(ino, "data")
+    for rounds in range(1, 5):
+        assert not model.volume.note("scrub").get("verified")
+        model.collect()
+        assert [model.state(ino) for ino in inos].count("lost") == rounds
+    assert model.volume.note("scrub")["verified"]
+
+
+def test_an_audit_replaces_a_damaged_catalog(model: ArchiveModel):
+    model.add_released("a")
+    model.collect()
+    model.damage_catalog(1, "flip")
+    assert collect_after(model, 1, is_scheduled=True).problems
+    assert model.restore_to(MemoryVolume(model.host)) == {}
+
+
+@pytest.mark.parametrize("folder", ["packs", "catalog"])
+def test_an_incomplete_mirror_is_refused_even_if_the_old_target_is_gone(model: ArchiveModel, folder: str):
+    model.add_released("a")
+    mirror = model.mirror("s3://mirror")
+    mirror.lose(mirror.names(folder)[-1])
+    model.store.data.clear()
+    with pytest.raises(ScoutfsError, match="complete the mirror") as raised:
+        administration.change(model.volume, ["target=s3://mirror"])
+    assert raised.value.errno == errno.ENOENT
+
+
+# -- holds -------------------------------------------------------------------------------------------------------------
+
+
+def test_a_forced_adoption_keeps_the_files_that_the_volume_lacks(model: ArchiveModel):
+    other = MemoryVolume(model.host)
+    model.restore_to(other)
+    pack = model.recorded_pack(model.add_released("later"))
+    with pytest.raises(ScoutfsError, match="newer than this volume"):
+        administration.adopt(other)
+    administration.adopt(other, force=True)
+
+    def is_kept_after(*intervals: int) -> bool:
+        for days in intervals:
+            model.let_pass(days * DAY)
+            collector.collect(other)
+        return pack in model.store.data
+
+    assert is_kept_after(0, 100, 100)
+    administration.end_hold(other)
+    assert is_kept_after(0, 2, KEEP_DELETED - 3)
+    assert not is_kept_after(2, 2)
+
+
+def test_an_incomplete_restore_is_not_adopted(model: ArchiveModel):
+    model.add_released("a")
+    model.add_released("b")
+    model.damage_catalog(1, "flip")
+    other = MemoryVolume(model.host)
+    assert model.restore_to(other)
+    with pytest.raises(ScoutfsError, match="incomplete"):
+        administration.adopt(other)

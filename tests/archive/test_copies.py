@@ -1,96 +1,140 @@
-"""A file gets a record, and loses its blocks, only for a copy that was read back and found identical."""
+"""A file gets a record, and loses its blocks, only for a good copy of its present contents."""
 
 from __future__ import annotations
 
-from pathlib import Path
-from random import Random
-
 import pytest
 
-from scoutfs.archive import copier, marks
+from scoutfs.api import ScoutfsError
+from scoutfs.archive import copier, marks, recall, releaser, space
 from scoutfs.archive.contents import BadCopy, FileChanged, PackReader
-from scoutfs.archive.packs import PIECE_SIZE
-from scoutfs.archive.targets import TargetError
-from tests.archive.memory_volume import MemoryVolume
-
-INO = 2
-SMALL = Random(1).randbytes(5000)
-LARGE = Random(2).randbytes(PIECE_SIZE + 5000)
-"""Contents with more than one checksum, whose list is read from the pack."""
+from scoutfs.archive.decisions import RestWatch
+from scoutfs.archive.marks import WorkQueue
+from scoutfs.archive.targets import TargetError, UnreadableObject
+from tests.archive.model import COPY_AFTER, DAY, ArchiveModel
 
 
-@pytest.fixture
-def volume(tmp_path: Path) -> MemoryVolume:
-    return MemoryVolume(tmp_path)
+def try_release(model: ArchiveModel, ino: int) -> ScoutfsError | None:
+    ((_, error),) = releaser.release(model.volume, [ino])
+    return error
 
 
-def damage(path: Path, data: bytes) -> None:
-    """Change some bytes of `data` where they are stored in `path`."""
-    stored = path.read_bytes()
-    assert stored.count(data[-20:]) == 1
-    path.write_bytes(stored.replace(data[-20:], bytes(20)))
+def test_a_file_with_a_good_copy_is_released(model: ArchiveModel):
+    ino = model.add_copied("a", "sparse")
+    assert try_release(model, ino) is None
+    assert model.state(ino) == "offline"
+    model.check()
 
 
-def test_a_file_with_a_good_copy_is_released(volume: MemoryVolume):
-    volume.add_copied(INO, LARGE)
-    assert volume.try_release(INO) is None
-    assert not volume.is_online(INO)
+def test_a_catalog_object_that_reads_back_differently_gives_no_record(model: ArchiveModel):
+    ino = model.write("a")
+    with (
+        model.host.once("after put catalog/", lambda: model.damage_catalog(0, "truncate")),
+        pytest.raises(TargetError, match="different data"),
+    ):
+        list(copier.copy(model.volume, [ino]))
+    assert model.recorded_pack(ino) is None
 
 
-@pytest.mark.parametrize("folder", ["packs", "catalog"])
-def test_an_object_that_reads_back_differently_gives_no_record(volume: MemoryVolume, folder: str):
-    def truncate(path: Path) -> None:
-        if path.parent.name == folder:
-            path.write_bytes(path.read_bytes()[:-1])
-
-    volume.write(INO, SMALL)
-    volume.target.after_put = truncate
-    with pytest.raises(TargetError, match="different data"):
-        list(copier.copy(volume, [INO]))
-    assert not volume.has_record(INO)
-
-
-def test_a_file_that_changes_during_its_copy_gets_no_record(volume: MemoryVolume):
-    def overwrite(path: Path) -> None:
-        if path.parent.name == "packs":
-            volume.write(INO, SMALL[::-1])
-
-    volume.write(INO, SMALL)
-    volume.target.after_put = overwrite
-    (((_, error),),) = copier.copy(volume, [INO])
+def test_a_file_that_changes_during_its_copy_gets_no_record(model: ArchiveModel):
+    ino = model.write("a")
+    with model.host.once("after put packs/", lambda: model.write("a")):
+        (((_, error),),) = copier.copy(model.volume, [ino])
     assert isinstance(error, FileChanged)
-    assert not volume.has_record(INO)
+    assert model.recorded_pack(ino) is None
 
 
-def test_the_copy_of_an_earlier_version_does_not_count(volume: MemoryVolume):
-    volume.add_copied(INO, SMALL)
-    volume.write(INO, SMALL[::-1])
-    assert isinstance(volume.try_release(INO), FileChanged)
-    assert volume.is_online(INO)
+def test_a_pack_on_the_previous_target_gives_no_record(model: ArchiveModel):
+    ino = model.write("a")
+    with model.host.once("put packs/", model.move_target), pytest.raises(TargetError, match="moved"):
+        list(copier.copy(model.volume, [ino]))
+    assert model.recorded_pack(ino) is None
 
 
-def test_a_copy_that_has_gone_bad_prevents_the_release(volume: MemoryVolume):
-    damage(volume.add_copied(INO, LARGE), LARGE)
-    assert isinstance(volume.try_release(INO), BadCopy)
-    assert volume.is_online(INO)
-    assert not volume.has_record(INO)
+def test_an_upload_holds_up_no_other_copy(model: ArchiveModel):
+    slow, quick = model.write("slow"), model.write("quick")
+    with model.host.once("put packs/", lambda: model.release([quick])):
+        model.copy([slow])
+    assert (model.state(slow), model.state(quick)) == ("copied", "offline")
 
 
-def test_other_bytes_under_the_same_version_prevent_the_release(volume: MemoryVolume):
-    volume.add_copied(INO, LARGE)
-    damage(volume.data_path(INO), LARGE)
-    assert isinstance(volume.try_release(INO), BadCopy)
-    assert volume.is_online(INO)
+def test_the_copy_of_an_earlier_version_does_not_count(model: ArchiveModel):
+    ino = model.add_copied("a")
+    model.write("a")
+    assert isinstance(try_release(model, ino), FileChanged)
+    assert model.state(ino) == "new"
 
 
-@pytest.mark.parametrize("data", [SMALL, LARGE], ids=["small", "large"])
-def test_a_damaged_copy_returns_an_error_and_no_bytes(volume: MemoryVolume, data: bytes):
+def test_a_file_that_gets_another_record_during_its_comparison_is_not_released(model: ArchiveModel):
+    ino = model.add_copied("a")
+
+    def replace_copy() -> None:
+        list(copier.copy(model.volume, [ino], purpose=copier.CopyPurpose.SPARE))
+        model.damage_pack(ino, "data")
+
+    with model.host.once("get packs/", replace_copy):
+        assert isinstance(try_release(model, ino), FileChanged)
+
+
+@pytest.mark.parametrize("how", ["data", "truncate", "lose"])
+def test_a_copy_that_has_gone_bad_prevents_the_release(model: ArchiveModel, how: str):
+    ino = model.add_copied("a", "sparse")
+    pack = model.recorded_pack(ino)
+    model.damage_pack(ino, how)
+    assert isinstance(try_release(model, ino), BadCopy)
+    assert (model.state(ino), model.recorded_pack(ino)) == ("failed", pack)
+    model.serve()
+    assert model.state(ino) == "copied"
+    assert model.recorded_pack(ino) != pack
+
+
+@pytest.mark.parametrize("shape", ["small", "sparse"])
+def test_a_damaged_copy_returns_an_error_and_no_bytes(model: ArchiveModel, shape: str):
     def read() -> bytes:
-        with PackReader(volume).open(marks.current_record(volume.describe(INO), volume.policy)) as copy:
-            return copy.read(0, len(data))
+        with PackReader(volume).open(marks.current_record(volume.describe(ino), volume.policy)) as copy:
+            return copy.read(0, volume.inode(ino).size)
 
-    pack = volume.add_copied(INO, data)
-    assert read() == data
-    damage(pack, data)
+    volume, ino = model.volume, model.add_copied("a", shape)
+    assert read() == volume.read(ino)
+    model.damage_pack(ino, "data")
     with pytest.raises(BadCopy):
         read()
+
+
+def test_verify_replaces_a_copy_whose_list_is_damaged(model: ArchiveModel):
+    ino = model.add_released("a", "sparse")
+    pack = model.recorded_pack(ino)
+    model.damage_pack(ino, "list")
+    assert list(releaser.verify(model.volume, [ino])) == [(ino, None)]
+    assert model.recorded_pack(ino) != pack
+    model.check()
+
+
+@pytest.mark.parametrize("work", [releaser.verify, recall.recall_all])
+def test_a_copy_that_cannot_be_read_now_changes_no_state(model: ArchiveModel, work):
+    online, offline = model.add_copied("online"), model.add_released("offline")
+    model.store.throttled = ("packs/",)
+    assert isinstance(dict(work(model.volume, [online, offline]))[offline], UnreadableObject)
+    assert (model.state(online), model.state(offline)) == ("copied", "offline")
+
+
+def test_a_file_from_a_clock_that_was_ahead_gets_its_copy(model: ArchiveModel):
+    model.set_clocks(host=365 * DAY, target=0)
+    ino = model.write("a")
+    model.scan()
+    model.let_pass(60)
+    model.scan()  # the first pass has changed the file
+    model.set_clocks(host=0, target=0)
+    model.serve()
+    assert model.state(ino) == "copied"
+
+
+def test_a_file_whose_times_keep_changing_is_at_rest_if_its_data_is(model: ArchiveModel):
+    ino, watch = model.write("a"), RestWatch()
+    model.scan()
+    passes = []
+    for _ in range(2):
+        model.let_pass(COPY_AFTER + 1)
+        model.volume.set_inode(ino, mtime=int(model.clock.now()) * 10**9)
+        model.volume.commit()
+        passes.append([inode.ino for inode in space.resting(model.volume, WorkQueue.NEW, watch)])
+    assert passes == [[], [ino]]
