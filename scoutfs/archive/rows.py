@@ -85,6 +85,8 @@ class CatalogRow(NamedTuple):
             record = b""  # it has come with a duplicate, and a restore would return the bytes of another file
         if own and marks.conflict(file) and not inode.size:
             inode = inode._replace(size=own.size)  # a repair has emptied it, and a restore must return the copy
+        # after a repair has lowered its version, writes can give a file that of its copy again
+        is_rewritten = own is not None and bool(marks.conflict(file)) and inode.data_seq != own.data_seq
         kept = (name for name in file.xattrs if name == marks.RULE or not marks.is_own(name))
         return cls(
             **{name: getattr(inode, name) for name in cls._fields if name != "rdev" and hasattr(inode, name)},
@@ -96,7 +98,7 @@ class CatalogRow(NamedTuple):
             xattrs={to_text(name): b64encode(file.xattrs[name]).decode() for name in kept},
             lacks_xattrs=file.lacks_xattrs,
             record=to_text(record),
-            is_current=marks.current_record(file, policy) is not None,
+            is_current=marks.current_record(file, policy) is not None and not is_rewritten,
         )
 
     @property

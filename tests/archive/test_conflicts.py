@@ -10,6 +10,7 @@ from scoutfs.archive.comparison import DataConflict
 from scoutfs.archive.contents import BadCopy
 from scoutfs.archive.reconcile import reconcile
 from scoutfs.archive.targets import TargetError
+from tests.archive.memory_volume import MemoryVolume
 from tests.archive.model import ArchiveModel
 
 MONTHS = 0, 31, 31, 2
@@ -122,6 +123,14 @@ def test_a_restore_returns_the_copy_of_a_file_that_a_repair_has_emptied(model: A
     reconcile(model.volume)
     model.restore(adopt=True)
     assert model.volume.inode(model.ino("a")).size
+
+
+def test_a_restore_reports_a_file_that_writes_have_given_the_version_of_its_copy(model: ArchiveModel):
+    model.repair(model.add_copied("a"), "write")
+    reconcile(model.volume)
+    model.write("a")
+    model.catalog()
+    assert model.restore_to(MemoryVolume(model.host)) == {"a": "restored from an earlier version"}
 
 
 def test_a_lost_file_puts_the_archive_on_hold(model: ArchiveModel):
