@@ -14,9 +14,9 @@ from scoutfs.archive import catalog, copier, releaser
 from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
 from scoutfs.archive.comparison import DataConflict
 from scoutfs.archive.contents import BadCopy
+from scoutfs.archive.expiry import PackReferences
 from scoutfs.archive.inode_set import InodeSet
 from scoutfs.archive.lock_files import RECORDS
-from scoutfs.archive.retention import PackReferences
 from scoutfs.archive.rows import DamagedCatalog
 from scoutfs.archive.scanner import Ancestry
 from scoutfs.archive.targets import ColdObject, Target

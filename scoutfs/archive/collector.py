@@ -1,6 +1,6 @@
 """Rounds that audit the archive and collect the packs that nothing refers to (spec 08 §7).
 
-This is the only code that deletes a copy, and `retention` decides for it.  Each record is in the catalog before it is
+This is the only code that deletes a copy, and `expiry` decides for it.  Each record is in the catalog before it is
 on the volume, and a round that deletes begins with a full catalog.  So the catalogs of `keep-deleted` show all
 references.  A pack without one is condemned, and deleted if it still has none in a round at least a day later.
 
@@ -16,14 +16,14 @@ from itertools import chain
 from typing import NamedTuple
 
 from scoutfs.api import ScoutfsError
-from scoutfs.archive import audit, catalog, copier, index, packs, retention
+from scoutfs.archive import audit, catalog, copier, expiry, index, packs
 from scoutfs.archive.audit import CatalogSurvey, CopyChecks, ScrubProgress
 from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
 from scoutfs.archive.decisions import CopyPurpose
+from scoutfs.archive.expiry import CollectionPlan, FullRound, RoundLog
 from scoutfs.archive.lock_files import PACKS, RECORDS
 from scoutfs.archive.marks import WorkQueue
 from scoutfs.archive.reconcile import reconcile
-from scoutfs.archive.retention import CollectionPlan, FullRound, RoundLog
 from scoutfs.archive.rows import DamagedCatalog, object_name
 from scoutfs.archive.targets import ColdObject, ObjectExists, Target, TargetError, UnreadableObject
 from scoutfs.archive.volume import ArchivedVolume, upload_number
@@ -125,7 +125,7 @@ class _Round:
             head, survey, plan = self._plan(idle)
             if not is_collecting:
                 plan = CollectionPlan()
-            elif retention.may_delete(policy, survey.references):
+            elif expiry.may_delete(policy, survey.references):
                 with volume.locked(RECORDS):
                     catalog.owned_head(volume)
                     if volume.policy != policy:
@@ -135,7 +135,7 @@ class _Round:
                 CatalogKeeper(volume).write_full()
                 head = self._head()
             scrub = ScrubProgress(**volume.note("scrub"))
-            scrubbed, after = retention.plan_scrub(survey.references.live, scrub.after, policy.scrub)
+            scrubbed, after = expiry.plan_scrub(survey.references.live, scrub.after, policy.scrub)
             sparse = {pack for pack in plan.repacked if _is_warm(volume.target, pack)}
             to_read, to_move = audit.files_in(volume.target, head, scrubbed, sparse)
         # the copy of a lost file may be back
@@ -173,7 +173,7 @@ class _Round:
         A copier locks its pack before the upload, and until it has added the rows.  So the locks are read last.
         """
         self._head()
-        sizes = retention.pack_sizes(audit.stored_packs(self._volume.target))
+        sizes = expiry.pack_sizes(audit.stored_packs(self._volume.target))
         uploads = self._volume.uploads()
         return {pack: size for pack, size in sizes.items() if upload_number(pack) not in uploads}
 
@@ -203,16 +203,16 @@ class _Round:
         now = now or catalogs[head.number].time
         ages = {number: now - each.time for number, each in catalogs.items()}
         log = _read_log(volume)
-        first = min(retention.first_needed(log, ages, volume.policy), head.base)
+        first = min(expiry.first_needed(log, ages, volume.policy), head.base)
         self._stored = audit.stored_packs(target)
         survey = audit.survey(target, first, head, self._stored)
         for error in list(survey.damage.values())[:_DAMAGE_NAMED_MAX]:
             remedy = "copy it back from a mirror; otherwise nothing is deleted from the archive until it has expired"
             self._problems.append(f"{error}: {remedy}")
-        if not retention.may_delete(volume.policy, survey.references):
+        if not expiry.may_delete(volume.policy, survey.references):
             return head, survey, CollectionPlan()
-        ripe = self._ripe_packs(retention.last_ripe_verdict(log, ages))
-        return head, survey, retention.plan_collection(catalogs, first, idle, survey.references, ripe)
+        ripe = self._ripe_packs(expiry.last_ripe_verdict(log, ages))
+        return head, survey, expiry.plan_collection(catalogs, first, idle, survey.references, ripe)
 
     def _ripe_packs(self, last_number: int) -> set[str]:
         """Return the packs in the lists up to a number.  Those of version 0.2.0 have no number, and do not count."""
@@ -245,7 +245,7 @@ class _Round:
             target.delete(name)
 
     def _result(self, plan: CollectionPlan, survey: CatalogSurvey, checks: CopyChecks) -> Collected:
-        sizes = retention.pack_sizes(self._stored)
+        sizes = expiry.pack_sizes(self._stored)
         return Collected(
             condemned=len(plan.condemned),
             deleted=len(plan.deleted),

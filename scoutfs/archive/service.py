@@ -25,12 +25,12 @@ from scoutfs.archive import catalog, collector, copier, index, marks, quotas, re
 from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
 from scoutfs.archive.copier import FILES_MAX
 from scoutfs.archive.decisions import RestWatch, has_waited
+from scoutfs.archive.expiry import round_interval
 from scoutfs.archive.lanes import SizeLanes
 from scoutfs.archive.lock_files import SERVICE
 from scoutfs.archive.marks import WorkQueue
 from scoutfs.archive.policy import DAY
 from scoutfs.archive.reconcile import reconcile
-from scoutfs.archive.retention import round_interval
 from scoutfs.archive.scanner import FileMarker, Scanner, readable_files, skipping_damage
 from scoutfs.archive.volume import ArchivedVolume, read_fsid, read_policy
 from scoutfs.archive.waiters import RECALLS_MAX, WaiterService

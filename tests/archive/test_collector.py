@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from scoutfs.api import ScoutfsError
-from scoutfs.archive import administration, collector, retention, rows
+from scoutfs.archive import administration, collector, expiry, rows
 from scoutfs.archive.targets import TargetError
 from tests.archive.memory_volume import MemoryVolume
 from tests.archive.model import DAY, RECORD, ArchiveModel
@@ -82,7 +82,7 @@ def test_a_pack_is_not_deleted_during_its_upload(model: ArchiveModel):
 
 
 def test_a_mostly_dead_pack_is_repacked(model: ArchiveModel, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(retention, "REPACK_GAIN", 0)
+    monkeypatch.setattr(expiry, "REPACK_GAIN", 0)
     kept = model.write("kept")
     model.release([kept, model.write("deleted", "sparse")])
     pack = model.recorded_pack(kept)

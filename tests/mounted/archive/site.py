@@ -23,7 +23,7 @@ CONSTANTS = {
     "scoutfs.archive.service.TICK": 0.2,
     "scoutfs.archive.packs.OBJECT_SIZE": 10 * MIB,
     "scoutfs.archive.copier.PACK_SIZE": 16 * MIB,
-    "scoutfs.archive.retention.REPACK_GAIN": 0,
+    "scoutfs.archive.expiry.REPACK_GAIN": 0,
 }
 
 

@@ -57,7 +57,7 @@ def scan_basis(site: Site) -> object:
 @pytest.mark.slow
 def test_a_long_upload_delays_no_other_copy_and_survives_collections(cluster: Cluster, proxy: Proxy):
     site = site_on_s3(cluster, proxy, "copy-after=1s", "keep-deleted=0")
-    cluster.constants["scoutfs.archive.retention.GRACE"] = 0
+    cluster.constants["scoutfs.archive.expiry.GRACE"] = 0
     site.serve()
     with held(proxy, "PUT", ".tar.0000001") as reached:
         large, data = site.file("large", 21 * MIB)
