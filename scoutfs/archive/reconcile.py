@@ -49,10 +49,9 @@ def repair_effect(row: CatalogRow, record: CopyRecord, file: Description | None,
     """Return what has become of the file that had this row and its current record.  Pure."""
     if file is None or not file.inode.nlink or not file.inode.is_regular:
         return RepairEffect.FILE_LOST
-    # The number of a lost inode can be used again.  An inode that was rebuilt has no crtime, but may have its name.
+    # The number of a lost inode can be used again.  An inode that was rebuilt has a new crtime, but may have its name.
     names = {(parent, to_bytes(name)) for parent, name in row.names}
-    is_rebuilt = not file.inode.crtime or file.inode.crtime < row.crtime
-    if file.inode.crtime != row.crtime and not is_rebuilt and names.isdisjoint(file.names):
+    if file.inode.crtime != row.crtime and names.isdisjoint(file.names) and not marks.own_record(file, policy):
         return RepairEffect.FILE_LOST
     own = marks.current_record(file, policy)
     if own == record:
