@@ -60,6 +60,8 @@ def change(volume: ArchivedVolume, settings: Sequence[str], *, force: bool = Fal
         policy = volume.policy.changed(settings)
         if (policy.target, policy.endpoint_url) == (volume.policy.target, volume.policy.endpoint_url):
             volume.set_policy(policy)
+            with suppress(TargetError):  # for a restore or a repair; otherwise the next object has the settings
+                catalog.append(volume, ())
             return
     with volume.locked(PACKS), volume.locked(RECORDS):
         policy = volume.policy.changed(settings)
@@ -83,8 +85,7 @@ def adopt(volume: ArchivedVolume, *, force: bool = False) -> None:
             if not force:
                 consequence = f"with --force, nothing is deleted from the archive until you run {END_HOLD}"
                 raise ScoutfsError(f"{doubt}; {consequence}", errno.EBUSY)
-            hold = "the archive may have files that this volume lacked when it was adopted: undelete those you need"
-            volume.set_policy(volume.policy._replace(hold=volume.policy.hold or hold))
+            volume.set_policy(_policy_after_forced_adoption(volume, last))
         index.prune(volume.target, 1, last)
         volume.set_note("restore")
         volume.set_note("head", **CatalogHead(last, 0, secrets.token_hex(8))._asdict())
@@ -97,9 +98,19 @@ def end_hold(volume: ArchivedVolume) -> None:
     """Let the collector delete again.  The files that the volume lacks count as deleted by their users from now on."""
     reconcile(volume)
     with volume.locked(PACKS), volume.locked(RECORDS):
+        catalog.owned_head(volume)
         if volume.policy.hold:
             volume.set_note("rounds")  # keep-deleted begins anew
             volume.set_policy(volume.policy._replace(hold=""))
+            catalog.append(volume, ())
+
+
+def _policy_after_forced_adoption(volume: ArchivedVolume, last: int) -> Policy:
+    policy = volume.policy
+    with suppress(DamagedCatalog):  # a snapshot has the settings of its time
+        policy = policy.as_careful_as(Policy.parse(catalog.read(volume.target, last)[0].policy))
+    loss = "the archive may have files, or newer versions, that this volume lacked when it was adopted"
+    return policy.held(f"{loss}: look at them with scoutfs archive undelete --at catalog:{last} --to DIR/old DIR")
 
 
 def _doubt_of_adoption(volume: ArchivedVolume, head: CatalogHead, last: int) -> str:

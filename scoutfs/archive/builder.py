@@ -12,7 +12,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from scoutfs.api import Description, ScoutfsError
-from scoutfs.archive import marks, new_inodes
+from scoutfs.archive import conflicts, marks, new_inodes
 from scoutfs.archive.history import CatalogFile, CatalogTree, InodeId, Names, TreeEntry
 from scoutfs.archive.packs import CopyRecord
 from scoutfs.archive.rows import CatalogRow
@@ -244,9 +244,17 @@ class TreeRestorer:
                 raise ScoutfsError(OTHER_CONTENTS, errno.EEXIST)
             if is_offline and record and (missing := self._packs.problem(record)):
                 self._failed(self._names(name), missing)
+            if record is None and _has_version(found, row) and not marks.conflict(found):
+                self._take_over(found, row)
         # Only root can set a crtime, so no user can slip a file in to which further names would then be given.
         if is_same and found.inode.crtime == row.crtime:
             self._remember(file, found.inode.ino)
+
+    def _take_over(self, found: Description, row: CatalogRow) -> None:
+        """Give its record to an online file that looks like the archived version, but may have rotted."""
+        if found.inode.uid != row.uid or row.copy is None:
+            raise ScoutfsError(OTHER_CONTENTS, errno.EEXIST)  # no user may get the copy of another one's file
+        conflicts.attach(self._volume, found.inode, row.copy)
 
     def _is_skipped(self, file: CatalogFile) -> bool:
         """Return True for a file that had no current copy on purpose."""
@@ -262,7 +270,9 @@ class TreeRestorer:
             raise ScoutfsError("not restored: its record needs a newer version of scoutfs", errno.EBADMSG)
         if record is None or record.archive != self._volume.policy.archive:
             return None
-        return row if row.is_current else row._replace(size=record.size, mtime=record.mtime)
+        if row.is_current:
+            return row
+        return row._replace(size=record.size, mtime=record.mtime)
 
     def _missing_copy(self, row: CatalogRow) -> str:
         record = row.copy if row.has_contents else None
@@ -302,6 +312,8 @@ def _has_version(file: Description, row: CatalogRow) -> bool:
 
 
 def _loss(row: CatalogRow) -> str:
+    if row.in_conflict:
+        return "it was in conflict with its copy, and is restored from that copy"
     if row.lacks_names:
         return "it had more hard links than were archived"
     return "only 1 MiB of its user attributes was archived" if row.lacks_xattrs else ""

@@ -32,6 +32,7 @@ READS_ONLY = (
 )
 NOT_COMPLETE = "the full catalog is not complete yet: is scoutfs-archive running?"
 NOT_RECONCILED = "the volume was repaired, and has not been compared with the archive: run scoutfs archive verify DIR"
+_OTHER_WRITER = "another volume, a copy of this one, or this one before a repair or a rollback,"
 
 Tenure = tuple[str, ...]
 """Archive, target and adoption under which a piece of work has begun."""
@@ -84,12 +85,11 @@ def owned_head(volume: ArchivedVolume) -> CatalogHead:
     if head.token and last == head.number + 1 and read(target, last)[0].token == head.token:
         head = head._replace(number=last, token="")
     if last > head.number:
-        raise TargetError(
-            f"another volume, or a copy of this one, writes to {target.url}, so {READS_ONLY}", errno.EROFS
-        )
+        raise TargetError(f"{_OTHER_WRITER} has written to {target.url}, so {READS_ONLY}", errno.EROFS)
     if last < head.number:
         text = f"{target.url} has lost {rows.object_name(head.number)}, and perhaps more"
-        raise TargetError(f"{text}: run scoutfs archive adopt DIR, then scoutfs archive collect DIR", errno.EROFS)
+        remedy = "copy it back from a mirror; only if none has it, run scoutfs archive adopt DIR"
+        raise TargetError(f"{text}: {remedy}, then scoutfs archive collect DIR", errno.EROFS)
     return head
 
 

@@ -212,7 +212,10 @@ class _Round:
         if not expiry.may_delete(volume.policy, survey.references):
             return head, survey, CollectionPlan()
         ripe = self._ripe_packs(expiry.last_ripe_verdict(log, ages))
-        return head, survey, expiry.plan_collection(catalogs, first, idle, survey.references, ripe)
+        plan = expiry.plan_collection(catalogs, first, idle, survey.references, ripe)
+        if not expiry.may_condemn(log, ages, volume.policy):
+            plan = plan._replace(condemned=frozenset(), deleted=frozenset())
+        return head, survey, plan
 
     def _ripe_packs(self, last_number: int) -> set[str]:
         """Return the packs in the lists up to a number.  Those of version 0.2.0 have no number, and do not count."""

@@ -23,6 +23,7 @@ from scoutfs.archive.volume import ArchivedVolume
 from scoutfs.host.quoting import shown
 
 DIFFERS = "it has different contents than its copy, although no program has changed it"
+UNCOMPARED = "it got its record back from the catalog, and needs scoutfs archive verify PATH"
 RESOLVE = "both are kept until you run scoutfs archive resolve --take copy PATH, or the same with --take volume"
 
 _log = logging.getLogger(__name__)
@@ -68,7 +69,11 @@ def mark_finding(volume: ArchivedVolume, file: Description, finding: BadCopy | D
     now = volume.describe(file.inode.ino)
     if now is None or not is_valid(file, now):
         raise FileChanged from finding
-    changes = marks.in_conflict(finding.reason) if isinstance(finding, DataConflict) else marks.failed(now, finding)
+    if isinstance(finding, BadCopy):
+        changes = marks.failed(now, finding)
+    else:
+        # the first finding stays, since it tells whether the file was changed afterwards
+        changes = {} if marks.is_changed_in_conflict(now) else marks.in_conflict(now, finding.reason)
     marker = FileMarker(volume)
     if not marker.mark(now, changes):
         return
@@ -101,16 +106,17 @@ def _compare(
     try:
         with reader.open(record) as copy:
             has_good_list = copy.verify()
-            if not (is_online and _has_checksums(online, record)) and _differs(volume, file, online, copy):
+            if not (is_online and has_checksums(online, record)) and _differs(volume, file, online, copy):
                 raise DataConflict
     except ColdObject as error:
-        if is_online and not _has_checksums(online, record):
+        if is_online and not has_checksums(online, record):
             raise DataConflict from error
         raise
     return has_good_list
 
 
-def _has_checksums(online: OnlineContents, record: CopyRecord) -> bool:
+def has_checksums(online: OnlineContents, record: CopyRecord) -> bool:
+    """Return True if an online file has the checksums of a record.  This needs no request to the target."""
     digest = hashlib.sha256()
     for _, line in checksummed(online, online.segments()):
         digest.update(line)

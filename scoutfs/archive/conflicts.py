@@ -1,4 +1,4 @@
-"""End of a conflict between a file and its copy, by the choice of the administrator.
+"""Records and contents for files that may disagree with their copies, above all by the choice of the administrator.
 
 The mark of the conflict goes last, so an interrupted choice can be repeated.
 """
@@ -8,17 +8,18 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import closing
 from functools import partial
 
-from scoutfs.api import Description, ScoutfsError
+from scoutfs.api import Description, Inode, ScoutfsError
 from scoutfs.archive import catalog, copier, decisions, marks, packs, recall
-from scoutfs.archive.comparison import data_in_holes
-from scoutfs.archive.contents import FileChanged, PackReader
+from scoutfs.archive.comparison import UNCOMPARED, data_in_holes, has_checksums
+from scoutfs.archive.contents import FileChanged, OnlineContents, PackReader, StoredCopy
 from scoutfs.archive.copier import Outcome
 from scoutfs.archive.lock_files import RECORDS
 from scoutfs.archive.marks import ArchiveState
 from scoutfs.archive.packs import CopyRecord
-from scoutfs.archive.releaser import outcome_of
+from scoutfs.archive.releaser import outcome_of, verify
 from scoutfs.archive.scanner import FileMarker
 from scoutfs.archive.volume import ArchivedVolume
 
@@ -33,6 +34,26 @@ def resolve(volume: ArchivedVolume, inos: Iterable[int], take: str, named: Colle
     reader = PackReader(volume)
     for ino in inos:
         yield outcome_of(ino, partial(_resolve, volume, reader, ino, take, ino in named))
+
+
+def attach(volume: ArchivedVolume, inode: Inode, record: CopyRecord) -> None:
+    """Give an online file the record of a copy that should have its contents.
+
+    The file is in conflict until a comparison has shown that.  Raises DataConflict if it stays so, and ScoutfsError.
+    """
+    file = volume.describe(inode.ino, lasting=True)
+    if file is None or (file.inode.size, file.inode.mtime) != (inode.size, inode.mtime):
+        raise FileChanged
+    with closing(OnlineContents(volume, file.inode)) as online:
+        is_same = has_checksums(online, record)
+    changes: dict[bytes, bytes | None] = {marks.RECORD: record.bound(volume.fsid, file.inode).build()}
+    if not is_same:
+        changes |= marks.in_conflict(file, UNCOMPARED)
+    with volume.locked(RECORDS):
+        FileMarker(volume).mark(_unchanged(volume, file), changes)
+    for _, error in verify(volume, [] if is_same else [inode.ino]):
+        if error:
+            raise error
 
 
 def _resolve(volume: ArchivedVolume, reader: PackReader, ino: int, take: str, is_named: bool) -> None:
@@ -74,27 +95,35 @@ def _take_volume(volume: ArchivedVolume, reader: PackReader, file: Description) 
 
 def _take_copy(volume: ArchivedVolume, reader: PackReader, file: Description, record: CopyRecord) -> None:
     """Discard the online data, once all of the copy has been read.  The file is offline afterwards, or partly so."""
+    if marks.is_changed_in_conflict(file):
+        text = "a program has changed it since the conflict was found, and that work has no copy"
+        remedy = "keep it with --take volume; for the old contents, then see scoutfs archive undelete --list PATH"
+        raise ScoutfsError(f"{text}: {remedy}", errno.EBUSY)
     ino = file.inode.ino
     with reader.open(record) as copy:
         copy.verify()
         with volume.locked(RECORDS):
             file = _unchanged(volume, file)
-            if marks.current_record(file, volume.policy):
-                volume.release(ino, 0, packs.whole_blocks(file.inode.size), file.inode.data_version)
-            else:
-                file = _recreate(volume, file, record)
+            if not marks.current_record(file, volume.policy):
+                file = _recreate(volume, file, record, copy)
+            volume.release(ino, 0, packs.whole_blocks(file.inode.size), file.inode.data_version)
         for start, end in packs.pieces(data_in_holes(volume, ino, copy)):
             volume.stage(ino, start, copy.read(start, min(end, file.inode.size)), file.inode.data_version)
     with volume.locked(RECORDS):
         _mark(volume, _unchanged(volume, file), {marks.CONFLICT: None, marks.FAILURE: None})
 
 
-def _recreate(volume: ArchivedVolume, file: Description, record: CopyRecord) -> Description:
-    """Turn a file that has another version than its copy into a hole of the copy's size, and bind the record to it."""
+def _recreate(volume: ArchivedVolume, file: Description, record: CopyRecord, copy: StoredCopy) -> Description:
+    """Give a file that has another version than its copy the copy's layout, and bind the record to it.
+
+    Its blocks are only preallocated, which the release turns into offline ones.
+    """
     ino = file.inode.ino
     try:
         with open(volume.open(ino, os.O_WRONLY), "wb") as opened:
             opened.truncate(0)
+            for start, end in copy.segments():
+                os.posix_fallocate(opened.fileno(), start, end - start)
             opened.truncate(record.size)
             os.utime(opened.fileno(), ns=(file.inode.atime, record.mtime))
     except OSError as error:
@@ -103,7 +132,7 @@ def _recreate(volume: ArchivedVolume, file: Description, record: CopyRecord) -> 
     if empty is None or empty.inode.size != record.size or empty.inode.online_blocks:
         raise FileChanged
     bound = record.bound(volume.fsid, empty.inode).build()
-    _mark(volume, empty, {marks.RECORD: bound})
+    _mark(volume, empty, {marks.RECORD: bound} | marks.in_conflict(empty, marks.conflict(file)))
     return empty._replace(xattrs=empty.xattrs | {marks.RECORD: bound})
 
 

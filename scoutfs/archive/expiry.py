@@ -90,6 +90,14 @@ def first_needed(log: RoundLog, target_ages: Mapping[int, float], policy: Policy
     return min([*target_ages, *(each.base for each in log.rounds)])
 
 
+def may_condemn(log: RoundLog, target_ages: Mapping[int, float], policy: Policy) -> bool:
+    """Return False during the first `keep-deleted` after an adoption or a hold.
+
+    The catalog may have lost its last objects before that, with the only references to some packs.
+    """
+    return log.newest_older_than(policy.keep_deleted, target_ages) is not None
+
+
 def last_ripe_verdict(log: RoundLog, target_ages: Mapping[int, float]) -> int:
     """Return the greatest number of a list of condemned packs whose time of grace is over, 0 for none."""
     found = log.newest_older_than(GRACE, target_ages)

@@ -99,12 +99,21 @@ def _is_extended(file: Description, record: CopyRecord) -> bool:
 
 def conflict(file: Description) -> str:
     """Return how a file disagrees with its copy, empty if nothing of the kind is known."""
-    return file.xattrs.get(CONFLICT, b"").decode(errors="replace")
+    _, _, reason = file.xattrs.get(CONFLICT, b"").partition(b" ")
+    if reason and is_changed_in_conflict(file):
+        return "it was in conflict with its copy, and a program has changed it since"
+    return reason.decode(errors="replace")
 
 
-def in_conflict(reason: object) -> dict[bytes, bytes | None]:
+def is_changed_in_conflict(file: Description) -> bool:
+    """Return True if a file has data that a program has written after its conflict was found."""
+    version, _, reason = file.xattrs.get(CONFLICT, b"").partition(b" ")
+    return bool(reason and file.inode.online_blocks) and version != b"%d" % file.inode.data_version
+
+
+def in_conflict(file: Description, reason: str) -> dict[bytes, bytes | None]:
     """Return the attribute that records a conflict."""
-    return {CONFLICT: str(reason).encode(errors="replace")[:500]}
+    return {CONFLICT: f"{file.inode.data_version} {reason}".encode(errors="replace")[:500]}
 
 
 def failure(file: Description) -> str:

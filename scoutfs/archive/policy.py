@@ -13,6 +13,8 @@ from scoutfs.api import ScoutfsError
 XATTR = b"scoutfs.hide.archive.policy"
 DAY = 86400
 END_HOLD = "scoutfs archive collect --end-hold DIR"
+_AND = "; and because "
+_REASONS_MAX = 8
 
 DURATION = MappingProxyType({"s": 1, "m": 60, "h": 3600, "d": DAY})
 _LONG_DURATION = MappingProxyType({"s": 1, "h": 3600, "d": DAY})
@@ -74,6 +76,15 @@ class Policy(NamedTuple):
     def belongs_to(self, fsid: str) -> bool:
         """Return False if the policy was copied from another volume than `fsid`."""
         return self.fsid in ("", fsid)
+
+    def held(self, reason: str) -> Policy:
+        """Return the policy with a further reason for a hold, if that is not empty; only the last few are kept."""
+        reasons = dict.fromkeys(filter(None, [*self.hold.split(_AND), *reason.split(_AND)]))
+        return self._replace(hold=_AND.join(list(reasons)[-_REASONS_MAX:]))
+
+    def as_careful_as(self, other: Policy) -> Policy:
+        """Return the policy so changed that it deletes nothing that `other` would keep."""
+        return self._replace(keep_deleted=max(self.keep_deleted, other.keep_deleted)).held(other.hold)
 
     def settings(self) -> dict[str, str]:
         """Return the settings as `changed` takes them."""

@@ -9,12 +9,12 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from enum import Enum, auto
 
 from scoutfs.api import Description, ScoutfsError
 from scoutfs.archive import catalog, marks, releaser
 from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
+from scoutfs.archive.comparison import UNCOMPARED
 from scoutfs.archive.inode_set import InodeSet
 from scoutfs.archive.lock_files import PACKS, RECORDS, ROOT_INO
 from scoutfs.archive.marks import WorkQueue
@@ -24,19 +24,18 @@ from scoutfs.archive.rows import CatalogRow, DamagedCatalog, to_bytes
 from scoutfs.archive.scanner import FileMarker, Scanner
 from scoutfs.archive.volume import ArchivedVolume
 
-UNCOMPARED = "a repair has lost its record, and it has not been compared with its copy yet"
 OLDER = "a repair has left it with an older version than its copy, or with none"
 
 _log = logging.getLogger(__name__)
 
 
 class RepairEffect(Enum):
-    """Effect of a repair on a file of which the catalog has a current copy.
+    """Effect of a repair on a file of which the catalog has a copy.
 
     NONE: the file has the record, or a user has changed it since
     RECORD_LOST: it has the version of the copy, but not its record
     ROLLED_BACK: it has an earlier version, or a made-up one
-    FILE_LOST: it is gone, or is offline with the record of an earlier version, which it still needs
+    FILE_LOST: it is gone
     """
 
     NONE = auto()
@@ -46,7 +45,7 @@ class RepairEffect(Enum):
 
 
 def repair_effect(row: CatalogRow, record: CopyRecord, file: Description | None, policy: Policy) -> RepairEffect:
-    """Return what has become of the file that had this row and its current record.  Pure."""
+    """Return what has become of the file that had this row and its record.  Pure."""
     if file is None or not file.inode.nlink or not file.inode.is_regular:
         return RepairEffect.FILE_LOST
     # The number of a lost inode can be used again.  An inode that was rebuilt has a new crtime, but may have its name.
@@ -54,14 +53,15 @@ def repair_effect(row: CatalogRow, record: CopyRecord, file: Description | None,
     if file.inode.crtime != row.crtime and names.isdisjoint(file.names) and not marks.own_record(file, policy):
         return RepairEffect.FILE_LOST
     own = marks.current_record(file, policy)
-    if own == record:
+    if marks.own_record(file, policy) == record and marks.conflict(file):
+        return RepairEffect.NONE
+    if own == record and not row.in_conflict:
         return RepairEffect.NONE
     if marks.current_record(file._replace(xattrs=file.xattrs | {marks.RECORD: record.build()}), policy):
         return RepairEffect.RECORD_LOST
+    is_newer = file.inode.data_version > record.version and file.inode.crtime == row.crtime
     is_readable = own is not None or not file.inode.offline_blocks
-    if file.inode.data_version > record.version and is_readable and file.inode.crtime == row.crtime:
-        return RepairEffect.NONE
-    return RepairEffect.FILE_LOST if own and file.inode.offline_blocks else RepairEffect.ROLLED_BACK
+    return RepairEffect.NONE if is_newer and is_readable and not row.in_conflict else RepairEffect.ROLLED_BACK
 
 
 def reconcile(volume: ArchivedVolume) -> None:
@@ -71,16 +71,18 @@ def reconcile(volume: ArchivedVolume) -> None:
     with volume.locked(PACKS):
         if not catalog.is_repaired(volume):
             return
-        hold = _Comparison(volume).run()
+        comparison = _Comparison(volume)
+        hold = comparison.run()
         volume.set_note("scan")
         Scanner(volume).run()  # the repair may have lost marks, or changed the states of files
         conflicts = (ino for _, ino in volume.indexed(WorkQueue.CONFLICT))
         for _ in releaser.verify(volume, conflicts):
             pass
         with volume.locked(RECORDS):
-            if hold and not volume.policy.hold:
+            if hold:
                 _log.warning("%s: %s", volume.name, hold)
-                volume.set_policy(volume.policy._replace(hold=hold))
+            # the repair may have brought back earlier settings too
+            volume.set_policy(volume.policy.as_careful_as(comparison.policy).held(hold))
             head = CatalogHead(**volume.note("head"))
             volume.set_note("head", **head._replace(base=0)._asdict())  # demands a full catalog
             volume.set_hidden(ROOT_INO, {marks.REPAIRED: None})
@@ -90,12 +92,18 @@ def reconcile(volume: ArchivedVolume) -> None:
 
 
 class _Comparison:
-    """One pass over the last row of each inode."""
+    """One pass over the last row of each inode.
+
+    policy: the settings in the last complete catalog
+    """
 
     def __init__(self, volume: ArchivedVolume) -> None:
+        self.policy = volume.policy
         self._volume = volume
-        self._damage: DamagedCatalog | None = None
-        self._time = 0.0
+        self._doubt = ""
+        """Reason why the catalog cannot show all that is missing."""
+        self._last = 0
+        """Last object with a full catalog."""
 
     def run(self) -> str:
         """Give files their records back; return the reason for a hold, empty if nothing is missing."""
@@ -107,13 +115,13 @@ class _Comparison:
             if missing:
                 lost += len(missing)
                 example = missing[0].names[0][1]
-        if not lost and self._damage is None:
+        if self._doubt:
+            loss = f"a repair may have lost archived files, and {self._doubt}"
+        elif lost:
+            loss = f"a repair has lost {lost} archived files, such as {example[:80]!a}"
+        else:
             return ""
-        at = datetime.fromtimestamp(self._time, UTC).isoformat()
-        loss = f"a repair has lost {lost} archived files or versions, such as {example[:80]!a}"
-        if self._damage:
-            loss = f"a repair may have lost archived files, and {self._damage}"
-        return f"{loss}: bring them back with scoutfs archive undelete --at {at} DIR"
+        return f"{loss}: bring them back with scoutfs archive undelete --at catalog:{self._last} DIR"
 
     def _mend(self, found: list[CatalogRow]) -> list[CatalogRow]:
         """Return the rows whose files are lost."""
@@ -123,20 +131,14 @@ class _Comparison:
                 raise file
             if (record := row.copy) is None:
                 continue
-            # no user can lower a version, so such a file was in conflict after an earlier repair
-            if row.is_current or (file and file.inode.data_version < record.version):
-                effect = repair_effect(row, record, file, volume.policy)
-            else:  # a user had changed the file, and this is the last version that has a copy
-                effect = RepairEffect.NONE if file else RepairEffect.FILE_LOST
+            effect = repair_effect(row, record, file, volume.policy)
             if effect is RepairEffect.FILE_LOST or file is None:
                 missing.append(row)
             elif effect is not RepairEffect.NONE:
-                changes: dict[bytes, bytes | None] = {marks.RECORD: record.build(), marks.FAILURE: None}
-                if effect is RepairEffect.ROLLED_BACK:
-                    changes |= marks.in_conflict(OLDER)
-                else:
-                    changes |= marks.in_conflict(UNCOMPARED)
-                marker.mark(file, changes)
+                reason = OLDER if effect is RepairEffect.ROLLED_BACK else UNCOMPARED
+                # an earlier finding stays, since it tells whether the file was changed afterwards
+                changes = {} if marks.conflict(file) else marks.in_conflict(file, reason)
+                marker.mark(file, changes | {marks.RECORD: record.build(), marks.FAILURE: None})
         return missing
 
     def _last_rows(self) -> Iterator[list[CatalogRow]]:
@@ -153,11 +155,14 @@ class _Comparison:
                 header, rows = catalog.read(volume.target, number)
                 newest = [row for row in rows if row.ino not in seen[header.volume]]
             except DamagedCatalog as error:
-                self._damage = error
+                self._doubt = str(error)
                 continue
-            if not base:
+            if header.base and not base:
                 base = header.base
-                self._time = header.time or stored[number].time + 1
+                self._last = number
+                self.policy = Policy.parse(header.policy)
+                if header.volume != own_name and self.policy.fsid != volume.fsid:
+                    self._doubt = "the catalog is that of another volume, as before an adoption"
             seen[header.volume].update(row.ino for row in newest)
             yield [
                 row

@@ -53,6 +53,7 @@ class CatalogRow(NamedTuple):
     names: [directory, name] of each link
     xattrs: values in base64
     is_current: the `record` is that of the present contents
+    in_conflict: the file disagrees with the copy of its `record`, so its `size` may be wrong too
     """
 
     ino: int = 0
@@ -74,6 +75,7 @@ class CatalogRow(NamedTuple):
     record: str = ""
     is_current: bool = False
     lacks_names: bool = False
+    in_conflict: bool = False
 
     @classmethod
     def of(cls, file: Description, policy: Policy) -> CatalogRow:
@@ -83,10 +85,7 @@ class CatalogRow(NamedTuple):
         own = marks.own_record(file, policy)
         if CopyRecord.parse(record) and not own:
             record = b""  # it has come with a duplicate, and a restore would return the bytes of another file
-        if own and marks.conflict(file) and not inode.size:
-            inode = inode._replace(size=own.size)  # a repair has emptied it, and a restore must return the copy
-        # after a repair has lowered its version, writes can give a file that of its copy again
-        is_rewritten = own is not None and bool(marks.conflict(file)) and inode.data_seq != own.data_seq
+        in_conflict = own is not None and bool(marks.conflict(file))
         kept = (name for name in file.xattrs if name == marks.RULE or not marks.is_own(name))
         return cls(
             **{name: getattr(inode, name) for name in cls._fields if name != "rdev" and hasattr(inode, name)},
@@ -98,7 +97,8 @@ class CatalogRow(NamedTuple):
             xattrs={to_text(name): b64encode(file.xattrs[name]).decode() for name in kept},
             lacks_xattrs=file.lacks_xattrs,
             record=to_text(record),
-            is_current=marks.current_record(file, policy) is not None and not is_rewritten,
+            is_current=marks.current_record(file, policy) is not None and not marks.is_changed_in_conflict(file),
+            in_conflict=in_conflict,
         )
 
     @property
@@ -108,8 +108,8 @@ class CatalogRow(NamedTuple):
 
     @property
     def has_contents(self) -> bool:
-        """True for a regular file that is not empty, and so needs a copy."""
-        return stat.S_ISREG(self.mode) and self.size > 0
+        """True for a regular file that is not empty, or should not be, and so needs a copy."""
+        return stat.S_ISREG(self.mode) and (self.size > 0 or self.in_conflict)
 
     def attributes(self) -> dict[bytes, bytes]:
         """Return the decoded `xattrs`."""

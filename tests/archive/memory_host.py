@@ -158,7 +158,7 @@ class MemoryOs:
         volume, ino = self._open[fd]
 
         def truncate(size: int) -> None:
-            assert not (size and volume.inode(ino).size), "a partial truncation is not simulated"
+            assert not (size and volume.nodes[ino].blocks), "a partial truncation is not simulated"
             volume.host.step("truncate")
             volume.write(ino, bytes(size))
 
@@ -166,6 +166,13 @@ class MemoryOs:
             yield SimpleNamespace(fileno=lambda: fd, truncate=truncate)
         finally:
             self.close(fd)
+
+    def posix_fallocate(self, fd: int, offset: int, length: int) -> None:
+        """Extend a file that has no blocks; preallocated ones count as a hole here."""
+        volume, ino = self._open[fd]
+        assert not volume.nodes[ino].blocks, "preallocation beside data is not simulated"
+        volume.host.step("fallocate")
+        volume.write(ino, bytes(max(offset + length, volume.inode(ino).size)))
 
     def geteuid(self) -> int:
         return 0

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
-from scoutfs.archive import conflicts, copier, releaser
+from scoutfs.archive import administration, collector, conflicts, copier, releaser, rows
 from scoutfs.archive.catalog import CatalogKeeper
 from scoutfs.archive.comparison import DataConflict
 from scoutfs.archive.contents import BadCopy
+from scoutfs.archive.lock_files import ROOT_INO
+from scoutfs.archive.marks import REPAIRED
+from scoutfs.archive.policy import DAY
 from scoutfs.archive.reconcile import reconcile
 from scoutfs.archive.targets import TargetError
 from tests.archive.memory_volume import MemoryVolume
@@ -67,6 +72,14 @@ def test_the_administrator_takes_either_side(model: ArchiveModel, take: str):
     assert model.state(ino) == ("offline" if take == "copy" else "copied")
 
 
+def test_the_copy_does_not_replace_what_a_user_has_written_since(model: ArchiveModel):
+    ino = rotten(model)
+    model.write("a")
+    ((_, error),) = conflicts.resolve(model.volume, [ino], "copy", named=[ino])
+    assert "--take volume" in str(error)
+    model.check()
+
+
 def test_a_damaged_copy_is_not_taken(model: ArchiveModel):
     ino = rotten(model)
     model.damage_pack(ino, "data")
@@ -76,6 +89,11 @@ def test_a_damaged_copy_is_not_taken(model: ArchiveModel):
 
 
 # -- repairs -----------------------------------------------------------------------------------------------------------
+
+
+def mark_repaired(volume: MemoryVolume) -> None:
+    volume.set_hidden(ROOT_INO, {REPAIRED: b"1"})
+    volume.commit()
 
 
 def test_nothing_is_written_between_a_repair_and_the_comparison(model: ArchiveModel):
@@ -108,11 +126,12 @@ def test_a_file_that_has_lost_data_is_in_conflict(model: ArchiveModel, loss: str
     model.check()
 
 
-def test_a_conflict_outlasts_a_second_repair(model: ArchiveModel):
+@pytest.mark.parametrize("second_loss", ["write", "record"])
+def test_a_conflict_outlasts_a_second_repair(model: ArchiveModel, second_loss: str):
     model.add_copied("a")
     ino = model.add_copied("a")
-    for _ in range(2):
-        model.repair(ino, "write")
+    for loss in ("write", second_loss):
+        model.repair(ino, loss)
         reconcile(model.volume)
         assert model.state(ino) == "conflict"
 
@@ -141,3 +160,63 @@ def test_a_lost_file_puts_the_archive_on_hold(model: ArchiveModel):
     assert "has lost 1 archived files" in model.volume.policy.hold
     model.undelete("a")
     assert model.recorded_pack(model.ino("a")) == pack
+
+
+def test_a_conflict_outlasts_writes_and_the_loss_of_its_mark(model: ArchiveModel):
+    ino = rotten(model)
+    pack = model.recorded_pack(ino)
+    model.write("a")
+    model.catalog()
+    model.repair(ino, "record")
+    reconcile(model.volume)
+    assert (model.state(ino), model.recorded_pack(ino)) == ("conflict", pack)
+
+
+def test_an_offline_file_that_is_rolled_back_is_in_conflict(model: ArchiveModel):
+    ino = model.add_released("a")
+    earlier = model.volume.nodes[ino]
+    model.add_released("a")
+    pack = model.recorded_pack(ino)
+    model.volume.nodes[ino] = earlier
+    mark_repaired(model.volume)
+    reconcile(model.volume)
+    assert (model.state(ino), model.recorded_pack(ino)) == ("conflict", pack)
+
+
+def test_each_repair_during_a_hold_names_its_own_catalog(model: ArchiveModel):
+    inos = [model.add_released(name) for name in "ab"]
+    for ino in inos:
+        model.repair(ino, "inode")
+        reconcile(model.volume)
+    assert len(set(re.findall(r"--at catalog:[0-9]+", model.volume.policy.hold))) == 2
+
+
+def test_a_repair_before_the_adoption_puts_the_archive_on_hold(model: ArchiveModel):
+    model.add_released("a")
+    model.restore_to(new := MemoryVolume(model.host))
+    del new.nodes[new.paths()["a"]]
+    mark_repaired(new)
+    administration.adopt(new)
+    assert "--at catalog:" in new.policy.hold
+
+
+def test_a_repair_does_not_shorten_keep_deleted(model: ArchiveModel):
+    volume, earlier = model.volume, model.volume.policy
+    administration.change(volume, ["keep-deleted=3650d"])
+    volume.set_policy(earlier)
+    mark_repaired(volume)
+    reconcile(volume)
+    assert volume.policy.settings()["keep-deleted"] == "3650d"
+
+
+def test_a_pack_that_only_a_lost_last_object_has_named_stays_for_keep_deleted(model: ArchiveModel):
+    volume = model.volume
+    ino = model.add_copied("a")
+    pack = model.recorded_pack(ino)
+    model.delete("a")
+    del model.store.data[rows.object_name(volume.note("head")["number"])]
+    administration.adopt(volume)
+    for days in (0, 2, 27):
+        model.let_pass(days * DAY)
+        collector.collect(volume)
+    assert pack in model.store.data

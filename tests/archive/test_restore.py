@@ -254,6 +254,13 @@ def test_a_restore_resumes_with_the_catalog_that_it_began_with(catalog: WrittenC
         volume.restore()
 
 
+@pytest.fixture
+def without_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave out the comparison of existing files with their copies, which is tested on a mount."""
+    monkeypatch.setattr("scoutfs.archive.builder.TreeRestorer._take_over", lambda *arguments: None)
+
+
+@pytest.mark.usefixtures("without_comparison")
 def test_merge_replaces_nothing_and_names_the_copies_it_leaves_out(catalog: WrittenCatalog, volume: DirectoryVolume):
     names = "same", "older", "missing"
     files = (copied(ino, 2, name, 4) for ino, name in enumerate(names, 3))
@@ -285,6 +292,7 @@ def test_merge_leaves_an_archive_with_its_owner(catalog: WrittenCatalog, volume:
     assert volume.note("head")["volume"] == "owner"
 
 
+@pytest.mark.usefixtures("without_comparison")
 def test_merge_gives_no_name_to_a_file_that_a_user_has_made(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(copied(2, 1, "a", 4)._replace(names=[[1, "a"], [1, "b"]]))
     (volume.root / "a").write_bytes(b"fake")

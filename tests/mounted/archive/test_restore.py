@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs.api import MountedVolume
+from scoutfs.archive import marks
 from tests.mounted.archive.servers import conda_program
 from tests.mounted.archive.site import MIB, Site, inode_of, read, tree_of
 from tests.mounted.cluster import Cluster, wait_until
@@ -130,6 +132,7 @@ def test_the_mirror_of_the_guide_restores_a_live_archive(clusters: Clusters, tmp
     (backup := tmp_path / "backup").mkdir()
     path, first = old.file("file", action="release")
     old.archive("collect", old.root)
+    run(first_pass)  # the commands may be repeated
     _, second = old.file("file", action="release")
     late = old.pack_of(path)
     run(first_pass)
@@ -143,6 +146,40 @@ def test_the_mirror_of_the_guide_restores_a_live_archive(clusters: Clusters, tmp
     new.archive("undelete", "--at", json.loads(listed[0])["at"], "--to", new.root / "old", new.root / "file")
     assert contents(new) == {"file": second, "old/file": first}
     assert len(listed) == 2
+
+
+def test_a_merge_compares_rescued_files_with_their_copies(clusters: Clusters):
+    old, new = Site(clusters("old")).init(), Site(clusters("new"))
+    files = dict(old.file(name, action="copy") for name in ("intact", "rotten", "foreign"))
+    for path, data in files.items():
+        (new.root / path.name).write_bytes(data[::-1] if path.name == "rotten" else data)
+        shutil.copystat(path, new.root / path.name)
+    os.chown(new.root / "foreign", 1234, 1234)
+    problems = new.refusal("restore", "--merge", new.root, old.target)
+    assert "rotten: it has different contents" in problems
+    assert [new.state(new.root / path.name) for path in files] == ["copied", "conflict", "new"]
+    (new.root / "foreign").unlink()
+    new.archive("restore", "--merge", new.root, old.target)
+    new.archive("adopt", new.root)
+    new.archive("resolve", "--take", "copy", new.root)
+    assert contents(new) == {path.name: data for path, data in files.items()}
+
+
+def test_the_copy_replaces_another_version_as_offline_data(cluster: Cluster):
+    site = Site(cluster).init()
+    (path := site.root / "file").touch()
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), os.urandom(5000), 3 * MIB)
+        file.truncate(5 * MIB + 1)
+    data = path.read_bytes()
+    site.archive("copy", path)
+    path.write_bytes(b"as a repair may leave it")
+    with MountedVolume(site.root) as volume:
+        found = volume.describe(path.stat().st_ino, lasting=True)
+        volume.set_hidden(found.inode.ino, marks.in_conflict(found, "it is older"))
+    site.archive("resolve", "--take", "copy", site.root)
+    assert (site.state(path), inode_of(path).online_blocks) == ("offline", 0)
+    assert contents(site) == {"file": data}
 
 
 def test_an_archive_of_0_2_0_is_restored(cluster: Cluster):
