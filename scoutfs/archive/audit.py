@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
+from itertools import chain
 from typing import NamedTuple
 
+from scoutfs.api import ScoutfsError
 from scoutfs.archive import catalog, copier, releaser
 from scoutfs.archive.catalog import CatalogHead, CatalogKeeper
 from scoutfs.archive.comparison import DataConflict
@@ -18,7 +20,7 @@ from scoutfs.archive.expiry import PackReferences
 from scoutfs.archive.inode_set import InodeSet
 from scoutfs.archive.lock_files import RECORDS
 from scoutfs.archive.rows import DamagedCatalog
-from scoutfs.archive.scanner import Ancestry
+from scoutfs.archive.scanner import Ancestry, ChangeFeed
 from scoutfs.archive.targets import ColdObject, Target
 from scoutfs.archive.volume import GONE, ArchivedVolume
 from scoutfs.host.quoting import shown
@@ -134,11 +136,28 @@ def check_copies(volume: ArchivedVolume, inos: Iterable[int]) -> CopyChecks:
             counts["conflicts"] += 1
         elif error and not isinstance(error, ColdObject) and error.errno not in GONE:
             counts["unreadable"] += 1
-            unreadable = unreadable or f"{_path(volume, ino)}: {error}"
+            if not unreadable:
+                unreadable = f"{volume.name}/{shown(path_of(volume, Ancestry(volume), ino))[-200:]}: {error}"
     for _ in copier.copy(volume, bad):
         pass
     problems = list(_problems(counts, unreadable))
     return CopyChecks(counts["checked"], counts["conflicts"], problems, has_gaps=bool(counts["unreadable"]))
+
+
+def verify_all(volume: ArchivedVolume, progress: copier.Progress) -> Iterator[copier.Outcome]:
+    """Verify each regular file that has a name.  Raises TargetError."""
+    feed = ChangeFeed(volume)
+    # an inode may move to an earlier place in the index during a walk, but then in a new transaction
+    inos = InodeSet(chain.from_iterable(chain(feed.poll(), feed.poll()))) - InodeSet(volume.own_inos)
+    for batch in catalog.batches(inos, releaser.SORTED_MAX):
+        regular = []
+        for ino, found in volume.describe_all(batch):
+            if isinstance(found, ScoutfsError):
+                yield ino, found
+            elif found and found.inode.is_regular and found.inode.nlink:
+                regular.append(ino)
+        yield from releaser.verify(volume, regular, progress)
+    volume.sync()
 
 
 def check_chain(volume: ArchivedVolume) -> list[str]:
@@ -170,8 +189,9 @@ def _problems(counts: Counter[str], unreadable: str) -> Iterator[str]:
         yield f"{counts['unreadable']} files could not be verified, such as {unreadable}"
 
 
-def _path(volume: ArchivedVolume, ino: int) -> str:
+def path_of(volume: ArchivedVolume, ancestry: Ancestry, ino: int) -> bytes:
+    """Return a path of a file for a message, relative to the root, even if the file is damaged or gone."""
     ((_, file),) = volume.describe_all([ino])
-    if file is None or isinstance(file, Exception):
-        return f"inode {ino}"
-    return f"{volume.name}/{shown(Ancestry(volume).path(file))[-200:]}"
+    if file is None or isinstance(file, ScoutfsError):
+        return b"(inode %d)" % ino
+    return ancestry.path(file)

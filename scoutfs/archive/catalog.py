@@ -132,6 +132,27 @@ def append(volume: ArchivedVolume, new: Iterable[CatalogRow], full_after: Catalo
         rest = chain([following], rest)
 
 
+def append_in_turns(volume: ArchivedVolume, inos: Iterable[int]) -> None:
+    """Put the rows of those inodes that exist, and let others have `RECORDS` between two objects."""
+    pending = list(inos)
+
+    def taken() -> Iterator[CatalogRow]:
+        while pending:
+            ino = pending.pop()
+            if file := volume.describe(ino, committed=True) or volume.describe(ino):
+                yield CatalogRow.of(file, volume.policy)
+
+    while pending:
+        with volume.locked(RECORDS):
+            _put_object(volume, rows.build_body(taken()))
+
+
+def cataloged_seq(volume: ArchivedVolume) -> int:
+    """Return the transaction up to which the catalog has all changes, -1 if there is none."""
+    note = volume.note("catalog")
+    return note["cursor"] if note and note["volume"] == volume.note("head").get("volume") else -1
+
+
 def _put_object(volume: ArchivedVolume, body: bytes, full_after: CatalogHead | None = None) -> None:
     """Put the next object of the chain, and read it back."""
     rules = sorted(map(rule_text, volume.quota_rules()))
@@ -214,8 +235,7 @@ class CatalogKeeper:
     def _load(self, head: CatalogHead) -> bool:
         """Read the new objects of the chain; return False if it cannot restore the volume."""
         if (head.base, head.volume) != (self._header.base, self._header.volume):
-            note = self._volume.note("catalog")
-            self._feed = ChangeFeed(self._volume, note["cursor"] if note.get("volume") == head.volume else -1)
+            self._feed = ChangeFeed(self._volume, cataloged_seq(self._volume))
             self._header = CatalogHeader(head.base - 1, head.base, head.volume)
             self._may_have_deletions = True
             self._known = InodeSet()

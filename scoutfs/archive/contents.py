@@ -56,7 +56,12 @@ class OnlineContents:
 
     def __init__(self, volume: MountedVolume, inode: Inode) -> None:
         self._volume, self._inode = volume, inode
-        self._fd = volume.open(inode.ino, os.O_RDONLY | os.O_DIRECT | os.O_NOATIME | os.O_NONBLOCK)
+        try:
+            self._fd = volume.open(inode.ino, os.O_RDONLY | os.O_DIRECT | os.O_NOATIME | os.O_NONBLOCK)
+        except ScoutfsError as error:
+            if error.errno == errno.EAGAIN:  # a program has a write lease, which Linux now begins to break
+                raise FileChanged from error
+            raise
 
     def close(self) -> None:
         """Close the file."""

@@ -20,6 +20,7 @@ from scoutfs.archive.catalog import Tenure
 from scoutfs.archive.comparison import DataConflict, mark_finding
 from scoutfs.archive.contents import BadCopy, FileChanged, FileContents, OnlineContents, PackReader, checksummed
 from scoutfs.archive.decisions import CopyPurpose
+from scoutfs.archive.inode_set import InodeSet
 from scoutfs.archive.lock_files import RECORDS
 from scoutfs.archive.marks import ArchiveState
 from scoutfs.archive.packs import BLOCK_SIZE, LINE_SIZE, PIECE_SIZE, CopyRecord
@@ -85,6 +86,9 @@ class _Pack:
         self._records: dict[int, CopyRecord] = {}
         """Records of the complete members; `list_offset` still counts from the start of `lists`."""
         self._size = 0
+        self._parents = set[int]()
+        self._directories = InodeSet()
+        """Directories above the members whose rows have been seen to."""
         self._row_bytes = 0
         """Size of the names and attributes of the members, which the catalog has to take under a lock."""
 
@@ -121,6 +125,8 @@ class _Pack:
         if not self._records:
             return
         volume = self._volume
+        # Users decide how many directories there are, and how large their rows are.  Few are left for the lock below.
+        catalog.append_in_turns(volume, self._uncataloged(self._parents))
         with volume.locked(RECORDS):
             catalog.check_tenure(volume, tenure)
             accepted: list[tuple[Description, bytes]] = []
@@ -149,10 +155,22 @@ class _Pack:
                 own = {name: value for name, value in file.xattrs.items() if marks.is_own(name)}
                 accept((file._replace(xattrs=own), value))
                 parents.update(parent for parent, _ in file.names)
-        above = {ino for parent in parents for ino, _ in self._marker.above(parent)}
-        for ino in above:
+        for ino in self._uncataloged(parents):
             if directory := volume.describe(ino, committed=True) or volume.describe(ino):
                 yield CatalogRow.of(directory, volume.policy)
+
+    def _uncataloged(self, parents: Iterable[int]) -> list[int]:
+        """Return the directories at and above some that may lack a row, except those that an earlier call has seen."""
+        cataloged = catalog.cataloged_seq(self._volume)
+        found = []
+        for parent in parents:
+            for ino, directory in self._marker.above(parent):
+                if ino in self._directories:
+                    break
+                self._directories.add(ino)
+                if directory.meta_seq > cataloged:
+                    found.append(ino)
+        return found
 
     def _is_wanted(self, file: Description) -> bool:
         return decisions.wants_copy(file, self._volume.policy, self._marker.rule(file), self._purpose)
@@ -210,6 +228,7 @@ class _Pack:
         yield packs.padding(stored)
         self._row_bytes += sum(len(name) + len(value) for name, value in file.xattrs.items())
         self._row_bytes += sum(len(name) for _, name in file.names)
+        self._parents.update(parent for parent, _ in file.names)
         self._records[inode.ino] = CopyRecord(
             archive=self._volume.policy.archive,
             pack=self.name,

@@ -149,6 +149,7 @@ def archive_marks(file: Description, policy: Policy, rule: bytes, now: int) -> d
     """Return the marks that a file should have; `now` is in seconds since 1970."""
     inode = file.inode
     state = state_of(file, policy, rule)
+    record = current_record(file, policy)
     queues = _queues(file, state, policy, rule, now)
     if REQUEST in file.xattrs and inode.is_regular:
         queues[WorkQueue.REQUESTED] = 0
@@ -156,11 +157,13 @@ def archive_marks(file: Description, policy: Policy, rule: bytes, now: int) -> d
     marks = {_QUEUE + b"%d.%d" % (queue, max(min(since, now), 1)): b"" for queue, since in queues.items()}
     if state:
         size = min(inode.size, (inode.online_blocks + inode.offline_blocks) * BLOCK_SIZE)
+        if inode.offline_blocks and record:
+            size = min(size, record.stored)  # the holes of a restored file are offline too
         old = file.xattrs.get(total_name(0, state), b"")
         # A new mark takes the cluster lock from the writer of a growing file, so small changes are not counted.
         is_close = old.isdigit() and abs(int(old) - size) <= size // 16
         marks[total_name(0, state)] = old if is_close else b"%d" % size
-    if inode.offline_blocks and current_record(file, policy):
+    if inode.offline_blocks and record:
         marks[RELEASED] = b""
     return marks
 

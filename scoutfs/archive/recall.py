@@ -98,8 +98,12 @@ def _stage(
             except ScoutfsError as error:
                 if error.errno != errno.ENOSPC:
                     raise
-                if not has_lock:  # kept to the end, or two recalls would release each other for ever
+                if not has_lock:
                     stack.enter_context(volume.locked(SPACE))
+                    if space.make_room(volume, {inode.ino}, spares_recalls=True):
+                        stack.close()
+                        continue
+                    # Only other recalls have room.  The lock now stays, or two would release each other for ever.
                     has_lock = True
                 if not space.make_room(volume, {inode.ino}):
                     text = "it does not fit: the volume is full, and no other file can be released"

@@ -23,6 +23,8 @@ from scoutfs.archive.volume import GONE, ArchivedVolume
 
 DEPTH_MAX = 2048
 """Number of directories above a file that are followed: as many as a path can have."""
+DIRECTORIES_MAX, RULES_MAX = 8 * DEPTH_MAX, 200_000
+"""Numbers of directories, and of the rules that apply in them, that one piece of work remembers."""
 SAVE_INTERVAL = 10.0
 """Seconds between two notes of the position in the index."""
 
@@ -55,6 +57,7 @@ class _Directory(NamedTuple):
     parent: int
     name: bytes
     rule: bytes
+    meta_seq: int
 
 
 class Ancestry:
@@ -62,7 +65,9 @@ class Ancestry:
 
     def __init__(self, volume: MountedVolume) -> None:
         self._volume = volume
-        self._directory = lru_cache(2 * DEPTH_MAX)(self._read)
+        self._directory = lru_cache(DIRECTORIES_MAX)(self._read)
+        self._rules: dict[int, bytes] = {}
+        """Nearest rule at or above each directory.  Without it, each file of a deep tree would cost its whole depth."""
 
     def above(self, ino: int) -> Iterator[tuple[int, _Directory]]:
         """Yield a directory and its parents."""
@@ -79,7 +84,7 @@ class Ancestry:
 
     def rule(self, file: Description) -> bytes:
         """Return the nearest rule.  A file with several names is pinned if one is, and skipped if all are."""
-        rules = {next((it.rule for _, it in self.above(parent) if it.rule), b"") for parent, _ in file.names}
+        rules = {self._rule_in(parent) for parent, _ in file.names}
         return file.xattrs.get(RULE) or (PIN if PIN in rules else SKIP if rules == {SKIP} else b"")
 
     def rule_holder(self, file: Description) -> bytes:
@@ -90,10 +95,24 @@ class Ancestry:
                 return b"/".join(it.name for ino, it in reversed(chain) if ino != ROOT_INO)
         return self.path(file)
 
+    def _rule_in(self, directory: int) -> bytes:
+        rule, passed = b"", []
+        for ino, found in self.above(directory) if directory not in self._rules else ():
+            passed.append(ino)
+            rule = found.rule or self._rules.get(found.parent, b"")
+            if found.rule or found.parent in self._rules:
+                break
+        if len(self._rules) > RULES_MAX and passed:
+            self._rules.clear()
+        self._rules.update(dict.fromkeys(passed, rule))
+        return self._rules.get(directory, b"")
+
     def _read(self, ino: int) -> _Directory:
         found = self._volume.describe(ino, committed=True) or self._volume.describe(ino)
-        parent, name = found.names[0] if found and found.names else (0, b"(deleted)")
-        return _Directory(parent, name, found.xattrs.get(RULE, b"") if found else b"")
+        if found is None:
+            return _Directory(0, b"(deleted)", b"", 0)
+        parent, name = found.names[0] if found.names else (0, b"(deleted)")
+        return _Directory(parent, name, found.xattrs.get(RULE, b""), found.inode.meta_seq)
 
 
 class FileMarker(Ancestry):

@@ -230,7 +230,7 @@ class _Background:
             files = filter(None, map(volume.describe, batch))
             asked = [file.inode.ino for file in files if file.inode.nlink and marks.REQUEST in file.xattrs]
             for ino, _ in space.copy_and_release(volume, asked):
-                with suppress(ScoutfsError, OSError), open(volume.open(ino), "rb") as file:
+                with suppress(ScoutfsError, OSError), open(volume.open(ino, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
                     os.removexattr(file.fileno(), marks.REQUEST)
 
     def _review(self) -> None:

@@ -42,8 +42,10 @@ def keep_marks(volume: ArchivedVolume) -> None:
         _release_down_to(volume, policy.release_to, (inode for inode in resting if not inode.offline_blocks))
 
 
-def make_room(volume: ArchivedVolume, kept: Collection[int]) -> bool:
+def make_room(volume: ArchivedVolume, kept: Collection[int], *, spares_recalls: bool = False) -> bool:
     """Free blocks of any files but `kept`; return False if that is impossible.  The caller holds `SPACE`.
+
+    spares_recalls: leave alone the files that are partly offline
 
     Raises a TargetError that may pass.
     """
@@ -64,7 +66,7 @@ def make_room(volume: ArchivedVolume, kept: Collection[int]) -> bool:
         for inodes in (
             candidates(WorkQueue.RELEASABLE, lambda inode: not inode.offline_blocks),
             after_scan(),
-            candidates(WorkQueue.RELEASABLE, lambda inode: True),
+            candidates(WorkQueue.RELEASABLE, lambda inode: not spares_recalls),
         ):
             try:
                 freed += _release_down_to(volume, URGENT_PERCENT, inodes, copies=True)

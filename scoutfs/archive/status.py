@@ -29,6 +29,8 @@ SILENT_AFTER, LOCAL_SILENT_AFTER = 120.0, 10.0
 """Seconds without a sign after which the background work, and the service of this host, count as stopped."""
 LATE = 3600.0
 """Seconds by which the catalog may be late, and a copy later than twice `copy-after`."""
+COUNT_LATE = 600.0
+"""Seconds by which the scanner may be behind."""
 NAMED_MAX, CONFLICTS_NAMED_MAX = 5, 100
 START = "run systemctl enable --now scoutfs-archive"
 
@@ -83,6 +85,8 @@ class ArchiveStatus(NamedTuple):
         if self.is_late:
             age = age_text(self.oldest_age)
             yield f"{self.oldest_path} has had no copy for {age}: if it is never idle, use scoutfs archive skip PATH"
+        if self.worker and (self.count_age or 0) > COUNT_LATE:
+            yield f"changes of the last {age_text(self.count_age)} have not been scanned, so these figures are old"
         if (self.catalog_age or 0) > LATE:
             yield f"the catalog is {age_text(self.catalog_age)} old"
         yield from (f"{path}: {text}" for path, text in self.failures.items())

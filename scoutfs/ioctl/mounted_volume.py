@@ -28,8 +28,8 @@ from scoutfs.ioctl.client import ROOM, MountedPath
 
 USER_XATTRS_MAX = 1 << 20
 """Bytes of `user.` attributes that a description has at most: any user can add more without a limit."""
-NAMES_MAX = 8 << 20
-"""Bytes of names, each with `_NAME_COST` more, that a description has at most.  That is over 100,000 short ones."""
+NAMES_MAX = 4 << 20
+"""Bytes of names, each with `_NAME_COST` more, that a description has at most.  That is over 50,000 short ones."""
 
 _NAME_COST = 64
 _OFFLINE_WAITS = 7 | abi.WAITS_REMOTELY

@@ -45,7 +45,9 @@ def run(args: argparse.Namespace) -> int:
         for root, same in groupby(paths, mount_point):
             with opened(root) as volume:
                 rule = None if args.remove else args.action.encode()
-                administration.set_rule(volume, [os.stat(path).st_ino for path in same], rule)
+                # the walk reports a symbolic link, which a user may have pointed anywhere
+                inos = [found.st_ino for found in map(os.lstat, same) if not stat.S_ISLNK(found.st_mode)]
+                administration.set_rule(volume, inos, rule)
     if args.action == "verify" and len(args.operands) == 1 and os.path.ismount(args.operands[0]):
         _verify_volume(args, args.operands[0], problems)
     else:
@@ -54,11 +56,17 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _verify_volume(args: argparse.Namespace, root: str, problems: Problems) -> None:
-    """Verify all files, and the catalog too."""
+    """Verify all files, whatever their paths, and the catalog too."""
     with opened(root) as volume:
         begun = volume.clock.now()
         reconcile(volume)
-        _run_on_files(args, [root], problems)
+        ancestry = Ancestry(volume)
+        with shown_progress(lambda: None, wanted=not (args.json and sys.stdout.isatty())) as advance:
+            for ino, error in audit.verify_all(volume, lambda size: advance(0, size)):
+                advance(1, 0)
+                if error or args.json:
+                    path = os.path.join(root, os.fsdecode(audit.path_of(volume, ancestry, ino)))
+                    _show(args, path, {"error": str(error)} if error else {}, problems)
         if not problems.status:
             audit.note_all_verified(volume, begun)
         for text in audit.check_chain(volume):
@@ -74,13 +82,17 @@ def _run_on_files(args: argparse.Namespace, paths: Iterable[str], problems: Prob
             for batch in batches(on_device, copier.FILES_MAX):
                 for path, result in _results(args, batch, lambda size: advance(0, size)):
                     advance(1, 0)
-                    if "error" in result:
-                        problems(os.fsencode(path), str(result["error"]))
-                    if args.json:
-                        print(json_line(json_name("file", path) | result), end="")
-                    elif "state" in result:
-                        line = "{state:9} {size:>14} ".format_map(result).encode()
-                        sys.stdout.buffer.write(line + quoting()(os.fsencode(path)) + b"\n")
+                    _show(args, path, result, problems)
+
+
+def _show(args: argparse.Namespace, path: str, result: dict[str, object], problems: Problems) -> None:
+    if "error" in result:
+        problems(os.fsencode(path), str(result["error"]))
+    if args.json:
+        print(json_line(json_name("file", path) | result), end="")
+    elif "state" in result:
+        line = "{state:9} {size:>14} ".format_map(result).encode()
+        sys.stdout.buffer.write(line + quoting()(os.fsencode(path)) + b"\n")
 
 
 def given_paths(args: argparse.Namespace) -> Iterable[str]:
@@ -101,7 +113,7 @@ def _regular_files(paths: Iterable[str], problems: Problems) -> Iterator[_Found]
             try:
                 found = os.lstat(path)
                 device = found.st_dev if device is None else device
-                if stat.S_ISDIR(found.st_mode) and found.st_dev == device and os.path.basename(path) != FOLDER:
+                if stat.S_ISDIR(found.st_mode) and found.st_dev == device and not _is_lock_folder(path):
                     stack.append(entry.path for entry in os.scandir(path))
                 elif stat.S_ISREG(found.st_mode):
                     yield _Found(path, found, path is top)
@@ -109,6 +121,11 @@ def _regular_files(paths: Iterable[str], problems: Problems) -> Iterator[_Found]
                     problems(os.fsencode(path), "a symbolic link: name its target")
             except (OSError, ValueError) as error:
                 problems(os.fsencode(path), error if isinstance(error, OSError) else str(error))
+
+
+def _is_lock_folder(path: str) -> bool:
+    parent, name = os.path.split(path)
+    return name == FOLDER and os.path.ismount(parent or ".")
 
 
 def _results(

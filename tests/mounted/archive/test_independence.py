@@ -8,10 +8,12 @@ import json
 import os
 import threading
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
 from scoutfs.archive import rows
+from scoutfs.archive.scanner import Ancestry
 from scoutfs.archive.volume import ArchivedVolume
 from tests.mounted.archive.servers import Exchange, Proxy, SeaweedFS
 from tests.mounted.archive.site import MIB, Site, inode_of, read
@@ -139,3 +141,72 @@ def test_large_attributes_do_not_make_large_objects(cluster: Cluster):
     site.archive("collect", site.root)
     sizes = [len(gzip.decompress(path.read_bytes())) for path in site.target.glob("catalog/*")]
     assert max(sizes) < 2 * body_max < sum(sizes) / 4
+
+
+def test_deep_trees_cost_one_read_of_each_directory(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("scoutfs.archive.scanner.DIRECTORIES_MAX", 50)
+    site = Site(cluster).init()
+    files = [site.file(f"{number % 3}/{'d/' * 40}{number}", 0)[0] for number in range(30)]
+    site.archive("skip", site.root / "1")
+    with ArchivedVolume(str(site.root)) as volume:
+        described = [volume.describe(path.stat().st_ino) for path in files]
+        monkeypatch.setattr(volume, "describe", describe := Mock(wraps=volume.describe))
+        ancestry = Ancestry(volume)
+        assert [ancestry.rule(file) for file in described] == [b"", b"skip", b""] * 10
+    assert describe.call_count <= 3 * 41 + 1
+
+
+def test_a_copy_does_not_repeat_the_rows_of_directories(cluster: Cluster):
+    def catalog_size() -> int:
+        return sum(path.stat().st_size for path in site.target.glob("catalog/*"))
+
+    site = Site(cluster).init()
+    path, _ = site.file("large/file")
+    os.setxattr(path.parent, "user.large", os.urandom(60_000))
+    site.archive("collect", site.root)
+    before = catalog_size()
+    site.archive("copy", path)
+    assert catalog_size() < before + 10_000
+
+
+@pytest.mark.slow
+def test_a_long_recall_on_a_full_volume_delays_no_other(cluster: Cluster, proxy: Proxy):
+    def hold(exchange: Exchange) -> None:
+        if pack in exchange.path:
+            reached.set()
+            go.wait(25)
+
+    site = Site(cluster, size="64M")
+    site.archive("init", site.root, "s3://bucket/full", "--endpoint-url", proxy.url)
+    large, _ = site.file("large", 29 * MIB, "release")
+    small, data = site.file("small", 20 * MIB, "release")
+    for number in range(15):
+        path, _ = site.file(f"filler{number}", 4 * MIB)
+        os.truncate(path, 4 * MIB)  # frees preallocated blocks
+    site.archive("copy", site.root)
+    pack, reached, go = site.listed(large)["objects"][1], threading.Event(), threading.Event()
+    with proxy.failing(hold), contextlib.ExitStack() as stack:
+        stack.callback(go.set)
+        recall = cluster.fork("scoutfs", "archive", "recall", str(large), constants=cluster.constants)
+        assert reached.wait(100)
+        wait_until(lambda: inode_of(large).online_blocks * 4096 >= 7 * MIB, "the first part of the recall", 60)
+        site.archive("recall", small)
+        assert recall.poll() is None
+    assert (recall.wait(100), read(small) == data) == (0, True)
+
+
+def test_skip_does_not_follow_a_symbolic_link(cluster: Cluster):
+    site = Site(cluster).init()
+    (link := site.root / "link").symlink_to(".")
+    assert "symbolic link" in site.refusal("skip", link)
+    assert site.state(site.file("file")[0]) == "new"
+
+
+def test_no_name_hides_a_file_from_commands(cluster: Cluster):
+    site = Site(cluster).init()
+    path, _ = site.file("home/.scoutfs-archive/file")
+    site.archive("release", site.root)
+    cluster.run("sh", "-ec", f"cd {site.root}; mkdir -p {('d' * 200 + '/') * 25}")
+    site.archive("verify", site.root)
+    site.pack_of(path).unlink()
+    assert f"{path}: its copy is missing" in site.refusal("verify", site.root)
