@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import errno
+import marshal
 import os
 import sqlite3
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import NamedTuple
 
 from scoutfs.api import Description, ScoutfsError
 from scoutfs.archive import conflicts, marks, new_inodes
-from scoutfs.archive.history import CatalogFile, CatalogTree, InodeId, Names, TreeEntry
+from scoutfs.archive.history import CatalogFile, Names, TreeEntry, may_hold_files_of
 from scoutfs.archive.packs import CopyRecord
 from scoutfs.archive.rows import CatalogRow
 from scoutfs.archive.targets import Target, TargetError
@@ -25,6 +26,11 @@ Report = Callable[[Names, str], None]
 EARLIER_VERSION = "restored from an earlier version"
 NO_COPY = "not restored: it had no copy"
 OTHER_CONTENTS = "not restored: a different file has this name; move that away, and run the restore again"
+EXISTS = "not restored: a file has this name; move that away, or use --to"
+FOREIGN_DIRECTORY = (
+    "nothing is restored into it: it is not the archived directory, and has another owner;"
+    " move it away, or use undelete --at with --to"
+)
 
 _PATH_MAX = 4096
 _SHOWN_NAMES = 4
@@ -67,14 +73,14 @@ class _Level(NamedTuple):
     """Directory on the present path.
 
     path_size: bytes of its path
-    unfinished: inode whose attributes it gets when it is left; None if it was complete, or has no row
+    is_unfinished: it gets the attributes of its row when it is left
     """
 
     name: bytes
     ino: int
     path_size: int
     rule: bytes
-    unfinished: InodeId | None
+    is_unfinished: bool
 
 
 class TreeRestorer:
@@ -88,7 +94,6 @@ class TreeRestorer:
     def __init__(
         self,
         volume: ArchivedVolume,
-        tree: CatalogTree,
         database: sqlite3.Connection,
         report: Report,
         failed: Report,
@@ -97,7 +102,6 @@ class TreeRestorer:
     ) -> None:
         self.count = 0
         self._volume = volume
-        self._tree = tree
         self._database = database
         self._report = report
         self._failed = failed
@@ -105,15 +109,21 @@ class TreeRestorer:
         self._packs = PackSizes(database, volume.target)
         self._path: list[_Level] = []
         self._fd = -1
+        self._named: Collection[Names] = ()
+        # The rows of the unfinished directories on the present path, which may be too large for memory.
+        database.execute("CREATE TABLE unfinished (depth INTEGER PRIMARY KEY, data)")
         # The new inodes that have several names, or are to be retained.
         database.execute("CREATE TABLE made (volume, ino, new_ino, retention, PRIMARY KEY (volume, ino)) WITHOUT ROWID")
 
-    def build(self, root: CatalogFile | None, entries: Iterable[TreeEntry]) -> None:
-        """Make the entries, and give an unfinished root directory its attributes.  Raises ScoutfsError and OSError."""
+    def build(self, root: CatalogFile | None, entries: Iterable[TreeEntry], named: Collection[Names] = ()) -> None:
+        """Make the entries, and give an unfinished root directory its attributes.  Raises ScoutfsError and OSError.
+
+        named: paths that an undelete reports if a file is there already
+        """
+        self._named = named
         self._fd = os.open(self._volume.root, os.O_RDONLY)
         try:
-            found = os.fstat(self._fd)
-            self._path = [_Level(b"", found.st_ino, 0, _rule(root, b""), _unfinished(found, root))]
+            self._push(b"", os.fstat(self._fd), root, 0, b"")
             for entry in entries:
                 if entry.depth <= len(self._path):  # otherwise a directory above it has failed
                     self._leave(entry.depth)
@@ -121,7 +131,7 @@ class TreeRestorer:
                         self._make(entry)
             self._leave(1)
             self._retain()
-            self._finish(self._fd, self._path[0])
+            self._finish(self._fd, self._path[0], 0)
         finally:
             os.close(self._fd)
 
@@ -148,16 +158,24 @@ class TreeRestorer:
 
     def _make(self, entry: TreeEntry) -> None:
         if entry.file is None or stat.S_ISDIR(entry.file.row.mode):
-            self._enter(entry.name, entry.file)
+            if entry.problem:
+                self._failed(self._names(entry.name), entry.problem)
+            else:
+                self._enter(entry)
         elif not self._exists(entry.name):
+            if entry.problem:
+                raise ScoutfsError(entry.problem, errno.ENOENT)
             self._make_file(entry.name, entry.file)
         elif not self._is_undelete:
             self._check_existing(entry.name, entry.file)
+        elif self._names(entry.name) in self._named:
+            raise ScoutfsError(EXISTS, errno.EEXIST)
 
     # -- directories ---------------------------------------------------------------------------------------------------
 
-    def _enter(self, name: bytes, file: CatalogFile | None) -> None:
+    def _enter(self, entry: TreeEntry) -> None:
         """Go down into a directory, which is made if it is missing."""
+        name, file = entry.name, entry.file
         is_new = False
         with suppress(FileExistsError):
             os.mkdir(name, new_inodes.UNFINISHED if file else 0o700, dir_fd=self._fd)
@@ -167,13 +185,30 @@ class TreeRestorer:
             is_skipped = _rule(file, b"") == marks.SKIP
             skipped = "it was skipped: only files that had a copy are restored"
             self._report(self._names(name), skipped if is_skipped else _loss(file.row))
-        above = self._fd
-        self._fd = os.open(name, _DIRECTORY, dir_fd=above)
-        os.close(above)
-        found = os.fstat(self._fd)
+        unused = os.open(name, _DIRECTORY, dir_fd=self._fd)
+        try:
+            found = os.fstat(unused)
+            if not (entry.is_chosen or self._may_fill(found, file)):
+                raise ScoutfsError(FOREIGN_DIRECTORY, errno.EEXIST)
+            self._fd, unused = unused, self._fd
+        finally:
+            os.close(unused)
         parent = self._path[-1]
-        path_size = parent.path_size + len(name) + 1
-        self._path.append(_Level(name, found.st_ino, path_size, _rule(file, parent.rule), _unfinished(found, file)))
+        self._push(name, found, file, parent.path_size + len(name) + 1, parent.rule)
+
+    def _may_fill(self, found: os.stat_result, file: CatalogFile | None) -> bool:
+        """Return True if a directory gives no other user the files of an archived one."""
+        if found.st_uid == os.geteuid() and not found.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+            return True  # as are those that this or an earlier run has made, and not given to their owners
+        present = self._volume.describe(found.st_ino) if file else None
+        return bool(file and present and may_hold_files_of(file.row, found.st_uid, present.inode.crtime))
+
+    def _push(self, name: bytes, found: os.stat_result, file: CatalogFile | None, path_size: int, rule: bytes) -> None:
+        is_unfinished = file is not None and new_inodes.is_unfinished(found, file.row)
+        if file and is_unfinished:
+            data = marshal.dumps(tuple(file.row))
+            self._database.execute("REPLACE INTO unfinished VALUES (?, ?)", (len(self._path), data))
+        self._path.append(_Level(name, found.st_ino, path_size, _rule(file, rule), is_unfinished))
 
     def _leave(self, depth: int) -> None:
         """Go up to the directory whose entries have this depth, and finish those that are left."""
@@ -182,7 +217,7 @@ class TreeRestorer:
             below = self._fd
             self._fd = self._open_parent(below, self._path[-1].ino)
             with new_inodes.closing_fd(below):
-                self._finish(below, level)
+                self._finish(below, level, len(self._path))
 
     def _open_parent(self, fd: int, ino: int) -> int:
         parent = os.open("..", _DIRECTORY, dir_fd=fd)
@@ -194,10 +229,11 @@ class TreeRestorer:
             return os.open(self._volume.root, os.O_RDONLY)
         return self._volume.open(ino, _DIRECTORY)
 
-    def _finish(self, fd: int, level: _Level) -> None:
-        if level.unfinished:
+    def _finish(self, fd: int, level: _Level, depth: int) -> None:
+        if level.is_unfinished:
+            (data,) = self._database.execute("SELECT data FROM unfinished WHERE depth = ?", (depth,)).fetchone()
             with self._reporting(level.name):
-                new_inodes.apply_attributes(self._volume, fd, self._tree.file(level.unfinished).row)
+                new_inodes.apply_attributes(self._volume, fd, CatalogRow._make(marshal.loads(data)))
 
     # -- files ---------------------------------------------------------------------------------------------------------
 
@@ -236,10 +272,10 @@ class TreeRestorer:
         found = self._volume.describe(os.stat(name, dir_fd=self._fd, follow_symlinks=False).st_ino)
         if row is None or found is None:
             return
-        is_same = _has_version(found, row) or _has_version(found, file.row)
+        record = marks.current_record(found, self._volume.policy)
+        is_same = _has_version(found, row) or _has_version(found, file.row) or _is_touched(found, record, row)
         if row.has_contents:
             is_offline = found.inode.offline_blocks > 0
-            record = marks.current_record(found, self._volume.policy)
             if not is_same or (is_offline and record is None):
                 raise ScoutfsError(OTHER_CONTENTS, errno.EEXIST)
             if is_offline and record and (missing := self._packs.problem(record)):
@@ -300,15 +336,22 @@ def _rule(file: CatalogFile | None, inherited: bytes) -> bytes:
     return file.row.attributes().get(marks.RULE, inherited) if file else inherited
 
 
-def _unfinished(directory: os.stat_result, file: CatalogFile | None) -> InodeId | None:
-    return file.inode if file and new_inodes.is_unfinished(directory, file.row) else None
-
-
 def _has_version(file: Description, row: CatalogRow) -> bool:
     inode = file.inode
     if (stat.S_IFMT(inode.mode), inode.mtime) != (stat.S_IFMT(row.mode), row.mtime):
         return False
     return not inode.is_regular or inode.size == row.size
+
+
+def _is_touched(file: Description, record: CopyRecord | None, row: CatalogRow) -> bool:
+    """Return True for the file of a row with the same contents, whatever its mtime.  `record` is its current one."""
+    inode = file.inode
+    if (stat.S_IFMT(inode.mode), inode.crtime) != (stat.S_IFMT(row.mode), row.crtime):
+        return False
+    if not row.has_contents:
+        return not (inode.is_regular and inode.size)
+    copy = row.copy
+    return bool(record and copy and (record.digest, record.size) == (copy.digest, copy.size))
 
 
 def _loss(row: CatalogRow) -> str:

@@ -10,6 +10,7 @@ import marshal
 import sqlite3
 import stat
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain
@@ -27,6 +28,8 @@ InodeId = tuple[str, int]
 """Name of a volume in the catalog, and an inode number of that volume."""
 
 LOST_AND_FOUND = b"lost+found"
+OTHER_OWNER = "an earlier directory of this name had another owner, so its files are not put here; use --at with --to"
+CHANGED_LINK = "not restored: it was a hard link to a file that has changed since; use --list and --at"
 _COMPRESS_ABOVE = 1024
 
 _TABLES = (
@@ -38,22 +41,37 @@ _TABLES = (
     # The last current record, or else the last one.  Versions do not order them, since a repair can set those back.
     "records (volume, ino, is_current, number, record, PRIMARY KEY (volume, ino))",
     # Each name with the last object that has it.  It still holds if that is the object of the inode's last row.
-    "names (volume, parent, name, ino, number, PRIMARY KEY (volume, parent, name, ino)) WITHOUT ROWID",
+    # If the inode had several names then, `links` is the number of those in this directory, and otherwise 0.
+    "names (volume, parent, name, ino, number, links, mtime, PRIMARY KEY (volume, parent, name, ino)) WITHOUT ROWID",
     # The state of the walk: the names that are still to come at each depth, and the directories that it has entered.
-    "pending (depth, name, volume, ino, PRIMARY KEY (depth, name, volume, ino)) WITHOUT ROWID",
+    "pending (depth, name, volume, ino, number, mtime, PRIMARY KEY (depth, name, volume, ino)) WITHOUT ROWID",
     "entered (volume, ino, PRIMARY KEY (volume, ino)) WITHOUT ROWID",
 )
+# A name that the last row lacks was unlinked, not renamed, if the inode had several and now has fewer in its directory.
+_ADD_PENDING = """
+    INSERT INTO pending SELECT :depth, name, volume, ino, names.number,
+        CASE WHEN names.number < rows.number THEN mtime END
+    FROM names CROSS JOIN rows USING (volume, ino)
+    WHERE volume = :volume AND names.parent = :parent {} AND (
+        names.number = rows.number OR :with_deleted AND links > CASE WHEN has_links THEN (
+            SELECT count(*) FROM names AS last INDEXED BY linked WHERE last.links > 0
+            AND (last.volume, last.ino, last.parent, last.number) = (rows.volume, rows.ino, names.parent, rows.number)
+        ) ELSE rows.parent = names.parent END
+    )
+    ON CONFLICT (depth, name, volume, ino) DO UPDATE SET number = excluded.number, mtime = excluded.mtime
+    WHERE excluded.number > number
+"""
 _CLAIMS = """
-    SELECT volume, ino, rows.number, is_directory, has_contents, records.number IS NOT NULL AS has_copy,
+    SELECT volume, ino, pending.number, mtime, is_directory, has_contents, records.number IS NOT NULL AS has_copy,
         coalesce(deletions.number, 0) > rows.number OR rows.number < :base
     FROM pending CROSS JOIN rows USING (volume, ino)
         LEFT JOIN records USING (volume, ino) LEFT JOIN deletions USING (volume, ino)
-    WHERE depth = :depth AND name = :name ORDER BY rows.number DESC, ino DESC
+    WHERE depth = :depth AND name = :name ORDER BY pending.number DESC, rows.number, ino DESC
 """
 
 
 class CatalogFile(NamedTuple):
-    """Inode of a volume with its last row, which has no `names`; `has_links` tells if it had several."""
+    """Inode of a volume with its last row, which has no `names`; `has_links` tells if it has ever had several."""
 
     volume: str
     row: CatalogRow
@@ -68,19 +86,24 @@ class TreeEntry(NamedTuple):
     """Name in the directory that the walk has last yielded at `depth - 1`; the root has the depth 0.
 
     file: None for a directory that the catalog lacks
+    is_chosen: a directory that may belong to any user, such as the one that the administrator has given
+    problem: why something of this name is left out; nothing is made for such an entry
     """
 
     depth: int
     name: bytes
     file: CatalogFile | None
+    is_chosen: bool = False
+    problem: str = ""
 
 
 class NameClaim(NamedTuple):
-    """Inode whose last row, in object `number`, has a certain name."""
+    """Inode that has a certain name, last in object `number`; `mtime` is that of then if it was unlinked."""
 
     volume: str
     ino: int
     number: int
+    mtime: str | None
     is_directory: bool
     has_contents: bool
     has_copy: bool
@@ -95,6 +118,14 @@ class NameClaim(NamedTuple):
         return self.has_contents and not self.has_copy
 
 
+def may_hold_files_of(old: CatalogRow, uid: int, crtime: int) -> bool:
+    """Return True if the directory with this owner and crtime is the `old` one, or belongs to the same user.
+
+    The mode of a directory may be all that protects its files, and any user can take a name that has become free.
+    """
+    return uid == old.uid or crtime == old.crtime
+
+
 @contextmanager
 def catalog_tree(target: Target, damaged: Callable[[DamagedCatalog], None]) -> Iterator[CatalogTree]:
     """Return an empty tree.  `damaged` is called for each object that cannot be loaded.  Raises ScoutfsError."""
@@ -106,7 +137,7 @@ class CatalogTree:
     """What the loaded objects say about each inode, whatever the order in which they were loaded.
 
     base: inodes whose last row is before this object count as deleted, since a full catalog has left them out
-    with_deleted: the walk includes deleted inodes, and takes the last copy of a file that was emptied
+    with_deleted: the walk includes deleted inodes and links, and takes the last copy of a file that was emptied
     keeps_rivals: the walk gives other names to the files that lose a name, since they may just have been renamed
     is_intact: no object has turned out to be damaged
     """
@@ -123,6 +154,7 @@ class CatalogTree:
         self._volumes: set[str] = set()
         for table in _TABLES:
             self._execute(f"CREATE TABLE {table}")
+        self._execute("CREATE INDEX linked ON names (volume, ino, parent, number) WHERE links > 0")
 
     # -- loading -------------------------------------------------------------------------------------------------------
 
@@ -180,11 +212,14 @@ class CatalogTree:
                 " WHERE (excluded.is_current, excluded.number) >= (is_current, number)",
                 (*inode, row.is_current, number, row.record),
             )
+        links = Counter(parent for parent, _ in row.names if len(row.names) > 1)
+        mtime = str(row.mtime)  # it may have more than 63 bits
         for parent, name in row.names:
             self._execute(
-                "INSERT INTO names VALUES (?, ?, ?, ?, ?)"
-                " ON CONFLICT (volume, parent, name, ino) DO UPDATE SET number = max(number, excluded.number)",
-                (volume, parent, to_bytes(name), row.ino, number),
+                "INSERT INTO names VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (volume, parent, name, ino) DO UPDATE"
+                " SET number = excluded.number, links = excluded.links, mtime = excluded.mtime"
+                " WHERE excluded.number >= number",
+                (volume, parent, to_bytes(name), row.ino, number, links[parent], mtime),
             )
 
     # -- lookups -------------------------------------------------------------------------------------------------------
@@ -221,14 +256,28 @@ class CatalogTree:
 
     def newest(self, directories: Iterable[InodeId]) -> CatalogFile | None:
         """Return the directory with the latest row, None if none of them has a row."""
+        return next(self.newest_first(directories), None)
+
+    def newest_first(self, directories: Iterable[InodeId]) -> Iterator[CatalogFile]:
+        """Yield those of the directories that have a row, the one with the latest row first."""
         query = "SELECT number, volume, ino FROM rows WHERE volume = ? AND ino = ?"
-        found = max(chain.from_iterable(self._execute(query, each) for each in directories), default=None)
-        return self.file(found[1:]) if found else None
+        for found in sorted(chain.from_iterable(self._execute(query, each) for each in directories), reverse=True):
+            yield self.file(found[1:])
+
+    def parent(self, directory: InodeId) -> InodeId:
+        """Return the directory above one that has a row."""
+        return self._execute("SELECT volume, parent FROM rows WHERE volume = ? AND ino = ?", directory).fetchone()
+
+    def last_use(self, directory: InodeId, name: bytes) -> int:
+        """Return the last object that has a name in a directory, 0 if none has."""
+        query = "SELECT coalesce(max(number), 0) FROM names WHERE volume = ? AND parent = ? AND name = ?"
+        return self._execute(query, (*directory, name)).fetchone()[0]
 
     def file(self, inode: InodeId) -> CatalogFile:
         """Return an inode that has a row, with its best record: a row may be from before that was committed."""
         has_links, is_compressed, data, record = self._execute(
-            "SELECT has_links, is_compressed, data, coalesce(record, '')"
+            "SELECT EXISTS (SELECT 1 FROM names INDEXED BY linked WHERE volume = rows.volume AND ino = rows.ino"
+            " AND links > 0), is_compressed, data, coalesce(record, '')"
             " FROM rows LEFT JOIN records USING (volume, ino) WHERE volume = ? AND ino = ?",
             inode,
         ).fetchone()
@@ -247,7 +296,7 @@ class CatalogTree:
         for root in self.roots():
             self._enter(root, 1)
         yield from self._walk(1, [])
-        above = [TreeEntry(1, LOST_AND_FOUND, None)]
+        above = [TreeEntry(1, LOST_AND_FOUND, None, is_chosen=True)]
         for directory in self._execute("SELECT DISTINCT volume, parent FROM names"):
             if not self._is_entered(directory):
                 top = self._top_of(directory)
@@ -256,15 +305,11 @@ class CatalogTree:
                 yield from self._walk(3, above)
 
     def walk(self, parents: Iterable[InodeId], name: bytes, depth: int) -> Iterator[TreeEntry]:
-        """Yield what has a name in any of the `parents`, with that `depth`, and all that is below it."""
+        """Yield what has a name in any of the `parents`, with that `depth`, and all below it.  Ends any other walk."""
         self._execute("DELETE FROM entered")
+        self._execute("DELETE FROM pending")
         for parent in parents:
-            self._execute(
-                "INSERT OR IGNORE INTO pending SELECT ?, name, volume, ino"
-                " FROM names CROSS JOIN rows USING (volume, ino, number)"
-                " WHERE volume = ? AND names.parent = ? AND name = ?",
-                (depth, *parent, name),
-            )
+            self._add_pending(parent, depth, name)
         return self._walk(depth, [])
 
     def _walk(self, top: int, withheld: list[TreeEntry]) -> Iterator[TreeEntry]:
@@ -281,28 +326,44 @@ class CatalogTree:
                     withheld.pop()
                 continue
             winner, is_outdated = self._winner(depth, name)
-            if winner:
+            file = self.file(winner.inode) if winner else None
+            is_directory = winner is None or winner.is_directory
+            if winner and file:
                 yield from withheld
                 withheld.clear()
                 yield from self._rivals(depth, name, winner)
-                file = self.file(winner.inode)
+            if is_directory:
+                yield from self._merge(depth, name, file)
+            if winner and file:
                 if is_outdated:
                     file = file._replace(row=file.row._replace(is_current=False))
-                yield TreeEntry(depth, name, file)
+                # The file may have got contents that were not meant for the directory of a link that it had lost.
+                is_changed = winner.mtime not in (None, str(file.row.mtime))
+                yield TreeEntry(depth, name, file, problem=CHANGED_LINK if is_changed else "")
             else:
                 withheld.append(TreeEntry(depth, name, None))
-            is_directory = winner is None or winner.is_directory
-            if is_directory:
-                # All directories that have had this name become one.
-                for claim in self._claims(depth, name):
-                    if claim.is_directory:
-                        self._enter(claim.inode, depth + 1)
             self._execute("DELETE FROM pending WHERE depth = ? AND name = ?", (depth, name))
             if is_directory:
                 depth += 1
 
+    def _merge(self, depth: int, name: bytes, winner: CatalogFile | None) -> Iterator[TreeEntry]:
+        """Enter the directories that have had a name as one, but for those of other owners; yield that problem."""
+        is_incomplete = False
+        for claim in self._claims(depth, name):
+            if not claim.is_directory:
+                continue
+            if winner is None or claim.inode == winner.inode or self._may_join(claim.inode, winner.row):
+                self._enter(claim.inode, depth + 1)
+            elif (self.with_deleted or not claim.is_deleted) and any(self.ever_in(claim.inode)):
+                is_incomplete = True
+        if is_incomplete and not self.keeps_rivals:  # a restore has them in lost+found
+            yield TreeEntry(depth, name, None, problem=OTHER_OWNER)
+
+    def _may_join(self, directory: InodeId, winner: CatalogRow) -> bool:
+        return may_hold_files_of(self.file(directory).row, winner.uid, winner.crtime)
+
     def _claims(self, depth: int, name: bytes) -> Iterator[NameClaim]:
-        """Yield the inodes that claim a pending name, the one with the latest row first."""
+        """Yield the inodes that claim a pending name, the one that has had it last first."""
         for claim in map(NameClaim._make, self._execute(_CLAIMS, {"depth": depth, "name": name, "base": self.base})):
             if not (claim.is_directory and self._is_entered(claim.inode)):
                 yield claim
@@ -337,11 +398,12 @@ class CatalogTree:
     def _enter(self, directory: InodeId, depth: int) -> None:
         """Make the names in a directory pending at `depth`."""
         self._execute("INSERT INTO entered VALUES (?, ?)", directory)
-        self._execute(
-            "INSERT OR IGNORE INTO pending SELECT ?, name, volume, ino"
-            " FROM names CROSS JOIN rows USING (volume, ino, number) WHERE volume = ? AND names.parent = ?",
-            (depth, *directory),
-        )
+        self._add_pending(directory, depth)
+
+    def _add_pending(self, directory: InodeId, depth: int, name: bytes | None = None) -> None:
+        volume, parent = directory
+        values = {"volume": volume, "parent": parent, "depth": depth, "name": name, "with_deleted": self.with_deleted}
+        self._execute(_ADD_PENDING.format("" if name is None else "AND name = :name"), values)
 
     def _is_entered(self, directory: InodeId) -> bool:
         return bool(self._execute("SELECT 1 FROM entered WHERE volume = ? AND ino = ?", directory).fetchone())

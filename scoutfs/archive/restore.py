@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, takewhile
@@ -14,7 +15,7 @@ from scoutfs.api import ScoutfsError, parse_rule
 from scoutfs.archive import new_inodes
 from scoutfs.archive.builder import PackSizes, Report, TreeRestorer
 from scoutfs.archive.catalog import CatalogHead
-from scoutfs.archive.history import CatalogTree, InodeId, Names, TreeEntry, catalog_tree
+from scoutfs.archive.history import OTHER_OWNER, CatalogFile, CatalogTree, InodeId, Names, TreeEntry, catalog_tree
 from scoutfs.archive.lock_files import FOLDER, PACKS, RECORDS
 from scoutfs.archive.policy import Policy
 from scoutfs.archive.rows import CatalogHeader, CatalogRow, DamagedCatalog
@@ -26,7 +27,8 @@ from scoutfs.archive.volume import ArchivedVolume, open_target
 from scoutfs.host.quoting import shown
 
 INTERRUPTED = "it was interrupted"
-NO_SUCH_FILE = "the catalog has no such file; if it was renamed, or has another link, try --list and --at"
+NO_SUCH_FILE = "the catalog has no such file; if it was renamed, try --list and --at"
+SAME_PLACE = "not restored: another of the given paths has the same name; undelete it with another --to"
 
 
 class FileVersion(NamedTuple):
@@ -62,7 +64,7 @@ def restore(volume: ArchivedVolume, url: str, endpoint: str, at: Moment, report:
 
         _load_state(tree, timeline, header, last)
         tree.keeps_rivals = True
-        builder = TreeRestorer(volume, tree, database, report, failures, is_undelete=False)
+        builder = TreeRestorer(volume, database, report, failures, is_undelete=False)
         builder.build(tree.newest(tree.roots()), tree.walk_all())
         for rule in header.quota_rules:
             with suppress(ScoutfsError):  # the service, or an earlier run, may have added it
@@ -89,8 +91,8 @@ def undelete(volume: ArchivedVolume, places: dict[Names, Names], at: Moment, rep
     volume.refresh()
     timeline = Timeline(volume.target, volume.clock.now())
     with catalog_tree(volume.target, _Failures(report).damaged) as tree, scratch_database() as database:
-        builder = TreeRestorer(volume, tree, database, report, report, is_undelete=True)
-        builder.build(None, _Paths(tree, timeline, at, report).entries(places))
+        builder = TreeRestorer(volume, database, report, report, is_undelete=True)
+        builder.build(None, _Paths(tree, timeline, at, report).entries(places), set(places.values()))
     volume.sync()
     return builder.count
 
@@ -222,6 +224,32 @@ def _load_chain(tree: CatalogTree, timeline: Timeline, run: range) -> bool:
 # -- undelete ----------------------------------------------------------------------------------------------------------
 
 
+class _Way(NamedTuple):
+    """Directories that have had the path of a parent, with the same owners at each step.
+
+    steps: newest of the directories at each step below the root
+    """
+
+    parents: list[InodeId]
+    steps: list[CatalogFile]
+
+
+def _ways(tree: CatalogTree, levels: list[list[InodeId]]) -> list[_Way]:
+    """Group the result of `CatalogSearch.parents` by owners, so that no file comes back below those of another user."""
+    ways = [_Way(levels[0], [])]
+    for level in levels[1:]:
+        above = {parent: number for number, way in enumerate(ways) for parent in way.parents}
+        owners: dict[int, int] = {}
+        members = defaultdict[tuple[int, int], list[InodeId]](list)
+        for each in tree.newest_first(level):
+            # A directory that a restore has made again has the same crtime, and may have got another owner since.
+            owner = owners.setdefault(each.row.crtime, each.row.uid)
+            if (parent := tree.parent(each.inode)) in above:
+                members[above[parent], owner].append(each.inode)
+        ways = [_Way(group, [*ways[number].steps, tree.file(group[0])]) for (number, _), group in members.items()]
+    return ways
+
+
 class _Paths:
     """Paths in the catalog as of a moment."""
 
@@ -237,40 +265,58 @@ class _Paths:
 
     def entries(self, places: dict[Names, Names]) -> Iterator[TreeEntry]:
         """Yield what is at each old path under its new one, after the directories that lead there."""
-        entered: Names = ()
+        entered: list[TreeEntry] = []
+        taken = None
         for old, new in sorted(places.items(), key=lambda place: place[1]):
             if any(old[:depth] in places for depth in range(len(old))):
                 continue
-            parents, found = self._find(old, new)
+            if new == taken:
+                self._report(old, SAME_PLACE)
+                continue
+            steps, found = self._find(old, new)
             first = next(found, None)
             if first is None:
                 self._report(old, NO_SUCH_FILE)
                 continue
-            above = new[:-1] if old else new
-            for depth in range(_common_length(entered, above), len(above)):
-                directory = self._tree.newest(parents[depth + 1]) if old == new else None
-                yield TreeEntry(depth + 1, above[depth], directory)
+            taken = new
+            above = [
+                TreeEntry(depth + 1, name, steps[depth] if old == new else None, is_chosen=old != new)
+                for depth, name in enumerate(new[:-1] if old else new)
+            ]
+            yield from above[_common_length(entered, above) :]
             entered = above
-            yield from chain([first._replace(name=new[-1]) if old else first], found)
+            for entry in chain([first], found):
+                yield entry._replace(name=new[-1]) if entry.depth == len(new) else entry
 
-    def _find(self, old: Names, new: Names) -> tuple[list[list[InodeId]], Iterator[TreeEntry]]:
-        """Return the directories on the way to a path, as `CatalogSearch.parents` does, and the walk of the path."""
+    def _find(self, old: Names, new: Names) -> tuple[list[CatalogFile], Iterator[TreeEntry]]:
+        """Return the directories on the way to a path, and the walk of the path."""
         if not old:
             self._search.load_all()
             self._apply_base()
             return [], (entry._replace(depth=entry.depth + len(new)) for entry in self._tree.walk_all())
-        parents = self._search.parents(old)
-        if self._at is not None and not any(any(self._tree.ever_in(each, old[-1])) for each in parents[-1]):
-            parents[-1] = self._latest_parents(old)
-            self._search.load_name(parents[-1], old[-1])
-        self._search.load_below([it for each in parents[-1] for it in self._tree.subdirectories(each, old[-1])])
+        name, depth = old[-1], len(new)
+        ways = _ways(self._tree, self._search.parents(old))
+        if self._at is not None and not any(self._last_use(way, name) for way in ways):
+            ways = self._latest_ways(old)
+            self._search.load_name([each for way in ways for each in way.parents], name)
+        parents = [each for way in ways for each in way.parents]
+        self._search.load_below([it for each in parents for it in self._tree.subdirectories(each, name)])
         self._apply_base()
-        return parents, self._tree.walk(parents[-1], old[-1], len(new))
+        ways = [way for way in ways if any(self._tree.walk(way.parents, name, depth))]
+        if not ways:
+            return [], iter(())
+        way, *others = sorted(ways, key=lambda way: self._last_use(way, name), reverse=True)
+        if any(self._tree.subdirectories(each, name) for other in others for each in other.parents):
+            self._report(old, OTHER_OWNER)
+        return way.steps, self._tree.walk(way.parents, name, depth)
 
-    def _latest_parents(self, path: Names) -> list[InodeId]:
+    def _last_use(self, way: _Way, name: bytes) -> int:
+        return max((self._tree.last_use(each, name) for each in way.parents), default=0)
+
+    def _latest_ways(self, path: Names) -> list[_Way]:
         """Return the directories that have the place of a path's parent now.  `versions` lists what was in them."""
         with catalog_tree(self._timeline.target, lambda error: None) as latest:
-            return CatalogSearch(latest, self._timeline, self._timeline.last_at(None)).parents(path)[-1]
+            return _ways(latest, CatalogSearch(latest, self._timeline, self._timeline.last_at(None)).parents(path))
 
     def _apply_base(self) -> None:
         """Trust the full catalog to have every file, unless an object has turned out to be damaged."""
@@ -301,5 +347,5 @@ def _versions_in(rows: Iterable[tuple[int, CatalogRow]], timeline: Timeline, pac
     return sorted([*copies.values(), *(version for state, version in states.items() if state not in copied_states)])
 
 
-def _common_length(one: Names, other: Names) -> int:
+def _common_length(one: list[TreeEntry], other: list[TreeEntry]) -> int:
     return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(one, other)))

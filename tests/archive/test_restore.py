@@ -254,6 +254,19 @@ def test_a_restore_resumes_with_the_catalog_that_it_began_with(catalog: WrittenC
         volume.restore()
 
 
+@pytest.mark.parametrize("size", [0, 4])
+def test_a_file_that_is_touched_between_two_runs_keeps_its_links(
+    catalog: WrittenCatalog, volume: DirectoryVolume, size: int
+):
+    catalog.full(copied(2, 1, "a", size)._replace(names=[[1, "a"], [1, "b"]]))
+    volume.restore()
+    (volume.root / "b").unlink()
+    (volume.root / "a").touch()
+    volume.restore(merge=True)
+    assert not volume.problems
+    assert (volume.root / "a").samefile(volume.root / "b")
+
+
 @pytest.fixture
 def without_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave out the comparison of existing files with their copies, which is tested on a mount."""

@@ -11,7 +11,8 @@ import pytest
 
 from scoutfs.archive import catalog as catalog_module
 from scoutfs.archive import index, restore, search
-from scoutfs.archive.builder import EARLIER_VERSION
+from scoutfs.archive.builder import EARLIER_VERSION, EXISTS, FOREIGN_DIRECTORY
+from scoutfs.archive.history import CHANGED_LINK, OTHER_OWNER
 from scoutfs.archive.timeline import CatalogNumber
 from tests.archive.written_catalog import (
     START,
@@ -171,6 +172,72 @@ def test_at_leaves_out_what_a_full_catalog_lacks(catalog: WrittenCatalog, volume
     catalog.full(copied(2, 1, "gone"), copied(3, 1, "kept"))
     catalog.full(copied(3, 1, "kept"))
     assert volume.undelete("", at=START + 1000) == {"kept": 1}
+
+
+OTHER_USER = os.geteuid() + 1
+
+
+def undelete_to(volume: DirectoryVolume, to: str, *paths: str) -> dict[str, int]:
+    volume.undelete()
+    restore.undelete(volume, {old: names_of(to) + old[-1:] for old in map(names_of, paths)}, None, volume.report)
+    return volume.sizes()
+
+
+def test_no_file_comes_back_into_a_directory_of_another_owner(catalog: WrittenCatalog, volume: DirectoryVolume):
+    catalog.full(directory(2, 1, "d", uid=OTHER_USER), directory(3, 2, "below"), copied(4, 3, "secret"))
+    (taken := volume.root / "d").mkdir()
+    taken.chmod(0o755)
+    for path in ("", "d", "d/below", "d/below/secret"):
+        assert (volume.undelete(path), volume.problems) == ({}, {"d": FOREIGN_DIRECTORY})
+    assert (volume.restore(merge=True), volume.problems) == ({}, {"d": FOREIGN_DIRECTORY})
+    assert undelete_to(volume, "d", "d/below/secret") == {"d/secret": 1}
+    volume.set_attributes(taken.stat().st_ino, crtime=2)  # the old one, after a chown
+    assert "d/below/secret" in volume.undelete("d")
+
+
+def test_directories_of_different_owners_are_not_merged(catalog: WrittenCatalog, volume: DirectoryVolume):
+    catalog.full(directory(2, 1, "d", uid=OTHER_USER), copied(3, 2, "secret"))
+    catalog.append(deleted(2), deleted(3), directory(4, 1, "d"), copied(5, 4, "first"))
+    catalog.append(deleted(4), deleted(5), directory(6, 1, "d"), copied(7, 6, "second"))
+    assert volume.undelete("d") == {"d/first": 1, "d/second": 1}
+    assert volume.problems == {"d": OTHER_OWNER}
+
+
+def test_the_way_to_a_file_is_that_of_its_own_directory(catalog: WrittenCatalog, volume: DirectoryVolume):
+    catalog.full(directory(2, 1, "d", uid=OTHER_USER), directory(3, 2, "below"), copied(4, 3, "secret"))
+    catalog.append(*map(deleted, (2, 3, 4)), directory(5, 1, "d"), directory(6, 5, "below"), copied(7, 6, "own"))
+    assert (volume.undelete("d/below"), volume.problems) == ({"d/below/own": 1}, {"d/below": OTHER_OWNER})
+    assert volume.undelete("d/below/own", "d/below/secret") == {"d/below/own": 1}
+    assert volume.problems == {"d/below/own": EXISTS, "d": FOREIGN_DIRECTORY}
+
+
+def test_removed_links_come_back_and_renamed_ones_do_not(catalog: WrittenCatalog, volume: DirectoryVolume):
+    def linked(ino: int, *names: tuple[int, str], **fields: Any) -> Any:
+        return copied(ino, 0, "", ino, **fields)._replace(names=list(map(list, names)))
+
+    catalog.full(directory(2, 1, "one"), directory(3, 1, "two"), copied(4, 2, "moved"))
+    catalog.append(*(linked(ino, (2, name), (3, name)) for ino, name in enumerate(["a", "tmp", "changed", "saved"], 5)))
+    catalog.append(linked(4, (3, "moved"), (3, "link")), linked(5, (3, "a")), linked(6, (2, "final"), (3, "tmp")))
+    catalog.append(linked(7, (3, "changed"), mtime=99), copied(9, 2, "saved", 9))
+    catalog.append(linked(8, (3, "saved")))
+    index_all(catalog)
+    assert volume.undelete("one", at=START + 1000) == {"one/final": 6, "one/saved": 9}
+    (volume.root / "one/saved").unlink()
+    assert volume.undelete("one") == {"one/a": 5, "one/final": 6, "one/saved": 9}
+    assert volume.problems == {"one/changed": CHANGED_LINK}
+    (volume.root / "one/a").unlink()
+    assert "one/a" in volume.undelete("one/a")
+
+
+def test_a_given_path_whose_place_is_taken_is_reported(catalog: WrittenCatalog, volume: DirectoryVolume):
+    catalog.full(directory(2, 1, "a"), directory(3, 1, "b"), copied(4, 2, "notes", 4), copied(5, 3, "notes", 5))
+    assert undelete_to(volume, "old", "a/notes", "b/notes") == {"old/notes": 4}
+    assert volume.problems == {"b/notes": restore.SAME_PLACE}
+    undelete_to(volume, "old", "b/notes")
+    assert volume.problems == {"old/notes": EXISTS}
+    for _ in range(2):
+        volume.undelete("a")
+        assert not volume.problems
 
 
 def random_history(catalog: WrittenCatalog, random: Random) -> None:
