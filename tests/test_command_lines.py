@@ -28,7 +28,7 @@ VALUES = {
     "-m {} {}": "-m META RID",
     "-m DEVICE {}": "-m META RID",
     "archive {} --remove": "archive pin --remove",
-    "--at {}": "--at 2026-05-01",
+    "--at catalog": "--at catalog:1 PATH",
     "[-m META]": "-m META",
     "NR,ADDRESS,PORT": SLOT,
     "DEVICES": "META DATA",

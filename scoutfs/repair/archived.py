@@ -29,7 +29,7 @@ _COMPARE = (
 )
 _REATTACH = (
     "the settings of the archive are lost: before those commands, run 'scoutfs archive restore --merge DIR TARGET' and"
-    " 'scoutfs archive adopt --force DIR', and not 'scoutfs archive init'"
+    " 'scoutfs archive adopt --force DIR', and do not set up a new archive"
 )
 
 
