@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from scoutfs.api import Description, ScoutfsError
 from scoutfs.archive import conflicts, marks, new_inodes
+from scoutfs.archive.conflicts import OTHER_CONTENTS
 from scoutfs.archive.history import CatalogFile, Names, TreeEntry, may_hold_files_of
 from scoutfs.archive.packs import CopyRecord
 from scoutfs.archive.rows import CatalogRow
@@ -25,7 +26,6 @@ Report = Callable[[Names, str], None]
 
 EARLIER_VERSION = "restored from an earlier version"
 NO_COPY = "not restored: it had no copy"
-OTHER_CONTENTS = "not restored: a different file has this name; move that away, and run the restore again"
 EXISTS = "not restored: a file has this name; move that away, or use --to"
 FOREIGN_DIRECTORY = (
     "nothing is restored into it: it is not the archived directory, and has another owner;"
@@ -280,7 +280,8 @@ class TreeRestorer:
                 raise ScoutfsError(OTHER_CONTENTS, errno.EEXIST)
             if is_offline and record and (missing := self._packs.problem(record)):
                 self._failed(self._names(name), missing)
-            if record is None and _has_version(found, row) and not marks.conflict(found):
+            is_edited = not (file.row.is_current or file.row.in_conflict)
+            if record is None and not is_edited and _has_version(found, row) and not marks.conflict(found):
                 self._take_over(found, row)
         # Only root can set a crtime, so no user can slip a file in to which further names would then be given.
         if is_same and found.inode.crtime == row.crtime:
@@ -288,9 +289,8 @@ class TreeRestorer:
 
     def _take_over(self, found: Description, row: CatalogRow) -> None:
         """Give its record to an online file that looks like the archived version, but may have rotted."""
-        if found.inode.uid != row.uid or row.copy is None:
-            raise ScoutfsError(OTHER_CONTENTS, errno.EEXIST)  # no user may get the copy of another one's file
-        conflicts.attach(self._volume, found.inode, row.copy)
+        if record := row.copy:
+            conflicts.attach(self._volume, found.inode, row, record, is_doubtful=bool(self._packs.problem(record)))
 
     def _is_skipped(self, file: CatalogFile) -> bool:
         """Return True for a file that had no current copy on purpose."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 
 from scoutfs.api import Description, Inode, ScoutfsError
@@ -20,10 +20,13 @@ from scoutfs.archive.lock_files import RECORDS
 from scoutfs.archive.marks import ArchiveState
 from scoutfs.archive.packs import CopyRecord
 from scoutfs.archive.releaser import outcome_of, verify
+from scoutfs.archive.rows import CatalogRow
 from scoutfs.archive.scanner import FileMarker
+from scoutfs.archive.targets import TargetError
 from scoutfs.archive.volume import ArchivedVolume
 
 SIDES = COPY, VOLUME = "copy", "volume"
+OTHER_CONTENTS = "not restored: a different file has this name; move that away, and run the restore again"
 
 
 def resolve(volume: ArchivedVolume, inos: Iterable[int], take: str, named: Collection[int] = ()) -> Iterator[Outcome]:
@@ -36,10 +39,13 @@ def resolve(volume: ArchivedVolume, inos: Iterable[int], take: str, named: Colle
         yield outcome_of(ino, partial(_resolve, volume, reader, ino, take, ino in named))
 
 
-def attach(volume: ArchivedVolume, inode: Inode, record: CopyRecord) -> None:
-    """Give an online file the record of a copy that should have its contents.
+def attach(volume: ArchivedVolume, inode: Inode, row: CatalogRow, record: CopyRecord, *, is_doubtful: bool) -> None:
+    """Give an online file the record of a row whose contents it should have.
 
-    The file is in conflict until a comparison has shown that.  Raises DataConflict if it stays so, and ScoutfsError.
+    The file is in conflict until a comparison has shown that.  Raises DataConflict if it stays so, BadCopy, and
+    ScoutfsError.
+
+    is_doubtful: read the copy even if the file has its checksums
     """
     file = volume.describe(inode.ino, lasting=True)
     if file is None or (file.inode.size, file.inode.mtime) != (inode.size, inode.mtime):
@@ -48,10 +54,12 @@ def attach(volume: ArchivedVolume, inode: Inode, record: CopyRecord) -> None:
         is_same = has_checksums(online, record)
     changes: dict[bytes, bytes | None] = {marks.RECORD: record.bound(volume.fsid, file.inode).build()}
     if not is_same:
+        if file.inode.uid != row.uid:  # `resolve` would give one user the contents of another one's file
+            raise ScoutfsError(OTHER_CONTENTS, errno.EEXIST)
         changes |= marks.in_conflict(file, UNCOMPARED)
     with volume.locked(RECORDS):
         FileMarker(volume).mark(_unchanged(volume, file), changes)
-    for _, error in verify(volume, [] if is_same else [inode.ino]):
+    for _, error in verify(volume, [inode.ino] if is_doubtful or not is_same else []):
         if error:
             raise error
 
@@ -96,27 +104,30 @@ def _take_volume(volume: ArchivedVolume, reader: PackReader, file: Description) 
 def _take_copy(volume: ArchivedVolume, reader: PackReader, file: Description, record: CopyRecord) -> None:
     """Discard the online data, once all of the copy has been read.  The file is offline afterwards, or partly so."""
     if marks.is_changed_in_conflict(file):
-        text = "a program has changed it since the conflict was found, and that work has no copy"
+        text = "a program has changed it since its copy was made, and that work would be lost"
         remedy = "keep it with --take volume; for the old contents, then see scoutfs archive undelete --list PATH"
         raise ScoutfsError(f"{text}: {remedy}", errno.EBUSY)
     ino = file.inode.ino
     with reader.open(record) as copy:
         copy.verify()
+        if not marks.current_record(file, volume.policy):
+            file = _recreate(volume, _unchanged(volume, file), record, copy)
         with volume.locked(RECORDS):
-            file = _unchanged(volume, file)
-            if not marks.current_record(file, volume.policy):
-                file = _recreate(volume, file, record, copy)
+            _unchanged(volume, file)
             volume.release(ino, 0, packs.whole_blocks(file.inode.size), file.inode.data_version)
         for start, end in packs.pieces(data_in_holes(volume, ino, copy)):
             volume.stage(ino, start, copy.read(start, min(end, file.inode.size)), file.inode.data_version)
     with volume.locked(RECORDS):
         _mark(volume, _unchanged(volume, file), {marks.CONFLICT: None, marks.FAILURE: None})
+    with suppress(TargetError):  # a repair would bring the conflict back from the last row
+        catalog.append_in_turns(volume, [ino])
 
 
 def _recreate(volume: ArchivedVolume, file: Description, record: CopyRecord, copy: StoredCopy) -> Description:
     """Give a file that has another version than its copy the copy's layout, and bind the record to it.
 
-    Its blocks are only preallocated, which the release turns into offline ones.
+    Its blocks are only preallocated, which the release turns into offline ones.  That may wait for the service to make
+    room, so the caller must not hold `RECORDS`.
     """
     ino = file.inode.ino
     try:
@@ -127,12 +138,15 @@ def _recreate(volume: ArchivedVolume, file: Description, record: CopyRecord, cop
             opened.truncate(record.size)
             os.utime(opened.fileno(), ns=(file.inode.atime, record.mtime))
     except OSError as error:
-        raise ScoutfsError(f"it cannot be truncated: {error.strerror}", error.errno or errno.EIO) from error
+        raise ScoutfsError(
+            f"it cannot be given the size of its copy: {error.strerror}", error.errno or errno.EIO
+        ) from error
     empty = volume.describe(ino, lasting=True)
     if empty is None or empty.inode.size != record.size or empty.inode.online_blocks:
         raise FileChanged
     bound = record.bound(volume.fsid, empty.inode).build()
-    _mark(volume, empty, {marks.RECORD: bound} | marks.in_conflict(empty, marks.conflict(file)))
+    with volume.locked(RECORDS):
+        _mark(volume, _unchanged(volume, empty), {marks.RECORD: bound} | marks.in_conflict(empty, marks.conflict(file)))
     return empty._replace(xattrs=empty.xattrs | {marks.RECORD: bound})
 
 

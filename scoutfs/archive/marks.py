@@ -101,7 +101,7 @@ def conflict(file: Description) -> str:
     """Return how a file disagrees with its copy, empty if nothing of the kind is known."""
     _, _, reason = file.xattrs.get(CONFLICT, b"").partition(b" ")
     if reason and is_changed_in_conflict(file):
-        return "it was in conflict with its copy, and a program has changed it since"
+        return "it is in conflict with its copy, and a program has also changed it"
     return reason.decode(errors="replace")
 
 
@@ -111,9 +111,10 @@ def is_changed_in_conflict(file: Description) -> bool:
     return bool(reason and file.inode.online_blocks) and version != b"%d" % file.inode.data_version
 
 
-def in_conflict(file: Description, reason: str) -> dict[bytes, bytes | None]:
-    """Return the attribute that records a conflict."""
-    return {CONFLICT: f"{file.inode.data_version} {reason}".encode(errors="replace")[:500]}
+def in_conflict(file: Description, reason: str, *, is_changed: bool = False) -> dict[bytes, bytes | None]:
+    """Return the attribute that records a conflict; `is_changed` if the file also has work that its copy lacks."""
+    version = 0 if is_changed else file.inode.data_version
+    return {CONFLICT: f"{version} {reason}".encode(errors="replace")[:500]}
 
 
 def failure(file: Description) -> str:

@@ -55,13 +55,22 @@ def repair_effect(row: CatalogRow, record: CopyRecord, file: Description | None,
     own = marks.current_record(file, policy)
     if marks.own_record(file, policy) == record and marks.conflict(file):
         return RepairEffect.NONE
-    if own == record and not row.in_conflict:
+    if own == record and row.is_current and not row.in_conflict:
         return RepairEffect.NONE
     if marks.current_record(file._replace(xattrs=file.xattrs | {marks.RECORD: record.build()}), policy):
         return RepairEffect.RECORD_LOST
     is_newer = file.inode.data_version > record.version and file.inode.crtime == row.crtime
     is_readable = own is not None or not file.inode.offline_blocks
     return RepairEffect.NONE if is_newer and is_readable and not row.in_conflict else RepairEffect.ROLLED_BACK
+
+
+def has_later_work(row: CatalogRow, record: CopyRecord, file: Description) -> bool:
+    """Return True if a file may have data that a program has written after the copy of a record was made.  Pure."""
+    is_rebuilt = file.inode.crtime != row.crtime
+    if not is_rebuilt and file.inode.data_version != record.version:
+        return file.inode.data_version > record.version
+    # fsck gives a rebuilt inode the version of its record, or none, so only the row can tell
+    return not (row.is_current or row.in_conflict)
 
 
 def reconcile(volume: ArchivedVolume) -> None:
@@ -136,8 +145,9 @@ class _Comparison:
                 missing.append(row)
             elif effect is not RepairEffect.NONE:
                 reason = OLDER if effect is RepairEffect.ROLLED_BACK else UNCOMPARED
+                is_changed = has_later_work(row, record, file)
                 # an earlier finding stays, since it tells whether the file was changed afterwards
-                changes = {} if marks.conflict(file) else marks.in_conflict(file, reason)
+                changes = {} if marks.conflict(file) else marks.in_conflict(file, reason, is_changed=is_changed)
                 marker.mark(file, changes | {marks.RECORD: record.build(), marks.FAILURE: None})
         return missing
 

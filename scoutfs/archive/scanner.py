@@ -22,7 +22,7 @@ from scoutfs.archive.marks import PIN, RULE, SKIP, ArchiveState
 from scoutfs.archive.volume import GONE, ArchivedVolume
 
 DEPTH_MAX = 2048
-"""Number of directories above a file that are followed: as many as a path can have."""
+"""Number of directories above a file that are followed for its path: as many as a path can have."""
 DIRECTORIES_MAX, RULES_MAX = 8 * DEPTH_MAX, 200_000
 """Numbers of directories, and of the rules that apply in them, that one piece of work remembers."""
 SAVE_INTERVAL = 10.0
@@ -96,16 +96,17 @@ class Ancestry:
         return self.path(file)
 
     def _rule_in(self, directory: int) -> bytes:
-        rule, passed = b"", []
-        for ino, found in self.above(directory) if directory not in self._rules else ():
-            passed.append(ino)
-            rule = found.rule or self._rules.get(found.parent, b"")
-            if found.rule or found.parent in self._rules:
-                break
-        if len(self._rules) > RULES_MAX and passed:
+        """Return the nearest rule at or above a directory.  Descriptions of different times may form a cycle."""
+        if len(self._rules) > RULES_MAX:
             self._rules.clear()
+        rule, passed, ino = b"", set[int](), directory
+        while ino and not rule and ino not in passed and ino not in self._rules:
+            passed.add(ino)
+            found = self._directory(ino)
+            rule, ino = found.rule, found.parent
+        rule = rule or self._rules.get(ino, b"")
         self._rules.update(dict.fromkeys(passed, rule))
-        return self._rules.get(directory, b"")
+        return rule
 
     def _read(self, ino: int) -> _Directory:
         found = self._volume.describe(ino, committed=True) or self._volume.describe(ino)

@@ -220,3 +220,25 @@ def test_a_pack_that_only_a_lost_last_object_has_named_stays_for_keep_deleted(mo
         model.let_pass(days * DAY)
         collector.collect(volume)
     assert pack in model.store.data
+
+
+def test_a_repair_does_not_bring_a_resolved_conflict_back(model: ArchiveModel):
+    ino = rotten(model)
+    model.catalog()
+    model.resolve(ino, "copy")
+    model.write("a")
+    mark_repaired(model.volume)
+    reconcile(model.volume)
+    assert model.state(ino) == "new"
+
+
+def test_the_copy_does_not_replace_an_edit_whose_inode_a_repair_has_rebuilt(model: ArchiveModel):
+    ino = model.add_copied("a")
+    copied = model.volume.inode(ino)
+    model.write("a")
+    model.catalog()
+    model.volume.set_inode(ino, data_version=copied.data_version, size=copied.size, crtime=copied.crtime + 1)
+    mark_repaired(model.volume)
+    reconcile(model.volume)
+    ((_, error),) = conflicts.resolve(model.volume, [ino], "copy")
+    assert "--take volume" in str(error)

@@ -145,6 +145,7 @@ def test_large_attributes_do_not_make_large_objects(cluster: Cluster):
 
 def test_deep_trees_cost_one_read_of_each_directory(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("scoutfs.archive.scanner.DIRECTORIES_MAX", 50)
+    monkeypatch.setattr("scoutfs.archive.scanner.DEPTH_MAX", 20)
     site = Site(cluster).init()
     files = [site.file(f"{number % 3}/{'d/' * 40}{number}", 0)[0] for number in range(30)]
     site.archive("skip", site.root / "1")

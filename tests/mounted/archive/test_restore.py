@@ -150,14 +150,21 @@ def test_the_mirror_of_the_guide_restores_a_live_archive(clusters: Clusters, tmp
 
 def test_a_merge_compares_rescued_files_with_their_copies(clusters: Clusters):
     old, new = Site(clusters("old")).init(), Site(clusters("new"))
-    files = dict(old.file(name, action="copy") for name in ("intact", "rotten", "foreign"))
+    files = dict(old.file(name, action="copy") for name in ("intact", "rotten", "foreign", "edited", "packless"))
+    before = (edited := old.root / "edited").stat()
+    edited.write_bytes(files[edited][::-1])
+    os.utime(edited, ns=(before.st_atime_ns, before.st_mtime_ns))
+    files[edited] = edited.read_bytes()
+    old.archive("collect", old.root)
+    old.pack_of(old.root / "packless").unlink()
     for path, data in files.items():
-        (new.root / path.name).write_bytes(data[::-1] if path.name == "rotten" else data)
+        (new.root / path.name).write_bytes(data[::-1] if path.name in ("rotten", "foreign") else data)
         shutil.copystat(path, new.root / path.name)
-    os.chown(new.root / "foreign", 1234, 1234)
+    for name in ("intact", "foreign"):
+        os.chown(new.root / name, 1234, 1234)
     problems = new.refusal("restore", "--merge", new.root, old.target)
     assert "rotten: it has different contents" in problems
-    assert [new.state(new.root / path.name) for path in files] == ["copied", "conflict", "new"]
+    assert [new.state(new.root / path.name) for path in files] == ["copied", "conflict", "new", "new", "failed"]
     (new.root / "foreign").unlink()
     new.archive("restore", "--merge", new.root, old.target)
     new.archive("adopt", new.root)
@@ -165,21 +172,23 @@ def test_a_merge_compares_rescued_files_with_their_copies(clusters: Clusters):
     assert contents(new) == {path.name: data for path, data in files.items()}
 
 
-def test_the_copy_replaces_another_version_as_offline_data(cluster: Cluster):
-    site = Site(cluster).init()
+def test_the_copy_replaces_another_version_as_offline_data_even_on_a_full_volume(cluster: Cluster):
+    site = Site(cluster, size="16M").init()
     (path := site.root / "file").touch()
     with path.open("r+b") as file:
-        os.pwrite(file.fileno(), os.urandom(5000), 3 * MIB)
-        file.truncate(5 * MIB + 1)
+        os.pwrite(file.fileno(), os.urandom(8 * MIB), 3 * MIB)
+        file.truncate(13 * MIB + 1)
     data = path.read_bytes()
     site.archive("copy", path)
     path.write_bytes(b"as a repair may leave it")
     with MountedVolume(site.root) as volume:
         found = volume.describe(path.stat().st_ino, lasting=True)
         volume.set_hidden(found.inode.ino, marks.in_conflict(found, "it is older"))
+    site.serve()
+    _, filler = site.file("filler", 10 * MIB)
     site.archive("resolve", "--take", "copy", site.root)
     assert (site.state(path), inode_of(path).online_blocks) == ("offline", 0)
-    assert contents(site) == {"file": data}
+    assert [read(path), read(site.root / "filler")] == [data, filler]
 
 
 def test_an_archive_of_0_2_0_is_restored(cluster: Cluster):
