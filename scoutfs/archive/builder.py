@@ -280,7 +280,7 @@ class TreeRestorer:
                 raise ScoutfsError(OTHER_CONTENTS, errno.EEXIST)
             if is_offline and record and (missing := self._packs.problem(record)):
                 self._failed(self._names(name), missing)
-            is_edited = not (file.row.is_current or file.row.in_conflict)
+            is_edited = file.row.is_edited and _has_version(found, file.row)
             if record is None and not is_edited and _has_version(found, row) and not marks.conflict(found):
                 self._take_over(found, row)
         # Only root can set a crtime, so no user can slip a file in to which further names would then be given.

@@ -28,7 +28,7 @@ InodeId = tuple[str, int]
 """Name of a volume in the catalog, and an inode number of that volume."""
 
 LOST_AND_FOUND = b"lost+found"
-OTHER_OWNER = "an earlier directory of this name had another owner, so its files are not put here; use --at with --to"
+OTHER_OWNER = "an earlier directory of this name had another owner: give a path inside it, or use --at with --to"
 CHANGED_LINK = "not restored: it was a hard link to a file that has changed since; use --list and --at"
 _COMPRESS_ABOVE = 1024
 
@@ -42,15 +42,15 @@ _TABLES = (
     "records (volume, ino, is_current, number, record, PRIMARY KEY (volume, ino))",
     # Each name with the last object that has it.  It still holds if that is the object of the inode's last row.
     # If the inode had several names then, `links` is the number of those in this directory, and otherwise 0.
-    "names (volume, parent, name, ino, number, links, mtime, PRIMARY KEY (volume, parent, name, ino)) WITHOUT ROWID",
+    "names (volume, parent, name, ino, number, links, stamp, PRIMARY KEY (volume, parent, name, ino)) WITHOUT ROWID",
     # The state of the walk: the names that are still to come at each depth, and the directories that it has entered.
-    "pending (depth, name, volume, ino, number, mtime, PRIMARY KEY (depth, name, volume, ino)) WITHOUT ROWID",
+    "pending (depth, name, volume, ino, number, stamp, PRIMARY KEY (depth, name, volume, ino)) WITHOUT ROWID",
     "entered (volume, ino, PRIMARY KEY (volume, ino)) WITHOUT ROWID",
 )
 # A name that the last row lacks was unlinked, not renamed, if the inode had several and now has fewer in its directory.
 _ADD_PENDING = """
     INSERT INTO pending SELECT :depth, name, volume, ino, names.number,
-        CASE WHEN names.number < rows.number THEN mtime END
+        CASE WHEN names.number < rows.number THEN stamp END
     FROM names CROSS JOIN rows USING (volume, ino)
     WHERE volume = :volume AND names.parent = :parent {} AND (
         names.number = rows.number OR :with_deleted AND links > CASE WHEN has_links THEN (
@@ -58,11 +58,11 @@ _ADD_PENDING = """
             AND (last.volume, last.ino, last.parent, last.number) = (rows.volume, rows.ino, names.parent, rows.number)
         ) ELSE rows.parent = names.parent END
     )
-    ON CONFLICT (depth, name, volume, ino) DO UPDATE SET number = excluded.number, mtime = excluded.mtime
+    ON CONFLICT (depth, name, volume, ino) DO UPDATE SET number = excluded.number, stamp = excluded.stamp
     WHERE excluded.number > number
 """
 _CLAIMS = """
-    SELECT volume, ino, pending.number, mtime, is_directory, has_contents, records.number IS NOT NULL AS has_copy,
+    SELECT volume, ino, pending.number, stamp, is_directory, has_contents, records.number IS NOT NULL AS has_copy,
         coalesce(deletions.number, 0) > rows.number OR rows.number < :base
     FROM pending CROSS JOIN rows USING (volume, ino)
         LEFT JOIN records USING (volume, ino) LEFT JOIN deletions USING (volume, ino)
@@ -98,12 +98,12 @@ class TreeEntry(NamedTuple):
 
 
 class NameClaim(NamedTuple):
-    """Inode that has a certain name, last in object `number`; `mtime` is that of then if it was unlinked."""
+    """Inode that has a certain name, last in object `number`; `stamp` is its `_stamp` of then if it was unlinked."""
 
     volume: str
     ino: int
     number: int
-    mtime: str | None
+    stamp: str | None
     is_directory: bool
     has_contents: bool
     has_copy: bool
@@ -213,13 +213,13 @@ class CatalogTree:
                 (*inode, row.is_current, number, row.record),
             )
         links = Counter(parent for parent, _ in row.names if len(row.names) > 1)
-        mtime = str(row.mtime)  # it may have more than 63 bits
+        stamp = _stamp(row)
         for parent, name in row.names:
             self._execute(
                 "INSERT INTO names VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (volume, parent, name, ino) DO UPDATE"
-                " SET number = excluded.number, links = excluded.links, mtime = excluded.mtime"
+                " SET number = excluded.number, links = excluded.links, stamp = excluded.stamp"
                 " WHERE excluded.number >= number",
-                (volume, parent, to_bytes(name), row.ino, number, links[parent], mtime),
+                (volume, parent, to_bytes(name), row.ino, number, links[parent], stamp),
             )
 
     # -- lookups -------------------------------------------------------------------------------------------------------
@@ -338,7 +338,7 @@ class CatalogTree:
                 if is_outdated:
                     file = file._replace(row=file.row._replace(is_current=False))
                 # The file may have got contents that were not meant for the directory of a link that it had lost.
-                is_changed = winner.mtime not in (None, str(file.row.mtime))
+                is_changed = not _stamp(file.row).startswith(winner.stamp or "")
                 yield TreeEntry(depth, name, file, problem=CHANGED_LINK if is_changed else "")
             else:
                 withheld.append(TreeEntry(depth, name, None))
@@ -422,3 +422,9 @@ class CatalogTree:
             if steps.bit_count() == 1:
                 mark = directory
         return directory
+
+
+def _stamp(row: CatalogRow) -> str:
+    """Return a text that identifies the contents of a row.  It grows by their digest once they have a copy."""
+    digest = row.record.split()[2:3] if row.is_current else []
+    return " ".join([str(row.mtime), str(row.size), *digest]) + " "

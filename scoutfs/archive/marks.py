@@ -113,7 +113,7 @@ def is_changed_in_conflict(file: Description) -> bool:
 
 def in_conflict(file: Description, reason: str, *, is_changed: bool = False) -> dict[bytes, bytes | None]:
     """Return the attribute that records a conflict; `is_changed` if the file also has work that its copy lacks."""
-    version = 0 if is_changed else file.inode.data_version
+    version = "changed" if is_changed else file.inode.data_version
     return {CONFLICT: f"{version} {reason}".encode(errors="replace")[:500]}
 
 

@@ -53,7 +53,7 @@ def repair_effect(row: CatalogRow, record: CopyRecord, file: Description | None,
     if file.inode.crtime != row.crtime and names.isdisjoint(file.names) and not marks.own_record(file, policy):
         return RepairEffect.FILE_LOST
     own = marks.current_record(file, policy)
-    if marks.own_record(file, policy) == record and marks.conflict(file):
+    if marks.own_record(file, policy) == record and _has_true_conflict(row, record, file):
         return RepairEffect.NONE
     if own == record and row.is_current and not row.in_conflict:
         return RepairEffect.NONE
@@ -70,7 +70,12 @@ def has_later_work(row: CatalogRow, record: CopyRecord, file: Description) -> bo
     if not is_rebuilt and file.inode.data_version != record.version:
         return file.inode.data_version > record.version
     # fsck gives a rebuilt inode the version of its record, or none, so only the row can tell
-    return not (row.is_current or row.in_conflict)
+    return row.is_edited
+
+
+def _has_true_conflict(row: CatalogRow, record: CopyRecord, file: Description) -> bool:
+    """Return True if a file has the mark of a conflict, and that does not hide later work."""
+    return bool(marks.conflict(file)) and (marks.is_changed_in_conflict(file) or not has_later_work(row, record, file))
 
 
 def reconcile(volume: ArchivedVolume) -> None:
@@ -145,9 +150,8 @@ class _Comparison:
                 missing.append(row)
             elif effect is not RepairEffect.NONE:
                 reason = OLDER if effect is RepairEffect.ROLLED_BACK else UNCOMPARED
-                is_changed = has_later_work(row, record, file)
-                # an earlier finding stays, since it tells whether the file was changed afterwards
-                changes = {} if marks.conflict(file) else marks.in_conflict(file, reason, is_changed=is_changed)
+                is_changed = has_later_work(row, record, file) or marks.is_changed_in_conflict(file)
+                changes = marks.in_conflict(file, reason, is_changed=is_changed)
                 marker.mark(file, changes | {marks.RECORD: record.build(), marks.FAILURE: None})
         return missing
 

@@ -54,6 +54,7 @@ class CatalogRow(NamedTuple):
     xattrs: values in base64
     is_current: the `record` is that of the present contents
     in_conflict: the file disagrees with the copy of its `record`, so its `size` may be wrong too
+    is_changed_in_conflict: a program has also written to it
     """
 
     ino: int = 0
@@ -76,6 +77,7 @@ class CatalogRow(NamedTuple):
     is_current: bool = False
     lacks_names: bool = False
     in_conflict: bool = False
+    is_changed_in_conflict: bool = False
 
     @classmethod
     def of(cls, file: Description, policy: Policy) -> CatalogRow:
@@ -99,6 +101,7 @@ class CatalogRow(NamedTuple):
             record=to_text(record),
             is_current=marks.current_record(file, policy) is not None and not marks.is_changed_in_conflict(file),
             in_conflict=in_conflict,
+            is_changed_in_conflict=marks.is_changed_in_conflict(file),
         )
 
     @property
@@ -110,6 +113,11 @@ class CatalogRow(NamedTuple):
     def has_contents(self) -> bool:
         """True for a regular file that is not empty, or should not be, and so needs a copy."""
         return stat.S_ISREG(self.mode) and (self.size > 0 or self.in_conflict)
+
+    @property
+    def is_edited(self) -> bool:
+        """True if a program has changed the file since its last copy was made."""
+        return self.is_changed_in_conflict or not (self.is_current or self.in_conflict)
 
     def attributes(self) -> dict[bytes, bytes]:
         """Return the decoded `xattrs`."""

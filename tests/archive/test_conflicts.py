@@ -232,13 +232,20 @@ def test_a_repair_does_not_bring_a_resolved_conflict_back(model: ArchiveModel):
     assert model.state(ino) == "new"
 
 
-def test_the_copy_does_not_replace_an_edit_whose_inode_a_repair_has_rebuilt(model: ArchiveModel):
-    ino = model.add_copied("a")
-    copied = model.volume.inode(ino)
+@pytest.mark.parametrize("before", ["copied", "conflict"])
+@pytest.mark.parametrize("keeps_record", [False, True])
+def test_the_copy_does_not_replace_an_edit_whose_inode_a_repair_has_rebuilt(
+    model: ArchiveModel, before: str, keeps_record: bool
+):
+    volume = model.volume
+    ino = rotten(model) if before == "conflict" else model.add_copied("a")
+    copied = volume.inode(ino)
     model.write("a")
     model.catalog()
-    model.volume.set_inode(ino, data_version=copied.data_version, size=copied.size, crtime=copied.crtime + 1)
-    mark_repaired(model.volume)
-    reconcile(model.volume)
-    ((_, error),) = conflicts.resolve(model.volume, [ino], "copy")
+    volume.set_inode(ino, data_version=copied.data_version * keeps_record, size=copied.size, crtime=copied.crtime + 1)
+    if not keeps_record:
+        volume.replace(ino, xattrs={})
+    mark_repaired(volume)
+    reconcile(volume)
+    ((_, error),) = conflicts.resolve(volume, [ino], "copy")
     assert "--take volume" in str(error)

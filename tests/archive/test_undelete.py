@@ -229,6 +229,16 @@ def test_removed_links_come_back_and_renamed_ones_do_not(catalog: WrittenCatalog
     assert "one/a" in volume.undelete("one/a")
 
 
+def test_a_removed_link_does_not_get_later_contents_with_the_same_mtime(
+    catalog: WrittenCatalog, volume: DirectoryVolume
+):
+    both = copied(4, 0, "", 4)._replace(names=[[2, "f"], [3, "f"]])
+    catalog.full(directory(2, 1, "public"), directory(3, 1, "private"), both)
+    catalog.append(copied(4, 3, "f", 9, mtime=both.mtime))
+    assert volume.undelete("public") == {}
+    assert volume.problems == {"public/f": CHANGED_LINK}
+
+
 def test_a_given_path_whose_place_is_taken_is_reported(catalog: WrittenCatalog, volume: DirectoryVolume):
     catalog.full(directory(2, 1, "a"), directory(3, 1, "b"), copied(4, 2, "notes", 4), copied(5, 3, "notes", 5))
     assert undelete_to(volume, "old", "a/notes", "b/notes") == {"old/notes": 4}
