@@ -35,6 +35,8 @@ def follow(page: Path, cluster: Cluster) -> None:
     assert len(steps) > 10
     try:
         output = run("".join(f"{command}\nprintf '\\0%d\\0' $?\n" for command, _ in steps), cluster)
+        # on a busy machine, an unmount takes long enough to say what it waits for
+        output = re.sub(r"umount\.scoutfs: .*: waits: .*\n", "", output)
         results = re.findall(r"([^\0]*)\0(\d+)\0", output)
         for (command, shown), (printed, status) in zip(steps, results):
             assert status == "0", f"{command}: {printed}"
