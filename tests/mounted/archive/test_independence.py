@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from scoutfs.archive import rows
+from scoutfs.archive import marks, rows
 from scoutfs.archive.scanner import Ancestry
 from scoutfs.archive.volume import ArchivedVolume
 from tests.mounted.archive.servers import Exchange, Proxy, SeaweedFS
@@ -200,7 +200,8 @@ def test_skip_does_not_follow_a_symbolic_link(cluster: Cluster):
     site = Site(cluster).init()
     (link := site.root / "link").symlink_to(".")
     assert "symbolic link" in site.refusal("skip", link)
-    assert site.state(site.file("file")[0]) == "new"
+    with pytest.raises(OSError, match="No data available"):
+        os.getxattr(site.root, marks.RULE)
 
 
 def test_no_name_hides_a_file_from_commands(cluster: Cluster):
