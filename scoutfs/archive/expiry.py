@@ -106,7 +106,7 @@ def last_ripe_verdict(log: RoundLog, target_ages: Mapping[int, float]) -> int:
 
 @dataclass
 class PackReferences:
-    """What the objects of the catalog that must stay say about the packs.
+    """References to packs from the objects of the catalog that must stay.
 
     packs: those that any row names
     live: bytes of each that the present files need

@@ -134,7 +134,7 @@ def catalog_tree(target: Target, damaged: Callable[[DamagedCatalog], None]) -> I
 
 
 class CatalogTree:
-    """What the loaded objects say about each inode, whatever the order in which they were loaded.
+    """State of each inode according to the loaded objects, whatever the order in which they were loaded.
 
     base: inodes whose last row is before this object count as deleted, since a full catalog has left them out
     with_deleted: the walk includes deleted inodes and links, and takes the last copy of a file that was emptied

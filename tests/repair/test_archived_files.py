@@ -56,7 +56,7 @@ LIVES = (
     "| copy release",
     "foreign | ",
 )
-"""What happens to a file after it was written.  Steps before the bar are in the main tree, the others in a log tree."""
+"""Histories of a file after it was written.  Steps before the bar are in the main tree, the others in a log tree."""
 FILES_PER_LIFE = 24
 OFFLINE, UNWRITTEN = int(ExtentFlag.OFFLINE), int(ExtentFlag.UNWRITTEN)
 
