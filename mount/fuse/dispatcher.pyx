@@ -218,12 +218,14 @@ cdef class Dispatcher:
     cdef public double turn, parks_from
     cdef double _backoff
     cdef list _parked
+    cdef dict _parked_in_flight
 
     def __init__(self, int fd, size_t max_write, handlers, control, inflight, errors, direct):
         cdef _Row row
         self._fd, self._max_write, self._inflight, self._errors = fd, max_write, inflight, errors
         self._control_ino, self._control_name = control
         self._direct, self._parked, self.turn = direct, [], TURN
+        self._parked_in_flight = inflight.parked
         self.buffer, self.handles, self._rows, self._named = _Memory(max_write), {}, {}, {}
         for opcode, (name, result) in TABLE.items():
             row = self._rows[opcode] = self._named.setdefault(name, _Row())
@@ -339,6 +341,7 @@ cdef class Dispatcher:
         transfer.detach()
         running.transfer = transfer
         self._parked.append(running)
+        self._parked_in_flight[running.request.unique] = running.request
         return True
 
     cdef _run_turn(self, scope):
@@ -375,6 +378,7 @@ cdef class Dispatcher:
         parked, self._parked, result = self._parked, [], True
         for running in parked:
             if result is True and running.transfer.has_ended:
+                del self._parked_in_flight[running.request.unique]
                 result = self._step(running, WOKEN(None))
             else:
                 self._parked.append(running)
@@ -402,6 +406,7 @@ cdef class Dispatcher:
         self._backoff = min(2 * self._backoff or TURN, BACKOFF_MAX)
         self.parks_from = max(self.parks_from, _now() + self._backoff)
         parked, self._parked = self._parked, []
+        self._parked_in_flight.clear()
         for running in parked:
             running.request.scope = trio.CancelScope()
             self._inflight.add(running.request)

@@ -47,6 +47,8 @@ class InflightRequests:
     connection_lost: returns True once the kernel has ended the connection; then all requests are cancelled
     waiting_for: returns the reasons why requests are blocked, as far as they are known
     is_killed: returns True if a thread has a fatal signal pending
+    parked: reads that wait for the device without a task, by their numbers.  The dispatcher fills this part of the
+        table itself, and `add`s a read that stays for longer than a turn.
     """
 
     def __init__(
@@ -61,6 +63,7 @@ class InflightRequests:
         self._is_killed = is_killed
         # in the order of their start
         self._requests: dict[int, _Waiting] = {}
+        self.parked: dict[int, Request] = {}
         self._begun = trio.Event()
 
     def add(self, request: Request) -> None:
@@ -86,8 +89,8 @@ class InflightRequests:
         return [now - request.since for request in self._blocked(now)]
 
     def pending(self) -> list[Request]:
-        """Return the requests, the oldest first."""
-        return [waiting.request for waiting in self._requests.values()]
+        """Return the requests, the oldest first, including the parked ones."""
+        return [*(waiting.request for waiting in self._requests.values()), *self.parked.values()]
 
     def text(self, now: float) -> str:
         """Return a line for each blocked request: duration, request, thread and reason."""

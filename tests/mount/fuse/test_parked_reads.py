@@ -101,7 +101,7 @@ class Mount:
         self.handle: Callable[[int], Any] = self.read
         self.errors = RequestErrors(lambda *line: None)
         self.inflight = InflightRequests(lambda *line: None, is_killed=self.killed.__contains__)
-        self.suspended = mock.Mock(wraps=self.inflight)
+        self.suspended = mock.Mock(wraps=self.inflight, parked=self.inflight.parked)
         parts = self._handlers, (1 << 63, b".c"), self.suspended, self.errors, None
         self.dispatcher = Dispatcher(fuse.fileno(), 1 << 16, *parts)
         self.dispatcher.turn = LONG_TURN
@@ -249,6 +249,24 @@ async def test_a_read_in_a_cancel_scope_of_its_own_keeps_its_task(mount: Mount, 
     mount.send(1, 2, 3, 4)
     await serve(mount)
     assert mount.replies() == data(1, 2, 3)
+
+
+async def test_a_request_beside_parked_reads_finds_them_in_flight(mount: Mount) -> None:
+    """A lock request has to wait for them: the kernel sends the RELEASE of a closed file only after their replies."""
+    seen: list[list[int]] = []
+
+    def handle(number: int) -> Any:
+        if number != 4:
+            return mount.read(number)
+        seen.append([request.unique for request in mount.inflight.pending()])
+        return b""
+
+    mount.handle = handle
+    mount.send(1, 2, 3)
+    mount.send(4, opcode=op.READLINK)
+    await serve(mount)
+    assert seen == [[2, 3]], "the first read is answered before further requests are taken"
+    assert mount.inflight.pending() == []
 
 
 async def test_a_parked_read_can_suspend_for_something_else(mount: Mount) -> None:
