@@ -17,7 +17,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.workers import offload, start_in_thread
 
 INTERVAL = 2.0
-"""Seconds between two lookups: the kernel also drops the dentry with INC_EPOCH, even if it is open."""
+"""Seconds between two lookups: the kernel may drop the dentry while it is not open."""
 HELD_INTERVAL = 0.2
 """Seconds between two checks if the mount of an open dentry still exists: the dentry delays its end after umount(2)."""
 

@@ -41,6 +41,8 @@ DIRECT_IO_ALLOW_MMAP = 1 << 36
 """Files that are opened for direct I/O can be mapped with MAP_SHARED; Linux offers it from 6.6 on."""
 
 MAJOR, MINOR = 7, 31
+MINOR_OF_6_16 = 44
+"""Minor version of the protocol that Linux 6.16 offers."""
 MAX_WRITE = 1 << 20
 """Maximum number of bytes in a READ or a WRITE."""
 MAX_BACKGROUND = 0xFFFF

@@ -31,7 +31,7 @@ _INVAL_ENTRY = struct.Struct("<QII")
 _STORE = struct.Struct("<QQI4x")
 _RETRIEVE = struct.Struct("<QQ16x")
 _PRUNE = struct.Struct("<IIQ")
-_CODE_INVAL_INODE, _CODE_INVAL_ENTRY, _CODE_STORE, _CODE_RETRIEVE, _CODE_INC_EPOCH, _CODE_PRUNE = 2, 3, 4, 5, 8, 9
+_CODE_INVAL_INODE, _CODE_INVAL_ENTRY, _CODE_STORE, _CODE_RETRIEVE, _CODE_PRUNE = 2, 3, 4, 5, 9
 _EXPIRE_ONLY = 1
 _PRUNED_AT_ONCE, _EXPIRED_AT_ONCE = 500, 1000
 _NO_INO = 2**64 - 1
@@ -75,24 +75,17 @@ class Notifications:
         """True if the kernel can map a file that is opened for direct I/O; set by FUSE_INIT."""
         self.supports_expiry = False
         """True if `expire_dentries` does not harm dentries that are in use; set by FUSE_INIT."""
+        self.is_before_6_16 = True
+        """True if the kernel is older than Linux 6.16, going by its version of the protocol; set by FUSE_INIT."""
         self._markers: dict[int, trio.Event] = {}
         self._uniques, self._unread = count(2, 2), select.poll()  # odd numbers stand for interrupts
         if fd is not None:
             self._unread.register(fd, select.POLLIN)
 
     @cached_property
-    def supports_epochs(self) -> bool:
-        """True if this kernel can expire all dentries of the mount (INC_EPOCH).  Probed once, after FUSE_INIT."""
-        return self._send(_CODE_INC_EPOCH, b"") == 0
-
-    @cached_property
     def supports_prune(self) -> bool:
         """True if this kernel can drop single inodes (PRUNE).  Probed once, after FUSE_INIT."""
         return self._send(_CODE_PRUNE, _PRUNE.pack(1, 0, 0) + struct.pack("<Q", _NO_INO)) == 0
-
-    def forget_names(self) -> None:
-        """Expire all dentries of the mount, which also detaches mounts below it.  Does not block."""
-        self._send(_CODE_INC_EPOCH, b"")
 
     def expire_dentries(self, names: Iterable[tuple[int, bytes]]) -> None:
         """Expire dentries, each given by the inode number of its directory and its name.

@@ -2,12 +2,9 @@
 
 
 cdef class CachedDentries:
-    cdef readonly object _recent, _older, _surplus, _expire_surplus
-    cdef readonly Py_ssize_t _count, _older_count
+    cdef readonly object _recent, _older
     cdef double _lifetime, _rotate_at
-    cdef bint _is_expiring
 
-    cpdef bint hand_out(self, dir_ino, bytes name, double now, bint is_directory=*) except -1
-    cpdef add(self, dir_ino, bytes name)
-    cpdef bint has_room(self, double now) except -1
+    cpdef add(self, dir_ino, bytes name, double now)
+    cpdef drop_expired(self, double now)
     cpdef bint has(self, dir_ino) except -1

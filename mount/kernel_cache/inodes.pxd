@@ -23,7 +23,7 @@ cdef class KernelInodeCache:
     cdef public object _client, _notifications, _groups, _drop_above, sizes, moved_directories
     cdef readonly set watched
     cdef readonly DirectoryCache directories
-    cdef readonly dict _inodes
+    cdef readonly dict _inodes, _overdue
     cdef readonly CachedDentries _names
 
     @cython.locals(found=CachedInode)
@@ -48,8 +48,8 @@ cdef class KernelInodeCache:
     cpdef introduced(self, dir_ino, ino, bint keeps, bint is_directory=*)
 
     @cython.locals(now=double, timeout=double)
-    cpdef double name_timeout(self, dir_ino, bytes name, generation=*, bint is_directory=*) except -1
+    cpdef double name_timeout(self, dir_ino, bytes name, generation=*) except -1
     cdef double _dentry_timeout(self, dir_ino, generation, double now) except -1
-    cdef double _dentry_lifetime(self) except -1
+    cpdef bint has_overdue_dentries(self, dir_ino) except -1
     cdef _Group _group(self, uint64_t ino)
     cdef bint _is_contended(self, double lost_at) except -1

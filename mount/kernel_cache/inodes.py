@@ -36,10 +36,9 @@ from scoutfs.mount.kernel_cache.pages import PageCacheInvalidator
 from scoutfs.mount.kernel_cache.pruning import InodePruning
 
 KEPT = 300.0
-"""Timeout in seconds of cacheable replies.  A notification ends their validity earlier if the lock is revoked."""
+"""Timeout in seconds of attributes and listings.  A notification ends their validity earlier if the lock is revoked."""
 DENTRY_LEASE = 2.0
-"""The same for dentries on kernels without INC_EPOCH.  A revocation may have to wait for this and for `CONSUMED`, which
-together must stay below the smallest `evict_timeout_ms`."""
+"""Timeout in seconds of dentries.  It is short because their notification can block, see `wait_for_dentries`."""
 CONTENDED = 10.0
 """Seconds after a revocation during which a lock counts as contended: rules are stricter, and cost requests."""
 CONSUMED = 1.0
@@ -76,6 +75,13 @@ class _Group:
         self.expiring: dict[tuple[int, bytes], None] = {}
 
 
+class _Overdue(NamedTuple):
+    """Names in one directory whose dentries have outlived their lock, and the time at which their last lease ends."""
+
+    names: list[bytes]
+    until: float
+
+
 class _Repeated(NamedTuple):
     """Dentries, inodes and listings whose notification is repeated, because the reply may reach the kernel after it."""
 
@@ -102,11 +108,11 @@ class KernelInodeCache:
         self._inodes: dict[int, CachedInode] = {}
         self._groups = defaultdict[int, _Group](_Group)
         self._follow_ups: list[tuple[float, _Repeated]] = []
-        self._surplus_found = trio.Event()
+        self._overdue: dict[int, _Overdue] = {}
         self._renamed_in: set[int] = set()
         self._rename_found = trio.Event()
         self._listings = ReaddirCache(KEPT)
-        self._names = CachedDentries(KEPT, lambda: self._surplus_found.set())
+        self._names = CachedDentries(CONSUMED + DENTRY_LEASE)
         self.directories = DirectoryCache(self._inodes)
         self._drop_above = KNOWN_MAX
         self._woken = trio.Event()
@@ -229,6 +235,7 @@ class KernelInodeCache:
             self.directories.outdate(ino)
             del self._inodes[ino]
             self.moved_directories.inos.discard(ino)
+            self._overdue.pop(ino, None)
             if self._names.has(ino):
                 self._names.take((ino,))  # the kernel keeps a directory for as long as it has dentries in it
             if ino in self._listings:
@@ -249,6 +256,8 @@ class KernelInodeCache:
         found, current = self._inodes.get(ino), self._client.generation(ino)
         if found is None or not current or generation not in (None, current):
             return 0.0
+        if self.has_overdue_dentries(ino):
+            return 0.0
         found.proved |= named
         if not found.proved and self._is_contended(self._group(ino).lost_at):
             return 0.0
@@ -258,9 +267,9 @@ class KernelInodeCache:
     def setattr_timeout(self, ino: int, generation: int) -> float:
         """Return the timeout for the reply to a SETATTR, as `attribute_timeout` does.
 
-        Kernels before 6.16, which lack epochs, would keep the attributes although a notification has preceded them.
+        Kernels before 6.16 would keep the attributes although a notification has preceded them.
         """
-        return self.attribute_timeout(ino, generation, named=True) if self._notifications.supports_epochs else 0.0
+        return 0.0 if self._notifications.is_before_6_16 else self.attribute_timeout(ino, generation, named=True)
 
     def remember_entry(self, inode: InodeItem, generation: int | None = None) -> tuple[int, float]:
         """Count a reply that introduces an inode, as `remember` does; return its size and its timeout for attributes.
@@ -290,17 +299,16 @@ class KernelInodeCache:
         if keeps:
             self.directories.settle(dir_ino, ino)
 
-    def name_timeout(
-        self, dir_ino: int, name: bytes, generation: int | None = None, is_directory: bool = False
-    ) -> float:
+    def name_timeout(self, dir_ino: int, name: bytes, generation: int | None = None) -> float:
         """Return the timeout in seconds for a dentry, positive or negative.
 
         generation: that of the lock when the directory was read; None if nothing was awaited since
-        is_directory: the dentry is that of a directory
         """
         now = trio.current_time()
         timeout = self._dentry_timeout(dir_ino, generation, now)
-        return timeout if timeout and self._names.hand_out(dir_ino, name, now, is_directory) else 0.0
+        if timeout:
+            self._names.add(dir_ino, name, now)
+        return timeout
 
     def renamed(self, old_dir: int, old_name: bytes, new_dir: int, new_name: bytes) -> None:
         """Record that the kernel will move a dentry, which keeps its timeout.  Await nothing before the reply."""
@@ -309,36 +317,32 @@ class KernelInodeCache:
         old, new = self._group(old_dir), self._group(new_dir)
         # the next ones should have no timeout: renames that wait for the contended lock would block their expiry
         old.names_lost_at = max(old.names_lost_at, new.names_lost_at, new.lost_at)
-        if (old_dir, old_name) in old.expiring or self._names.has_name(old_dir, old_name):
-            self._names.add(new_dir, new_name)
+        is_overdue = old_dir in self._overdue and old_name in self._overdue[old_dir].names
+        if is_overdue or (old_dir, old_name) in old.expiring or self._names.has_name(old_dir, old_name):
+            self._names.add(new_dir, new_name, trio.current_time())
             new.named_at = max(new.named_at, old.named_at)
             self._renamed_in |= {old_dir, new_dir}
             self._rename_found.set()
 
     def _dentry_timeout(self, dir_ino: int, generation: int | None, now: float) -> float:
         current = self._client.generation(dir_ino)
-        if not current or generation not in (None, current):
+        if not current or generation not in (None, current) or not self._notifications.supports_expiry:
             return 0.0
         group = self._group(dir_ino)
         if self._is_contended(max(group.lost_at, group.names_lost_at)):
             return 0.0
         group.named_at = now
-        return self._dentry_lifetime()
-
-    def _dentry_lifetime(self) -> float:
-        if self._notifications.supports_epochs:
-            return KEPT
-        return DENTRY_LEASE if self._notifications.supports_expiry else 0.0
+        return DENTRY_LEASE
 
     @property
     def may_keep_listings(self) -> bool:
         """True if the kernel may open directories without a request, and cache their listings."""
-        return self._dentry_lifetime() > 0
+        return self._notifications.supports_expiry
 
     @property
     def flush_blocks(self) -> bool:
-        """True if the kernel waits for writes in progress before it sends a FLUSH: before 6.16, which has epochs."""
-        return not self._notifications.supports_epochs
+        """True if the kernel waits for writes in progress before it sends a FLUSH."""
+        return self._notifications.is_before_6_16
 
     @property
     def maps_direct_io(self) -> bool:
@@ -350,8 +354,7 @@ class KernelInodeCache:
 
         Otherwise it requests each name again when the name is used, so attributes in the listing are of no use.
         """
-        now = trio.current_time()
-        return self._dentry_timeout(dir_ino, generation, now) > 0 and self._names.has_room(now)
+        return self._dentry_timeout(dir_ino, generation, trio.current_time()) > 0
 
     def was_taken(self, ino: int) -> bool:
         """Return True if another mount has just had to release the lock of an inode for this one."""
@@ -379,9 +382,9 @@ class KernelInodeCache:
         self._repeat_later(_Repeated(listings=[dir_ino]))
         return 0.0
 
-    def keep_listed(self, dir_ino: int, name: bytes) -> bool:
-        """Record that the kernel may cache a dentry of a `listed` directory; return False if there are too many."""
-        return self._names.hand_out(dir_ino, name, trio.current_time())
+    def keep_listed(self, dir_ino: int, name: bytes) -> None:
+        """Record that the kernel may cache a dentry of a `listed` directory."""
+        self._names.add(dir_ino, name, trio.current_time())
 
     def _group(self, ino: int) -> _Group:
         return self._groups[ino // LOCK_GROUP]
@@ -394,14 +397,14 @@ class KernelInodeCache:
     def has_names(self, start: bytes) -> bool:
         """Return True if the kernel may have dentries of directories under the lock that begins at `start`."""
         inos = _inos_under(start)
+        self._names.drop_expired(trio.current_time())
         return bool(inos) and (bool(self._group(inos.start).expiring) or self._names.has_any(inos))
 
     async def forget_names(self, start: bytes) -> None:
         """Expire the dentries under a lock that is about to be revoked, and let the kernel cache no further ones.
 
         Blocks on requests that hold the inode lock of a directory, so call it while the lock still serves requests.
-        After a timeout all dentries of the mount are expired instead, which also detaches mounts below it.  If the
-        kernel cannot do that, the call returns when their leases have ended.
+        If it stays blocked, it returns with dentries left; `give_up` then keeps the kernel from using them.
         """
         inos = _inos_under(start)
         if not inos:
@@ -410,15 +413,18 @@ class KernelInodeCache:
         group.names_lost_at = trio.current_time()
         if not self.has_names(start):
             return
-        with self._expiring(inos) as names:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._end_deadlock, start, group.named_at, nursery.cancel_scope)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._cancel_if_blocked, start, nursery.cancel_scope)
+            with self._expiring(inos) as names:
                 await self.expire_dentries(names)
-                nursery.cancel_scope.cancel()
+            nursery.cancel_scope.cancel()
 
     @contextmanager
     def _expiring(self, dir_inos: Sequence[int]) -> Iterator[list[tuple[int, bytes]]]:
-        """Yield the dentries to expire for directories under one lock; they count as cached until the block is done."""
+        """Yield the dentries to expire for directories under one lock; they count as cached until the block is done.
+
+        A block that is cancelled is not done.
+        """
         group, taken = self._group(dir_inos[0]), self._names.take(dir_inos)
         if taken and trio.current_time() - group.named_at < CONSUMED:
             # a LOOKUP that revalidates a dentry does not hold the inode lock, so its reply may come later
@@ -428,24 +434,51 @@ class KernelInodeCache:
         if group.expiring is names:
             group.expiring = {}
 
-    async def _end_deadlock(self, start: bytes, named_at: float, expiring: trio.CancelScope) -> None:
-        """Do without `expiring` if it takes long, or a request waits for the lock that this mount has to release first.
+    async def _cancel_if_blocked(self, start: bytes, expiring: trio.CancelScope) -> None:
+        """Cancel `expiring` if it takes long, or if a request waits for the lock that this mount has to release first.
 
         An example is a CREATE that needs the lock for writing while the mount holds it for reading.
-
-        named_at: time of the last reply with one of the dentries
         """
         waited = 0.0
         with trio.move_on_after(NAMES_TIMEOUT):
             while waited < DEADLOCK_TIMEOUT:
                 await trio.sleep(DEADLOCK_TIMEOUT / 10)
                 waited = waited + DEADLOCK_TIMEOUT / 10 if self._client.is_wanted(start) else 0.0
-        if self._notifications.supports_epochs:
-            self._notifications.forget_names()
-        else:
-            # a lease begins when the kernel processes the reply
-            await trio.sleep_until(named_at + CONSUMED + DENTRY_LEASE)
         expiring.cancel()
+
+    def _mark_overdue(self, dir_inos: range) -> None:
+        """Record that the dentries which are still cached in these directories outlive their lock."""
+        group = self._group(dir_inos.start)
+        # a lease begins when the kernel processes the reply
+        until = group.named_at + CONSUMED + DENTRY_LEASE
+        by_directory = defaultdict[int, list[bytes]](list)
+        with self._expiring(dir_inos) as dentries:
+            for dir_ino, name in dentries:
+                by_directory[dir_ino].append(name)
+        for dir_ino, names in by_directory.items():
+            if dir_ino in self._overdue:
+                names += self._overdue[dir_ino].names
+            self._overdue[dir_ino] = _Overdue(names, until)
+
+    def has_overdue_dentries(self, dir_ino: int) -> bool:
+        """Return True if a directory may have valid dentries that were cached under an earlier grant of its lock."""
+        return dir_ino in self._overdue and trio.current_time() < self._overdue[dir_ino].until
+
+    async def wait_for_dentries(self, dir_ino: int) -> None:
+        """Expire the overdue dentries of a directory.  Its GETATTR must not be answered while it has any.
+
+        Before the kernel uses a dentry, it checks the permissions of the directory, and for that it needs valid
+        attributes.  So a directory without them keeps all path walks out, even after its lock has been released.  The
+        request that blocked the expiry then gets the lock again and ends.
+
+        The caller may hold the inode lock of the directory itself, which FUSE does not tell.  Then the expiry blocks
+        again, and only the end of the leases helps.
+        """
+        overdue = self._overdue[dir_ino]
+        with trio.move_on_at(overdue.until):
+            await self.expire_dentries([(dir_ino, name) for name in overdue.names])
+        if self._overdue.get(dir_ino) is overdue:
+            del self._overdue[dir_ino]
 
     def contended(self, start: bytes) -> None:
         """Record that another mount has used the lock with the name `start` until now."""
@@ -489,7 +522,7 @@ class KernelInodeCache:
         await self.pages.give_up(lock, inodes if lost else [(ino, found) for ino, found in inodes if found.writers])
         if lost:
             await self._drop_listings(ino for ino, _ in inodes if ino in self._listings)
-            await self.forget_names(lock.start)
+            self._mark_overdue(_inos_under(lock.start))
             self._forget(group, inodes)
             self._unused.forget([ino for ino, found in inodes if not found.opens and ino != ROOT_INO])
         self.pages.wake_waiters(first)
@@ -513,14 +546,14 @@ class KernelInodeCache:
         await self._drop_listings([ino for ino in inos if ino in self._listings])
 
     async def invalidate_all(self) -> None:
-        """Invalidate all dentries, attributes and listings, and evict unused inodes, after the last cacheable reply."""
+        """Invalidate all attributes and listings, wait for the end of all dentries, and evict unused inodes.
+
+        Call this after the last cacheable reply.
+        """
         await trio.sleep(CONSUMED)
         await self.invalidate_inodes()
-        with trio.move_on_after(CONTENDED) as blocked:
-            pending = [name for group in self._groups.values() for name in group.expiring]
-            await self.expire_dentries(pending + self._names.take(list(self._inodes)))
-        if blocked.cancelled_caught:  # without epochs, the leases have ended by now
-            self._notifications.forget_names()
+        named_at = max((group.named_at for group in self._groups.values()), default=NEVER)
+        await trio.sleep_until(named_at + CONSUMED + DENTRY_LEASE)
         with trio.move_on_after(CONTENDED):
             await self._unused.evict_all()
 
@@ -543,7 +576,6 @@ class KernelInodeCache:
             nursery.start_soon(self._unused.run)
             nursery.start_soon(self.growth.run)
             nursery.start_soon(self._send_deferred)
-            nursery.start_soon(self._expire_surplus)
             nursery.start_soon(self._expire_renamed)
 
     async def _expire_renamed(self) -> None:
@@ -555,15 +587,6 @@ class KernelInodeCache:
             for ino in dir_inos:
                 with self._expiring([ino]) as names:
                     await self.expire_dentries(names)
-
-    async def _expire_surplus(self) -> None:
-        """Expire the oldest dentries whenever there are too many."""
-        while True:
-            await self._surplus_found.wait()
-            self._surplus_found = trio.Event()
-            await trio.sleep(CONSUMED)  # a notification has no effect on a reply that the kernel has not processed
-            await self._blocking_notifications.expire_dentries(self._names.surplus())
-            self._names.surplus_expired()
 
     async def _send_deferred(self) -> None:
         while True:

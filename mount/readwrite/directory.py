@@ -112,8 +112,10 @@ class Lister:
         """Add an entry with attributes to the reply; return False if there is no room for it."""
         ino, next_pos, _, name = decode(encoded)
         cache, entry = self._cache, seen.entry
-        if timeout and (ino in cache.watched or not cache.keep_listed(dir_ino, name)):
+        if ino in cache.watched:
             timeout = 0.0
+        if timeout:
+            cache.keep_listed(dir_ino, name)
         entry.entry_timeout = timeout
         entry.st_size, attr_timeout = cache.remember_entry(seen.inode, seen.generation)
         entry.attr_timeout = attr_timeout

@@ -391,7 +391,7 @@ class ReadWriteFiles(FileLookup):
 
     def _created(self, dir_ino: int, name: bytes, inode: InodeItem) -> Entry:
         """Return the reply for a new name."""
-        return self._entry(inode, dir_ino, self._cache.name_timeout(dir_ino, name, None, inode.is_directory))
+        return self._entry(inode, dir_ino, self._cache.name_timeout(dir_ino, name))
 
     def _unlinked(self, inode: InodeItem | None) -> None:
         if inode is not None and not inode.nlink:

@@ -84,7 +84,7 @@ class FileLookup:
             # "." is looked up for a file handle, which must not open an inode that may be half deleted
             if inode is not None and (inode.nlink or name != b"."):
                 self._cache.entries_used(parent_ino)
-                timeout = self._cache.name_timeout(parent_ino, name, generation, inode.is_directory)
+                timeout = self._cache.name_timeout(parent_ino, name, generation)
                 entry = self._entry(inode, parent_ino, timeout)
                 if ino in moved.inos and name not in (b".", b".."):
                     moved.looked_up(parent_ino, ino, request.pid)
@@ -117,7 +117,11 @@ class FileLookup:
             await self._cache.moved_directories.move_dentry(request.pid)
         if ino == ROOT_INO:
             return await self._root_attributes(request)
-        inode, found = await self.inode(ino), self._cache.known(ino)
+        inode = await self.inode(ino)
+        while self._cache.has_overdue_dentries(ino):
+            await self._cache.wait_for_dentries(ino)
+            inode = await self.inode(ino)
+        found = self._cache.known(ino)
         if found.opens and not self._cache.sizes.is_probe(request.pid):
             found.pages().add_reader(request.pid, request.uid)
             found.size_state().thread_seen(request.pid)
@@ -238,6 +242,8 @@ class FileLookup:
         return entry
 
     async def _root_attributes(self, request: Request) -> Entry:
+        if self._cache.has_overdue_dentries(ROOT_INO) and not self._cache.sizes.is_probe(request.pid):
+            await self._cache.wait_for_dentries(ROOT_INO)
         with self._root_timeout(request):
             self._root = root = await self.inode(ROOT_INO)
             self._cache.take_changed_root()

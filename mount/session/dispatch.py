@@ -22,7 +22,7 @@ from scoutfs.mount.control.handlers import ControlFile, ControlHandlers
 from scoutfs.mount.file_locks.handlers import LockHandlers
 from scoutfs.mount.fuse.dispatcher import Dispatcher
 from scoutfs.mount.fuse.handlers import Files, Ioctl, OpenedDirectory, OpenedFile
-from scoutfs.mount.fuse.init_flags import DIRECT_IO_ALLOW_MMAP, HAS_EXPIRE_ONLY, MAX_WRITE, init_reply
+from scoutfs.mount.fuse.init_flags import DIRECT_IO_ALLOW_MMAP, HAS_EXPIRE_ONLY, MAX_WRITE, MINOR_OF_6_16, init_reply
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
 from scoutfs.mount.fuse.statfs import ReportedSpace, statvfs_of
@@ -174,6 +174,7 @@ class Operations:
         self.initialized.set()
         self._notifications.maps_direct_io = bool(flags & DIRECT_IO_ALLOW_MMAP)
         self._notifications.supports_expiry = bool(flags & HAS_EXPIRE_ONLY)
+        self._notifications.is_before_6_16 = minor < MINOR_OF_6_16
         return self._init_reply(major, readahead, flags)
 
     async def destroy(self, request: Request) -> None:

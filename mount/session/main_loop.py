@@ -447,8 +447,6 @@ class RunningMount:
     async def _keep_control_cached(self) -> None:
         await self.operations.initialized.wait()
         self._enlarge_readahead()
-        # the probe for INC_EPOCH would expire the dentry again
-        _ = self.operations.files.keeps_listings
         await self._control.run()
 
     def _connection_lost(self) -> bool:

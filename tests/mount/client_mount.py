@@ -16,10 +16,11 @@ from tests.mount.requests import Requests
 class Kernel(Notifications):
     """Kernel that supports all notifications, and ignores them."""
 
-    supports_epochs = supports_prune = True
+    supports_prune = True
 
     def __init__(self) -> None:
         super().__init__(None)
+        self.supports_expiry, self.is_before_6_16 = True, False
 
 
 class ClientMount:

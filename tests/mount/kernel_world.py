@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import nullcontext
 
 import trio
 import trio.testing
@@ -21,20 +22,26 @@ class Kernel:
     """Recorder of notifications.
 
     unknown: inodes that the kernel does not know yet
+    asked: inodes of the calls of `knows`
     locked: inodes whose pages are locked by pending requests
     """
 
     def __init__(self) -> None:
         self.told: list[tuple[object, ...]] = []
         self.unknown: set[int] = set()
+        self.asked: list[int] = []
         self.locked: set[int] = set()
         self.locked_from = 0
         self.waits = trio.Event()
-        self.supports_epochs = self.supports_expiry = self.supports_prune = self.maps_direct_io = True
-        self.has_kernel = False
+        self.supports_expiry = self.supports_prune = self.maps_direct_io = True
+        self.has_kernel = self.is_before_6_16 = False
 
-    def forget_names(self) -> None:
-        self.told.append(("all names",))
+    def watching(self, ino: int) -> nullcontext[list[int]]:
+        return nullcontext([])
+
+    def knows(self, ino: int) -> bool:
+        self.asked.append(ino)
+        return ino not in self.unknown
 
     def expire_dentries(self, names: Iterable[tuple[int, bytes]]) -> None:
         for dir_ino, name in sorted(names):

@@ -1,6 +1,6 @@
 """`python -m tests.mount.memory_mount DIRECTORY BLOCKS`: a mounted filesystem in memory, until it is unmounted.
 
-With the argument `older-kernel`, the kernel supports neither PRUNE nor INC_EPOCH, as before Linux 6.16.
+With the argument `older-kernel`, the kernel does not support PRUNE, as before Linux 6.18.
 
 Standard input has commands, one JSON list a line, that simulate other mounts; each is answered by one line.
 At the end, the rules of `fsck.scoutfs` check the whole volume, and "clean" is the last line.
@@ -41,12 +41,9 @@ from tests.mount.memory_client import MemoryClient
 
 
 class OlderKernel(Notifications):
-    """Notifications of a kernel without PRUNE and INC_EPOCH."""
+    """Notifications of a kernel without PRUNE."""
 
-    supports_prune = supports_epochs = False
-
-    def forget_names(self) -> None:
-        """Do nothing."""
+    supports_prune = False
 
     def prune_inodes(self, inos: Iterable[int]) -> None:
         """Return False."""
@@ -116,13 +113,17 @@ async def do(client: MemoryClient, cache: KernelInodeCache, name: str, *argument
     if name == "lose":
         await client.lose(arguments[0], LockMode(arguments[1]))
     elif name == "grant":
-        client.grant(*arguments)
+        client.grant(arguments[0], *map(LockMode, arguments[1:]))
+    elif name == "lose leader":
+        client.has_leader, client.held_back = False, True
     elif name == "hold back":
         client.held_back = True
     elif name == "release":
         client.release_all()
     elif name == "want deletion":
         await cache.deletion_wanted(arguments[0] // LOCK_GROUP)
+    elif name == "drop listing":
+        await cache._drop_listings(arguments)
     elif name == "skip group":
         world.next_ino += LOCK_GROUP
     elif name == "write":

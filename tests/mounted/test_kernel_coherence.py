@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
-import platform
 import re
 import signal
 import subprocess
@@ -21,12 +20,6 @@ from tests.mounted.cluster import wait_until
 from tests.mounted.memory import MemoryMount, memory_mount
 
 NULL, READ = 0, 1
-
-# without INC_EPOCH names time out soon, and these tests might block forever
-needs_kept_names = pytest.mark.skipif(
-    [int(part) for part in re.findall(r"\d+", platform.release())[:2]] < [6, 16],
-    reason="only kernels from 6.16 on keep names for long",
-)
 
 
 @pytest.fixture
@@ -200,19 +193,16 @@ def test_a_store_to_a_mapping_after_a_downgrade_takes_the_lock(mount: MemoryMoun
         assert mapped[:3] == b"010"
 
 
-@needs_kept_names
 def test_the_kernel_sends_no_requests_for_cached_data_under_a_lock(mount: MemoryMount):
     path, _ = make(mount, "file", "contents")
     with open(path, "rb", buffering=0) as file:
         assert file.read() == b"contents"
         assert sorted(os.listdir(mount.directory)) == ["file"]
-        assert not path.with_name("nothing").exists()
         path.stat()
         mount.tell("hold back")
         # a request would block now
-        assert path.stat().st_size == 8
+        assert os.fstat(file.fileno()).st_size == 8
         assert os.pread(file.fileno(), 100, 0) == b"contents"
-        assert not path.with_name("nothing").exists()
         assert mount.control("requests") == ""
         mount.tell("release")
 
@@ -228,7 +218,6 @@ def test_pages_stay_cached_after_a_write(mount: MemoryMount):
         mount.tell("release")
 
 
-@needs_kept_names
 def test_a_listing_stays_cached_while_the_lock_is_held(mount: MemoryMount):
     # created through another mount, so that the kernel knows them only from the listing, which has several replies
     for number in range(2000):
@@ -364,8 +353,8 @@ def test_an_older_kernel_evicts_deleted_inodes_and_keeps_those_in_use(tmp_path: 
 
 
 @pytest.mark.parametrize("is_locked", [False, True])
-def test_an_older_kernel_caches_dentries_until_their_lock_is_revoked(tmp_path: Path, is_locked: bool):
-    with memory_mount(tmp_path / "mnt", 1 << 20, "older-kernel") as mount, contextlib.ExitStack() as stack:
+def test_dentries_are_cached_until_their_lock_is_revoked_and_mounts_on_them_stay(mount: MemoryMount, is_locked: bool):
+    with contextlib.ExitStack() as stack:
         top, root = mount.directory, mount.directory.stat().st_ino
         (top / "below").mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "none", top / "below"], check=True, timeout=30)
@@ -400,6 +389,31 @@ def test_an_older_kernel_caches_dentries_until_their_lock_is_revoked(tmp_path: P
             assert finder.wait(30) == 0
         assert names[-1].exists()
         assert os.path.ismount(top / "below")
+
+
+@pytest.mark.parametrize("where", [".", "directory"])
+def test_a_create_that_waits_for_the_revoked_lock_leaves_no_stale_dentry(mount: MemoryMount, where: str):
+    """The create holds the inode lock of the directory, so that no dentry in it can expire."""
+    (directory := mount.directory / where).mkdir(exist_ok=True)
+    ino = directory.stat().st_ino
+    (mount.directory / "below").mkdir()
+    with contextlib.ExitStack() as stack:
+        subprocess.run(["mount", "-t", "tmpfs", "none", mount.directory / "below"], check=True, timeout=30)
+        stack.callback(subprocess.run, ["umount", "-l", mount.directory / "below"], timeout=30)
+        mount.tell("lose", ino, READ)
+        assert not (directory / "theirs").exists()
+        creator = stack.enter_context(subprocess.Popen(["mkdir", directory / "mine"]))
+        stack.callback(mount.tell, "grant", ino)
+        wait_until(lambda: "mkdir(" in mount.control("requests"), "a blocked mkdir")
+
+        mount.tell("lose", ino, NULL)
+        mount.tell("create", ino, "theirs")
+        mount.tell("grant", ino, READ)
+        finder = subprocess.Popen(["test", "-e", directory / "theirs"])
+        wait_until(lambda: finder.poll() is not None or f"thread {finder.pid}" in mount.control("requests"), "its walk")
+        mount.tell("grant", ino)
+        assert (creator.wait(30), finder.wait(30)) == (0, 0)
+        assert os.path.ismount(mount.directory / "below")
 
 
 def test_a_file_replaced_by_a_rename_is_deleted(mount: MemoryMount):

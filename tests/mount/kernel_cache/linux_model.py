@@ -21,6 +21,7 @@ from scoutfs.host import scheduling
 from scoutfs.mount.control.tree import FIRST_INO
 from scoutfs.mount.kernel_cache import inodes, pruning
 from scoutfs.mount.readwrite import files
+from tests.mount.kernel_world import Kernel
 from tests.mount.mounted_in_memory import Mounted
 from tests.mount.requests import Failed, caller
 
@@ -92,7 +93,9 @@ class Thread:
 class Linux:
     """The kernel's inode of one file, and the notifications for it."""
 
-    has_kernel = supports_epochs = supports_prune = maps_direct_io = True
+    has_kernel = supports_expiry = supports_prune = maps_direct_io = True
+    is_before_6_16 = False
+    watching = Kernel.watching
 
     def __init__(self, choices: random.Random, nursery: trio.Nursery) -> None:
         self.random, self.nursery, self.stalls = choices, nursery, choices.choice([0.03, 0.1, 0.3])

@@ -27,7 +27,7 @@ async def test_attributes_are_invalidated_when_their_lock_is_revoked(world):
     world.cache.remember(INO + 1)
     world.cache.remember(INO + 5000)
     assert world.attributes() == world.attributes(INO + 5000) == KEPT
-    assert world.names() == KEPT
+    assert world.names() == DENTRY_LEASE
     assert await world.lose(INO) == [("attributes", INO)]
     assert await world.lose(DIRECTORY) == [("name", DIRECTORY, b"a")]
     assert world.attributes() == world.names() == 0
@@ -66,7 +66,7 @@ async def test_a_downgrade_to_reading_invalidates_pages_of_writable_mappings(wor
 async def test_replies_under_contended_locks_follow_stricter_rules(world, autojump_clock):
     world.cache.remember(INO)
     world.cache.remember(DIRECTORY)
-    assert world.attributes(named=False) == world.names() == KEPT
+    assert (world.attributes(named=False), world.names()) == (KEPT, DENTRY_LEASE)
     for ino in (INO, DIRECTORY):
         await world.lose(ino)
         world.client.grant(ino)
@@ -75,7 +75,7 @@ async def test_replies_under_contended_locks_follow_stricter_rules(world, autoju
     assert world.attributes() == KEPT
     assert world.attributes(named=False) == KEPT, "it has named the inode"
     await trio.sleep(CONTENDED + 1)
-    assert world.names() == KEPT
+    assert world.names() == DENTRY_LEASE
 
 
 async def test_notifications_for_unknown_inodes_are_repeated(world, nursery, autojump_clock):
@@ -99,7 +99,7 @@ async def test_notifications_for_recent_dentries_are_repeated(world, nursery, mo
     nursery.start_soon(world.cache.run)
     world.cache.remember(INO)
     assert world.attributes(named=False) == KEPT
-    assert world.names(INO) == KEPT
+    assert world.names(INO) == DENTRY_LEASE
     name = ("name", INO, b"a")
     await world.lose(INO)
     await until(lambda: world.kernel.told.count(name) > len(FOLLOW_UPS), FOLLOW_UPS[-1])
@@ -110,41 +110,62 @@ async def test_notifications_for_recent_dentries_are_repeated(world, nursery, mo
 
 async def test_dentries_stay_when_another_lock_is_revoked(world):
     root = 1
-    assert world.names(root) == KEPT
+    assert world.names(root) == DENTRY_LEASE
     await world.cache.forget_names(index_request(InodeIndexType.META_SEQ, 5).start)
-    assert world.names(root) == KEPT
+    assert world.names(root) == DENTRY_LEASE
 
 
 async def test_no_dentry_is_cached_under_a_lock_that_was_requested_back(world):
-    """A CREATE that waits for the lock would keep it from expiring, until a timeout expires all dentries."""
+    """A CREATE that waits for the lock would keep it from expiring, until its lease ends."""
     await world.cache.forget_names(inode_request(DIRECTORY // LOCK_GROUP).start)
     assert world.names() == 0
 
 
-async def test_dentries_expire_one_by_one_unless_a_request_locks_their_directory(world):
-    assert world.names(name=b"a") == world.names(name=b"b") == KEPT
+async def test_dentries_expire_one_by_one(world):
+    assert world.names(name=b"a") == world.names(name=b"b") == DENTRY_LEASE
     assert await world.lose(DIRECTORY, LockMode.READ) == []
     world.client.grant(DIRECTORY)
-    world.kernel.locked.add(DIRECTORY)
-    assert await world.lose(DIRECTORY) == [("all names",)]
-    world.kernel.locked.clear()
+    assert await world.lose(DIRECTORY) == [("name", DIRECTORY, b"a"), ("name", DIRECTORY, b"b")]
+    assert not world.cache.has_overdue_dentries(DIRECTORY)
 
 
-async def test_all_dentries_expire_at_once_if_a_request_locks_their_directory_and_waits_for_the_lock(
-    world, monkeypatch
-):
-    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_TIMEOUT", float("inf"))
-    assert world.names() == KEPT
+async def lose_while_locked(world: World) -> None:
+    """Revoke the lock of `DIRECTORY` while a request holds its inode lock and waits for a grant; then grant it."""
     world.kernel.locked.add(DIRECTORY)
     world.client.wanted.add(inode_request(DIRECTORY // LOCK_GROUP).start)
-    assert await world.lose(DIRECTORY) == [("all names",)]
+    await world.lose(DIRECTORY)
+    world.client.grant(DIRECTORY)
+
+
+async def test_a_directory_has_no_attributes_until_its_overdue_dentries_have_expired(world, monkeypatch):
+    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_TIMEOUT", float("inf"))
+    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.CONSUMED", 1000.0)
+    for ino in (DIRECTORY, DIRECTORY + 1):
+        world.cache.remember(ino)
+    assert (world.attributes(DIRECTORY), world.names()) == (KEPT, DENTRY_LEASE)
+    await lose_while_locked(world)
+    assert world.kernel.told == [("attributes", DIRECTORY)]
+    assert (world.attributes(DIRECTORY), world.attributes(DIRECTORY + 1)) == (0, KEPT)
     world.kernel.locked.clear()
+    await world.cache.wait_for_dentries(DIRECTORY)
+    assert ("name", DIRECTORY, b"a") in world.kernel.told
+    assert world.attributes(DIRECTORY) == KEPT
+
+
+async def test_an_overdue_dentry_that_is_renamed_expires_under_its_new_name(world, monkeypatch):
+    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.CONSUMED", 1000.0)
+    world.names()
+    await lose_while_locked(world)
+    world.cache.renamed(DIRECTORY, b"a", DIRECTORY + 1, b"b")
+    world.kernel.locked.clear()
+    assert ("name", DIRECTORY + 1, b"b") in await world.lose(DIRECTORY)
 
 
 @pytest.mark.parametrize("name", [b"a", b"uncached"])
 async def test_a_dentry_that_is_renamed_during_its_expiry_expires_under_its_new_name(world, monkeypatch, name):
+    monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.CONSUMED", 1000.0)
     monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_TIMEOUT", float("inf"))
-    assert world.names() == KEPT
+    assert world.names() == DENTRY_LEASE
     world.kernel.locked.add(DIRECTORY)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(world.lose, DIRECTORY)
@@ -153,14 +174,17 @@ async def test_a_dentry_that_is_renamed_during_its_expiry_expires_under_its_new_
         assert world.cache.has_names(inode_request(DIRECTORY // LOCK_GROUP).start)
         world.cache.renamed(DIRECTORY, name, DIRECTORY, b"b")
         world.kernel.locked.clear()
-    assert (("name", DIRECTORY, b"b") in world.kernel.told) == (name == b"a")
+    assert world.cache.has_overdue_dentries(DIRECTORY) == (name == b"a")
+    if name == b"a":
+        await world.cache.wait_for_dentries(DIRECTORY)
+        assert ("name", DIRECTORY, b"b") in world.kernel.told
 
 
 async def test_a_rename_into_a_contended_directory_ends_the_caching_in_its_source(world, nursery):
     nursery.start_soon(world.cache.run)
     await world.lose(DIRECTORY)
     world.client.grant(DIRECTORY)
-    assert world.names(INO, b"a") == world.names(INO, b"next") == KEPT
+    assert world.names(INO, b"a") == world.names(INO, b"next") == DENTRY_LEASE
     world.cache.renamed(INO, b"a", DIRECTORY, b"b")
     assert world.names(INO) == 0
     with trio.fail_after(30):
@@ -225,21 +249,19 @@ async def test_a_listing_from_before_the_revocation_is_invalidated_soon(world, n
 
 
 async def test_a_kernel_that_cannot_expire_dentries_caches_none(world):
-    world.kernel.supports_epochs = world.kernel.supports_expiry = False
+    world.kernel.supports_expiry = False
     assert world.names() == 0
     assert not world.cache.may_keep_listings
 
 
-async def test_without_inc_epoch_dentries_have_a_lease_that_a_notification_ends(world, mock_clock):
-    world.kernel.supports_epochs = False
+async def test_dentries_have_a_lease_that_a_notification_ends(world, mock_clock):
     assert world.names() == world.cache.listed(DIRECTORY, world.client.generation(DIRECTORY)) == DENTRY_LEASE
     # the clock stands still
     assert await world.lose(DIRECTORY) == [("name", DIRECTORY, b"a")]
 
 
 @pytest.mark.parametrize("is_renamed", [False, True])
-async def test_without_inc_epoch_a_blocked_expiry_waits_for_the_last_lease(world, autojump_clock, is_renamed):
-    world.kernel.supports_epochs = False
+async def test_an_expiry_that_stays_blocked_ends_with_the_last_lease(world, autojump_clock, is_renamed):
     world.names()
     if is_renamed:
         await world.lose(DIRECTORY)
@@ -250,8 +272,9 @@ async def test_without_inc_epoch_a_blocked_expiry_waits_for_the_last_lease(world
     await trio.sleep(0.5)
     if is_renamed:
         world.cache.renamed(INO, b"a", DIRECTORY, b"b")
-    world.kernel.locked.add(DIRECTORY)
-    assert ("all names",) not in await world.lose(DIRECTORY)
+    await lose_while_locked(world)
+    assert trio.current_time() - named_at < CONSUMED, "the lock move does not wait"
+    await world.cache.wait_for_dentries(DIRECTORY)
     world.kernel.locked.clear()
     assert trio.current_time() - named_at == pytest.approx(CONSUMED + DENTRY_LEASE)
 
@@ -288,17 +311,6 @@ async def test_the_oldest_inodes_are_evicted_first(world, nursery, monkeypatch):
     for ino in range(3000, 3010):
         world.cache.remember(ino)
     assert len(world.kernel.told) == 1
-
-
-async def test_the_oldest_dentries_are_expired_by_notifications(world, nursery, monkeypatch):
-    monkeypatch.setattr("scoutfs.mount.kernel_cache.dentries.NAMES_MAX", 4)
-    nursery.start_soon(world.cache.run)
-    assert all(world.names(name=name) for name in (b"a", b"b", b"c", b"d", b"e", b"f"))
-    with trio.fail_after(20):
-        while any(world.cache._names.surplus()):
-            await trio.sleep(0.001)
-    assert world.kernel.told == [("name", DIRECTORY, b"a"), ("name", DIRECTORY, b"b")]
-    assert [name for *_, name in await world.lose(DIRECTORY)][:4] == [b"c", b"d", b"e", b"f"]
 
 
 async def test_a_forgotten_directory_has_no_dentries(world):

@@ -407,16 +407,16 @@ async def test_a_write_completes_a_pending_truncation_first(mounted):
     assert mounted.world.contents(ino) == b"x" * 10 + bytes(8182) + b"end"
 
 
-@pytest.mark.parametrize("has_epochs", [True, False])
-async def test_attributes_are_set_together_with_the_size(has_epochs: bool):
+@pytest.mark.parametrize("is_before_6_16", [False, True])
+async def test_attributes_are_set_together_with_the_size(is_before_6_16: bool):
     kernel = Notifications(None)
-    kernel.supports_epochs = has_epochs
+    kernel.is_before_6_16 = is_before_6_16
     mounted = Mounted(kernel)
     ino, handle = await mounted.new()
     await mounted.operations.write(handle, 0, b"x" * 10_000)
     entry = await mounted.operations.setattr(ino, CALLER, mode=0o600, uid=5, gid=6, size=5000, atime=7, mtime=8)
     assert (entry.st_mode, entry.st_uid, entry.st_gid, entry.st_size) == (stat.S_IFREG | 0o600, 5, 6, 5000)
-    assert (entry.st_atime_ns, entry.st_blocks, entry.attr_timeout) == (7, 16, KEPT if has_epochs else 0)
+    assert (entry.st_atime_ns, entry.st_blocks, entry.attr_timeout) == (7, 16, 0 if is_before_6_16 else KEPT)
 
 
 @pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_RDWR])
