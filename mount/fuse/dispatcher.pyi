@@ -9,6 +9,7 @@ class Dispatcher:
     buffer: Any
     handles: dict[int, Any]
     mapped: object
+    root_guard: object
     last_handle: int
     last_retired: int
     turn: float

@@ -197,6 +197,7 @@ cdef class Dispatcher:
     errors: `RequestErrors`
     direct: `DirectReplies`
     mapped: is true while programs may have writable mappings of files, see `_is_direct`
+    root_guard: `RootGuard`, or None
     handles: open files and directories by their handles, which are never 0 and count up from `last_handle`
     last_retired: last handle of the mount's earlier lives
     turn: see `TURN`
@@ -205,7 +206,7 @@ cdef class Dispatcher:
 
     cdef readonly _Memory buffer
     cdef readonly dict handles
-    cdef public object mapped
+    cdef public object mapped, root_guard
     cdef int _fd
     cdef size_t _max_write
     cdef public uint64_t last_handle, last_retired
@@ -277,6 +278,8 @@ cdef class Dispatcher:
             handler = row.for_control if request.is_control else row.for_volume
             if self._is_direct(request):
                 result = self._direct.read(_owner(request), partial(handler, *request.arguments, request))
+            elif _is_for_root(header.opcode, request) and self.root_guard and self.root_guard.applies_to(request):
+                result = self.root_guard.run_checked(request, partial(handler, *request.arguments, request))
             else:
                 result = _call(handler, request)
             if is_awaitable(result):
@@ -665,6 +668,13 @@ cdef bint _wait(pollfd* fds, int count, double deadline) noexcept:
             sched_yield()  # the driver or the caller may need this processor
             now = _now()
     return now < deadline
+
+
+cdef bint _is_for_root(uint32_t opcode, Request request) except -1:
+    """Return True if a request is for the root directory, or for a name in it other than that of the control files."""
+    if request.is_control:
+        return False
+    return request.ino == ROOT or opcode in (FUSE_RENAME, FUSE_RENAME2) and request.arguments[0].new_dir == ROOT
 
 
 cdef tuple _owner(Request request):

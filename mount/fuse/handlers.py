@@ -6,13 +6,16 @@ All handlers raise ScoutfsError or OSError.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.attributes import NewAttributes
 from scoutfs.files.namespace.rename import Names
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
+
+if TYPE_CHECKING:
+    from scoutfs.mount.fuse.root_guard import RootGuard
 
 Report = Callable[[str, ScoutfsError], None]
 """Callback for damage that does not end a request, with the interrupted step and the error."""
@@ -52,6 +55,8 @@ class OpenedDirectory(Protocol):
 
 class Reading(Protocol):
     """Requests that change nothing."""
+
+    root: RootGuard
 
     async def lookup(self, dir_ino: int, name: bytes, request: Request) -> Entry: ...
     async def lookup_probed(self, request: Request) -> Entry | None:

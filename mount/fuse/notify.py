@@ -12,8 +12,8 @@ import os
 import select
 import struct
 import threading
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from itertools import count, islice
 from typing import TypeVar, TypeVarTuple, Unpack
@@ -77,6 +77,7 @@ class Notifications:
         """True if `expire_dentries` does not harm dentries that are in use; set by FUSE_INIT."""
         self.is_before_6_16 = True
         """True if the kernel is older than Linux 6.16, going by its version of the protocol; set by FUSE_INIT."""
+        self._watches: dict[int, tuple[list[int], ...]] = {}
         self._markers: dict[int, trio.Event] = {}
         self._uniques, self._unread = count(2, 2), select.poll()  # odd numbers stand for interrupts
         if fd is not None:
@@ -103,13 +104,34 @@ class Notifications:
 
         Returns False if the kernel does not know the inode, or does not know it yet.
         """
-        return self._send(_CODE_INVAL_INODE, _INVAL_INODE.pack(node_of(ino), -1, 0)) != errno.ENOENT
+        return self._invalidate(ino, -1, 0) != errno.ENOENT
 
     def invalidate_pages(self, ino: int, start: int, length: int) -> None:
         """Invalidate pages of a file; dirty ones are written back first.  Blocks on pending requests."""
         if start + length > _OFFSET_MAX:
             length = 0  # up to the end
-        self._send(_CODE_INVAL_INODE, _INVAL_INODE.pack(node_of(ino), start, length))
+        self._invalidate(ino, start, length)
+
+    def _invalidate(self, ino: int, start: int, length: int) -> int:
+        for starts in self._watches.get(ino, ()):
+            starts.append(start)
+        return self._send(_CODE_INVAL_INODE, _INVAL_INODE.pack(node_of(ino), start, length))
+
+    @contextmanager
+    def watching(self, ino: int) -> Iterator[list[int]]:
+        """Yield a list that receives the offset of each invalidation of an inode, -1 for its attributes only.
+
+        After any of them, the kernel ignores the attributes in the replies to the requests that are pending.
+        """
+        starts: list[int] = []
+        # replaced, never changed: other threads read it
+        self._watches[ino] = (*self._watches.get(ino, ()), starts)
+        try:
+            yield starts
+        finally:
+            self._watches[ino] = tuple(other for other in self._watches[ino] if other is not starts)
+            if not self._watches[ino]:
+                del self._watches[ino]
 
     def store(self, ino: int, offset: int, data: bytes) -> None:
         """Put bytes into the pages of a file, which extends its size.  Blocks on pending requests."""
@@ -139,7 +161,15 @@ class Notifications:
 
     def marker_read(self, unique: int) -> None:
         """Handle a NOTIFY_REPLY."""
-        self._markers.pop(unique).set()
+        if (marker := self._markers.pop(unique, None)) is not None:
+            marker.set()
+
+    def knows(self, ino: int) -> bool:
+        """Return True if the kernel has an inode cached.  Does not block.
+
+        An invalidation would tell too, but it is not harmless: see `watching`.
+        """
+        return self._send(_CODE_RETRIEVE, _RETRIEVE.pack(next(self._uniques), node_of(ino))) != errno.ENOENT
 
     def prune_all(self) -> None:
         """Drop all unused inodes of the mount with their pages; dirty ones are written back first."""

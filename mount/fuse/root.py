@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.errors import NoAttribute, NotFound
 from scoutfs.files.filesystem import Filesystem
-from scoutfs.files.inode import Inode
+from scoutfs.files.inode import AnyInode
 from scoutfs.format.acl import ACCESS_NAME
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.metadata.blocks import DamagedBlock
@@ -20,7 +20,7 @@ from scoutfs.storage.volume import Volume
 class RootDirectory:
     """Snapshot of the root directory; `acl` is its stored access control list, None if it has none."""
 
-    inode: Inode
+    inode: AnyInode
     acl: bytes | None = None
 
 

@@ -10,14 +10,14 @@ The invariants, and what keeps each:
 * No invalidation that the mount waits for blocks on a request that waits for the archive (`pages`).
 
 One cluster lock covers 1024 inodes.  While this mount holds the lock for reading, the kernel may cache whatever it
-covers.  Replies carry a long timeout (`inodes.KEPT`); the end of validity is a notification, not the timeout:
+covers.  The end of validity is a notification.  Replies carry a long timeout (`inodes.KEPT`), except for dentries
+(`inodes.DENTRY_LEASE`):
 
     cache                 notification                      blocks on
     attributes, ACLs      INVAL_INODE, attributes only      nothing
     pages of files        INVAL_INODE of a byte range       page locks; dirty pages are written back first
     directory listings    INVAL_INODE of the directory      page locks: the kernel stores a listing in pages
     dentries              INVAL_ENTRY to expire one         requests that hold the inode lock of the directory
-                          INC_EPOCH to expire all           nothing
     unused inodes         PRUNE                             write-back of dirty pages
 
 The server revokes a lock when another mount needs it.  The steps, in this order:
@@ -25,7 +25,7 @@ The server revokes a lock when another mount needs it.  The steps, in this order
 1. Expire the dentries (`KernelInodeCache.forget_names`) while the lock still serves requests, also during its tenure.
 2. Lower the mode and wait until no local request holds the lock in an incompatible mode.
 3. Invalidate the pages (`PageCacheInvalidator.give_up`).  Dirty pages of mappings return as WRITE requests.
-4. Expire the dentries that were cached since step 1, then invalidate the attributes.
+4. Mark the dentries that are left as overdue, and invalidate the attributes.
 5. Commit the open transaction, drop the cached items, and answer the server.
 6. In the background: prune unused inodes, and repeat notifications that may have arrived too early.
 
@@ -37,10 +37,10 @@ it keeps the inode lock of a directory while a LOOKUP or a CREATE in it is pendi
 lock again.  Then the request waits for the server, the server waits for our answer, our answer waits for the
 notification, and the notification waits for the request.
 
-* Dentries: step 1 runs before the mode is lowered, so that pending requests can finish.  After a timeout, INC_EPOCH
-  expires all dentries of the mount without blocking.  The timeout is short if a request waits for the revoked lock: a
-  CREATE may need it for writing while the mount holds it for reading.  Without INC_EPOCH (before Linux 6.16)
-  dentries have a short timeout, `inodes.DENTRY_LEASE`, and the mount waits until the last one has ended.
+* Dentries: step 1 runs before the mode is lowered, so that pending requests can finish.  Some cannot: a CREATE may need
+  the lock for writing while the mount holds it for reading.  Then the lock is released all the same.  The directory
+  gets no attributes while it has overdue dentries, and without attributes the kernel uses none of them
+  (`KernelInodeCache.wait_for_dentries`).
 * Pages: byte ranges of pending READs are left out, since these pages hold no data yet.  A request whose pages block an
   invalidation runs under the old mode: this is legal until the server has our answer.
 
@@ -53,5 +53,5 @@ counts and steps 1 to 4; `inode_state` has the state of one inode; `pages`, `den
 each; `directories` has the entries of directories that are listed repeatedly; `stale_ranges` tracks direct I/O past
 cached pages; `kernel_size` decides about sizes, `file_size` takes its steps, and `growth` tells other mounts; `pruning`
 makes the kernel drop unused inodes, which would keep other mounts from deleting files; `moved_directories` makes it
-follow their renames.
+follow their renames; `directory_names` keeps the mounts below directories through a fence.
 """

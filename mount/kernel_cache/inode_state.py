@@ -86,6 +86,10 @@ class CachedInode:
             size.attributes_answered(present)
         return not self.opens or (present == size.size and size.is_exact() and size.has_access)
 
+    def permissions(self) -> tuple[int, int, int]:
+        """Return the mode, owner and group of the last reply; zeros if there was none."""
+        return (self._mode, self._uid, self._gid) if self._size is None else self._size.permissions()
+
     def lacks_access(self) -> bool:
         """Return True if it is open, and the kernel may have another mode or owner, or too few links."""
         return self.opens > 0 and not self.size_state().has_access

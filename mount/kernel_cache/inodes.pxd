@@ -20,7 +20,7 @@ cdef class _Group:
 @cython.final
 cdef class KernelInodeCache:
     cdef dict __dict__
-    cdef public object _client, _notifications, _groups, _drop_above, sizes, moved_directories
+    cdef public object _client, _notifications, _groups, _drop_above, sizes, moved_directories, directory_names
     cdef readonly set watched
     cdef readonly DirectoryCache directories
     cdef readonly dict _inodes, _overdue

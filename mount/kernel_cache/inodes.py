@@ -7,8 +7,8 @@ The package's docstring explains the order of steps when a lock is revoked (spec
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from itertools import islice
 from typing import NamedTuple
 
@@ -27,6 +27,7 @@ from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.host.malloc import return_freed_memory
 from scoutfs.mount.kernel_cache.dentries import CachedDentries
 from scoutfs.mount.kernel_cache.directories import DirectoryCache
+from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.kernel_cache.file_size import FileSizes
 from scoutfs.mount.kernel_cache.growth import GrowthAnnouncer
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
@@ -95,6 +96,7 @@ class CachedInodes(NamedTuple):
 
     files: Mapping[int, int]
     others: Mapping[int, tuple[int, int]]
+    directory_names: DirectoryNames
 
 
 class KernelInodeCache:
@@ -124,6 +126,9 @@ class KernelInodeCache:
         self.watched: set[int] = set()
         """Files whose dentries the kernel must not cache, see `readwrite.staging`."""
         self._changed_root: bytes | None = None
+        self.is_root_in_doubt: Callable[[], bool] = lambda: False
+        """See `RootGuard.is_in_doubt`."""
+        self.directory_names = DirectoryNames()
         self.moved_directories = MovedDirectories(client, notifications)
         client.serve_kernel(self)
         self.remember(ROOT_INO)
@@ -202,9 +207,16 @@ class KernelInodeCache:
         if found is not None and found.kept:
             self._invalidate_attributes(ino, found)
 
-    def uncached(self, ino: int) -> None:
-        """Keep the kernel from caching the attributes or the access control list in the pending reply."""
-        self._notifications.invalidate_attributes(ino)
+    def uncached(self, ino: int) -> bool:
+        """Keep the kernel from caching the attributes or the access control list in the pending reply.
+
+        Returns False if the kernel does not know the inode.
+        """
+        return self._notifications.invalidate_attributes(ino)
+
+    def watching(self, ino: int) -> AbstractContextManager[list[int]]:
+        """Watch the invalidations of an inode, see `Notifications.watching`."""
+        return self._notifications.watching(ino)
 
     def written(self, ino: int) -> None:
         """Invalidate the mode of a program that was written to: it may have lost its set-id bits.
@@ -235,7 +247,7 @@ class KernelInodeCache:
             self.directories.outdate(ino)
             del self._inodes[ino]
             self.moved_directories.inos.discard(ino)
-            self._overdue.pop(ino, None)
+            self.directory_names.remove(ino)
             if self._names.has(ino):
                 self._names.take((ino,))  # the kernel keeps a directory for as long as it has dentries in it
             if ino in self._listings:
@@ -327,6 +339,8 @@ class KernelInodeCache:
     def _dentry_timeout(self, dir_ino: int, generation: int | None, now: float) -> float:
         current = self._client.generation(dir_ino)
         if not current or generation not in (None, current) or not self._notifications.supports_expiry:
+            return 0.0
+        if dir_ino == ROOT_INO and self.is_root_in_doubt():
             return 0.0
         group = self._group(dir_ino)
         if self._is_contended(max(group.lost_at, group.names_lost_at)):
@@ -451,6 +465,7 @@ class KernelInodeCache:
         group = self._group(dir_inos.start)
         # a lease begins when the kernel processes the reply
         until = group.named_at + CONSUMED + DENTRY_LEASE
+        self._overdue = {ino: found for ino, found in self._overdue.items() if self.has_overdue_dentries(ino)}
         by_directory = defaultdict[int, list[bytes]](list)
         with self._expiring(dir_inos) as dentries:
             for dir_ino, name in dentries:
@@ -561,10 +576,11 @@ class KernelInodeCache:
         """Return the inodes that the kernel has, for the next life of the mount."""
         files = {ino: found.lookups for ino, found in self._inodes.items() if found.is_file}
         others = {ino: (found.lookups, found.listed_in) for ino, found in self._inodes.items() if ino not in files}
-        return CachedInodes(files, others)
+        return CachedInodes(files, others, self.directory_names)
 
     def inherit(self, inodes: CachedInodes) -> None:
         """Take over the inodes of the previous life after `invalidate_all`; its files are retired."""
+        self.directory_names = inodes.directory_names
         for ino, (lookups, listed_in) in inodes.others.items():
             found = self.known(ino)
             found.lookups, found.listed_in = lookups, listed_in

@@ -211,6 +211,10 @@ class KernelSize:
         is_trusted = not is_open or (self.is_unreachable and self.is_exact())
         self._access, self.has_access = access, is_trusted or (self.has_access and _covers(self._access, access))
 
+    def permissions(self) -> tuple[int, int, int]:
+        """Return the mode, owner and group that were seen last."""
+        return self._access[:3]
+
     def announced(self, size: int) -> None:
         """Record that another mount has extended the file.  What was seen under a later grant of the lock is newer."""
         if not self._has_lock:

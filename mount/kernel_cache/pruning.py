@@ -91,7 +91,7 @@ class InodePruning:
 
     def _is_forget_due(self, ino: int) -> bool:
         found = self._inodes.get(ino)
-        return found is not None and not found.opens and not self._notifications.invalidate_attributes(ino)
+        return found is not None and not found.opens and not self._notifications.knows(ino)
 
     def _not_open(self, group: int) -> dict[int, CachedInode]:
         numbers = range(max(group * LOCK_GROUP, ROOT_INO + 1), (group + 1) * LOCK_GROUP)

@@ -26,6 +26,7 @@ from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory, root_directory
+from scoutfs.mount.fuse.root_guard import RootGuard
 from scoutfs.mount.readonly.erofs import RefusingChanges
 from scoutfs.mount.readonly.file_size import KernelFileSize
 from scoutfs.mount.readonly.open_file import OpenFile
@@ -43,8 +44,7 @@ _ACL_NAMES = (ACCESS_NAME, DEFAULT_NAME)
 class ReadOnlyFiles(RefusingChanges):
     """Requests for the inodes of a read-only volume.  They raise ScoutfsError or OSError.
 
-    root: snapshot of the root directory; its latest state answers requests for the root while no server responds,
-    because control files must stay accessible
+    root: the root directory when the volume was mounted
     report: callback for damage that does not end a request
     acl: access control lists are enabled
     """
@@ -60,7 +60,10 @@ class ReadOnlyFiles(RefusingChanges):
         acl: bool,
     ) -> None:
         super().__init__(log)
-        self._reader, self._root, self._log, self._report, self._acl = reader, root, log, report, acl
+        self._reader, self._log, self._report, self._acl = reader, log, report, acl
+        self.root = RootGuard(
+            root, lambda: reader.ask(root_directory, reader.files), lambda: reader.is_responsive, report, acl=acl
+        )
         self._notifications, self._buffers = notifications, ReplyBuffers()
         self._prefetcher = Prefetcher(self._buffers, reader.read)
         self.waiters = DataWaiters()
@@ -80,9 +83,16 @@ class ReadOnlyFiles(RefusingChanges):
         try:
             inode = await self._reader.ask(self._reader.files.lookup, parent, name)
         except NotFound:
-            return Entry(self._reader.timeout)
+            return Entry(self._entry_timeout(parent))
         # "." is looked up for a file handle
-        return await self._entry(inode) if inode.nlink or name != b"." else Entry(0)
+        if not inode.nlink and name == b".":
+            return Entry(0)
+        entry = await self._entry(inode)
+        entry.entry_timeout = self._entry_timeout(parent)
+        return entry
+
+    def _entry_timeout(self, dir_ino: int) -> float:
+        return 0.0 if dir_ino == ROOT_INO and self.root.is_in_doubt() else self._reader.timeout
 
     def forget(self, ino: int, count: int) -> None:
         """Drop the version of an inode that the kernel has dropped with its pages."""
@@ -91,7 +101,8 @@ class ReadOnlyFiles(RefusingChanges):
 
     async def getattr(self, ino: int, request: Request) -> Entry:
         if ino == ROOT_INO:
-            return await self._entry((await self._last_known_root()).inode)
+            root, is_current = await self.root.for_reply()
+            return attributes_of(root.inode, self._reader.timeout if is_current else 0)
         return await self._entry(await self._inode(ino))
 
     async def readlink(self, ino: int, request: Request) -> bytes:
@@ -101,10 +112,12 @@ class ReadOnlyFiles(RefusingChanges):
         if not name.startswith(_XATTR_PREFIXES) and not (self._acl and name in _ACL_NAMES):
             raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
         if ino == ROOT_INO and name == ACCESS_NAME:
-            acl = (await self._last_known_root()).acl
-            if acl is None:
+            root, is_current = await self.root.for_reply()
+            if not is_current:
+                self._notifications.invalidate_attributes(ROOT_INO)  # keeps the kernel from caching the reply
+            if root.acl is None:
                 raise NoAttribute("the root directory has no access control list")
-            return acl
+            return root.acl
         return await self._reader.ask(self._reader.files.getxattr, ino, name)
 
     async def listxattr(self, ino: int, request: Request) -> list[bytes]:
@@ -131,14 +144,7 @@ class ReadOnlyFiles(RefusingChanges):
         inode = await self._inode(ino)
         if not inode.is_directory:
             raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-        return ReadOnlyDirectory(self._reader, ino, self._report, self._before_attributes)
-
-    async def _last_known_root(self) -> RootDirectory:
-        try:
-            self._root = await self._reader.ask_soon(root_directory, self._reader.files) or self._root
-        except ScoutfsError as error:
-            self._report("reading the root directory", error)
-        return self._root
+        return ReadOnlyDirectory(self._reader, ino, self._report, self._before_attributes, self._entry_timeout)
 
     async def _inode(self, ino: int) -> Inode:
         try:
@@ -202,8 +208,9 @@ class ReadOnlyDirectory:
         ino: int,
         report: Report,
         before_attributes: Callable[[Inode], Awaitable[None]],
+        entry_timeout: Callable[[int], float],
     ) -> None:
-        self._before_attributes = before_attributes
+        self._before_attributes, self._entry_timeout = before_attributes, entry_timeout
         self._reader, self.ino, self._report = reader, ino, report
         self._chunk = _Chunk(0, [], 0)
         self._generation = -1
@@ -216,7 +223,6 @@ class ReadOnlyDirectory:
         generation = await self._reader.fresh()
         if start == 0 or generation != self._generation:
             self._chunk, self._generation = _Chunk(0, [], 0), generation
-        timeout = self._reader.timeout
         while True:
             if not self._chunk.start <= start < self._chunk.end:
                 count = MOST_LISTED if start else FIRST_LISTED
@@ -225,7 +231,7 @@ class ReadOnlyDirectory:
                 if inode is not None:
                     await self._before_attributes(inode)
                 next_pos = min(entry.next_pos, POSITION_END)
-                if not reply.add(entry.name, _attributes(entry, inode, timeout), next_pos):
+                if not reply.add(entry.name, _attributes(entry, inode, self._entry_timeout(self.ino)), next_pos):
                     return
                 start = entry.next_pos
             if self._chunk.end == _NO_END:

@@ -28,9 +28,6 @@ LOOK_INTERVAL = 1.0
 UNCHANGING_TIMEOUT = 3600.0
 """Timeout in seconds of replies if no mount is expected to write the volume."""
 
-SOON = 0.2
-"""Seconds in which a working server responds, even under load."""
-
 CACHE_BYTES = 48 << 20
 """Size in bytes of a mount's metadata cache."""
 
@@ -90,6 +87,11 @@ class VolumeReader:
         """Timeout in seconds for replies to the kernel."""
         return UNCHANGING_TIMEOUT if self._unchanging else LOOK_INTERVAL
 
+    @property
+    def is_responsive(self) -> bool:
+        """False if a query has to wait until there is a server again."""
+        return self._source.connected or trio.current_time() < self._poll_at
+
     async def ask(self, question: Callable[..., _Result], *arguments: Any) -> _Result:
         """Return the result of `question`, a query of `self.files`, or raise its exception.
 
@@ -119,14 +121,6 @@ class VolumeReader:
 
         # the thread keeps its turn until it ends
         return await offload(run, limiter=self._turn)
-
-    async def ask_soon(self, question: Callable[..., _Result], *arguments: Any) -> _Result | None:
-        """Return the result of `ask`, or None if there is no server or it is slow."""
-        if not self._source.connected and trio.current_time() >= self._poll_at:
-            return None
-        with trio.move_on_after(SOON):
-            return await self.ask(question, *arguments)
-        return None
 
     def read(self, pieces: Sequence[Piece], buffer: memoryview) -> Transfer:
         """Start to fill `buffer` with consecutive pieces of a file, which must have the same total size."""

@@ -122,6 +122,8 @@ class Lister:
         fits = reply.add(name, entry, next_pos)
         if fits:
             cache.introduced(dir_ino, ino, attr_timeout > 0 and timeout > 0, seen.inode.is_directory)
+            if seen.inode.is_directory:
+                cache.directory_names.add(dir_ino, name, ino)
         else:
             cache.forget(ino, 1)
         return fits

@@ -216,7 +216,9 @@ class ReadWriteFiles(FileLookup):
             await before_rename(self._client, self.runner.lost_changes, names.old_dir, names.old_name)
         self._unlinked(await _as_owner(request, _FOWNER, self._client.rename, names, flags))
         self._cache.renamed(*names)
-        if flags and flags & RenameFlag.EXCHANGE:
+        is_exchange = flags != 0 and flags & RenameFlag.EXCHANGE != 0
+        self._cache.directory_names.renamed(names[:2], names[2:], is_exchange=is_exchange)
+        if is_exchange:
             self._cache.renamed(names.new_dir, names.new_name, names.old_dir, names.old_name)
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, request: Request) -> None:
@@ -391,6 +393,8 @@ class ReadWriteFiles(FileLookup):
 
     def _created(self, dir_ino: int, name: bytes, inode: InodeItem) -> Entry:
         """Return the reply for a new name."""
+        if inode.is_directory:
+            self._cache.directory_names.add(dir_ino, name, inode.ino)
         return self._entry(inode, dir_ino, self._cache.name_timeout(dir_ino, name))
 
     def _unlinked(self, inode: InodeItem | None) -> None:

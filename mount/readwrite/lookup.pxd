@@ -10,7 +10,7 @@ from scoutfs.mount.kernel_cache.inodes cimport KernelInodeCache
 
 cdef class FileLookup:
     cdef readonly KernelInodeCache _cache
-    cdef readonly object _client, _report, _acl, _staging, _root, _root_acl, _lister
+    cdef readonly object _client, _report, _acl, _staging, root, _lister
 
     @cython.locals(ino=object, timeout=double)
     cdef Entry _entry(self, InodeItem inode, dir_ino, double name_timeout)

@@ -5,11 +5,15 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from stat import S_IFDIR
+from typing import cast
 
 import trio
 
+from scoutfs.client.connection.renewals import MountEnded
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import ACL_NAMES
@@ -30,13 +34,11 @@ from scoutfs.mount.control import tree
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import Entry, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
+from scoutfs.mount.fuse.root_guard import RootGuard
 from scoutfs.mount.kernel_cache.file_size import existing
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.directory import Lister, OpenDirectory
 from scoutfs.mount.readwrite.staging import StagingWaits
-
-SOON = 0.2
-"""Seconds in which a working server answers, however busy it is."""
 
 _XATTR_PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")
 _READ = LockMode.READ
@@ -48,8 +50,7 @@ _Find = Callable[[Items, InodeItem, int, int], int | None]
 class FileLookup:
     """Handlers of read requests.  They raise ScoutfsError or OSError.
 
-    root: last known root directory, used while the lock of the root is unavailable: the control files below the root
-        must stay accessible
+    root: the root directory when the volume was mounted
     report: receives damage that a request skips
     acl: True if access control lists are in use
     """
@@ -65,8 +66,17 @@ class FileLookup:
         acl: bool,
     ) -> None:
         self._client, self._cache, self._report, self._acl = client, cache, report, acl
-        self._staging, self._root_acl = staging, root.acl
-        self._root: AnyInode = root.inode
+        self._staging = staging
+        self.root = RootGuard(
+            root,
+            partial(client.ask, read_lock(ROOT_INO), _root_directory, client.fmt_vers),
+            lambda: client.has_leader,
+            report,
+            acl=acl,
+            may_lead_to_mounts=lambda name: cache.directory_names.find(ROOT_INO, name) is not None,
+            take_own_change=self._take_changed_root,
+        )
+        cache.is_root_in_doubt = self.root.is_in_doubt
         self._lister = Lister(client, cache, report)
 
     async def lookup(self, parent_ino: int, name: bytes, request: Request) -> Entry:
@@ -74,20 +84,28 @@ class FileLookup:
         if request.pid in moved.callers:
             await moved.move_dentry(request.pid)
         while True:
-            ino = await client.ask(read_lock(parent_ino), entry_ino, parent_ino, name)
-            if ino is None:
-                return Entry(self._cache.name_timeout(parent_ino, name))
-            generation = client.generation(parent_ino)
-            if ino in self._staging.watched:
-                await self._staging.looked_up(ino, request.pid)
-            inode = await client.ask(read_lock(ino), read_inode_item, ino, client.fmt_vers)
+            try:
+                ino = await client.ask(read_lock(parent_ino), entry_ino, parent_ino, name)
+                if ino is None:
+                    return Entry(self._cache.name_timeout(parent_ino, name))
+                generation = client.generation(parent_ino)
+                if ino in self._staging.watched:
+                    await self._staging.looked_up(ino, request.pid)
+                inode = await client.ask(read_lock(ino), read_inode_item, ino, client.fmt_vers)
+            except MountEnded:
+                # a failure would detach the mounts below a cached directory
+                if (unverified := self._unverified_entry(parent_ino, name, request.pid)) is None:
+                    raise
+                return unverified
             # "." is looked up for a file handle, which must not open an inode that may be half deleted
             if inode is not None and (inode.nlink or name != b"."):
                 self._cache.entries_used(parent_ino)
                 timeout = self._cache.name_timeout(parent_ino, name, generation)
                 entry = self._entry(inode, parent_ino, timeout)
-                if ino in moved.inos and name not in (b".", b".."):
-                    moved.looked_up(parent_ino, ino, request.pid)
+                if inode.is_directory and name not in (b".", b".."):
+                    self._cache.directory_names.add(parent_ino, name, ino)
+                    if ino in moved.inos:
+                        moved.looked_up(parent_ino, ino, request.pid)
                 if not entry.attr_timeout and self._cache.known(ino).lacks_access():
                     entry.entry_timeout = 0.0
                     with suppress(ScoutfsError, OSError, trio.Cancelled):  # the entry is counted
@@ -98,6 +116,16 @@ class FileLookup:
                 return Entry(0)
             # another mount has removed the inode meanwhile, and may have put another one in its place
             gone = ino
+
+    def _unverified_entry(self, parent_ino: int, name: bytes, pid: int) -> Entry | None:
+        """Return the directory that the kernel has under a name, None if it has none; see `directory_names`."""
+        names = self._cache.directory_names
+        ino = names.find(parent_ino, name)
+        if ino is None or not self._cache.uncached(ino):
+            return None
+        self._cache.remember(ino)
+        names.returned_unverified(pid, ino)
+        return Entry(0, ino, S_IFDIR)
 
     def forget(self, ino: int, count: int) -> None:
         self._cache.forget(ino, count)
@@ -115,9 +143,24 @@ class FileLookup:
     async def getattr(self, ino: int, request: Request) -> Entry:
         if request.pid in self._cache.moved_directories.callers:
             await self._cache.moved_directories.move_dentry(request.pid)
+        found = self._cache.known(ino)
+        if found.kept or found.opens:
+            return await self._current_attributes(ino, request)
+        earlier = found.permissions()
+        with self._cache.watching(ino) as invalidations:
+            entry = await self._current_attributes(ino, request)
+        if invalidations and any(earlier) and found.permissions() != earlier:
+            # The kernel will ignore this reply, and would permit the call by the earlier mode.  It repeats the call.
+            existing(None)
+        return entry
+
+    async def _current_attributes(self, ino: int, request: Request) -> Entry:
         if ino == ROOT_INO:
             return await self._root_attributes(request)
+        is_unverified = self._cache.directory_names.unverified.pop(request.pid, None) == ino
         inode = await self.inode(ino)
+        if is_unverified:
+            existing(None)  # the node has rejoined in the middle of this path walk, which has to begin again
         while self._cache.has_overdue_dentries(ino):
             await self._cache.wait_for_dentries(ino)
             inode = await self.inode(ino)
@@ -242,32 +285,22 @@ class FileLookup:
         return entry
 
     async def _root_attributes(self, request: Request) -> Entry:
-        if self._cache.has_overdue_dentries(ROOT_INO) and not self._cache.sizes.is_probe(request.pid):
+        waits = not self._cache.sizes.is_probe(request.pid)
+        root, is_current = await self.root.for_reply(waits=waits)
+        while waits and self._cache.has_overdue_dentries(ROOT_INO):
             await self._cache.wait_for_dentries(ROOT_INO)
-        with self._root_timeout(request):
-            self._root = root = await self.inode(ROOT_INO)
-            self._cache.take_changed_root()
-            return self._attributes(root)
-        # the kernel has had later attributes from the replies to changes
-        if value := self._cache.take_changed_root():
-            self._root = decode_inode(ROOT_INO, value, self._client.fmt_vers)
-        return attributes_of(self._root, 0)
+            root, is_current = await self.root.for_reply()
+        return self._attributes(cast(InodeItem, root.inode)) if is_current else attributes_of(root.inode, 0)
 
     async def _root_access_list(self, request: Request) -> bytes | None:
-        with self._root_timeout(request):
-            self._root_acl = await self._client.ask(read_lock(ROOT_INO), find_xattr, ROOT_INO, ACCESS_NAME)
-            return self._root_acl
-        self._cache.uncached(ROOT_INO)
-        return self._root_acl
+        root, is_current = await self.root.for_reply(waits=not self._cache.sizes.is_probe(request.pid))
+        if not is_current:
+            self._cache.uncached(ROOT_INO)
+        return root.acl
 
-    @contextmanager
-    def _root_timeout(self, request: Request) -> Iterator[None]:
-        """Leave a `with` that reads the root directory if that fails or takes long."""
-        with trio.move_on_after(0 if self._client.is_paused or self._cache.sizes.is_probe(request.pid) else SOON):
-            try:
-                yield
-            except ScoutfsError as error:
-                self._report("reading the root directory", error)
+    def _take_changed_root(self) -> AnyInode | None:
+        value = self._cache.take_changed_root()
+        return decode_inode(ROOT_INO, value, self._client.fmt_vers) if value else None
 
     def _check_attribute(self, name: bytes) -> None:
         if not name.startswith(_XATTR_PREFIXES) and not (self._acl and name in ACL_NAMES):
@@ -287,6 +320,11 @@ def entry_ino(items: Items, dir_ino: int, name: bytes) -> int | None:
         return dir_ino if dir_ino == ROOT_INO else parent(items, dir_ino) or dir_ino
     entry = find_entry(items, dir_ino, name)
     return None if entry is None else entry.ino
+
+
+def _root_directory(items: Items, fmt_vers: int) -> RootDirectory:
+    inode = existing(read_inode_item(items, ROOT_INO, fmt_vers))
+    return RootDirectory(inode, find_xattr(items, ROOT_INO, ACCESS_NAME) if inode.next_xattr_id else None)
 
 
 def _visible_names(items: Items, ino: int) -> list[bytes]:

@@ -156,6 +156,7 @@ class Operations:
         names = control.FIRST_INO, control.NAME
         self.direct = DirectReplies(fuse)
         self.raw_handler = Dispatcher(fuse, MAX_WRITE, self._handlers, names, self.inflight, errors, self.direct)
+        self.raw_handler.root_guard = files.root
         self.latencies, self._open = self.raw_handler.latencies, self.raw_handler.handles
 
     def _handlers(self, name: str) -> tuple[Any, Any]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from scoutfs.mount.control.tree import ControlTree, Directory
 from scoutfs.mount.file_locks.lost import HoldingProcess
+from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.kernel_cache.inodes import CachedInodes, KernelInodeCache
 from scoutfs.mount.readwrite.lost_changes import LostChanges
 from scoutfs.mount.session.dispatch import Operations
@@ -63,7 +64,7 @@ class Legacy:
 
     def take_from(self, operations: Operations, cache: KernelInodeCache | None) -> None:
         """Take the kernel's state from a life that answers no further request."""
-        self._inodes = CachedInodes({}, {}) if cache is None else cache.left_behind()
+        self._inodes = CachedInodes({}, {}, DirectoryNames()) if cache is None else cache.left_behind()
         self._last_handle = operations.raw_handler.last_handle
         self._retired.update(self._inodes.files)
 
@@ -73,6 +74,7 @@ class Legacy:
         operations.raw_handler.last_handle = operations.raw_handler.last_retired = self._last_handle
         if self._inodes is not None:
             operations.initialized.set()
+            operations.files.root.inherit_doubt()
             if cache is not None:
                 cache.inherit(self._inodes)
 

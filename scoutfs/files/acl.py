@@ -48,10 +48,16 @@ def may_access(
 
 def permits(items: Items, inode: InodeItem, want: int, caller: Caller, uses_acl: bool = True) -> bool:
     """Return True if the mode, the list or a capability grants `want`.  Raises as `read_acl` does."""
-    if caller.capabilities & (Capability.DAC_OVERRIDE | (0 if want & Access.WRITE else Capability.DAC_READ_SEARCH)):
+    if overrides_permissions(caller, want):
         return True
     acl = read_acl(items, inode.ino, ACCESS_NAME) if uses_acl and inode.next_xattr_id else None
     return may_access(inode, want, caller.uid, caller.groups, acl, root=-1)
+
+
+def overrides_permissions(caller: Caller, want: int) -> bool:
+    """Return True if a capability grants `want`, whatever the mode and the list are."""
+    sufficient = Capability.DAC_OVERRIDE | (0 if want & Access.WRITE else Capability.DAC_READ_SEARCH)
+    return bool(caller.capabilities & sufficient)
 
 
 def _mode_permissions(inode: AnyInode, uid: int, groups: Container[int]) -> int:

@@ -35,7 +35,7 @@ class MemoryClient:
     """
 
     fmt_vers = 2
-    is_paused = False
+    has_leader = True
 
     def __init__(self, world: World | None = None) -> None:
         self.world = world or World()
@@ -115,7 +115,7 @@ class MemoryClient:
 
     def release_all(self) -> None:
         """Release the blocked requests."""
-        self.held_back = False
+        self.has_leader, self.held_back = True, False
         self._wake()
 
     async def _available(self, request) -> None:

@@ -186,9 +186,9 @@ class VolumeClient:
         return "; ".join(text for text in waiting if text)
 
     @property
-    def is_paused(self) -> bool:
-        """True if the mount has had a lease, and it has run out."""
-        return self.client.renewals.is_paused
+    def has_leader(self) -> bool:
+        """True if the node is connected to a leader, and its lease has not run out."""
+        return self.client.connected and not self.client.renewals.is_paused
 
     def metrics(self) -> dict[str, dict[str, int]]:
         """Return the numbers of locks, the present waits and the sizes of the caches for `.scoutfs/metrics`."""

@@ -110,9 +110,10 @@ async def test_eviction_waits_for_a_forget_that_the_kernel_has_queued(nursery):
     world.kernel.unknown.add(evicted)
 
     async def forget_late() -> None:
-        await until(lambda: world.kernel.told.count(("attributes", evicted)) >= 3, 0)
+        await until(lambda: world.kernel.asked.count(evicted) >= 3, 0)
         world.cache.forget(evicted, 1)
 
     nursery.start_soon(forget_late)
     await world.cache.prune_unlinked()
     assert world.client.kept == {ROOT_INO, used}
+    assert ("attributes", used) not in world.kernel.told, "Linux would ignore the reply to a pending GETATTR"

@@ -13,7 +13,7 @@ from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.forest import super_roots
 from scoutfs.metadata.snapshot import Roots
-from scoutfs.mount.readonly.volume_reader import LOOK_INTERVAL, SOON, UNCHANGING_TIMEOUT, VolumeReader
+from scoutfs.mount.readonly.volume_reader import LOOK_INTERVAL, UNCHANGING_TIMEOUT, VolumeReader
 from scoutfs.storage.volume import Volume
 from tests import images
 from tests.memory import MemoryIO
@@ -171,26 +171,22 @@ async def test_the_thread_of_a_cancelled_query_continues():
             while not began.is_set():
                 await trio.sleep(0.01)
             nursery.cancel_scope.cancel()
-        assert await world.reader.ask_soon(slow) is None
+        with trio.move_on_after(0.2) as waiting:
+            await ask()
+        assert waiting.cancelled_caught
         go_on.set()
         assert (await world.root()).ino == 1
 
 
-async def test_ask_soon_returns_none_without_a_fast_answer(autojump_clock):
+async def test_a_reader_without_a_server_is_responsive_while_its_roots_are_recent(mock_clock):
     world = World()
-    world.source.answer = None
-    start = trio.current_time()
-    assert await world.reader.ask_soon(world.reader.files.inode, 1) is None
-    assert trio.current_time() - start == pytest.approx(SOON)
-    world.source.connected = False
-    assert await world.reader.ask_soon(world.reader.files.inode, 1) is None
-    assert trio.current_time() - start == pytest.approx(SOON)
-    world.source.connected, world.source.answer = True, world.roots
-    # fills the cache, because this clock does not wait for threads
     await world.root()
-    assert (await world.reader.ask_soon(world.reader.files.inode, 1)).ino == 1
     world.source.connected = False
-    assert (await world.reader.ask_soon(world.reader.files.inode, 1)).ino == 1, "its roots are good for a while"
+    assert world.reader.is_responsive
+    mock_clock.jump(LOOK_INTERVAL)
+    assert not world.reader.is_responsive
+    world.source.connected = True
+    assert world.reader.is_responsive
 
 
 async def test_latest_roots_come_from_a_later_request_that_is_shared(autojump_clock):

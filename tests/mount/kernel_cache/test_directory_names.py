@@ -1,0 +1,60 @@
+"""Lookups of cached directories on a fenced node (spec 05 §10.5)."""
+
+from __future__ import annotations
+
+import errno
+import stat
+
+import pytest
+
+from scoutfs.client.connection.renewals import MountEnded
+from scoutfs.files.namespace.rename import RenameFlag
+from scoutfs.format.superblock import ROOT_INO
+from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
+from tests.mount.kernel_world import Kernel
+from tests.mount.mounted_in_memory import CALLER, Mounted
+from tests.mount.requests import caller, refused
+
+WALKER = caller(pid=4711)
+
+
+async def fenced(*arguments: object) -> None:
+    raise MountEnded("this node was fenced")
+
+
+async def test_only_the_lookup_of_a_cached_directory_succeeds_on_a_fenced_node(monkeypatch: pytest.MonkeyPatch):
+    mounted = Mounted(Kernel())
+    operations = mounted.operations
+    await mounted.new(b"file")
+    ino = (await operations.mkdir(ROOT_INO, b"old", 0o755, CALLER)).st_ino
+    await operations.rename(ROOT_INO, b"old", ROOT_INO, b"new", RenameFlag.NOREPLACE, CALLER)
+    monkeypatch.setattr(mounted.client, "ask", fenced)
+
+    entry = await operations.lookup(ROOT_INO, b"new", WALKER)
+    assert (entry.st_ino, stat.S_ISDIR(entry.st_mode), entry.entry_timeout, entry.attr_timeout) == (ino, True, 0, 0)
+    await refused(errno.EIO, operations.getattr(ino, WALKER))
+    for name in (b"old", b"file"):
+        await refused(errno.EIO, operations.lookup(ROOT_INO, name, WALKER))
+
+
+async def test_a_path_walk_begins_again_if_the_node_rejoins_in_its_middle(monkeypatch: pytest.MonkeyPatch):
+    """Another node may have moved the directory meanwhile."""
+    mounted = Mounted(Kernel())
+    ino = (await mounted.operations.mkdir(ROOT_INO, b"directory", 0o755, CALLER)).st_ino
+    with monkeypatch.context() as patch:
+        patch.setattr(mounted.client, "ask", fenced)
+        await mounted.operations.lookup(ROOT_INO, b"directory", WALKER)
+    await refused(errno.ESTALE, mounted.operations.getattr(ino, WALKER))
+    assert (await mounted.operations.getattr(ino, WALKER)).st_ino == ino
+
+
+@pytest.mark.parametrize(("is_exchange", "expected"), [(False, [None, 10]), (True, [11, 10])])
+def test_a_rename_moves_or_swaps_the_names(is_exchange: bool, expected: list[int | None]):
+    names = DirectoryNames()
+    names.add(1, b"a", 10)
+    names.add(2, b"b", 11)
+    names.renamed((1, b"a"), (2, b"b"), is_exchange=is_exchange)
+    assert [names.find(1, b"a"), names.find(2, b"b")] == expected
+    for ino in (10, 11):
+        names.remove(ino)
+    assert [names.find(1, b"a"), names.find(2, b"b")] == [None, None]

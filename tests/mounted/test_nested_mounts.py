@@ -1,0 +1,68 @@
+"""Mounts below the volume, as containers have them for secrets (docs/guarantees.md#mounts-below-the-volume)."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.mounted.cluster import wait_until
+from tests.mounted.hosts import Hosts
+from tests.mounted.test_leases import programs_on
+from tests.mounted.test_rejoining import FLOCK, QUICK, UNLOCK, await_holders, await_rejoin, fence
+
+
+@contextlib.contextmanager
+def mounted(directory: Path, *what: str | Path) -> Iterator[None]:
+    directory.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["mount", *what, directory], check=True, timeout=30)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "-l", directory], check=False, timeout=30)
+
+
+def fails(path: Path) -> bool:
+    try:
+        path.stat()
+    except OSError as error:
+        return error.errno == errno.EIO
+    return False
+
+
+def test_a_mount_in_a_container_stays_through_a_fence(make_hosts: Callable[..., Hosts], tmp_path: Path) -> None:
+    hosts = make_hosts("hosts", 1, 1)
+    hosts.set_constants(QUICK)
+    leader, nr = hosts.start()
+    mount, data = hosts.mounts[nr], tmp_path / "data"
+    top, other = mount.directory, hosts.mounts[leader].directory
+    for name in ("claims/mine/config", "moved"):
+        (top / name).mkdir(parents=True)
+    (top / "lock").touch()
+    hosts.clusters[nr].run("sync", str(top / "lock"))
+    with (
+        mounted(data, "--bind", top / "claims/mine"),
+        mounted(data / "config", "-t", "tmpfs", "none"),
+        programs_on(hosts) as start,
+    ):
+        (data / "config/secret").touch()
+        # the lock keeps the node from rejoining
+        locker = start(top / "lock", os.O_RDWR)
+        assert locker(FLOCK) == "None"
+        rid = fence(hosts, nr)
+        (other / "moved").rename(other / "elsewhere")
+        await_holders(mount, locker.process.pid)
+
+        wait_until(lambda: fails(top / "claims/mine"), "the failure of a lookup on the host")
+        assert fails(top / "moved")
+        assert locker(UNLOCK) == "None"
+        await_rejoin(mount, rid)
+
+        assert os.listdir(data / "config") == ["secret"]
+        with pytest.raises(FileNotFoundError):
+            (top / "moved").stat()
