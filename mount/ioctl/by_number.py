@@ -14,15 +14,13 @@ from itertools import chain, groupby, repeat
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT
 from scoutfs.files.errors import NoAttribute, NotFound, Refused, Stale
-from scoutfs.files.items import Items, fs_key, fs_range, key_fields
+from scoutfs.files.items import Items, fs_key, fs_range, key_fields, without_entries
 from scoutfs.files.xattr.tags import is_hidden
 from scoutfs.files.xattr.writing import remove_xattr, set_xattr
 from scoutfs.format import ioctl as abi
 from scoutfs.format.block import FormatError
 from scoutfs.format.keys import FsType
 from scoutfs.mount.ioctl.call import Call, check_flags
-
-_ENTRY_TYPES = frozenset({int(FsType.DIRENT), int(FsType.READDIR)})
 
 
 def for_inode(serve: Callable[..., Awaitable[int]]) -> Callable[..., Awaitable[int]]:
@@ -117,25 +115,11 @@ def _items_of_each(items: Items, inos: Sequence[int]) -> Iterator[Iterable[tuple
     for _, numbered in groupby(enumerate(inos), lambda each: each[1] - each[0]):
         run = [ino for _, ino in numbered]
         following = run[0]
-        for ino, pairs in groupby(_without_entries(items, run[0], run[-1]), lambda pair: key_fields(pair[0])[1]):
+        for ino, pairs in groupby(without_entries(items, run[0], run[-1]), lambda pair: key_fields(pair[0])[1]):
             yield from repeat((), ino - following)
             yield pairs
             following = ino + 1
         yield from repeat((), run[-1] + 1 - following)
-
-
-def _without_entries(items: Items, first_ino: int, last_ino: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the items of a range of inodes, and jump over the entries of directories."""
-    first, last = fs_key(first_ino, FsType.INODE), fs_range(last_ino, FsType.DATA_EXTENT)[1]
-    while True:
-        for key, value in items.items(first, last):
-            _, ino, type, *_ = key_fields(key)
-            if type in _ENTRY_TYPES:
-                first = fs_key(ino, FsType.LINK_BACKREF)
-                break
-            yield key, value
-        else:
-            return
 
 
 def _set_hidden(batch: WriteBatch, ino: int, data_version: int, changes: list[tuple[bytes, bytes | None]]) -> None:

@@ -18,6 +18,7 @@ key_of = _KEY.pack
 key_fields: Callable[[bytes], tuple[int, int, int, int, int, int]] = _KEY.unpack
 """Return the fields of a key from its sort form, in the order of `key_of`."""
 _FS = int(Zone.FS)
+_ENTRY_TYPES = frozenset({int(FsType.DIRENT), int(FsType.READDIR)})
 NUMBER_MAX = 2**64 - 1
 """Greatest value of a key field."""
 
@@ -49,6 +50,20 @@ def fs_range(ino: int, type: FsType, second: int | None = None) -> tuple[bytes, 
     """Return the first and the last key of one type of items of inode `ino`; `second` limits the range further."""
     low, high = (0, NUMBER_MAX) if second is None else (second, second)
     return key_of(_FS, ino, type, low, 0, 0), key_of(_FS, ino, type, high, NUMBER_MAX, 255)
+
+
+def without_entries(items: Items, first_ino: int, last_ino: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the items of a range of inodes, and jump over the entries of directories."""
+    first, last = fs_key(first_ino, FsType.INODE), fs_range(last_ino, FsType.DATA_EXTENT)[1]
+    while True:
+        for key, value in items.items(first, last):
+            _, ino, type, *_ = key_fields(key)
+            if type in _ENTRY_TYPES:
+                first = fs_key(ino, FsType.LINK_BACKREF)
+                break
+            yield key, value
+        else:
+            return
 
 
 def item_name(items: Items, key: bytes) -> str:
