@@ -24,7 +24,9 @@ from scoutfs.files.filesystem import Filesystem
 from scoutfs.files.inode import Inode
 from scoutfs.files.namespace.directory import DirectoryEntry
 from scoutfs.files.namespace.links import Link
+from scoutfs.files.quota_ledger import LIMIT_PRIO, REACHED_PRIO, QuotaOwner, limit_rule, limited_owner
 from scoutfs.files.quota_rules import Rule, RuleName, parse_rule, rule_text
+from scoutfs.files.quota_usage import charged_bytes
 from scoutfs.files.walk import Visited, walk
 from scoutfs.files.xattr.indexes import IndexedInode, Total
 from scoutfs.files.xattr.reading import XattrName
@@ -40,6 +42,8 @@ from scoutfs.storage.device import DeviceError
 from scoutfs.storage.volume import VolumeError
 
 __all__ = [
+    "LIMIT_PRIO",
+    "REACHED_PRIO",
     "AclEntry",
     "AclTag",
     "BadTag",
@@ -65,6 +69,7 @@ __all__ = [
     "NotFound",
     "OfflineError",
     "QuotaOp",
+    "QuotaOwner",
     "QuotaRuleFlag",
     "QuotaSource",
     "Rule",
@@ -78,6 +83,9 @@ __all__ = [
     "WrongType",
     "Xattr",
     "XattrName",
+    "charged_bytes",
+    "limit_rule",
+    "limited_owner",
     "parse_rule",
     "rule_text",
     "walk",

@@ -192,7 +192,7 @@ def _queues(file: Description, state: ArchiveState, policy: Policy, rule: bytes,
 
 
 def total_name(group: int, number: int) -> bytes:
-    """Return the attribute that adds to a total: of a state in group 0, or of an ID in the group of its quota."""
+    """Return the attribute that adds to a total; those of the states are in group 0."""
     return _TOTAL + b"%d.%d.0" % (TOTALS + group, number)
 
 

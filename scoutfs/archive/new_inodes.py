@@ -97,7 +97,8 @@ def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow) -> None:
     for name, value in row.attributes().items():
         os.setxattr(path, name, _without_access(value) if name == _ACCESS_ACL else value)
     os.utime(path, ns=(row.atime, row.mtime))
-    volume.set_attributes(os.fstat(fd).st_ino, crtime=row.crtime, project_id=row.project)
+    ino = os.fstat(fd).st_ino
+    volume.set_attributes(ino, crtime=row.crtime, project_id=_project(volume, ino, row))
     if not is_symlink:
         os.chmod(path, stat.S_IMODE(row.mode))
 
@@ -109,6 +110,13 @@ def closing_fd(fd: int) -> Iterator[int]:
         yield fd
     finally:
         os.close(fd)
+
+
+def _project(volume: ArchivedVolume, ino: int, row: CatalogRow) -> int:
+    """Return the project for a new inode.  A file joins that of its directory, whose limit admits no other (EXDEV)."""
+    new = volume.describe(ino)
+    inherited = new.inode.proj if new else 0
+    return (row.project or inherited) if stat.S_ISDIR(row.mode) else (inherited or row.project)
 
 
 def _without_access(acl: bytes) -> bytes:

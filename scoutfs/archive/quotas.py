@@ -1,7 +1,7 @@
 """Limits of users, groups and projects, as quota rules over the totals that the scanner keeps (spec 08 §5).
 
-Only the highest of the matching rules is checked (spec 06 §9.3), but a file may have three limits.  So a limit that is
-reached gets a second rule with a higher priority.
+The kernel module checks only the highest of the matching rules (spec 06 §9.3), but a file may have three limits.  So a
+limit that is reached gets a second rule with a higher priority.
 """
 
 from __future__ import annotations
@@ -11,15 +11,24 @@ from collections.abc import Collection, Iterable
 from types import MappingProxyType
 from typing import NamedTuple
 
-from scoutfs.api import Description, MountedVolume, QuotaOp, QuotaRuleFlag, QuotaSource, Rule, RuleName, ScoutfsError
-from scoutfs.archive.marks import RECORD, TOTALS, total_name
-from scoutfs.archive.packs import BLOCK_SIZE, CopyRecord, whole_blocks
+from scoutfs.api import (
+    LIMIT_PRIO,
+    REACHED_PRIO,
+    Description,
+    MountedVolume,
+    QuotaOp,
+    QuotaOwner,
+    QuotaSource,
+    Rule,
+    ScoutfsError,
+    charged_bytes,
+    limit_rule,
+    limited_owner,
+)
+from scoutfs.archive.marks import RECORD
+from scoutfs.archive.packs import CopyRecord
 
 KINDS = MappingProxyType({"user": QuotaSource.UID, "group": QuotaSource.GID, "project": QuotaSource.PROJ})
-_PREALLOCATED = 2048
-"""Blocks past EOF that a mount may have added by itself, which are free of charge."""
-_NORMAL, _REACHED = 100, 101
-"""Priorities of the rules."""
 
 
 class QuotaUsage(NamedTuple):
@@ -36,12 +45,11 @@ class QuotaUsage(NamedTuple):
 def own_rules(volume: MountedVolume) -> set[Rule]:
     """Return the rules of `set_limit`; other rules are left alone."""
     try:
-        rules = [rule for rule in volume.quota_rules() if rule.prio in (_NORMAL, _REACHED)]
+        return set(filter(limited_owner, volume.quota_rules()))
     except ScoutfsError as error:
         if error.errno != errno.EOPNOTSUPP:
             raise
         return set()
-    return {rule for rule in rules if rule.names == _names(rule.names[1].source, rule.names[1].value)}
 
 
 def counted_kinds(volume: MountedVolume) -> list[QuotaSource]:
@@ -51,8 +59,7 @@ def counted_kinds(volume: MountedVolume) -> list[QuotaSource]:
 
 def set_limit(volume: MountedVolume, kind: QuotaSource, id: int, op: QuotaOp, limit: int) -> None:
     """Set a limit in bytes or inodes; 0 removes it."""
-    flags = QuotaRuleFlag.TOTL_COUNT if op == QuotaOp.INODE else QuotaRuleFlag(0)
-    new = Rule(_NORMAL, _names(kind, id), op, limit, flags)
+    new = limit_rule(QuotaOwner(kind, id), op, limit)
     _replace(
         volume, {it for it in own_rules(volume) if (it.names, it.op) == (new.names, op)}, {new} if limit else set()
     )
@@ -61,16 +68,16 @@ def set_limit(volume: MountedVolume, kind: QuotaSource, id: int, op: QuotaOp, li
 def prioritize(volume: MountedVolume) -> None:
     """Give exactly the limits that are reached their second rule."""
     rules = own_rules(volume)
-    limits, used = {rule for rule in rules if rule.prio == _NORMAL}, _used(volume, rules)
+    limits, used = {rule for rule in rules if rule.prio == LIMIT_PRIO}, _used(volume, rules)
     reached = (it for it in limits if used.get(it.names[1][:2], (0, 0))[it.op == QuotaOp.INODE] >= it.limit)
-    _replace(volume, rules - limits, {rule._replace(prio=_REACHED) for rule in reached})
+    _replace(volume, rules - limits, {rule._replace(prio=REACHED_PRIO) for rule in reached})
 
 
 def report(volume: MountedVolume) -> list[QuotaUsage]:
     """Return all IDs of the counted kinds that have a limit or a file."""
     rules = own_rules(volume)
     used, names = _used(volume, rules), {kind: name for name, kind in KINDS.items()}
-    limits = {(*rule.names[1][:2], rule.op): rule.limit for rule in rules if rule.prio == _NORMAL}
+    limits = {(*rule.names[1][:2], rule.op): rule.limit for rule in rules if rule.prio == LIMIT_PRIO}
     found = []
     for id, kind in {*used, *(key[:2] for key in limits)}:
         size, count = used.get((id, kind), (0, 0))
@@ -83,32 +90,22 @@ def quota_marks(volume: MountedVolume, file: Description, kinds: Collection[Quot
     """Return the marks that charge an inode with its blocks, whether online, offline or preallocated."""
     if not kinds:
         return {}
-    inode, end, blocks, past_eof = file.inode, whole_blocks(file.inode.size) // BLOCK_SIZE, 0, 0
+    inode = file.inode
     extents = volume.extents(inode.ino, committed=True) if file.extents is None else file.extents
-    for extent in extents if inode.is_regular else ():
-        inside = max(min(extent.end, end) - extent.start, 0)
-        blocks, past_eof = blocks + inside * bool(extent.blkno), past_eof + extent.length - inside
-    if inode.offline_blocks:  # the holes of a restored file are offline too
-        record = CopyRecord.parse(file.xattrs.get(RECORD, b""))
-        blocks = max(blocks, whole_blocks(record.stored) // BLOCK_SIZE) if record else blocks + inode.offline_blocks
-    blocks += max(past_eof - min(blocks, _PREALLOCATED), 0)
+    record = CopyRecord.parse(file.xattrs.get(RECORD, b"")) if inode.offline_blocks else None
+    used = charged_bytes(inode, extents, record.stored if record else None)
     ids = {QuotaSource.UID: inode.uid, QuotaSource.GID: inode.gid, QuotaSource.PROJ: inode.proj}
-    return {
-        total_name(kind, ids[kind]): b"%d" % (blocks * BLOCK_SIZE)
-        for kind in kinds
-        if kind != QuotaSource.PROJ or inode.proj
-    }
-
-
-def _names(kind: QuotaSource, id: int) -> tuple[RuleName, RuleName, RuleName]:
-    literal = RuleName(0, QuotaSource.LITERAL, False)
-    return literal._replace(value=TOTALS + kind), RuleName(id, kind, True), literal
+    owners = (QuotaOwner(kind, ids[kind]) for kind in kinds if kind != QuotaSource.PROJ or inode.proj)
+    return {owner.mark: b"%d" % used for owner in owners}
 
 
 def _used(volume: MountedVolume, rules: Iterable[Rule]) -> dict[tuple[int, QuotaSource], tuple[int, int]]:
-    kinds = {rule.names[1].source for rule in rules}
+    kinds = {rule.names[0].value: rule.names[1].source for rule in rules}
     return {
-        (it.name[1], kind): (it.total, it.count) for kind in kinds for it in volume.totals(TOTALS + kind) if it.count
+        (it.name[1], kind): (it.total, it.count)
+        for first, kind in kinds.items()
+        for it in volume.totals(first)
+        if it.count
     }
 
 

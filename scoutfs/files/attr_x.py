@@ -11,6 +11,8 @@ from scoutfs.files.data.extents import DataExtent
 from scoutfs.files.errors import NotPermitted, Refused, Unsupported
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.quota import transfer
+from scoutfs.files.quota_ledger import Attributes
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.inode import InodeFlag
 
@@ -57,6 +59,8 @@ def set_attr_x(batch: WriteBatch, ino: int, new: NewAttrX, caller: Caller) -> In
         inode.flags = inode.flags & ~int(InodeFlag.RETENTION) | (InodeFlag.RETENTION if new.retention else 0)
     inode.data_version = _given(new.data_version, inode.data_version)
     inode.ctime, inode.crtime = _given(new.ctime, inode.ctime), _given(new.crtime, inode.crtime)
+    if new.project_id is not None:
+        transfer(batch, inode, Attributes(new.project_id, inode.uid, inode.gid), is_checked=False)
     inode.size, inode.proj = _given(new.size, inode.size), _given(new.project_id, inode.proj)
     batch.set(inode)
     return inode

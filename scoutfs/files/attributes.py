@@ -14,6 +14,8 @@ from scoutfs.files.errors import NotPermitted, Unsupported
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.items import Items
 from scoutfs.files.namespace.entries import set_changed
+from scoutfs.files.quota import transfer
+from scoutfs.files.quota_ledger import Attributes
 from scoutfs.files.xattr.reading import locate_xattr
 from scoutfs.files.xattr.writing import CAPABILITIES, take_capabilities
 
@@ -42,8 +44,8 @@ def set_attributes(
     checked_uid: user checked before the lock was granted; the inode must still belong to this user,
         unless only times change or set-id bits are cleared
 
-    Raises NotPermitted, also for a retained inode, Unsupported for the mode of a symbolic link, and as `WriteBatch`
-    does.
+    Raises NotPermitted, also for a retained inode, Unsupported for the mode of a symbolic link, QuotaExceeded if
+    an unprivileged caller gives the inode to a group that has no room for it, and as `WriteBatch` does.
     """
     inode = batch.open(ino)
     _check_owner(inode, new, caller)
@@ -62,9 +64,10 @@ def set_attributes(
         if mode & stat.S_ISGID and not caller.may_set_group_id(gid):
             mode &= ~stat.S_ISGID
         change_mode(batch, inode, mode)
-    inode.gid = gid
-    if new.uid is not None:
-        inode.uid = new.uid
+    uid = inode.uid if new.uid is None else new.uid
+    if (uid, gid) != (inode.uid, inode.gid):
+        transfer(batch, inode, Attributes(inode.proj, uid, gid), is_checked=Capability.CHOWN not in caller.capabilities)
+        inode.uid, inode.gid = uid, gid
     if new.atime is not None:
         inode.atime = new.atime
     if new.mtime is not None:

@@ -120,6 +120,9 @@ class WriteBatch:
     def add_total(self, name: tuple[int, int, int], total: int, count: int) -> None:
         """Add to a total of attributes (spec 06 §8.4)."""
 
+    def when_applied(self, step: Callable[[], object]) -> None:
+        """Call a function after the changes have been applied; never if they are discarded."""
+
     def add_search_entry(self, entry: SearchEntry) -> None:
         """Log an entry for the search of attributes by name."""
 

@@ -261,6 +261,9 @@ cdef class WriteBatch:
         value = TOTL.pack(total & NUMBER_MAX, count & NUMBER_MAX)
         self._put(ChangeKind.DELTA, key, value, self._ask(store.TOTALS_LOCK), None)
 
+    def when_applied(self, step):
+        self._afterwards += (step,)
+
     def add_search_entry(self, entry):
         self._afterwards += (partial(self.transaction.add_search_entry, entry),)
 

@@ -101,6 +101,12 @@ class NoDataSpace(NoSpace):
     """No free block of the data device is left (ENOSPC)."""
 
 
+class OtherProject(FileError):
+    """A link or rename would cross the border of a project; mv(1) copies the file instead (EXDEV)."""
+
+    number = errno.EXDEV
+
+
 class QuotaExceeded(FileError):
     """A quota is exceeded (EDQUOT)."""
 

@@ -1,47 +1,136 @@
-"""Quotas: checks before an operation, and changes of the rules (spec 06 §9).  For reading rules see `quota_rules`."""
+"""Quotas: checks and charges of operations, and changes of the rules (spec 06 §9, 08 §5).
+
+For reading rules see `quota_rules`; for the count of usage, `quota_ledger`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections.abc import Iterable, Sequence
+from functools import partial
 
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller, Capability
-from scoutfs.files.errors import Exists, NotFound, NotPermitted, QuotaExceeded, Unsupported
-from scoutfs.files.items import NUMBER_MAX, key_fields, key_of
+from scoutfs.files.data.extents import read_extents
+from scoutfs.files.errors import Exists, NotFound, NotPermitted, OtherProject, QuotaExceeded, Unsupported
+from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.items import NUMBER_MAX, Items, key_fields, key_of
+from scoutfs.files.quota_ledger import NOTHING, Account, Attributes, Usage
 from scoutfs.files.quota_rules import Rule, encode_rule, rank, read_rules
-from scoutfs.files.store import QUOTA_LOCK, QUOTA_READ_LOCK
+from scoutfs.files.quota_usage import attributes_of, bytes_to_allocate, bytes_to_write, charged_bytes
+from scoutfs.files.store import QUOTA_LOCK, QUOTA_READ_LOCK, Quotas
 from scoutfs.files.xattr.indexes import Total
 from scoutfs.format.hashes import hash64
 from scoutfs.format.keys import QUOTA_RULE_TYPE, Zone
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
 
 
-class Attributes(NamedTuple):
-    """Attributes that quota rules match, of an inode or of one that is about to be created."""
+class LimitReached(QuotaExceeded):
+    """A request may not fit the limit of `account`: recount it and retry (EDQUOT).
 
-    proj: int
-    uid: int
-    gid: int
+    is_certain: it does not even fit the usage of the last recount
+    """
+
+    def __init__(self, account: Account, op: QuotaOp, amount: int) -> None:
+        limit = account.rules[op].limit
+        name = "{}.{}.{}".format(*account.owner.total_name)
+        super().__init__(f"quota {name} is exceeded: {account.used[op]} of {limit} used, {amount} more wanted")
+        self.account = account
+        self.is_certain = account.counted[op] + amount > limit
 
 
-def check_quota(batch: WriteBatch, op: QuotaOp, attributes: Attributes) -> None:
-    """Raise QuotaExceeded if the rules forbid `op`, and as `WriteBatch` does.  Format version 1 has no rules."""
-    if batch.fmt_vers < 2:
+def check_quota(batch: WriteBatch, op: QuotaOp, attributes: Attributes, amount: int = 1) -> int:
+    """Raise QuotaExceeded if the rules forbid `op`, and as `WriteBatch` does; return the room that is left after it.
+
+    amount: bytes or inodes that the request adds.  Only the limits of `scoutfs quota` look at it, and have room.
+    """
+    accounts = _limiting(batch, op, attributes)
+    return _room(batch, accounts, op, amount)
+
+
+def check_write(batch: WriteBatch, inode: InodeItem, offset: int, end: int) -> int:
+    """Run `check_quota` for a write of the bytes from `offset` to `end`."""
+    accounts = _limiting(batch, QuotaOp.DATA, attributes_of(inode))
+    amount = bytes_to_write(batch, inode, offset, end) if accounts else 0
+    return _room(batch, accounts, QuotaOp.DATA, amount)
+
+
+def check_allocation(batch: WriteBatch, inode: InodeItem, offset: int, end: int) -> int:
+    """Run `check_quota` for blocks in the holes from byte `offset` to `end`."""
+    accounts = _limiting(batch, QuotaOp.DATA, attributes_of(inode))
+    amount = bytes_to_allocate(batch, inode.ino, offset, end) if accounts else 0
+    return _room(batch, accounts, QuotaOp.DATA, amount)
+
+
+def check_project(batch: WriteBatch, directory: InodeItem, inode: InodeItem) -> None:
+    """Raise OtherProject if an inode would get a name under the limit of a project that it is not charged to."""
+    if directory.proj not in (0, inode.proj):
+        _rules(batch)
+        if batch.quotas.ledger.of_project(directory.proj) is not None:
+            raise OtherProject(f"inode {inode.ino} does not belong to project {directory.proj}")
+
+
+def charge(batch: WriteBatch, inode: InodeItem, growth: Usage) -> None:
+    """Record that the operation changes the usage of an inode, and adds at most `growth`.  This takes no lock."""
+    for account in batch.quotas.ledger.of_inode(attributes_of(inode)):
+        batch.when_applied(partial(account.changed, batch.seq, inode.ino, growth))
+
+
+def transfer(batch: WriteBatch, inode: InodeItem, new: Attributes, *, is_checked: bool) -> None:
+    """Move the charge for an inode to its new owners; call it before they are set.
+
+    Raises QuotaExceeded if it `is_checked` and does not fit their limits, and as `WriteBatch` does.
+    """
+    old = attributes_of(inode)
+    if new == old:
         return
-    rules = batch.quotas.rules()
-    if rules is None:
+    _rules(batch)
+    charge(batch, inode, NOTHING)
+    gaining = [account for account in batch.quotas.ledger.of_inode(new) if not account.owner.owns(old)]
+    if not gaining:
+        return
+    used = Usage(1, charged_bytes(inode, read_extents(batch, inode.ino, batch.space.total_blocks)))
+    for op in QuotaOp if is_checked else ():
+        _room(batch, [account for account in gaining if op in account.rules], op, used[op])
+    for account in gaining:
+        batch.when_applied(partial(account.changed, batch.seq, inode.ino, used))
+
+
+def remember_rules(items: Items, quotas: Quotas) -> None:
+    """Read the rules into the cache; the caller holds the quota lock.  Raises as reading items does."""
+    quotas.remember(tuple(read_rules(items)))
+
+
+def _rules(batch: WriteBatch) -> Sequence[Rule]:
+    """Bring the ledger up to date with the rules, and return those that are not in it.  Format version 1 has none."""
+    if batch.fmt_vers >= 2 and batch.quotas.rules() is None:
         batch.need(QUOTA_READ_LOCK)
-        rules = tuple(read_rules(batch))
-        batch.quotas.remember(rules)
-    rule = matching_rule(rules, op, attributes)
-    if rule is None:
-        return
+        remember_rules(batch, batch.quotas)
+    return batch.quotas.rules() or ()
+
+
+def _limiting(batch: WriteBatch, op: QuotaOp, attributes: Attributes) -> list[Account]:
+    """Return the accounts whose limits apply.  If another rule outranks them, check that one (spec 06 §9.4)."""
+    rule = matching_rule(_rules(batch), op, attributes)
+    accounts = [account for account in batch.quotas.ledger.of_inode(attributes) if op in account.rules]
+    if rule is None or any(rank(account.rules[op]) > rank(rule) for account in accounts):
+        return accounts
     name = total_name(rule, attributes)
     total = batch.quotas.total(name)
     if total is not None and usage(rule, total) >= rule.limit:
         text = "quota {}.{}.{}".format(*name)
         raise QuotaExceeded(f"{text} is exceeded: {usage(rule, total)} of {rule.limit} used")
+    return []
+
+
+def _room(batch: WriteBatch, accounts: Iterable[Account], op: QuotaOp, amount: int) -> int:
+    """Return the least room that the accounts have after `amount` more.  A request for nothing always fits."""
+    room = NUMBER_MAX
+    for account in accounts if amount else ():
+        left = account.rules[op].limit - batch.quotas.used(account)[op] - amount
+        if left < 0:
+            raise LimitReached(account, op, amount)
+        room = min(room, left)
+    return room
 
 
 def matching_rule(rules: Iterable[Rule], op: QuotaOp, attributes: Attributes) -> Rule | None:

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import Caller
+from scoutfs.files.quota_ledger import Account, Ledger, Usage
 from scoutfs.files.quota_rules import Rule
 from scoutfs.files.xattr.indexes import Total
 from scoutfs.format.checksum import Buffer
@@ -212,9 +213,11 @@ class Quotas(Protocol):
 
     no_rules: bool
     """True if the rules are cached and there are none."""
+    ledger: Ledger
+    """Limits of `scoutfs quota`, as of the last `remember`."""
 
     def rules(self) -> Sequence[Rule] | None:
-        """Return all rules, None if they are not cached."""
+        """Return the rules that are not in the ledger, None if they are not cached."""
 
     def remember(self, rules: Sequence[Rule]) -> None:
         """Cache the rules until the quota lock is revoked."""
@@ -224,6 +227,9 @@ class Quotas(Protocol):
 
     def total(self, name: tuple[int, int, int]) -> Total | None:
         """Return a committed total, None if there is none."""
+
+    def used(self, account: Account) -> Usage:
+        """Return the usage of an account."""
 
 
 class OperationContext(NamedTuple):

@@ -15,6 +15,7 @@ from scoutfs.files.batch import run_operation
 from scoutfs.files.caller import ROOT
 from scoutfs.files.inode import Inode
 from scoutfs.files.namespace.create import create
+from scoutfs.files.quota_ledger import Ledger
 from scoutfs.files.store import OperationContext
 from scoutfs.format.block import LARGE_BLOCK_SIZE
 from scoutfs.format.logs import LogTrees
@@ -28,7 +29,7 @@ from tests.server.servers import Cluster, new_volume
 META_BLOCKS = 60_000
 ROOT_INO = 1
 EVERY_LOCK = SimpleNamespace(holds=lambda request: True)
-NO_QUOTAS = SimpleNamespace(no_rules=False, rules=tuple, total=lambda name: None)
+NO_QUOTAS = SimpleNamespace(no_rules=False, rules=tuple, ledger=Ledger(), total=lambda name: None)
 
 
 class Server:

@@ -20,6 +20,7 @@ from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import fs_key, fs_range, key_of
 from scoutfs.files.namespace.create import create
 from scoutfs.files.namespace.directory import find_entry
+from scoutfs.files.quota_ledger import Account, Ledger, Usage
 from scoutfs.files.quota_rules import Rule
 from scoutfs.files.store import ChangeKind, CommitNeeded, ItemConflict, LockRequest, LocksNeeded, OperationContext
 from scoutfs.files.xattr.indexes import Total
@@ -240,6 +241,7 @@ class World:
         self.inode_count = 1
         self.search_entries: list[SearchEntry] = []
         self.rule_list: Sequence[Rule] | None = ()
+        self.ledger = Ledger()
         self.next_ino = 1024
         self.runs = 0
         self.strict = True
@@ -292,7 +294,7 @@ class World:
 
     def remember(self, rules: Sequence[Rule]) -> None:
         """Cache rules."""
-        self.rule_list = rules
+        self.rule_list = tuple(self.ledger.adopt(rules))
 
     def forget(self) -> None:
         """Drop the cached rules."""
@@ -302,6 +304,10 @@ class World:
         """Return a total."""
         value = self.store.table.get(key_of(Zone.XATTR_TOTL, name[0], 0, name[1], name[2], 0))
         return None if value is None else Total(name, *struct.unpack("<qq", value))
+
+    def used(self, account: Account) -> Usage:
+        """Return the usage of an account, which is never stale."""
+        return account.used
 
     # The shell
 

@@ -21,6 +21,7 @@ from scoutfs.client.volume.transaction import RESERVE, MountTransaction
 from scoutfs.client.volume.transactions import MANY_ITEMS, Transactions
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.errors import NoSpace
+from scoutfs.files.quota import LimitReached
 from scoutfs.files.store import CommitNeeded, LockRequest, LocksNeeded, OperationContext
 from scoutfs.metadata.blocks import StaleBlockError
 from scoutfs.storage.device import DeviceTooSmall
@@ -33,7 +34,16 @@ KERNEL_CLOCK = 5
 """CLOCK_REALTIME_COARSE of Linux.  The kernel uses this clock for file times.  With a precise clock, a `touch` could
 set an earlier time than a change just before it."""
 
-_RUN_AGAIN = (LocksNeeded, CommitNeeded, NoSpace, TotalsNeeded, RootsNeeded, StaleBlockError, DeviceTooSmall)
+_RUN_AGAIN = (
+    LocksNeeded,
+    CommitNeeded,
+    NoSpace,
+    TotalsNeeded,
+    RootsNeeded,
+    StaleBlockError,
+    DeviceTooSmall,
+    LimitReached,
+)
 
 
 class Waiting(Protocol):

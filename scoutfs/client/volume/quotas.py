@@ -6,6 +6,7 @@ import errno
 from collections.abc import Callable, Sequence
 
 from scoutfs.errors import ScoutfsError
+from scoutfs.files.quota_ledger import Account, Ledger, Usage
 from scoutfs.files.quota_rules import Rule
 from scoutfs.files.xattr.indexes import Total, read_totals
 from scoutfs.metadata.blocks import StaleBlockError
@@ -22,6 +23,14 @@ class TotalsNeeded(ScoutfsError):
         super().__init__("the cached totals are stale", errno.EAGAIN)
 
 
+class RecountNeeded(TotalsNeeded):
+    """The usage of `account` is stale: recount it and retry (EAGAIN)."""
+
+    def __init__(self, account: Account) -> None:
+        super().__init__()
+        self.account = account
+
+
 class MountQuotas:
     """Quota cache; implements `scoutfs.files.store.Quotas`.
 
@@ -31,6 +40,7 @@ class MountQuotas:
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self.no_rules = False
+        self.ledger = Ledger()
         self._rules: tuple[Rule, ...] | None = None
         self._snapshot: Snapshot | None = None
         self._read_at = 0.0
@@ -38,13 +48,13 @@ class MountQuotas:
         """Totals by name: each write needs the same ones, and a lookup in the snapshot reads hundreds of items."""
 
     def rules(self) -> Sequence[Rule] | None:
-        """Return all rules, None if they are not cached."""
+        """Return the rules that are not in the ledger, None if they are not cached."""
         return self._rules
 
     def remember(self, rules: Sequence[Rule]) -> None:
         """Cache the rules until the quota lock is revoked."""
-        self._rules = tuple(rules)
-        self.no_rules = not self._rules
+        self._rules = tuple(self.ledger.adopt(rules))
+        self.no_rules = not rules
 
     def forget(self) -> None:
         """Drop the cached rules: the quota lock is revoked, or this mount changes the rules."""
@@ -62,6 +72,12 @@ class MountQuotas:
                 raise TotalsNeeded from None
             self._totals[name] = found if found is not None and found.name == name else None
         return self._totals[name]
+
+    def used(self, account: Account) -> Usage:
+        """Return the usage of an account.  Raises RecountNeeded."""
+        if self._now() - account.counted_at > TOTALS_AGE:
+            raise RecountNeeded(account)
+        return account.used
 
     def install(self, snapshot: Snapshot | None) -> None:
         """Use `snapshot` for lookups of totals until it is stale."""

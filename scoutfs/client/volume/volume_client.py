@@ -35,7 +35,8 @@ from scoutfs.client.volume.lock_client import Downgrade, Holder
 from scoutfs.client.volume.locking import Locking
 from scoutfs.client.volume.mutex import MetadataMutex
 from scoutfs.client.volume.open_versions import OpenVersions
-from scoutfs.client.volume.quotas import MountQuotas, TotalsNeeded
+from scoutfs.client.volume.quotas import MountQuotas, RecountNeeded, TotalsNeeded
+from scoutfs.client.volume.recounts import Recounts
 from scoutfs.client.volume.roots import RootsRefresher
 from scoutfs.client.volume.transactions import ServerLink, Transactions
 from scoutfs.client.volume.trim import Trim
@@ -49,6 +50,7 @@ from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import key_fields
 from scoutfs.files.namespace.links import Link, links_among, parent
 from scoutfs.files.namespace.rename import Kinship, Names, find_kinship, rename
+from scoutfs.files.quota import LimitReached
 from scoutfs.files.store import (
     QUOTA_LOCK,
     RENAME_LOCK,
@@ -154,10 +156,13 @@ class VolumeClient:
         )
         self.dirty_data, self.reads = self.transactions.data, self.transactions.reads
         self._writeback = Writeback(self.dirty_data, log)
-        self._quotas = MountQuotas(time.monotonic)
+        self.quotas = MountQuotas(time.monotonic)
+        self.recounts = Recounts(
+            volume, self.transactions, self._mutex, partial(self.finish_deletions, DELETION_TIMEOUT)
+        )
         self._likely_locks: dict[Callable[..., Any] | None, tuple[LockRequest, ...]] = {}
         self._attempts = attempts = Attempts(
-            self.locks, self._cache, self._mutex, self.transactions, self._quotas, client.lease, self.fmt_vers, self
+            self.locks, self._cache, self._mutex, self.transactions, self.quotas, client.lease, self.fmt_vers, self
         )
         self.ask, self.run, self.try_run = attempts.ask, attempts.run, attempts.try_run
         self.generation = attempts.generation
@@ -419,7 +424,7 @@ class VolumeClient:
 
         The locks stay held while the operation waits; otherwise other mounts could starve it.
         """
-        received = None
+        received = settled = None
         while True:
             await self.transactions.wait_open()
             if self._attempts.is_leaving:
@@ -437,7 +442,7 @@ class VolumeClient:
                     if self._attempts.has_room(transaction):
                         self._roots.check(locks.starts)
                         context = OperationContext(
-                            self._cache, locks, transaction, transaction.space, self._quotas, self.fmt_vers
+                            self._cache, locks, transaction, transaction.space, self.quotas, self.fmt_vers
                         )
                         now = time.clock_gettime_ns(KERNEL_CLOCK)
                         return await self._mutex.run(partial(run_operation, context, now, operation))
@@ -453,6 +458,13 @@ class VolumeClient:
                     raise
                 received = self.transactions.received_data_blocks
                 await self._reclaim_space()
+            except LimitReached as reached:
+                if reached.is_certain and reached.account is settled:
+                    raise
+                settled = reached.account
+                await self.recounts.settle(settled)
+            except RecountNeeded as needed:
+                await self.recounts.refresh(needed.account)
             except TotalsNeeded:
                 await self._read_totals()
             except (RootsNeeded, StaleBlockError) as error:
@@ -520,7 +532,7 @@ class VolumeClient:
             await self.transactions.commit()
         if not may_read(downgrade.new_mode):
             if start == QUOTA_LOCK.start:
-                self._quotas.forget()
+                self.quotas.forget()
             async with self._mutex.lock():
                 self._cache.forget(start)
             self.client.counters.add("item_invalidate")
@@ -535,7 +547,7 @@ class VolumeClient:
 
     async def _read_totals(self) -> None:
         roots = await run_in_thread(super_roots, self.volume)
-        self._quotas.install(Snapshot(self._reader, roots))
+        self.quotas.install(Snapshot(self._reader, roots))
 
     # -- messages of the server ------------------------------------------------------------------------------------
 

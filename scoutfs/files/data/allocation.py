@@ -50,7 +50,7 @@ def allocate(
     count = min(count, start + got - block)
     if got > count:
         flags = ExtentFlag.UNWRITTEN | (ExtentFlag.OFFLINE if offline else 0)
-        set_extent(batch, inode, DataExtent(start, got, blkno, flags))
+        set_extent(batch, inode, DataExtent(start, got, blkno, flags), is_free=options.contig_only)
     at = blkno + block - start
     set_extent(batch, inode, DataExtent(block, count, at, 0))
     return at, count

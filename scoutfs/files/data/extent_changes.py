@@ -7,8 +7,11 @@ from itertools import islice
 
 from scoutfs.files.batch import WriteBatch, item_key
 from scoutfs.files.data.extents import DataExtent, first_extent, read_extents
+from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import NUMBER_MAX
+from scoutfs.files.quota import charge
+from scoutfs.files.quota_ledger import Usage
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.keys import FsType
 from scoutfs.metadata.extents import Changes, Find, MappedExtent, insertion, setting
@@ -22,13 +25,15 @@ def extent_at(batch: WriteBatch, ino: int, block: int) -> DataExtent | None:
     return first_extent(batch, ino, batch.space.total_blocks, block)
 
 
-def set_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent) -> None:
+def set_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent, *, is_free: bool = False) -> None:
     """Replace the mapping of a file's blocks by `extent`, merged with its neighbours, and update the counts.
+
+    is_free: quotas do not count these blocks until they are written
 
     An extent without blocks and flags makes a hole.  Raises InvalidExtent if the blocks are not all in one extent or
     all in one hole, and as reading items does.
     """
-    _apply(batch, inode, setting(_find(batch, inode.ino, extent.start), extent))
+    _apply(batch, inode, setting(_find(batch, inode.ino, extent.start), extent), is_free=is_free)
 
 
 def insert_extent(batch: WriteBatch, inode: InodeItem, extent: DataExtent) -> None:
@@ -68,7 +73,9 @@ def _find(batch: WriteBatch, ino: int, start: int) -> Find:
     return find
 
 
-def _apply(batch: WriteBatch, inode: InodeItem, changes: Changes) -> None:
+def _apply(batch: WriteBatch, inode: InodeItem, changes: Changes, *, is_free: bool = False) -> None:
+    """Change the extent items, the block counts and the usage under quotas: all changes of extents end here."""
+    allocated = 0
     online, offline = inode.online_blocks, inode.offline_blocks
     for extents, sign in ((changes.removed, -1), (changes.inserted, 1)):
         for extent in extents:
@@ -78,9 +85,14 @@ def _apply(batch: WriteBatch, inode: InodeItem, changes: Changes) -> None:
                 batch.delete(key)
             else:
                 batch.create(key, _VALUE.pack(blkno, flags))
+            if blkno:
+                allocated += sign * length
             if blkno and not flags & _UNWRITTEN:
                 online += sign * length
             elif flags & _OFFLINE:
                 offline += sign * length
+    if batch.quotas.ledger.accounts:
+        grown = max(0 if is_free else allocated, online - inode.online_blocks, 0)
+        charge(batch, inode, Usage(bytes=grown * BLOCK_SIZE))
     # On a damaged volume the counts may be too small; stat(2) cannot report negative ones.
     inode.online_blocks, inode.offline_blocks = max(online, 0) & NUMBER_MAX, max(offline, 0) & NUMBER_MAX

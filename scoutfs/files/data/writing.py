@@ -23,12 +23,11 @@ from scoutfs.files.errors import (
 )
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
-from scoutfs.files.quota import Attributes, check_quota
+from scoutfs.files.quota import check_allocation, check_write
 from scoutfs.files.store import CommitNeeded, VersionNotOpen
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.inode import InodeFlag
-from scoutfs.format.quota import QuotaOp
 
 RUNS_MAX = 32
 """Maximum number of extents written in one transaction."""
@@ -76,7 +75,9 @@ def write(
         raise FileTooLarge(f"inode {ino}: byte {offset} exceeds the maximum file size")
     data = data[: SIZE_MAX - offset]
     if not pages and not batch.quotas.no_rules:
-        check_quota(batch, QuotaOp.DATA, Attributes(inode.proj, inode.uid, inode.gid))
+        room = check_write(batch, inode, offset, offset + len(data)) // BLOCK_SIZE
+        if room < options.blocks:
+            options = options._replace(blocks=room + 1)
     check_online(batch, inode, batch.space.total_blocks)
     if not pages:
         batch.need_space()
@@ -108,7 +109,7 @@ def preallocate(
         raise FileTooLarge(f"inode {ino}: byte {end} exceeds the maximum file size")
     if not length:
         return end
-    check_quota(batch, QuotaOp.DATA, Attributes(inode.proj, inode.uid, inode.gid))
+    check_allocation(batch, inode, offset, end)
     if not keep_size and end > inode.size:
         check_online(batch, inode, batch.space.total_blocks)  # its copy is of the present version
     batch.need_space()

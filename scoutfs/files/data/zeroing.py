@@ -17,9 +17,8 @@ from scoutfs.files.data.writing import check_changeable, set_contents_changed
 from scoutfs.files.errors import FileTooLarge, Refused
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
-from scoutfs.files.quota import Attributes, check_quota
+from scoutfs.files.quota import check_allocation
 from scoutfs.format.extent import ExtentFlag
-from scoutfs.format.quota import QuotaOp
 
 
 def zero(batch: WriteBatch, ino: int, offset: int, length: int, caller: Caller, *, keep_blocks: bool = False) -> int:
@@ -38,7 +37,7 @@ def zero(batch: WriteBatch, ino: int, offset: int, length: int, caller: Caller, 
     if end > SIZE_MAX:
         raise FileTooLarge(f"inode {ino}: byte {end} exceeds the maximum file size")
     if keep_blocks:
-        check_quota(batch, QuotaOp.DATA, Attributes(inode.proj, inode.uid, inode.gid))
+        check_allocation(batch, inode, offset, end)
     check_online(batch, inode, batch.space.total_blocks)
     # the rest of the last block is zeros already
     stop = max(end, inode.size + -inode.size % BLOCK_SIZE) if end >= inode.size else end

@@ -23,6 +23,7 @@ from scoutfs.files.namespace.entries import (
     set_changed,
     set_modified,
 )
+from scoutfs.files.quota import check_project
 from scoutfs.format.dirent import LINK_MAX, DirEntry
 
 
@@ -31,8 +32,8 @@ def link(batch: WriteBatch, ino: int, dir_ino: int, name: bytes, *, revive: bool
 
     revive: True to allow an inode without links, made by `create_unlinked`
 
-    Raises NotFound, NotPermitted for a directory, Exists, NotADirectory, NameTooLong, LinksExhausted, NoSpace, and as
-    `WriteBatch` does.
+    Raises NotFound, NotPermitted for a directory, Exists, NotADirectory, NameTooLong, LinksExhausted, OtherProject,
+    NoSpace, and as `WriteBatch` does.
     """
     batch.will_open(ino)
     directory, inode = batch.open(dir_ino), batch.open(ino)
@@ -43,6 +44,7 @@ def link(batch: WriteBatch, ino: int, dir_ino: int, name: bytes, *, revive: bool
         raise NotFound(f"inode {ino} was removed")
     if inode.nlink >= LINK_MAX:
         raise LinksExhausted(f"inode {ino} has {inode.nlink} names")
+    check_project(batch, directory, inode)
     batch.need_space()
     if not inode.nlink:
         batch.set_orphan(ino, orphan=False)

@@ -33,6 +33,7 @@ from scoutfs.files.namespace.entries import (
     set_modified,
 )
 from scoutfs.files.namespace.linking import drop_link
+from scoutfs.files.quota import check_project
 from scoutfs.files.store import RENAME_LOCK
 from scoutfs.format.superblock import ROOT_INO
 
@@ -109,6 +110,8 @@ def rename(
     for inode in (moved, target):
         if inode is not None and inode.retention:
             raise NotPermitted(f"inode {inode.ino} is retained")
+    if old_dir is not new_dir:
+        check_project(batch, new_dir, moved)
     batch.need_space()
     if new_entry is not None and target is not None:
         drop_link(batch, new_dir, new_entry, target)

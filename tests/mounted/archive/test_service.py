@@ -186,8 +186,8 @@ def test_quotas_count_without_an_archive(cluster: Cluster):
 
     def is_refused(path: Path) -> bool:
         try:
-            with path.open("r+b" if path.exists() else "wb", buffering=0) as file:
-                return not file.write(b"x")
+            with path.open("ab", buffering=0) as file:
+                return not file.write(bytes(4096))
         except OSError as error:
             return error.errno == errno.EDQUOT
 
@@ -197,19 +197,19 @@ def test_quotas_count_without_an_archive(cluster: Cluster):
     (project := site.root / "project").mkdir()
     cluster.run("scoutfs", "set-attr-x", "-p", "17", str(project))
     (small, _), (outside, _) = site.file("project/small", 1), site.file("outside", 1)
-    quota("set", "--project", "17", "1M")
+    quota("set", "--project", "17", "2052K")
     # its rule ranks higher, and must not hide that of the project
     quota("set", "--user", "root", "1T", "--inodes", "5")
     site.serve()
     wait_until(lambda: used().get(("project", 17)) == (4096, 2), "the first count")
     (project / "large").touch()
     cluster.run("fallocate", "--keep-size", "-l", "2M", str(project / "large"))
-    wait_until(partial(is_refused, small), "the limit")
-    assert used() == {("project", 17): (2 * MIB + 4096, 3), ("user", 0): (2 * MIB + 8192, 5)}
+    assert is_refused(small)
+    wait_until(lambda: used() == {("project", 17): (2 * MIB + 4096, 3), ("user", 0): (2 * MIB + 8192, 5)}, "the count")
     assert (is_refused(outside), is_refused(site.root / "sixth"), "reached" in quota("report")) == (False, True, True)
     os.chown(outside, 7, 7)
     (project / "large").unlink()
-    wait_until(lambda: used() == {("project", 17): (4096, 2), ("user", 0): (4096, 3), ("user", 7): (4096, 1)}, "less")
-    wait_until(lambda: not is_refused(small), "the end of the limit")
+    wait_until(lambda: used() == {("project", 17): (4096, 2), ("user", 0): (4096, 3), ("user", 7): (8192, 1)}, "less")
+    assert not is_refused(small)
     quota("set", "--user", "0", "0", "--inodes", "0")
     assert list(used()) == [("project", 17)]

@@ -1,0 +1,129 @@
+"""Usage of inodes as quotas count it, and the part of it that the totals lack (spec 08 §5)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import groupby, islice
+from types import SimpleNamespace
+from typing import cast
+
+from scoutfs.files.data.extents import DataExtent, read_extents
+from scoutfs.files.inode import BLOCK_SIZE, AnyInode, Inode, decode_inode
+from scoutfs.files.items import NUMBER_MAX, Items, damaged, key_fields, without_entries
+from scoutfs.files.quota_ledger import NOTHING, SPAN, Attributes, QuotaOwner, Usage
+from scoutfs.files.xattr.indexes import read_totals
+from scoutfs.files.xattr.reading import read_xattrs
+from scoutfs.files.xattr.tags import parse_number
+from scoutfs.format.block import BlockError
+from scoutfs.format.keys import FsType
+
+PREALLOCATED = 2048
+"""Blocks past EOF that a node may have added to a file by itself.  They are free, up to the number of written ones."""
+EXTENTS_MAX = 256
+"""Number of extents that the check of a request looks at; one transaction changes fewer."""
+
+_Pair = tuple[bytes, bytes]
+
+
+def attributes_of(inode: AnyInode) -> Attributes:
+    """Return the owners of an inode."""
+    return Attributes(inode.proj, inode.uid, inode.gid)
+
+
+def charged_bytes(inode: AnyInode, extents: Iterable[DataExtent], stored: int | None = None) -> int:
+    """Return the bytes that a file is charged for its blocks, whether online, offline or preallocated.
+
+    stored: bytes of data in the copy of an offline file, if known; the holes of a restored file are offline too
+    """
+    end = _blocks(inode.size)
+    blocks = past_eof = 0
+    for extent in extents if inode.is_regular else ():
+        inside = max(min(extent.end, end) - extent.start, 0)
+        blocks += inside if extent.blkno else 0
+        past_eof += extent.length - inside
+    if inode.offline_blocks:
+        blocks = blocks + inode.offline_blocks if stored is None else max(blocks, _blocks(stored))
+    return (blocks + _charged_past_eof(inode, past_eof)) * BLOCK_SIZE
+
+
+def bytes_to_allocate(items: Items, ino: int, offset: int, end: int) -> int:
+    """Return the bytes of the blocks that a range of a file lacks, as far as its first `EXTENTS_MAX` extents reach."""
+    first, stop = offset // BLOCK_SIZE, _blocks(end)
+    extents = list(islice(read_extents(items, ino, NUMBER_MAX, first, stop - 1), EXTENTS_MAX))
+    if len(extents) == EXTENTS_MAX:
+        stop = min(stop, extents[-1].end)
+    return (stop - first - _overlap(extents, first, stop)) * BLOCK_SIZE
+
+
+def bytes_to_write(items: Items, inode: AnyInode, offset: int, end: int) -> int:
+    """Return the bytes that a write adds to the charge: for holes, and for preallocated blocks that were free."""
+    holes = bytes_to_allocate(items, inode.ino, offset, end)
+    eof, stop = _blocks(inode.size), _blocks(end)
+    if stop <= eof:
+        return holes
+    extents = list(islice(read_extents(items, inode.ino, NUMBER_MAX, eof), EXTENTS_MAX))
+    paid = _charged_past_eof(inode, _overlap(extents, eof, NUMBER_MAX))
+    return holes + max(_overlap(extents, eof, stop) - paid, 0) * BLOCK_SIZE
+
+
+def read_total(items: Items, owner: QuotaOwner) -> Usage:
+    """Return the total of an owner.  Raises as reading items does."""
+    total = next(read_totals(items, owner.total_name), None)
+    return Usage(total.count, total.total) if total is not None and total.name == owner.total_name else NOTHING
+
+
+def read_backlog(items: Items, owner: QuotaOwner, span: int) -> Usage | None:
+    """Return what the inodes of a span add to the total of an owner; None if the total is right for each of them.
+
+    Raises as reading items does.
+    """
+    backlog = None
+    scan = without_entries(items, span * SPAN, (span + 1) * SPAN - 1)
+    for ino, pairs in groupby(scan, lambda pair: key_fields(pair[0])[1]):
+        used, marked = _used_and_marked(items, owner, ino, pairs)
+        if used != marked:
+            backlog = Usage(used.inodes - marked.inodes, used.bytes - marked.bytes).plus(backlog or NOTHING)
+    return backlog
+
+
+def _used_and_marked(items: Items, owner: QuotaOwner, ino: int, pairs: Iterable[_Pair]) -> tuple[Usage, Usage]:
+    """Return what an inode costs an owner, and what the owner's total has for it; `pairs` are its items."""
+    inode, marked, used_bytes = None, NOTHING, 0
+    for type, group in groupby(pairs, lambda pair: key_fields(pair[0])[2]):
+        if type == FsType.INODE:
+            inode = _decoded(items, ino, *next(group))
+        elif type == FsType.XATTR:
+            for name, value in read_xattrs(_as_items(items, group), ino):
+                if name == owner.mark:
+                    marked = Usage(1, parse_number(value))
+        elif type == FsType.DATA_EXTENT and inode is not None and owner.owns(attributes_of(inode)):
+            # only the archive service knows the size of a copy, and has put it into the mark
+            stored = min(marked.bytes, inode.size) if marked.inodes else None
+            used_bytes = charged_bytes(inode, read_extents(_as_items(items, group), ino, NUMBER_MAX), stored)
+    is_owned = inode is not None and owner.owns(attributes_of(inode))
+    return Usage(1, used_bytes) if is_owned else NOTHING, marked
+
+
+def _decoded(items: Items, ino: int, key: bytes, value: bytes) -> Inode:
+    try:
+        return decode_inode(ino, value, 2)
+    except BlockError as error:
+        damaged(items, key, error)
+
+
+def _as_items(items: Items, pairs: Iterator[_Pair]) -> Items:
+    """Return part of a scan in the form that the decoders take: one scan is much faster than a search for each."""
+    return cast(Items, SimpleNamespace(items=lambda first, last: pairs, blocks=items.blocks))
+
+
+def _charged_past_eof(inode: AnyInode, blocks: int) -> int:
+    return max(blocks - min(inode.online_blocks, PREALLOCATED), 0)
+
+
+def _overlap(extents: Iterable[DataExtent], first: int, stop: int) -> int:
+    """Return the number of blocks from `first` to before `stop` that are in one of the extents."""
+    return sum(max(min(extent.end, stop) - max(extent.start, first), 0) for extent in extents)
+
+
+def _blocks(size: int) -> int:
+    return -(-size // BLOCK_SIZE)
