@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NoReturn, Protocol, TypeAlias
 
-from scoutfs.client.volume.inodes import INO_MAX
+from scoutfs.client.volume.ino_pools import INO_MAX
 from scoutfs.counters import COUNTER_NAMES
 from scoutfs.errors import ScoutfsError
 from scoutfs.log import Log
@@ -176,8 +176,8 @@ class RunningOptions:
         self.set(option.name, value)
 
     def set(self, name: str, value: int) -> None:
-        """Set an option to a valid value."""
-        if value != self._values[name]:
+        """Set an option to a valid value.  Each setting of `ino_alloc_per_lock` begins new lock groups."""
+        if value != self._values[name] or name == "ino_alloc_per_lock":
             self._values[name] = value
             self._on_change(name, value)
 

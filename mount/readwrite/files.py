@@ -13,10 +13,12 @@ from typing import TypeVar
 
 import trio
 
+from scoutfs.client.volume.ino_pools import DEEP
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.acl import ACL_NAMES, Access, permits, remove_attribute, set_attribute
 from scoutfs.files.attributes import NO_ATTRIBUTES, NewAttributes, prepare_write, set_attributes
+from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT, Capability
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.files.data.extents import check_online
@@ -25,6 +27,7 @@ from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.namespace.create import create, create_unlinked, symlink
 from scoutfs.files.namespace.linking import link, rmdir, unlink
 from scoutfs.files.namespace.rename import Names, RenameFlag
+from scoutfs.format.superblock import ROOT_INO
 from scoutfs.log import Log
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, attributes_of
@@ -171,16 +174,29 @@ class ReadWriteFiles(FileLookup):
         return self._created(dir_ino, name, await self._make(dir_ino, name, mode, device, request))
 
     async def _make(self, dir_ino: int, name: bytes, mode: int, device: int, request: Request) -> InodeItem:
-        ino = await self._client.new_ino(S_ISDIR(mode))
+        ino = await self._new_ino(dir_ino, S_ISDIR(mode))
         return await self._client.run(
             create, dir_ino, name, ino, mode, creator(request), request.umask, device, self._acl
         )
+
+    async def _new_ino(self, dir_ino: int, is_directory: bool) -> int:
+        """Return the number for a new inode in a directory; see `ino_pools`."""
+        client, project, level = self._client, 0, DEEP
+        if client.quotas.ledger.has_projects:
+            # under the write lock, which the creation needs anyway
+            directory = await client.run(WriteBatch.open, dir_ino)
+            project = directory.proj if client.quotas.ledger.of_project(directory.proj) else 0
+        if is_directory and dir_ino == ROOT_INO:
+            level = 1
+        elif is_directory and not project and self._cache.known(dir_ino).listed_in == ROOT_INO:
+            level = 2
+        return await client.new_ino(is_directory, client.ino_pools.tree_of(dir_ino, project), level)
 
     def mkdir(self, dir_ino: int, name: bytes, mode: int, request: Request) -> Awaitable[Entry]:
         return self.mknod(dir_ino, name, S_IFDIR | mode & _PERMISSIONS, 0, request)
 
     async def symlink(self, dir_ino: int, name: bytes, target: bytes, request: Request) -> Entry:
-        ino = await self._client.new_ino(directory=False)
+        ino = await self._new_ino(dir_ino, False)
         inode = await self._client.run(symlink, dir_ino, name, ino, target, creator(request))
         return self._created(dir_ino, name, inode)
 
@@ -295,7 +311,7 @@ class ReadWriteFiles(FileLookup):
         self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request
     ) -> tuple[ReadWriteOpenFile, OpenReply, Entry]:
         """Create and open an orphan, for O_TMPFILE (spec 05 §6); `name` has no meaning."""
-        ino = await self._client.new_ino(directory=False)
+        ino = await self._new_ino(dir_ino, False)
         inode = await self._client.run(create_unlinked, dir_ino, ino, mode, creator(request), request.umask, self._acl)
         entry = self._entry(inode, dir_ino, 0.0)
         self._cache.created(ino)

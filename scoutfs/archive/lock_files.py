@@ -73,6 +73,12 @@ def _are_retained(volume: MountedVolume, numbers: dict[str, int]) -> bool:
     return all(file and file.inode.retention and not file.inode.size for file in files)
 
 
+def begin_lock_group(root: Path) -> None:
+    """Make the next inodes of this node share no cluster lock with earlier ones.  Setting this option does that."""
+    option = root / ".scoutfs/mount_options/ino_alloc_per_lock"
+    option.write_text(option.read_text())
+
+
 def _create(volume: MountedVolume, root: Path, name: str) -> dict[str, int]:
     folder = root / FOLDER
     with suppress(FileExistsError):
@@ -82,12 +88,10 @@ def _create(volume: MountedVolume, root: Path, name: str) -> dict[str, int]:
     )
     if folder.is_symlink() or not folder.is_dir() or folder.stat().st_uid:
         raise refusal
-    # Setting this option begins a new group of inodes, so the notes take no cluster lock from other files.
-    option = root / ".scoutfs/mount_options/ino_alloc_per_lock"
-    option.write_text(option.read_text())
+    begin_lock_group(root)  # so the notes take no cluster lock from other files
     for lock in LOCKS:
         os.close(os.open(folder / lock, os.O_CREAT | os.O_NOFOLLOW, 0o600))
-    option.write_text(option.read_text())
+    begin_lock_group(root)
     for lock in LOCKS:
         with MountedVolume(folder / lock, name) as file:
             try:

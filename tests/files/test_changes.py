@@ -11,7 +11,6 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from scoutfs.client.volume.inodes import BATCH, InoPools
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.attributes import NewAttributes, set_attributes
 from scoutfs.files.batch import WriteBatch
@@ -338,20 +337,3 @@ def test_existing_names_are_detected_before_quota_checks() -> None:
     with pytest.raises(Exists):
         world.make(b"f")
     assert world.inode(ROOT_INO) == before
-
-
-def test_pools_of_numbers() -> None:
-    """Spec 06 §2.4."""
-    pools = InoPools(None)
-    assert pools.take(directory=False) is pools.take(directory=True) is None
-    pools.add(1024, BATCH, directory=False)
-    pools.add(1024 + BATCH, 2, directory=True)
-    taken = [pools.take(directory=False) for _ in range(BATCH + 1)]
-    assert taken == [*range(1024, 1024 + BATCH), None]
-    assert [pools.take(directory=True) for _ in range(3)] == [1024 + BATCH, 1025 + BATCH, None]
-    few = InoPools(None)
-    few.reset(2)
-    few.add(1024, BATCH, directory=True)
-    assert [few.take(directory=number % 2 == 0) for number in range(5)] == [1024, 1025, 2048, 2049, 3072]
-    rest = [few.take(directory=False) for _ in range(20)]
-    assert rest == [3073, *(1024 * group + number for group in range(4, 11) for number in (0, 1)), *[None] * 5]

@@ -10,6 +10,7 @@ from typing import Any
 
 import trio
 
+from scoutfs.client.volume.ino_pools import InoPools
 from scoutfs.files.batch import run_operation
 from scoutfs.files.data.extent_map import Piece, spans_of
 from scoutfs.files.errors import NoSpace
@@ -41,6 +42,8 @@ class MemoryClient:
         self.world = world or World()
         self.world.strict = False
         self.total_meta_blocks, self.total_data_blocks = 2000, self.world.space.total_blocks
+        self.quotas = self.world
+        self.ino_pools = InoPools(None, time.monotonic)
         self.dirty_data = Data(self.world)
         self.waiting_for = ""
         self.commits = 0
@@ -191,7 +194,7 @@ class MemoryClient:
                 kinship = found.value
         return await self.run(rename, names, flags, kinship, checked_uid=checked_uid)
 
-    async def new_ino(self, directory: bool) -> int:
+    async def new_ino(self, directory: bool, tree: int = 0, level: int = 0) -> int:
         """Return a new inode number."""
         return self.world.new_ino()
 

@@ -14,10 +14,3 @@ cdef class OpenInodes:
 
     @cython.locals(bits=bytearray)
     cpdef discard(self, unsigned long long ino, bint unlinked=*)
-
-
-cdef class InoPools:
-    cdef object _per_lock, _allocate, _allocating
-    cdef dict _pools
-
-    cpdef take(self, bint directory)

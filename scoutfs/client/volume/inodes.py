@@ -1,12 +1,10 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Inodes in use, unlinked inodes to delete, and free inode numbers of a mount (spec 05 §6).
+"""Inodes in use, and unlinked inodes to delete (spec 05 §6).
 
 Cython compiles this module with the types in `inodes.pxd`: requests call it for each inode.
 """
 
 from __future__ import annotations
-
-from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -90,56 +88,3 @@ class DroppedInodes:
             self._some = trio.Event()
             await self._some.wait()
         await trio.sleep(GATHERING)
-
-
-BATCH = 10 * LOCK_GROUP
-"""Inode numbers that one request to the server allocates."""
-
-INO_MAX = 2**63 - 1
-"""Greatest inode number that a mount can show: the numbers above are for its control files."""
-
-
-class InoPools:
-    """Free inode numbers of a mount; directories have their own pool, so that they share locks.
-
-    allocate: returns the first and the number of a new batch
-    """
-
-    def __init__(self, allocate: Callable[[], Awaitable[tuple[int, int]]]) -> None:
-        self._allocate, self._allocating = allocate, trio.Lock()
-        self.reset(LOCK_GROUP)
-
-    def reset(self, per_lock: int) -> None:
-        """Drop the free numbers, and from now on use `per_lock` of each group of 1024.
-
-        Fewer than 1024 spread files over more locks; directories and other files then share one pool.
-        """
-        self._per_lock = per_lock
-        # first and end of the remaining numbers
-        self._pools = {False: (0, 0), True: (0, 0)}
-
-    async def new(self, directory: bool) -> int:
-        """Return an inode number that was never in use.  Raises as `allocate` does."""
-        while (ino := self.take(directory)) is None:
-            async with self._allocating:
-                if (ino := self.take(directory)) is not None:
-                    return ino
-                first, count = await self._allocate()
-                self.add(first, count, directory=directory)
-        return ino
-
-    def take(self, directory: bool) -> int | None:
-        """Return a number; None if the pool is empty and the caller must `add` a batch."""
-        pool = directory and self._per_lock == LOCK_GROUP
-        ino, end = self._pools[pool]
-        if ino >= end:
-            return None
-        following = ino + 1
-        if following % LOCK_GROUP >= self._per_lock:
-            following = -(-following // LOCK_GROUP) * LOCK_GROUP
-        self._pools[pool] = following, end
-        return ino
-
-    def add(self, first: int, count: int, *, directory: bool) -> None:
-        """Add a batch of numbers to the pool that was empty in `take`; numbers left in that pool are dropped."""
-        self._pools[directory and self._per_lock == LOCK_GROUP] = first, first + count

@@ -28,7 +28,8 @@ from scoutfs.client.volume.held_locks import (
     OperationLocks,
     RevokedLock,
 )
-from scoutfs.client.volume.inodes import BATCH, INO_MAX, InoPools, OpenInodes
+from scoutfs.client.volume.ino_pools import BATCH, INO_MAX, InoPools
+from scoutfs.client.volume.inodes import OpenInodes
 from scoutfs.client.volume.item_cache import ItemCache, RootsNeeded
 from scoutfs.client.volume.last_commit import commit_for_the_last_time
 from scoutfs.client.volume.lock_client import Downgrade, Holder
@@ -135,7 +136,7 @@ class VolumeClient:
         self._growth = Growth(client, self._locking)
         self.locks = self._locking.locks
         self.take, self.release = self._locking.take, self._locking.release
-        self.open_inodes, self.ino_pools = OpenInodes(), InoPools(self._allocate_inos)
+        self.open_inodes, self.ino_pools = OpenInodes(), InoPools(self._allocate_inos, time.monotonic)
         self.dropped_inodes, self.new_ino = self.open_inodes.dropped, self.ino_pools.new
         self.keep_inode, self.drop_inode = self.open_inodes.add, self.open_inodes.discard
         self._log, self._repeats = log, RepeatFilter(log)
