@@ -6,6 +6,8 @@ import struct
 from typing import Protocol
 
 from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.files.quota_ledger import Account
+from scoutfs.format.quota import QuotaOp
 
 NAME_MAX = 255
 
@@ -27,13 +29,23 @@ class ReportedSpace(Protocol):
     def writable_data_blocks(self) -> int: ...
 
 
-def statvfs_of(answer: ReportedSpace) -> bytes:
+def statvfs_of(answer: ReportedSpace, project: Account | None = None) -> bytes:
     """Return the struct fuse_kstatfs for statfs(2); a metadata block counts as 16 blocks (spec 01 §8.8).
 
     Free metadata blocks do not count as available: no file data can be written there.
+
+    project: its limits take the place of the volume's size, but no more is available than the volume has
     """
     blocks = answer.total_meta_blocks * 16 + answer.total_data_blocks
     free = answer.free_meta_blocks * 16 + answer.free_data_blocks
     inodes = answer.total_meta_blocks * 32
-    counts = blocks, free, answer.writable_data_blocks, inodes, max(0, inodes - answer.inode_count)
-    return struct.pack("=5Q3I28x", *counts, BLOCK_SIZE, NAME_MAX, BLOCK_SIZE)
+    available = answer.writable_data_blocks
+    free_inodes = max(0, inodes - answer.inode_count)
+    if project is not None and QuotaOp.DATA in project.rules:
+        blocks = project.rules[QuotaOp.DATA].limit // BLOCK_SIZE
+        free = max(0, blocks - project.used.bytes // BLOCK_SIZE)
+        available = min(available, free)
+    if project is not None and QuotaOp.INODE in project.rules:
+        inodes = project.rules[QuotaOp.INODE].limit
+        free_inodes = max(0, inodes - project.used.inodes)
+    return struct.pack("=5Q3I28x", blocks, free, available, inodes, free_inodes, BLOCK_SIZE, NAME_MAX, BLOCK_SIZE)

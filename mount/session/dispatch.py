@@ -15,6 +15,7 @@ import trio
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.caller import Capability
+from scoutfs.files.quota_ledger import Account
 from scoutfs.format.checksum import Buffer
 from scoutfs.log import Log
 from scoutfs.mount.control import tree as control
@@ -111,6 +112,7 @@ class Operations:
     before_unmount: called with a function that commits everything; umount(2) blocks until this returns
     file_locks: None if the kernel keeps file locks itself
     notifications: those that `files` sends
+    project_of: returns the limits that statfs(2) shows for an inode, if it has any
     """
 
     def __init__(
@@ -131,7 +133,9 @@ class Operations:
         before_unmount: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]] = _call,
         file_locks: LockHandlers | None = None,
         notifications: Notifications | None = None,
+        project_of: Callable[[int], Awaitable[Account | None]] | None = None,
     ) -> None:
+        self._project_of = project_of
         self.files, self.errors = files, errors
         self._statfs, self._waiting_for, self._log, self._before_unmount = statfs, waiting_for, log, before_unmount
         self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages, locks=file_locks is not None)
@@ -190,7 +194,8 @@ class Operations:
         self._notifications.marker_read(request.unique)
 
     async def statfs(self, request: Request) -> bytes:
-        return statvfs_of(await self._statfs())
+        project = None if self._project_of is None else await self._project_of(request.ino)
+        return statvfs_of(await self._statfs(), project)
 
     async def syncfs(self, request: Request) -> None:
         """Commit everything for sync(2) and syncfs(2)."""

@@ -221,6 +221,7 @@ class RunningMount:
             before_unmount=self._before_unmount,
             file_locks=locks,
             notifications=None if writing is None else writing.notifications,
+            project_of=None if writing is None else writing.project_space.account,
         )
         self.operations.raw_handler.mapped = writing and writing.cache.pages.mapped
         legacy.give_to(self.operations, None if writing is None else writing.cache)

@@ -29,6 +29,7 @@ from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.options import COMPACT_DELAY
 from scoutfs.mount.readwrite.files import ReadWriteFiles
 from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
+from scoutfs.mount.readwrite.project_space import ProjectSpace
 from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.storage.volume import Volume
 
@@ -63,6 +64,7 @@ class WritableVolume:
         self._client = VolumeClient(volume, client, log)
         self._background = Background(self._client, log)
         self.cache = KernelInodeCache(self._client, notifications)
+        self.project_space = ProjectSpace(self._client)
         self._files: ReadWriteFiles | None = None
         self._client.ino_pools.reset(options["ino_alloc_per_lock"])
         self.option_changed("lock_idle_count")

@@ -1,38 +1,54 @@
-"""`scoutfs quota`: limits for users, groups and projects, and their use."""
+"""`scoutfs quota`: limits for users, groups, projects and directory trees, and their use."""
 
 from __future__ import annotations
 
 import argparse
+import errno
 import grp
+import os
 import pwd
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
-from scoutfs.api import MountedVolume, QuotaOp
-from scoutfs.archive import quotas
+from scoutfs.api import MountedVolume, QuotaOp, QuotaSource
+from scoutfs.archive import projects, quotas
 from scoutfs.archive.policy import SIZE, parse_amount
 from scoutfs.archive.status import START, read_status
-from scoutfs.errors import UsageError
-from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened
+from scoutfs.archive.volume import ArchivedVolume
+from scoutfs.errors import ScoutfsError, UsageError
+from scoutfs.files.quota_ledger import QuotaOwner, limited_owner
+from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened, split_at_mount
 from scoutfs.tools.json_output import json_line
+from scoutfs.tools.progress import shown_progress
 from scoutfs.tools.quorum.report import Table, plain_lines
 from scoutfs.tools.reading.arguments import add_json
 from scoutfs.tools.sizes import size_text
 
 _DESCRIPTION = """\
-Limit the space and the inodes of users, groups and projects.  The scoutfs-archive service tracks usage, with or
-without an archive, so a limit takes effect up to 20 seconds late.  Offline data is included.
+Limit the space and the inodes of users, groups, projects and directory trees.  Each node counts what it writes itself
+at once.  The scoutfs-archive service adds up the usage of all nodes, with or without an archive, up to 20 seconds late.
+Offline data is included.
 """
+_SET = """\
+With --directory, the tree becomes a project, and df shows its limit.  The directory is created if it is missing.
+Its contents join the project; if that is interrupted, run the command again.
+"""
+_EXAMPLES = "/mnt --user ann 1T --inodes 1000000\n  scoutfs quota set --directory /mnt/projects/apollo 100G"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status.  Raises ScoutfsError."""
     actions = Actions("scoutfs quota", _DESCRIPTION)
-    parser = actions.add("set", "set limits; 0 removes one", "/mnt --user ann 1T --inodes 1000000", _set)
+    parser = actions.add("set", "set limits; 0 removes one", _EXAMPLES, _set, _SET, has_mount=False)
+    parser.add_argument(
+        "mount", metavar="DIR", nargs="?", help="mount point of the volume; not needed with --directory"
+    )
     owner = parser.add_mutually_exclusive_group(required=True)
     for kind in quotas.KINDS:
         owner.add_argument(f"-{kind[0]}", f"--{kind}", metavar="ID", help=f"limit this {kind}")
+    owner.add_argument("-d", "--directory", metavar="TREE", help="limit this directory and everything below it")
     parser.add_argument("size", metavar="SIZE", nargs="?", help="limit in bytes, with K, M, G, T or P")
     parser.add_argument("-i", "--inodes", metavar="N", help="limit for the number of files and directories")
     add_json(actions.add("report", "print usage and limits", "/mnt", _report))
@@ -40,29 +56,99 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _set(args: argparse.Namespace) -> int:
-    given = {QuotaOp.DATA: args.size, QuotaOp.INODE: args.inodes}
+    mount, size = args.mount, args.size
+    if args.directory is not None and size is None and mount is not None and mount[:1].isdecimal():
+        mount, size = None, mount
+    given = {QuotaOp.DATA: size, QuotaOp.INODE: args.inodes}
     if not (limits := {op: parse_amount(text, SIZE) for op, text in given.items() if text is not None}):
         raise UsageError("give a SIZE, --inodes, or both")
-    kind = next(kind for kind in quotas.KINDS if getattr(args, kind) is not None)
-    id = _id_of(kind, getattr(args, kind))
-    with opened(args.mount, needs_archive=False) as volume:
-        for op, limit in limits.items():
-            quotas.set_limit(volume, quotas.KINDS[kind], id, op, limit)
-        volume.sync()
-    if (found := read_status(volume.name)) and not found.worker:
+    if args.directory is not None:
+        root = _set_directory(args.directory, mount, limits)
+    elif mount is None:
+        raise UsageError("give the mount point of the volume")
+    else:
+        kind = next(kind for kind in quotas.KINDS if getattr(args, kind) is not None)
+        id = _id_of(kind, getattr(args, kind))
+        with opened(mount, needs_archive=False) as volume:
+            _set_limits(volume, quotas.KINDS[kind], id, limits)
+        root = volume.name
+    if (found := read_status(root)) and not found.worker:
+        print("No host is tracking usage, so each node counts only what it has written since it was mounted.")
         print(f"Limits need the service on at least one host.  Unless it is running, {START}")
     return 0
+
+
+def _set_limits(volume: ArchivedVolume, kind: QuotaSource, id: int, limits: Mapping[QuotaOp, int]) -> None:
+    for op, limit in limits.items():
+        quotas.set_limit(volume, kind, id, op, limit)
+    volume.sync()
+
+
+def _set_directory(path: str, mount: str | None, limits: Mapping[QuotaOp, int]) -> str:
+    """Set the limits of a directory tree; return the mount point of its volume."""
+    root, names = split_at_mount(path)
+    if mount is not None and mount_point(mount) != root:
+        raise UsageError(f"{path} is not on the volume at {mount}")
+    if not names:
+        raise UsageError(f"{path} is the root of the volume: give a directory below it")
+    with opened(root, needs_archive=False) as volume:
+        try:
+            ino, parent = projects.find_directory(volume.root, names, create=any(limits.values()))
+        except NotADirectoryError as error:
+            raise ScoutfsError(f"{path}: not a directory, or reached by a symbolic link", errno.ENOTDIR) from error
+        present, outer = (projects.inode_of(volume, each).proj for each in (ino, parent))
+        has_project = present not in (0, outer)
+        project = present if has_project else ino
+        if not has_project and any(limits.values()):
+            _begin_project(volume, path, ino)
+        # From here on no file of another project can be moved into the part of the tree that is done.
+        _set_limits(volume, QuotaSource.PROJ, project, limits)
+        if _has_limit(volume, project):
+            _assign(volume, path, ino, project, {0, outer})
+        elif project == ino:
+            volume.set_attributes(ino, project_id=outer)
+            _assign(volume, path, ino, outer, {project})
+    return root
+
+
+def _begin_project(volume: ArchivedVolume, path: str, ino: int) -> None:
+    if _has_limit(volume, ino):
+        # a restore keeps the projects, but not the inode numbers
+        advice = f"give {path} an unused project number, and try again; see scoutfs set-attr-x --help"
+        raise ScoutfsError(f"project {ino} has a limit for other files: {advice}", errno.EEXIST)
+    volume.set_attributes(ino, project_id=ino)
+    if ino % LOCK_GROUP:
+        print(f"{path} shares a cluster lock with other directories.  One that this command creates has its own.")
+
+
+def _has_limit(volume: ArchivedVolume, project: int) -> bool:
+    return QuotaOwner(QuotaSource.PROJ, project) in map(limited_owner, quotas.own_rules(volume))
+
+
+def _assign(volume: ArchivedVolume, path: str, ino: int, project: int, replaced: Collection[int]) -> None:
+    with shown_progress(lambda: None) as advance:
+        counts = projects.assign(volume, ino, project, replaced, lambda: advance(1, 0))
+    volume.sync()
+    texts = {
+        "changed": f"given to project {project}" if project else "taken out of the project",
+        "other": "left in other projects",
+        "retained": "retained, and so left as they are",
+    }
+    for name, text in texts.items():
+        if counts[name]:
+            print(f"{path}: inodes {text}: {counts[name]}")
 
 
 def _report(args: argparse.Namespace) -> int:
     as_root()
     with MountedVolume(root := mount_point(args.mount)) as volume:
-        found = quotas.report(volume)
+        found = {usage: _directory(volume, root, usage) for usage in quotas.report(volume)}
     if args.json:
-        print("".join(json_line(usage._asdict()) for usage in found), end="")
+        print("".join(json_line(usage._asdict() | {"directory": path}) for usage, path in found.items()), end="")
     elif found:
-        heads = "kind", "id", ">used", ">limit", ">inodes", ">limit", ""
-        print(*plain_lines(Table("", heads, tuple(map(_row, found)))), sep="\n")
+        heads = "kind", "id", ">used", ">limit", ">inodes", ">limit", "", "directory" * any(found.values())
+        rows = ((*_row(usage), _printable(path or "")) for usage, path in found.items())
+        print(*plain_lines(Table("", heads, tuple(rows))), sep="\n")
     else:
         print("Usage is not tracked until a limit is set: see scoutfs quota set --help")
     if found and (status := read_status(root)) and (not status.worker or status.count_age is None):
@@ -70,6 +156,15 @@ def _report(args: argparse.Namespace) -> int:
         print(f"scoutfs: quota: the numbers are out of date, because {text}", file=sys.stderr)
         return 1
     return 0
+
+
+def _directory(volume: MountedVolume, root: str, usage: quotas.QuotaUsage) -> str | None:
+    path = projects.path_of(volume, usage.id) if usage.kind == "project" else None
+    return None if path is None else os.path.join(root, os.fsdecode(path))
+
+
+def _printable(path: str) -> str:
+    return path if path.isprintable() else ascii(path)
 
 
 def _row(usage: quotas.QuotaUsage) -> tuple[str, ...]:

@@ -1,0 +1,61 @@
+"""Limits and usage of the project of an inode, for statfs(2), which must not block without a leader."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+import trio
+
+from scoutfs.client.volume.volume_client import VolumeClient
+from scoutfs.errors import ScoutfsError
+from scoutfs.files.inode_item import read_inode_item
+from scoutfs.files.quota import remember_rules
+from scoutfs.files.quota_ledger import Account
+from scoutfs.files.store import QUOTA_READ_LOCK
+from scoutfs.format.superblock import ROOT_INO
+from scoutfs.mount.control.tree import FIRST_INO
+from scoutfs.mount.readwrite.lookup import read_lock
+
+FRESH = 1.0
+"""Seconds for which a recount is reused."""
+PATIENCE = 2.0
+"""Seconds for which statfs(2) waits for locks and a recount.  After them the last known numbers are the answer."""
+INODES_MAX = 4096
+"""Number of inodes whose last known project is remembered."""
+
+
+class ProjectSpace:
+    """Finder of the account that `df` shows for an inode."""
+
+    def __init__(self, client: VolumeClient) -> None:
+        self._client = client
+        self._projects: dict[int, int] = {}
+        """Last known project by inode number, for the time in which the lock is not available."""
+
+    async def account(self, ino: int) -> Account | None:
+        """Return the account of an inode's project; None if it has no limit, and for the root of the volume."""
+        client = self._client
+        if ino == ROOT_INO or ino >= FIRST_INO:
+            return None
+        with trio.move_on_after(PATIENCE if client.client.connected else 0), suppress(ScoutfsError):
+            await self._refresh(ino)
+        return client.quotas.ledger.of_project(self._projects.get(ino, 0))
+
+    async def _refresh(self, ino: int) -> None:
+        client, quotas = self._client, self._client.quotas
+        if client.fmt_vers >= 2 and quotas.rules() is None:
+            await client.ask(QUOTA_READ_LOCK, remember_rules, quotas)
+        if not quotas.ledger.has_projects:
+            return
+        inode = await client.ask(read_lock(ino), read_inode_item, ino, client.fmt_vers)
+        if inode is None:
+            return
+        self._projects.pop(ino, None)
+        self._projects[ino] = inode.proj
+        if len(self._projects) > INODES_MAX:
+            del self._projects[next(iter(self._projects))]
+        account = quotas.ledger.of_project(inode.proj)
+        if account is not None and time.monotonic() - account.counted_at > FRESH:
+            await client.recounts.commit(account)
+            await client.recounts.refresh(account)

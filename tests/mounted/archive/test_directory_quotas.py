@@ -1,0 +1,99 @@
+"""`scoutfs quota set --directory`, df inside such a tree, and the cluster locks of unrelated trees."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from scoutfs.locks.ranges import LOCK_GROUP
+from tests.mounted.archive.site import MIB, Site, inode_of
+from tests.mounted.cluster import Cluster, wait_until
+
+pytestmark = pytest.mark.slow
+
+
+def limit(site: Site, directory: Path, *words: str, check: bool = True) -> subprocess.CompletedProcess[str]:
+    return site.cluster.run("scoutfs", "quota", "set", "--directory", str(directory), *words, check=check)
+
+
+def df(path: Path) -> tuple[int, int, int, int]:
+    """Return size and used bytes, and the limit and the number of inodes."""
+    found = os.statvfs(path)
+    used = (found.f_blocks - found.f_bfree) * found.f_frsize
+    return found.f_blocks * found.f_frsize, used, found.f_files, found.f_files - found.f_ffree
+
+
+def test_a_tree_is_limited_with_its_contents_and_released_again(cluster: Cluster):
+    site = Site(cluster)
+    tree, nested = site.root / "tree", site.root / "tree/sub/nested"
+    old, outside = site.file("tree/sub/old", MIB)[0], site.file("elsewhere/file", 1)[0]
+    (tree / "link").symlink_to(outside.parent)
+    assert "symbolic link" in limit(site, tree / "link", "1M", check=False).stderr
+    limit(site, nested, "2M")
+    inner, _ = site.file("tree/sub/nested/inner", MIB)
+    assert "No host is tracking usage" in limit(site, tree, "4M", "--inodes", "50").stdout
+    project, inner_project = tree.stat().st_ino, nested.stat().st_ino
+    assert [inode_of(path).proj for path in (old, inner, outside)] == [project, inner_project, 0]
+    assert (df(old)[:3], df(nested)[:2]) == ((4 * MIB, MIB, 50), (2 * MIB, MIB))
+    assert df(outside)[0] == df(site.root)[0] > 1000 * MIB
+
+    assert "quota" in cluster.run("fallocate", "-l", "4M", str(tree / "large"), check=False).stderr
+    with pytest.raises(OSError, match=os.strerror(errno.EXDEV)):
+        old.rename(nested / "moved")
+    site.serve()
+
+    def report() -> dict[str, tuple[int, int]]:
+        lines = cluster.run("scoutfs", "quota", "report", "--json", str(site.root), check=False).stdout.splitlines()
+        return {row["directory"]: (row["bytes"], row["inodes"]) for row in map(json.loads, lines)}
+
+    wait_until(lambda: report() == {str(tree): (MIB, 5), str(nested): (MIB, 2)}, "the count")
+    assert str(nested) in cluster.run("scoutfs", "quota", "report", str(site.root), check=False).stdout
+    old.unlink()
+    wait_until(lambda: df(tree) == (4 * MIB, 0, 50, 4), "df after a deletion")
+
+    limit(site, nested, "0")
+    assert [inode_of(path).proj for path in (nested, inner)] == [project, project]
+    wait_until(lambda: df(nested) == (4 * MIB, MIB, 50, 6), "df of the outer tree")
+    limit(site, tree, "0", "--inodes", "0")
+    assert (inode_of(inner).proj, df(tree)[0]) == (0, df(site.root)[0])
+
+
+def test_df_in_a_tree_answers_without_a_leader(cluster: Cluster):
+    site = Site(cluster)
+    limit(site, tree := site.root / "tree", "4M")
+    site.file("tree/file", MIB)
+    descriptor = os.open(tree, os.O_PATH)
+    script = f"import os, time\nfor _ in 'ab': print(os.fstatvfs({descriptor}).f_blocks); time.sleep(1.1)"
+    os.kill(member := site.mount.pids["member"], signal.SIGSTOP)
+    try:
+        done = subprocess.run([sys.executable, "-c", script], pass_fds=[descriptor], capture_output=True, timeout=30)
+    finally:
+        os.kill(member, signal.SIGCONT)
+        os.close(descriptor)
+    assert done.stdout.split() == [b"1024", b"1024"]
+
+
+def test_unrelated_trees_share_no_cluster_lock(cluster: Cluster):
+    site = Site(cluster)
+    trees = [site.root / name for name in ("a", "b", "claims/a", "claims/b", "c/d/e/a", "c/d/e/b")]
+    for tree in trees[:4]:
+        tree.mkdir(parents=True)
+    trees[-1].parent.mkdir(parents=True)
+    for tree in trees[4:]:
+        limit(site, tree, "1G")
+    (neighbour := trees[-1].with_name("neighbour")).mkdir()
+    for number in range(3):
+        for tree in trees:
+            if tree.parent != site.root:  # the directories of the second level begin trees themselves
+                (tree / f"x{number}/y").mkdir(parents=True)
+            (tree / f"file{number}").touch()
+    groups = [{path.stat().st_ino // LOCK_GROUP for path in [tree, *tree.rglob("*")]} for tree in [*trees, neighbour]]
+    assert sum(map(len, groups)) == len(set().union(*groups))
+    assert max(map(len, groups)) <= 3
