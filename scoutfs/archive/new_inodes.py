@@ -42,7 +42,7 @@ def make_regular(volume: ArchivedVolume, parent: int, name: bytes, row: CatalogR
                 raise ScoutfsError("its new inode has vanished", errno.ESTALE)
             volume.set_hidden(ino, {marks.RECORD: record.bound(volume.fsid, new.inode).build()})
         apply_attributes(volume, fd, row)
-        os.link(_path_of(fd), name, dst_dir_fd=parent)
+        _link(volume, fd, parent, name)
     return ino
 
 
@@ -62,7 +62,7 @@ def make_special(volume: ArchivedVolume, parent: int, name: bytes, row: CatalogR
             if (found.st_uid, found.st_mode, found.st_nlink) != (os.geteuid(), mode, 1):
                 raise ScoutfsError("it was replaced concurrently", errno.ESTALE)
             apply_attributes(volume, fd, row)
-            os.link(_path_of(fd), name, dst_dir_fd=parent)
+            _link(volume, fd, parent, name)
     finally:
         remove_temporary(parent, row)
     return found.st_ino
@@ -77,7 +77,7 @@ def remove_temporary(parent: int, row: CatalogRow) -> None:
 def make_link(volume: ArchivedVolume, parent: int, name: bytes, ino: int) -> None:
     """Give an inode another name."""
     with closing_fd(volume.open(ino, os.O_PATH)) as fd:
-        os.link(_path_of(fd), name, dst_dir_fd=parent)
+        _link(volume, fd, parent, name)
 
 
 def is_unfinished(directory: os.stat_result, row: CatalogRow) -> bool:
@@ -97,8 +97,8 @@ def apply_attributes(volume: ArchivedVolume, fd: int, row: CatalogRow) -> None:
     for name, value in row.attributes().items():
         os.setxattr(path, name, _without_access(value) if name == _ACCESS_ACL else value)
     os.utime(path, ns=(row.atime, row.mtime))
-    ino = os.fstat(fd).st_ino
-    volume.set_attributes(ino, crtime=row.crtime, project_id=_project(volume, ino, row))
+    project = {"project_id": row.project} if row.project else {}  # or it keeps that of its directory
+    volume.set_attributes(os.fstat(fd).st_ino, size_offline=False, crtime=row.crtime, **project)
     if not is_symlink:
         os.chmod(path, stat.S_IMODE(row.mode))
 
@@ -112,11 +112,16 @@ def closing_fd(fd: int) -> Iterator[int]:
         os.close(fd)
 
 
-def _project(volume: ArchivedVolume, ino: int, row: CatalogRow) -> int:
-    """Return the project for a new inode.  A file joins that of its directory, whose limit admits no other (EXDEV)."""
-    new = volume.describe(ino)
-    inherited = new.inode.proj if new else 0
-    return (row.project or inherited) if stat.S_ISDIR(row.mode) else (inherited or row.project)
+def _link(volume: ArchivedVolume, fd: int, parent: int, name: bytes) -> None:
+    """Give an inode a name.  It joins the project of the directory if a quota there admits no other."""
+    try:
+        os.link(_path_of(fd), name, dst_dir_fd=parent)
+    except OSError as error:
+        directory = volume.describe(os.fstat(parent).st_ino) if error.errno == errno.EXDEV else None
+        if directory is None:
+            raise
+        volume.set_attributes(os.fstat(fd).st_ino, project_id=directory.inode.proj)
+        os.link(_path_of(fd), name, dst_dir_fd=parent)
 
 
 def _without_access(acl: bytes) -> bytes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -63,6 +64,16 @@ def test_a_tree_is_limited_with_its_contents_and_released_again(cluster: Cluster
     wait_until(lambda: df(nested) == (4 * MIB, MIB, 50, 6), "df of the outer tree")
     limit(site, tree, "0", "--inodes", "0")
     assert (inode_of(inner).proj, df(tree)[0]) == (0, df(site.root)[0])
+
+
+def test_files_from_before_the_limit_join_the_tree_when_they_are_undeleted(cluster: Cluster):
+    site = Site(cluster).init()
+    paths = [site.file(name, action="copy")[0] for name in ("tree/file", "tree/sub/file")]
+    shutil.rmtree(paths[1].parent)
+    paths[0].unlink()
+    limit(site, tree := site.root / "tree", "4M")
+    site.archive("undelete", tree)
+    assert {inode_of(path).proj for path in [*paths, paths[1].parent]} == {tree.stat().st_ino}
 
 
 def test_df_in_a_tree_answers_without_a_leader(cluster: Cluster):
