@@ -103,7 +103,7 @@ cpdef Entry attributes_of(found, double timeout):
         raise OSError(errno.EOVERFLOW, os.strerror(errno.EOVERFLOW))
     entry.entry_timeout = entry.attr_timeout = timeout
     attr.ino, attr.mode, attr.nlink, attr.uid, attr.gid = inode.ino, inode.mode, inode.nlink, inode.uid, inode.gid
-    attr.size, attr.blocks = inode.size, blocks * 8
+    attr.size, attr.blocks = inode.posix_size, blocks * 8
     attr.atime, attr.atimensec = inode.access_time.seconds, inode.access_time.nanoseconds
     attr.mtime, attr.mtimensec = inode.modification_time.seconds, inode.modification_time.nanoseconds
     attr.ctime, attr.ctimensec = inode.change_time.seconds, inode.change_time.nanoseconds

@@ -96,7 +96,7 @@ class CachedInode:
 
     def size_shown(self, inode: InodeItem) -> int:
         """Return the size for a reply with an inode that was just `replied`."""
-        return inode.size if self._size is None or not self.opens else self._size.shown()
+        return inode.posix_size if self._size is None or not self.opens else self._size.shown()
 
     def count_handle(self, change: int, use: int) -> None:
         """Record that a handle is opened (1) or closed (-1); `use` has the bits `CHANGES`, `CACHES` and `MAPS`."""

@@ -78,6 +78,11 @@ class Inode(NamedTuple):
         return stat.S_ISLNK(self.mode)
 
     @property
+    def posix_size(self) -> int:
+        """`st_size` in bytes: for a symbolic link, without the final NUL that `size` includes (spec 06 §3.5)."""
+        return self.size - 1 if self.is_symlink and self.size else self.size
+
+    @property
     def blocks(self) -> int:
         """`st_blocks`: number of 512-byte units, including offline blocks."""
         return (self.online_blocks + self.offline_blocks) * (BLOCK_SIZE // 512)

@@ -33,6 +33,7 @@ class InodeItem:
     is_directory: bool
     is_regular: bool
     is_symlink: bool
+    posix_size: int
     retention: bool
 
     def __init__(self, inode: Inode) -> None: ...

@@ -52,6 +52,10 @@ cdef class InodeItem:
         return S_ISLNK(self.mode)
 
     @property
+    def posix_size(self):
+        return self.frozen().posix_size if S_ISLNK(self.mode) else self.size
+
+    @property
     def retention(self):
         return self.flags & RETENTION != 0
 

@@ -209,7 +209,7 @@ def described() -> dict[str, Node]:
 
 def _node(path: str) -> Node:
     status = os.lstat(path)
-    size = status.st_size if stat.S_ISREG(status.st_mode) else 0
+    size = 0 if stat.S_ISDIR(status.st_mode) else status.st_size
     shown = [status.st_mode, status.st_nlink, status.st_uid, status.st_gid, size, status.st_rdev]
     return Node(shown, status.st_ino, (status.st_mtime_ns, status.st_ctime_ns))
 

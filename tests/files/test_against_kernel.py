@@ -346,12 +346,11 @@ class Comparison(RuleBasedStateMachine):
 
     def our_node(self, ino: int) -> Node:
         inode, reader = self.world.inode(ino), self.world.reader()
-        contents, size = None, None if inode.is_directory else inode.size
+        contents, size = None, None if inode.is_directory else inode.posix_size
         if inode.is_regular:
             contents = self.world.contents(ino)
         elif inode.is_symlink:
             contents = read_target(reader, inode)
-            size = inode.size - 1
         xattrs = tuple(sorted(tuple(xattr) for xattr in read_xattrs(reader, ino)))
         return Node(inode.mode, inode.nlink, inode.uid, inode.gid, size, inode.device_number, contents, xattrs)
 

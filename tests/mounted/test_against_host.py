@@ -226,8 +226,8 @@ class Machine(RuleBasedStateMachine):
     @staticmethod
     def described(path: Path | int) -> tuple[object, ...]:
         found = os.fstat(path) if isinstance(path, int) else os.lstat(path)
-        # the sizes of directories, and of symbolic links, which include the terminating zero, are those of the original
-        size = found.st_size if stat.S_ISREG(found.st_mode) else 0
+        # the sizes of directories are those of the original
+        size = 0 if stat.S_ISDIR(found.st_mode) else found.st_size
         return (found.st_mode, found.st_nlink, found.st_uid, found.st_gid, size, found.st_rdev)
 
 

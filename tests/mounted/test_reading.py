@@ -154,6 +154,7 @@ def test_system_calls_return_the_recorded_results_for_every_path(mounted: Mounte
         # no system call returns this through FUSE
         for field in ("attr_x", "fiemap"):
             wanted.pop(field, None)
+        wanted["size"] = wanted.get("target_len", wanted["size"])  # the kernel module counts the NUL of a target
         found = described(mounted.path(path), wanted)
         if mounted.name == "fresh-v2" and path == b".":
             # its mount had changed atimes only in memory

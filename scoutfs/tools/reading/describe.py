@@ -34,7 +34,8 @@ def seconds(time_ns: int) -> str:
 def fields(inode: Inode) -> dict[str, Any]:
     """Return all fields of an inode, with the names of the format, and fields derived from them."""
     found: dict[str, Any] = {"ino": inode.ino, "type": type_name(inode), "mode": f"{stat.S_IMODE(inode.mode):04o}"}
-    found |= {name: getattr(inode, name) for name in ("nlink", "uid", "gid", "size", "blocks")}
+    found |= {name: getattr(inode, name) for name in ("nlink", "uid", "gid")}
+    found |= {"size": inode.posix_size, "blocks": inode.blocks}
     if stat.S_ISCHR(inode.mode) or stat.S_ISBLK(inode.mode):
         found["rdev"] = f"{inode.rdev >> 20}:{inode.rdev & 0xFFFFF}"
     found |= {name: seconds(getattr(inode, name)) for name in ("atime", "mtime", "ctime")}
@@ -124,7 +125,7 @@ def size_text(inode: Inode, *, human: bool = False) -> str:
     """Return the size as `ls -l` prints it; for a device, its major and minor number."""
     if stat.S_ISCHR(inode.mode) or stat.S_ISBLK(inode.mode):
         return f"{os.major(inode.device_number)}, {os.minor(inode.device_number)}"
-    return human_size(inode.size) if human else str(inode.size)
+    return human_size(inode.posix_size) if human else str(inode.posix_size)
 
 
 def human_size(size: int) -> str:

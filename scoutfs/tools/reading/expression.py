@@ -269,7 +269,7 @@ def _size(_: _Parser, value: str) -> Test:
     if match is None:
         raise ValueError(value)
     compare, unit = _comparison(match[1]), _UNITS[match[2]]
-    return lambda visited: compare(-(-visited.inode.size // unit))
+    return lambda visited: compare(-(-visited.inode.posix_size // unit))
 
 
 def _newer_than(_: _Parser, value: str) -> Test:

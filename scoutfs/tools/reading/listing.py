@@ -67,7 +67,7 @@ def _key(row: Row, order: str | None, reverse: bool) -> bytes:
     """Return the sort key of a row, which is unique within a directory."""
     number = 0
     if order and row.inode is not None:
-        number = row.inode.size if order == "size" else row.inode.mtime
+        number = row.inode.posix_size if order == "size" else row.inode.mtime
     key = (_KEY_OFFSET - number).to_bytes(_KEY_SIZE, "big") + row.name + b"\0"
     return key.translate(_COMPLEMENT) if reverse else key
 

@@ -297,3 +297,18 @@ async def test_listings_are_current_after_any_sequence_of_changes(mounted, autoj
                 # the kernel requests each name when it is used
                 assert not any(timeout for *_, timeout in found)
     await mounted.operations.forget(list(listing.remembered.items()))
+
+
+async def test_each_reply_has_the_posix_size_of_a_symbolic_link(mounted):
+    operations = mounted.operations
+    made = await operations.symlink(1, b"link", b"target", CALLER)
+    replies = [
+        made,
+        await operations.lookup(1, b"link", CALLER),
+        await operations.getattr(made.st_ino, CALLER),
+        await operations.setattr(made.st_ino, CALLER, uid=5),
+        await operations.link(made.st_ino, 1, b"second", CALLER),
+        *await operations.readdir(1, 2),
+    ]
+    assert [reply.st_size for reply in replies] == [len(b"target")] * 7
+    assert mounted.world.inode(made.st_ino).size == len(b"target\0")

@@ -161,7 +161,7 @@ def test_ls_matches_the_system(
         done = on_volume(NAME).on_paths("ls", *options, directory)
         assert (done.status, done.err) == (0, "")
         if "l" in options[0]:
-            # The sizes of directories and symbolic links depend on the filesystem.
+            # The sizes of directories depend on the filesystem.
             assert [_comparable(line) for line in done.out.splitlines()] == [_comparable(line) for line in lines]
         else:
             assert done.out.splitlines() == lines
@@ -171,7 +171,7 @@ def _comparable(line: bytes) -> bytes:
     words = line.split(b" ")
     line = b" ".join(word for word in words if word)
     line = re.sub(rb"^([-a-zA-Z]{10})[+@.]", rb"\1", line)
-    return re.sub(rb"^([dl]\S+ \S+ \S+ \S+) \S+", rb"\1", line)
+    return re.sub(rb"^(d\S+ \S+ \S+ \S+) \S+", rb"\1", line)
 
 
 def test_names_are_quoted_like_ls(tmp_path: Path) -> None:

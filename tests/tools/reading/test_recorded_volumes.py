@@ -58,6 +58,7 @@ def test_find_shows_every_path_with_its_attributes(on_volume: On, name: str) -> 
     for path, entry in expected.items():
         shown = found[path]
         numbers = {field: entry[field] for field in ("ino", "size", "blocks", "nlink", "uid", "gid")}
+        numbers["size"] = entry.get("target_len", entry["size"])  # the kernel module counts the NUL of a target
         assert {field: shown[field] for field in numbers} == numbers, path
         assert int(shown["mode"], 8) == stat.S_IMODE(int(entry["mode"], 8))
         times = ("mtime", "ctime") if name == "fresh-v2" else ("atime", "mtime", "ctime")
