@@ -109,12 +109,11 @@ class MountFlag(IntFlag):
     NOATIME = 1024
     NODIRATIME = 2048
     SILENT = 1 << 15
-    RELATIME = 1 << 21
-    STRICTATIME = 1 << 24
     LAZYTIME = 1 << 25
 
 
-_ATIME = MountFlag.NOATIME | MountFlag.RELATIME | MountFlag.STRICTATIME
+_ALWAYS = MountFlag.NOATIME
+"""Flags of every mount: reading never updates the access time, and programs can tell that only by this flag."""
 
 # option -> (flags it sets, flags it clears)
 _FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = MappingProxyType(
@@ -132,14 +131,8 @@ _FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = MappingProxyType(
         "dirsync": (MountFlag.DIRSYNC, MountFlag.NONE),
         "nosymfollow": (MountFlag.NOSYMFOLLOW, MountFlag.NONE),
         "symfollow": (MountFlag.NONE, MountFlag.NOSYMFOLLOW),
-        "noatime": (MountFlag.NOATIME, _ATIME),
-        "atime": (MountFlag.NONE, MountFlag.NOATIME),
         "nodiratime": (MountFlag.NODIRATIME, MountFlag.NONE),
         "diratime": (MountFlag.NONE, MountFlag.NODIRATIME),
-        "relatime": (MountFlag.RELATIME, _ATIME),
-        "norelatime": (MountFlag.NONE, MountFlag.RELATIME),
-        "strictatime": (MountFlag.STRICTATIME, _ATIME),
-        "nostrictatime": (MountFlag.NONE, MountFlag.STRICTATIME),
         "lazytime": (MountFlag.LAZYTIME, MountFlag.NONE),
         "nolazytime": (MountFlag.NONE, MountFlag.LAZYTIME),
         "silent": (MountFlag.SILENT, MountFlag.NONE),
@@ -149,6 +142,11 @@ _FLAGS: Mapping[str, tuple[MountFlag, MountFlag]] = MappingProxyType(
         # the kernel has no mandatory locks any more, and FUSE refuses the flag
         "nomand": (MountFlag.NONE, MountFlag.NONE),
         "noiversion": (MountFlag.NONE, MountFlag.NONE),
+        # see `_ALWAYS`; they are accepted, because fstab may have any of them
+        **dict.fromkeys(
+            ("atime", "noatime", "relatime", "norelatime", "strictatime", "nostrictatime"),
+            (MountFlag.NONE, MountFlag.NONE),
+        ),
     }
 )
 
@@ -246,7 +244,7 @@ class MountOptions:
     local_lock: bool = False
     archive_group: int | None = None
     user_archive: bool = False
-    flags: MountFlag = MountFlag.NONE
+    flags: MountFlag = _ALWAYS
     security: tuple[str, ...] = ()
     recorded: tuple[str, ...] = ()
 
@@ -278,7 +276,7 @@ def parse_options(text: str, *, sloppy: bool = False) -> MountOptions:
     numbers = {name: option.default for name, option in NUMBERS.items()}
     given: set[str] = set()
     changes: dict[str, Any] = {}
-    flags = MountFlag.NONE
+    flags = _ALWAYS
     security: list[str] = []
     recorded: list[str] = []
     items = list(split_options(text))

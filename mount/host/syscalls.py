@@ -287,7 +287,7 @@ def _mount_refusal(directory: str, error: OSError) -> str:
 def _attach_with_helper(source: str, directory: str, options: MountOptions) -> int:
     import subprocess
 
-    items = [name for flag, name in _HELPER_NAMES if options.flags & flag] or ["rw"]
+    items = [name for flag, name in _HELPER_NAMES if options.flags & flag]
     escaped = source.replace("\\", "\\\\").replace(",", "\\,")
     items += [f"fsname={escaped}", f"subtype={SUBTYPE}", "default_permissions", *options.security]
     if options.allow_other:

@@ -177,10 +177,10 @@ def test_flags_take_no_value(item):
         ("sync", 16),
         ("sync,async", 0),
         ("dirsync", 128),
-        ("noatime", 1024),
-        ("noatime,relatime", 1 << 21),
+        ("noatime", 0),
+        ("atime,relatime,norelatime", 0),
         ("nodiratime", 2048),
-        ("strictatime", 1 << 24),
+        ("nostrictatime,strictatime", 0),
         ("lazytime", 1 << 25),
         ("remount,ro", 32 | 1),
         ("nosuid,defaults", 2),
@@ -188,7 +188,8 @@ def test_flags_take_no_value(item):
     ],
 )
 def test_generic_options(text, flags):
-    assert parse_options(text).flags == flags
+    noatime = 1024  # no option clears it
+    assert parse_options(text).flags == flags | noatime
 
 
 def test_options_recorded_in_utab():
@@ -239,7 +240,8 @@ def test_control_characters_stay_out_of_messages():
 
 
 def test_a_remount_accepts_the_options_that_the_kernel_shows():
-    assert parse_options("rw,user_id=0,group_id=0,default_permissions,allow_other,max_read=131072,remount").flags == 32
+    options = parse_options("rw,user_id=0,group_id=0,default_permissions,allow_other,max_read=131072,remount")
+    assert options.flags == MountFlag.REMOUNT | MountFlag.NOATIME
     refusal("rw,user_id=0")
 
 

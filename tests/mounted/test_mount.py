@@ -118,6 +118,18 @@ def test_written_options_take_effect(cluster: Cluster):
         mount.control("mount_options/quorum_slot_nr").write_text("1")
 
 
+@pytest.mark.usefixtures("each_type")
+def test_every_mount_shows_noatime(cluster: Cluster):
+    volume = cluster.volume(1)
+    writable = cluster.mount(volume, 0)
+    read_only = cluster.mount(volume, None, "ro,strictatime")
+    for mount, remount in ((writable, "remount,relatime"), (read_only, "remount,ro,atime")):
+        flags = [os.statvfs(mount.directory).f_flag]
+        cluster.run("mount.scoutfs", volume.device, str(mount.directory), "-o", remount)
+        flags.append(os.statvfs(mount.directory).f_flag)
+        assert [each & (os.ST_NOATIME | os.ST_RELATIME) for each in flags] == [os.ST_NOATIME] * 2
+
+
 def test_shown_mount_options(cluster: Cluster):
     volume = cluster.volume(1, devices=2)
     mount = cluster.mount(volume, 0, "noatime,nodev,orphan_scan_delay_ms=777,x-note=hello")
