@@ -365,11 +365,12 @@ class ReadWriteFiles(FileLookup):
         size, is_done = self._cache.known(ino).size_state(), False
         async with self._cache.sizes.changing(ino):
             while not is_done:
-                if kind:
-                    await Zeroing(self.runner, ino, offset, end, request, keep_blocks=kind == _ZERO_RANGE).run()
+                # the blocks first: a call that fails for lack of space or quota must not have destroyed data
                 if kind != _PUNCH_HOLE:
                     step = partial(self.runner.preallocate, ino, offset, length, changer(request), keep_size=keep_size)
                     await self._staging.once_staged(Waits.CHANGE_SIZE, KernelLocks(request.pid, inode=True), step, ino)
+                if kind:
+                    await Zeroing(self.runner, ino, offset, end, request, keep_blocks=kind == _ZERO_RANGE).run()
                 if request.flags & os.O_DSYNC:
                     await self._client.sync(ino)
                 # the kernel would clear its pages between its size and the end of the range

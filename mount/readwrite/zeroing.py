@@ -25,10 +25,11 @@ class Zeroing:
         self, runner: OperationRunner, ino: int, start: int, end: int, request: Request, *, keep_blocks: bool
     ) -> None:
         self._runner, self._cache, self._ino, self._at, self._end = runner, runner.cache, ino, start, end
+        self._start = start
         self._pid, self._zero = request.pid, partial(zero, caller=changer(request), keep_blocks=keep_blocks)
 
     async def run(self) -> None:
-        """Zero the bytes once the file is online.  After a failure, some of them may be zeros."""
+        """Zero the bytes once the file is online.  After a failure other than ENOSPC, some of them may be zeros."""
         await self._runner.staging.once_staged(
             Waits.WRITE, KernelLocks(self._pid, inode=True), self._in_steps, self._ino
         )
@@ -50,6 +51,6 @@ class Zeroing:
             await self._cache.pages.invalidate_older_pages(self._ino, self)
 
     def _step(self, batch: WriteBatch) -> int:
-        done = self._zero(batch, self._ino, self._at, self._end - self._at)
+        done = self._zero(batch, self._ino, self._at, self._end - self._at, has_begun=self._at > self._start)
         self._cache.pages.stale_ranges.written(self._ino, self, self._at, done)
         return done

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import stat
-from functools import partial
 from typing import Any
 
 import pytest
@@ -298,7 +297,6 @@ def test_quotas() -> None:
         world.run(set_attribute, ino, b"scoutfs.totl.9.5.0", b"%d" % total, ROOT)
         assert refused(world, write, ino, 0, b"x", ROOT) == expected
         assert refused(world, preallocate, ino, 0, 1, ROOT) == expected
-        assert refused(world, partial(zero, keep_blocks=True), ino, 0, 1, ROOT) == expected
         assert refused(world, zero, ino, 0, 1, ROOT) == 0
     assert refused(world, set_size, ino, 0, ROOT) == 0
     greater = data._replace(prio=1, limit=101)

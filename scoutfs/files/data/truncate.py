@@ -68,8 +68,8 @@ def finish_truncate(batch: WriteBatch, ino: int) -> bool:
     return done
 
 
-def clear_in_block(batch: WriteBatch, inode: InodeItem, start: int, end: int, caller: Caller) -> bool:
-    """Zero the bytes from `start` to `end`, which are in one block; return False if that block has no data.
+def clear_in_block(batch: WriteBatch, inode: InodeItem, start: int, end: int, caller: Caller) -> None:
+    """Zero the bytes from `start` to `end`, which are in one block, if that block has data.
 
     The old data may have been synced, and must survive if this transaction is never committed.  Therefore the block is
     copied to a new one, even if the bytes are zeros, which an append would overwrite.  It stays only if no block is
@@ -78,7 +78,7 @@ def clear_in_block(batch: WriteBatch, inode: InodeItem, start: int, end: int, ca
     block, first = divmod(start, BLOCK_SIZE)
     found = extent_at(batch, inode.ino, block) if start < end else None
     if found is None or found.start > block or not found.written:
-        return False
+        return
     blkno, cleared = found.blkno + block - found.start, slice(first, first + end - start)
     contents = read_block(batch, inode, found, block)
     if not batch.space.is_new(blkno, 1):
@@ -92,4 +92,3 @@ def clear_in_block(batch: WriteBatch, inode: InodeItem, start: int, end: int, ca
             blkno = copy
     contents[cleared] = bytes(end - start)
     batch.write(blkno, bytes(contents))
-    return True

@@ -10,25 +10,35 @@ from itertools import islice
 from scoutfs.files.attributes import written_by
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
-from scoutfs.files.data.extent_changes import set_extent
+from scoutfs.files.data.extent_changes import extent_at, set_extent
 from scoutfs.files.data.extents import DataExtent, check_online, read_extents
 from scoutfs.files.data.truncate import EXTENTS_MAX, clear_in_block
 from scoutfs.files.data.writing import check_changeable, set_contents_changed
 from scoutfs.files.errors import FileTooLarge, Refused
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
-from scoutfs.files.quota import check_allocation
 from scoutfs.format.extent import ExtentFlag
 
 
-def zero(batch: WriteBatch, ino: int, offset: int, length: int, caller: Caller, *, keep_blocks: bool = False) -> int:
+def zero(
+    batch: WriteBatch,
+    ino: int,
+    offset: int,
+    length: int,
+    caller: Caller,
+    *,
+    keep_blocks: bool = False,
+    has_begun: bool = False,
+) -> int:
     """Make bytes of a file read as zeros, and free the whole blocks among them.  The size stays.
 
-    keep_blocks: mark these blocks unwritten instead; quotas apply then
+    keep_blocks: mark these blocks unwritten instead
+    has_begun: this continues an earlier call.  Data is gone by then, so a lack of space must not stop it.
 
     Changes versions, times, set-id bits and capabilities like a write.  Processes as much as fits in one transaction.
     Returns the offset at which to continue, finally `offset` + `length`.  Raises Refused, and as `write` does: offline
-    data could not be staged under the new version.  NoSpace only if an extent is split while metadata is low.
+    data could not be staged under the new version.  Checks no quota, and raises NoSpace only if the file may get more
+    extents while metadata is low.
     """
     inode, end = batch.open(ino), offset + length
     check_changeable(inode)
@@ -36,28 +46,35 @@ def zero(batch: WriteBatch, ino: int, offset: int, length: int, caller: Caller, 
         raise Refused(f"{length} bytes at {offset}")
     if end > SIZE_MAX:
         raise FileTooLarge(f"inode {ino}: byte {end} exceeds the maximum file size")
-    if keep_blocks:
-        check_allocation(batch, inode, offset, end)
     check_online(batch, inode, batch.space.total_blocks)
     # the rest of the last block is zeros already
     stop = max(end, inode.size + -inode.size % BLOCK_SIZE) if end >= inode.size else end
+    if not has_begun and (keep_blocks or _may_split_extents(batch, ino, offset, stop)):
+        batch.need_space()
     written_by(batch, inode, caller)
     at = offset
     if at % BLOCK_SIZE:
         at = min(stop, at - at % BLOCK_SIZE + BLOCK_SIZE)
-        _zero_part(batch, inode, offset, at, caller)
+        clear_in_block(batch, inode, offset, at, caller)
     if stop - at >= BLOCK_SIZE:
         at = _zero_blocks(batch, inode, at // BLOCK_SIZE, stop // BLOCK_SIZE, keep_blocks) * BLOCK_SIZE
     if 0 < stop - at < BLOCK_SIZE:
-        _zero_part(batch, inode, at, stop, caller)
+        clear_in_block(batch, inode, at, stop, caller)
         at = stop
     set_contents_changed(batch, inode, inode.size)
     return min(at, end)
 
 
-def _zero_part(batch: WriteBatch, inode: InodeItem, start: int, end: int, caller: Caller) -> None:
-    if clear_in_block(batch, inode, start, end, caller):
-        batch.need_space()
+def _may_split_extents(batch: WriteBatch, ino: int, start: int, end: int) -> bool:
+    """Return True if a hole from byte `start` to `end` covers part of a written block, or lies inside one extent."""
+    for edge in (start, end):
+        block, inside = divmod(edge, BLOCK_SIZE)
+        found = extent_at(batch, ino, block) if inside else None
+        if found is not None and found.start <= block and found.written:
+            return True
+    first, stop = -(-start // BLOCK_SIZE), end // BLOCK_SIZE
+    found = extent_at(batch, ino, first) if first < stop else None
+    return found is not None and found.start < first and stop < found.end
 
 
 def _zero_blocks(batch: WriteBatch, inode: InodeItem, first: int, end: int, keep_blocks: bool) -> int:
@@ -66,8 +83,6 @@ def _zero_blocks(batch: WriteBatch, inode: InodeItem, first: int, end: int, keep
     for extent in found[:EXTENTS_MAX]:
         start, length, blkno, _ = extent.part(max(extent.start, first), min(extent.end, end))
         is_kept = keep_blocks and blkno
-        if keep_blocks or (extent.start < first and end < extent.end):
-            batch.need_space()
         set_extent(batch, inode, DataExtent(start, length, *((blkno, ExtentFlag.UNWRITTEN) if is_kept else (0, 0))))
         if is_kept and extent.written:
             batch.move(blkno, length)
