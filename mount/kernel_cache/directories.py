@@ -205,7 +205,7 @@ class DirectoryCache:
             self.drop(dir_ino)
             return
         if pos >= POSITION_END or (found.positions and pos <= found.positions[-1]):
-            # only in a damaged directory
+            # an exchange has given the entry another inode, or the directory is damaged
             self.drop(dir_ino)
         elif self._has_room(dir_ino):
             found.add(DirectoryEntry(entry.name, entry.ino, entry.type, pos, pos + 1))

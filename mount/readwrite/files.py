@@ -26,7 +26,7 @@ from scoutfs.files.errors import DamagedItem, Exists, IsADirectory, NotPermitted
 from scoutfs.files.inode_item import InodeItem, read_inode_item
 from scoutfs.files.namespace.create import create, create_unlinked, symlink
 from scoutfs.files.namespace.linking import link, rmdir, unlink
-from scoutfs.files.namespace.rename import Names, RenameFlag
+from scoutfs.files.namespace.rename import Names, RenameFlag, Whiteout
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.log import Log
 from scoutfs.mount.fuse.handlers import Report
@@ -228,14 +228,19 @@ class ReadWriteFiles(FileLookup):
         self._unlinked(await _as_owner(request, _FOWNER, self._client.run, rmdir, dir_ino, name))
 
     async def rename(self, names: Names, flags: int, request: Request) -> None:
-        if self.runner.lost_changes.has_names:
-            await before_rename(self._client, self.runner.lost_changes, names.old_dir, names.old_name)
-        self._unlinked(await _as_owner(request, _FOWNER, self._client.rename, names, flags))
-        self._cache.renamed(*names)
         is_exchange = flags != 0 and flags & RenameFlag.EXCHANGE != 0
-        self._cache.directory_names.renamed(names[:2], names[2:], is_exchange=is_exchange)
+        moves, whiteout = [names], None
         if is_exchange:
-            self._cache.renamed(names.new_dir, names.new_name, names.old_dir, names.old_name)
+            moves.append(Names(names.new_dir, names.new_name, names.old_dir, names.old_name))
+        if flags and flags & RenameFlag.WHITEOUT:
+            whiteout = Whiteout(await self._new_ino(names.old_dir, False), creator(request), self._acl)
+        if self.runner.lost_changes.has_names:
+            for move in moves:
+                await before_rename(self._client, self.runner.lost_changes, move.old_dir, move.old_name)
+        self._unlinked(await _as_owner(request, _FOWNER, self._client.rename, names, flags, whiteout))
+        for move in moves:
+            self._cache.renamed(*move)
+        self._cache.directory_names.renamed(names[:2], names[2:], is_exchange=is_exchange)
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, request: Request) -> None:
         self._check_attribute(name)

@@ -116,6 +116,7 @@ CALLS: dict[str, Callable[[str], object]] = {
     "rename to where nothing is": lambda path: rename_with("file", path, 1),
     "exchange with a file": lambda path: rename_with("file", path, 2),
     "exchange with a directory": lambda path: rename_with("full", path, 2),
+    "rename with a whiteout to": lambda path: rename_with("file", path, 4),
     **{f"chmod {mode:o}": lambda path, mode=mode: os.chmod(path, mode) for mode in (0, 0o7777, 0o2755)},
     "chown to the owner": lambda path: os.chown(path, OWNER, -1),
     "chown to another": lambda path: os.chown(path, 1003, 2003),

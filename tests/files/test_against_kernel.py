@@ -27,7 +27,7 @@ from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.directory import list_directory
 from scoutfs.files.namespace.linking import link, rmdir, unlink
 from scoutfs.files.namespace.links import parent, read_target
-from scoutfs.files.namespace.rename import Names, find_kinship, rename
+from scoutfs.files.namespace.rename import Names, RenameFlag, Whiteout, find_kinship, rename
 from scoutfs.files.xattr.reading import read_xattrs
 from scoutfs.format.acl import ACCESS_NAME, DEFAULT_NAME, AclEntry, AclTag, build_acl
 from tests.budget import examples
@@ -130,7 +130,7 @@ class Comparison(RuleBasedStateMachine):
         ours, theirs = (rmdir, os.rmdir) if directories else (unlink, os.unlink)
         self.both(lambda: self.gone(self.world.run(ours, dir_ino, name), evict), lambda: theirs(path))
 
-    @rule(old_at=WHERE, old=NAMES, new_at=WHERE, new=NAMES, flags=st.sampled_from([0, 0, 0, 1, 3, 8]))
+    @rule(old_at=WHERE, old=NAMES, new_at=WHERE, new=NAMES, flags=st.sampled_from([0, 0, 0, 1, 2, 2, 3, 4, 5, 6, 8]))
     def rename(self, old_at: int, old: bytes, new_at: int, new: bytes, flags: int) -> None:
         (old_path, old_ino), (new_path, new_ino) = self.directory(old_at), self.directory(new_at)
         names = Names(old_ino, old, new_ino, new)
@@ -306,7 +306,8 @@ class Comparison(RuleBasedStateMachine):
                 if up is None:
                     raise TooManyLinks("no parent")
         before = self.paths()
-        self.world.run(rename, names, flags, kinship)
+        whiteout = Whiteout(self.world.new_ino(), ROOT) if flags & RenameFlag.WHITEOUT else None
+        self.world.run(rename, names, flags, kinship, None, whiteout)
         for ino in set(before.values()) - set(self.paths().values()):
             self.orphans.append(ino)
 

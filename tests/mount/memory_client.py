@@ -17,7 +17,7 @@ from scoutfs.files.errors import NoSpace
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.links import parent
-from scoutfs.files.namespace.rename import Names, find_kinship, rename
+from scoutfs.files.namespace.rename import Names, Whiteout, find_kinship, rename
 from scoutfs.files.store import CommitNeeded, LocksNeeded, OperationContext, inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import serves
@@ -182,7 +182,9 @@ class MemoryClient:
         finally:
             world.held.modes, world.store.report_changes = {}, without_report
 
-    async def rename(self, names: Names, flags: int, checked_uid: int | None = None) -> None:
+    async def rename(
+        self, names: Names, flags: int, whiteout: Whiteout | None = None, checked_uid: int | None = None
+    ) -> None:
         """Rename a file."""
         kinship = None
         if names.old_dir != names.new_dir:
@@ -192,7 +194,7 @@ class MemoryClient:
                     answer = parent(self.world.reader(), finding.send(answer))
             except StopIteration as found:
                 kinship = found.value
-        return await self.run(rename, names, flags, kinship, checked_uid=checked_uid)
+        return await self.run(rename, names, flags, kinship, checked_uid, whiteout)
 
     async def new_ino(self, directory: bool, tree: int = 0, level: int = 0) -> int:
         """Return a new inode number."""

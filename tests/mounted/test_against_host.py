@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from tests.budget import examples
+from tests.conformance.posix import rename_with
 from tests.mounted.memory import memory_mount
 from tests.sparse import data_segments
 
@@ -131,6 +132,10 @@ class Machine(RuleBasedStateMachine):
     @rule(path=PATHS, new=PATHS)
     def rename(self, path: str, new: str) -> None:
         self.both(lambda top: os.rename(top / path, top / new))
+
+    @rule(path=PATHS, new=PATHS, flags=st.integers(1, 7))
+    def rename_with_flags(self, path: str, new: str, flags: int) -> None:
+        self.both(lambda top: rename_with(str(top / path), str(top / new), flags))
 
     @rule(path=PATHS, mode=MODES)
     def chmod(self, path: str, mode: int) -> None:

@@ -50,7 +50,7 @@ from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import key_fields
 from scoutfs.files.namespace.links import Link, links_among, parent
-from scoutfs.files.namespace.rename import Kinship, Names, find_kinship, rename
+from scoutfs.files.namespace.rename import Kinship, Names, Whiteout, find_kinship, rename
 from scoutfs.files.quota import LimitReached
 from scoutfs.files.store import (
     QUOTA_LOCK,
@@ -304,15 +304,19 @@ class VolumeClient:
         waits = (trio.current_time() - since for since, _ in self._too_small.values())
         return max([self.transactions.failing_for(), *waits])
 
-    async def rename(self, names: Names, flags: int, checked_uid: int | None = None) -> InodeItem | None:
+    async def rename(
+        self, names: Names, flags: int, whiteout: Whiteout | None = None, checked_uid: int | None = None
+    ) -> InodeItem | None:
         """Take the locks for `scoutfs.files.namespace.rename.rename` and run it."""
         if names.old_dir == names.new_dir:
-            return await self.run(rename, names, flags, None, checked_uid)
+            return await self.run(rename, names, flags, None, checked_uid, whiteout)
         holder = Holder()
         try:
             await self.take(holder, RENAME_LOCK)
             kinship = await self._kinship(holder, names)
-            step = partial(rename, names=names, flags=flags, kinship=kinship, checked_uid=checked_uid)
+            step = partial(
+                rename, names=names, flags=flags, kinship=kinship, checked_uid=checked_uid, whiteout=whiteout
+            )
             return await self.run_under(holder, None, step, rename)
         finally:
             self.release(holder)

@@ -109,6 +109,15 @@ def remove_entry(batch: WriteBatch, directory: InodeItem, entry: DirEntry) -> No
     directory.size -= min(length, directory.size)
 
 
+def redirect_entry(batch: WriteBatch, directory: InodeItem, entry: DirEntry, inode: InodeItem) -> None:
+    """Make an entry name another inode.  It keeps its position, so a listing in progress returns the name once."""
+    for key in _keys(directory.ino, entry.ino, entry.hash, entry.pos):
+        batch.delete(key)
+    value = build_entry(inode.ino, entry.hash, entry.pos, type_of_mode(inode.mode), entry.name)
+    for key in _keys(directory.ino, inode.ino, entry.hash, entry.pos):
+        batch.create(key, value)
+
+
 def add_subdirectory(directory: InodeItem) -> None:
     """Count a new subdirectory.  Raises LinksExhausted."""
     if directory.nlink == _NLINK_MAX:

@@ -7,4 +7,4 @@ from scoutfs.files.namespace.entries cimport (
     add_entry, check_directory, check_name, check_sticky, present, remove_entry, set_changed, set_modified,
 )
 
-cpdef InodeItem rename(WriteBatch batch, names, flags=*, kinship=*, checked_uid=*)
+cpdef InodeItem rename(WriteBatch batch, names, flags=*, kinship=*, checked_uid=*, whiteout=*)

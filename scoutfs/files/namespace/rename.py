@@ -5,9 +5,11 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from enum import IntFlag
+from stat import S_IFCHR
 from typing import NamedTuple
 
 from scoutfs.files.batch import WriteBatch
+from scoutfs.files.caller import Caller
 from scoutfs.files.errors import (
     Exists,
     IsADirectory,
@@ -18,6 +20,7 @@ from scoutfs.files.errors import (
     TooManyLinks,
 )
 from scoutfs.files.inode_item import InodeItem
+from scoutfs.files.namespace.create import create
 from scoutfs.files.namespace.directory import find_entry
 from scoutfs.files.namespace.entries import (
     add_entry,
@@ -27,6 +30,7 @@ from scoutfs.files.namespace.entries import (
     check_name,
     check_sticky,
     present,
+    redirect_entry,
     remove_entry,
     remove_subdirectory,
     set_changed,
@@ -49,6 +53,11 @@ class RenameFlag(IntFlag):
     WHITEOUT = 4
 
 
+# as plain numbers, since operations on an IntFlag are slow
+_NOREPLACE, _EXCHANGE, _WHITEOUT = int(RenameFlag.NOREPLACE), int(RenameFlag.EXCHANGE), int(RenameFlag.WHITEOUT)
+_VALID_FLAGS = frozenset({0, _NOREPLACE, _EXCHANGE, _WHITEOUT, _NOREPLACE | _WHITEOUT})
+
+
 class Names(NamedTuple):
     """Arguments of a rename: entry `old_name` of `old_dir` becomes entry `new_name` of `new_dir`."""
 
@@ -69,61 +78,88 @@ class Kinship(NamedTuple):
     below_new: int | None
 
 
-def rename(
-    batch: WriteBatch, names: Names, flags: int = 0, kinship: Kinship | None = None, checked_uid: int | None = None
-) -> InodeItem | None:
-    """Rename an entry; return the inode that had the new name, which is replaced unless NOREPLACE is given.
+class Whiteout(NamedTuple):
+    """Character device 0:0 that takes the old name, by which overlayfs hides a file; the fields are as for `create`."""
 
+    ino: int
+    caller: Caller
+    acl: bool = True
+
+
+def rename(
+    batch: WriteBatch,
+    names: Names,
+    flags: int = 0,
+    kinship: Kinship | None = None,
+    checked_uid: int | None = None,
+    whiteout: Whiteout | None = None,
+) -> InodeItem | None:
+    """Rename an entry; return the inode that had the new name, which is replaced unless a flag says otherwise.
+
+    flags: of `RenameFlag`
     kinship: result of `find_kinship`, required for different directories; keep holding the rename lock
     checked_uid: as for `unlink`
+    whiteout: required with WHITEOUT, and only then
 
-    Two links to one inode stay unchanged.  Raises Refused for other flags, for moving a directory below itself and for
-    replacing a parent; NotFound, NotADirectory, IsADirectory, NotEmpty, Exists, NameTooLong, NotPermitted, NoSpace, and
-    as `WriteBatch` does.
+    Two links to one inode stay unchanged.  Raises Refused for invalid flags, for moving a directory below itself and
+    for replacing a parent; NotFound, NotADirectory, IsADirectory, NotEmpty, Exists, NameTooLong, NotPermitted, NoSpace,
+    LinksExhausted, QuotaExceeded for the whiteout, and as `WriteBatch` does.
     """
-    if flags not in (0, RenameFlag.NOREPLACE):
-        raise Refused(f"flags {flags:#x}: only NOREPLACE is supported")
+    if flags not in _VALID_FLAGS or (flags & _WHITEOUT != 0) != (whiteout is not None):
+        raise Refused(f"flags {flags:#x} are not valid for a rename")
     if names.old_dir != names.new_dir:
         batch.need(RENAME_LOCK)
         if kinship is None:
             raise Refused("a rename between directories requires their kinship")
+    if whiteout is not None:
+        batch.will_open(whiteout.ino)
     batch.will_open(names.new_dir)
     old_dir, new_dir = batch.open(names.old_dir), batch.open(names.new_dir)
     old_entry = present(batch, old_dir, names.old_name)
     check_name(names.new_name)
     check_directory(new_dir)
     new_entry = find_entry(batch, new_dir.ino, names.new_name)
+    if new_entry is None and flags == _EXCHANGE:
+        raise NotFound(f"there is no {names.new_name!r} in directory {new_dir.ino}")
     batch.will_open(old_entry.ino)
     target = None if new_entry is None else batch.open(new_entry.ino)
     moved = batch.open(old_entry.ino)
     check_sticky(old_dir, moved, checked_uid)
     if target is not None:
-        check_sticky(new_dir, target, checked_uid)
-        if flags:
+        # An overlay replaces its whiteouts in the name of any user, with capabilities that the user does not have.
+        is_whiteout = target.mode == S_IFCHR and not target.rdev
+        check_sticky(new_dir, target, None if is_whiteout else checked_uid)
+        if flags & _NOREPLACE:
             raise Exists(f"directory {new_dir.ino} already contains {names.new_name!r}")
     if kinship is not None and (moved.ino in kinship or (target is not None and target.ino in kinship)):
         raise Refused("a directory cannot be moved below itself or replace its parent")
     if target is moved:
         return target
-    if target is not None:
+    if target is not None and flags != _EXCHANGE:
         _check_target(batch, moved, target)
     for inode in (moved, target):
         if inode is not None and inode.retention:
             raise NotPermitted(f"inode {inode.ino} is retained")
     if old_dir is not new_dir:
         check_project(batch, new_dir, moved)
+        if target is not None and flags == _EXCHANGE:
+            check_project(batch, old_dir, target)
     batch.need_space()
-    if new_entry is not None and target is not None:
-        drop_link(batch, new_dir, new_entry, target)
-    add_entry(batch, new_dir, names.new_name, moved)
-    remove_entry(batch, old_dir, old_entry)
+    if new_entry is not None and target is not None and flags == _EXCHANGE:
+        redirect_entry(batch, old_dir, old_entry, target)
+        redirect_entry(batch, new_dir, new_entry, moved)
+        _record_move(batch, target, new_dir, old_dir)
+    else:
+        if new_entry is not None and target is not None:
+            drop_link(batch, new_dir, new_entry, target)
+        add_entry(batch, new_dir, names.new_name, moved)
+        remove_entry(batch, old_dir, old_entry)
+    _record_move(batch, moved, old_dir, new_dir)
+    if whiteout is not None:
+        create(batch, old_dir.ino, names.old_name, whiteout.ino, S_IFCHR, whiteout.caller, acl=whiteout.acl)
     if old_dir is not new_dir:
-        if moved.is_directory:
-            remove_subdirectory(old_dir)
-            add_subdirectory(new_dir)
         set_modified(batch, old_dir)
     set_modified(batch, new_dir)
-    set_changed(batch, moved)
     return target
 
 
@@ -157,6 +193,14 @@ def _below(start: int, above: int) -> Generator[int, int | None, int | None]:
         if at == ROOT_INO:
             return None
     raise TooManyLinks(f"the parents of directory {start} do not lead to the root")
+
+
+def _record_move(batch: WriteBatch, inode: InodeItem, source: InodeItem, destination: InodeItem) -> None:
+    """Write an inode that has a new name, and count it in its new parent if it is a directory."""
+    if source is not destination and inode.is_directory:
+        remove_subdirectory(source)
+        add_subdirectory(destination)
+    set_changed(batch, inode)
 
 
 def _check_target(batch: WriteBatch, moved: InodeItem, target: InodeItem) -> None:

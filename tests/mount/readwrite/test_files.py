@@ -467,7 +467,7 @@ async def test_renaming_between_directories(mounted):
     top = (await mounted.operations.mkdir(1, b"top", 0o755, CALLER)).st_ino
     below = (await mounted.operations.mkdir(top, b"below", 0o755, CALLER)).st_ino
     await refused(errno.EINVAL, mounted.operations.rename(1, b"top", below, b"x", 0, CALLER))
-    await refused(errno.EINVAL, mounted.operations.rename(1, b"top", 1, b"y", 2, CALLER))
+    await refused(errno.EINVAL, mounted.operations.rename(1, b"top", 1, b"y", 3, CALLER))
     await mounted.operations.rename(top, b"below", 1, b"moved", 0, CALLER)
     await mounted.new()
     await refused(errno.EEXIST, mounted.operations.rename(1, b"moved", 1, b"file", 1, CALLER))
