@@ -8,6 +8,7 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 
+from scoutfs.files.acl import ACL_NAMES
 from scoutfs.files.caller import ALL_CAPABILITIES, ROOT, Caller, Capability
 from scoutfs.host.scheduling import read_status
 from scoutfs.mount.fuse.protocol import Request
@@ -80,13 +81,15 @@ def changer(request: Request) -> Caller:
     return Caller(0, 0, _SetIdGroups(request), _LazyCapabilities(_of_changer, request))
 
 
-def attribute_changer(request: Request, is_acl: bool) -> Caller:
-    """Return the credentials for setting or removing an extended attribute.
+def attribute_changer(request: Request, name: bytes) -> Caller:
+    """Return the credentials for setting or removing the extended attribute `name`.
 
-    is_acl: it is an access control list, for which the kernel has checked the ownership, also for root of a user
-        namespace
+    For an access control list the kernel has checked the ownership, also for root of a user namespace.  For a trusted
+    attribute it has checked CAP_SYS_ADMIN, which /proc need not show: an overlay acts as whoever has mounted it.
     """
-    capabilities = _LazyCapabilities(_of_acl_changer if is_acl else _capabilities, request)
+    if name.startswith(b"trusted."):
+        return Caller(request.uid, request.gid, _SetIdGroups(request), Capability.SYS_ADMIN)
+    capabilities = _LazyCapabilities(_of_acl_changer if name in ACL_NAMES else _capabilities, request)
     return Caller(request.uid, request.gid, _SetIdGroups(request), capabilities)
 
 
@@ -129,12 +132,14 @@ def has_capability(request: Request, capability: Capability) -> bool:
 def may_override(request: Request, capability: Capability) -> bool:
     """Return True if the kernel may have permitted an owner's operation because of a capability.
 
-    True for a thread that cannot be seen.  A capability in another user namespace counts for the owners that are mapped
-    there: the kernel has checked that.
+    True for a thread that cannot be seen, or that acts for another user, as in an overlay.  A capability in another
+    user namespace counts for the owners that are mapped there: the kernel has checked that.
     """
     try:
-        effective = read_status(request.pid).partition(b"\nCapEff:")[2].split()[0]
-        return bool(int(effective, 16) & _BITS[capability])
+        status = read_status(request.pid)
+        own_uid = int(status.partition(b"\nUid:")[2].split()[3])
+        effective = int(status.partition(b"\nCapEff:")[2].split()[0], 16)
+        return own_uid != request.uid or bool(effective & _BITS[capability])
     except (ValueError, IndexError):
         return True
 

@@ -16,7 +16,7 @@ import trio
 from scoutfs.client.volume.ino_pools import DEEP
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
-from scoutfs.files.acl import ACL_NAMES, Access, permits, remove_attribute, set_attribute
+from scoutfs.files.acl import Access, permits, remove_attribute, set_attribute
 from scoutfs.files.attributes import NO_ATTRIBUTES, NewAttributes, prepare_write, set_attributes
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT, Capability
@@ -244,13 +244,13 @@ class ReadWriteFiles(FileLookup):
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, request: Request) -> None:
         self._check_attribute(name)
-        caller = attribute_changer(request, name in ACL_NAMES)
+        caller = attribute_changer(request, name)
         create, replace = bool(flags & os.XATTR_CREATE), bool(flags & os.XATTR_REPLACE)
         await self._client.run(set_attribute, ino, name, value, caller, create=create, replace=replace)
 
     async def removexattr(self, ino: int, name: bytes, request: Request) -> None:
         self._check_attribute(name)
-        await self._client.run(remove_attribute, ino, name, attribute_changer(request, name in ACL_NAMES))
+        await self._client.run(remove_attribute, ino, name, attribute_changer(request, name))
 
     async def create(
         self, dir_ino: int, name: bytes, mode: int, flags: int, request: Request

@@ -100,6 +100,11 @@ def written_by(batch: WriteBatch, inode: InodeItem, caller: Caller) -> None:
     """Remove the capabilities of a file that the caller writes to, and its set-id bits unless it has CAP_FSETID."""
     if inode.next_xattr_id:
         take_capabilities(batch, inode)
+    take_set_ids(inode, caller)
+
+
+def take_set_ids(inode: InodeItem, caller: Caller) -> None:
+    """Remove the set-id bits of a file that the caller changes, unless it has CAP_FSETID."""
     if inode.mode & (stat.S_ISUID | stat.S_ISGID) and Capability.FSETID not in caller.capabilities:
         versions.set_mode(inode, without_privileges(inode, caller))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from scoutfs.files.attributes import written_by
+from scoutfs.files.attributes import take_set_ids, written_by
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import Caller
 from scoutfs.files.data.extent_changes import extent_at, remove_extents, set_extent
@@ -40,7 +40,11 @@ def set_size(batch: WriteBatch, ino: int, size: int, caller: Caller) -> InodeIte
         check_online(batch, inode, batch.space.total_blocks, size)
     if size > inode.size:
         clear_behind_end(batch, inode)
-    written_by(batch, inode, caller)
+    if size == inode.size:
+        # An overlay does this to a copy that has its capabilities.  For truncate(2), Linux removes them itself.
+        take_set_ids(inode, caller)
+    else:
+        written_by(batch, inode, caller)
     if size < inode.size:
         # old data must not reappear when the file grows
         clear_in_block(batch, inode, size, size + -size % BLOCK_SIZE, caller)

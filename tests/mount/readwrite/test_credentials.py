@@ -41,7 +41,7 @@ def proc(monkeypatch: pytest.MonkeyPatch) -> Proc:
             if isinstance(path, str | Path) and str(path).startswith("/proc"):
                 found.read.append(str(path))
             if path == f"/proc/{PID}/task/{PID}/status":
-                return io.BytesIO(b"Uid: 0 0 0 %d\nGroups: 5\nCapEff: %x\n" % (found.uid, found.capabilities))
+                return io.BytesIO(b"Name: x\nUid: 0 0 0 %d\nGroups: 5\nCapEff: %x\n" % (found.uid, found.capabilities))
             return function(path, *arguments, **keywords)
 
         return call
@@ -88,9 +88,7 @@ async def test_requests_that_need_no_capability_do_not_read_proc(proc, uid):
 
 
 @pytest.mark.parametrize("uid", [0, 1234])
-@pytest.mark.parametrize(
-    ("name", "needed"), [(b"trusted.a", SYS_ADMIN), (b"scoutfs.hide.a", SYS_ADMIN), (ACCESS_NAME, FOWNER)]
-)
+@pytest.mark.parametrize(("name", "needed"), [(b"scoutfs.hide.a", SYS_ADMIN), (ACCESS_NAME, FOWNER)])
 async def test_attributes_that_need_a_capability_are_refused_without_it(proc, uid, name, needed):
     mounted, who = Mounted(), caller(uid, 77, pid=PID)
     ino, _ = await mounted.new(who=caller(4321, 77))
