@@ -28,7 +28,12 @@ class ReplyBuffers:
     def __init__(self) -> None:
         self._buffers = AlignedBuffers(kept_size_max=LARGEST_KEPT, kept_per_size=MOST_KEPT)
         self._handed_out: list[memoryview] = []
-        self.few = Promptly(trio.Semaphore(AT_ONCE))
+        self._free = trio.Semaphore(AT_ONCE)
+        self.few = Promptly(self._free)
+
+    def are_awaited(self) -> bool:
+        """Return True if handlers wait for `few`."""
+        return not self._free.value and self._free.statistics().tasks_waiting > 0
 
     def take(self, length: int) -> memoryview:
         """Return a buffer of at least `length` bytes."""

@@ -5,7 +5,8 @@ A handler gets the arguments that `_decode` returns, and then the `Request`.  It
 That starts at once in the task that reads requests.  Only if it suspends is the request registered as in flight, and
 another task reads on.  No checkpoint lies between the end of a handler and its reply.
 
-A read that suspends only for a fast device is parked instead, and needs no task (docs/design.md#speed).
+A read that suspends only for a fast device is parked instead, and needs no task (docs/design.md#speed).  Reads
+that pile up wait in the `Backlog` before they start.
 """
 
 cimport cython
@@ -74,6 +75,7 @@ cdef double TURN = 1e-3  # seconds in which requests are taken beside parked rea
 cdef double SPIN = 100e-6  # seconds of polling before a wait sleeps
 cdef double PAUSE = 10e-3  # seconds without parking after a request other than a read has suspended
 cdef double BACKOFF_MAX = 0.1  # the same after turns that leave parked reads behind
+cdef double LOOK_INTERVAL = 0.05  # seconds between two looks for reads that have piled up in the kernel's queue
 
 cdef enum Result:  # of a handler
     NO_REPLY
@@ -196,6 +198,7 @@ cdef class Dispatcher:
     inflight: `InflightRequests`
     errors: `RequestErrors`
     direct: `DirectReplies`
+    backlog: `Backlog`; None starts every request at once
     mapped: is true while programs may have writable mappings of files, see `_is_direct`
     root_guard: `RootGuard`, or None
     handles: open files and directories by their handles, which are never 0 and count up from `last_handle`
@@ -213,7 +216,8 @@ cdef class Dispatcher:
     cdef uint64_t _control_ino
     cdef bytes _control_name
     cdef dict _rows, _named
-    cdef object _inflight, _errors, _direct
+    cdef object _inflight, _errors, _direct, _backlog
+    cdef double _next_look  # time from which reads go to the backlog, until the kernel's queue is empty
     cdef char* _at  # the part of the request that is not decoded yet
     cdef size_t _left
     cdef public double turn, parks_from
@@ -221,10 +225,11 @@ cdef class Dispatcher:
     cdef list _parked
     cdef dict _parked_in_flight
 
-    def __init__(self, int fd, size_t max_write, handlers, control, inflight, errors, direct):
+    def __init__(self, int fd, size_t max_write, handlers, control, inflight, errors, direct, backlog=None):
         cdef _Row row
         self._fd, self._max_write, self._inflight, self._errors = fd, max_write, inflight, errors
         self._control_ino, self._control_name = control
+        self._backlog = backlog
         self._direct, self._parked, self.turn = direct, [], TURN
         self._parked_in_flight = inflight.parked
         self.buffer, self.handles, self._rows, self._named = _Memory(max_write), {}, {}, {}
@@ -275,13 +280,9 @@ cdef class Dispatcher:
         request.name, request.arguments, request.is_control = row.name, (), request.ino >= self._control_ino
         try:
             request.arguments = self._decode(header.opcode, request)
-            handler = row.for_control if request.is_control else row.for_volume
-            if self._is_direct(request):
-                result = self._direct.read(_owner(request), partial(handler, *request.arguments, request))
-            elif _is_for_root(header.opcode, request) and self.root_guard and self.root_guard.applies_to(request):
-                result = self.root_guard.run_checked(request, partial(handler, *request.arguments, request))
-            else:
-                result = _call(handler, request)
+            if self._has_to_wait(header.opcode, request, begun):
+                return self._defer(row, request, begun)
+            result = self._handle(row, request)
             if is_awaitable(result):
                 running = _Running.__new__(_Running)
                 running.row, running.request, running.coroutine, running.begun = row, request, result, begun
@@ -291,6 +292,15 @@ cdef class Dispatcher:
             self._fail(row, request, error)
         _count(row, begun)
         return True
+
+    cdef _handle(self, _Row row, Request request):
+        """Call the handler of a request; return its result, or an awaitable."""
+        handler = row.for_control if request.is_control else row.for_volume
+        if self._is_direct(request):
+            return self._direct.read(_owner(request), partial(handler, *request.arguments, request))
+        if _is_for_root(request) and self.root_guard and self.root_guard.applies_to(request):
+            return self.root_guard.run_checked(request, partial(handler, *request.arguments, request))
+        return _call(handler, request)
 
     cdef _step(self, _Running running, sent):
         """Run a handler until it ends or suspends.  Return True, or an awaitable if it waits as the current task."""
@@ -326,6 +336,40 @@ cdef class Dispatcher:
         finally:
             self._inflight.remove(request)
         _count(row, begun)
+
+    # -- backlog -------------------------------------------------------------------------------------------------------
+
+    cdef bint _has_to_wait(self, uint32_t opcode, Request request, double now) except -1:
+        """Return True if a request belongs into the backlog."""
+        cdef pollfd connection = pollfd(self._fd, POLLIN, 0)
+        cdef timespec at_once = timespec(0, 0)
+        if self._backlog is None or request.is_control:
+            return False
+        if opcode in (FUSE_SETATTR, FUSE_LINK, FUSE_FALLOCATE):
+            # A read shows that its thread has processed the size in an earlier reply, so it must not be overtaken.
+            return self._backlog.has_thread(request)
+        if opcode != FUSE_READ:
+            return False
+        if now >= self._next_look:
+            if ppoll(&connection, 1, &at_once, NULL) > 0:
+                return True
+            self._next_look = now + LOOK_INTERVAL
+        return self._backlog.is_congested()
+
+    cdef _defer(self, _Row row, Request request, double begun):
+        request.scope = trio.CancelScope()
+        self._inflight.add(request)
+        self._backlog.add(request, partial(self._serve_deferred, row, request, begun), current_task().parent_nursery)
+        return True
+
+    async def _serve_deferred(self, _Row row, Request request, double begun):
+        with request.scope:
+            await self._finish(row, request, self._handle_deferred(row, request), begun)
+
+    async def _handle_deferred(self, _Row row, Request request):
+        await trio.lowlevel.checkpoint_if_cancelled()
+        result = self._handle(row, request)
+        return await result if is_awaitable(result) else result
 
     # -- parked reads --------------------------------------------------------------------------------------------------
 
@@ -670,11 +714,11 @@ cdef bint _wait(pollfd* fds, int count, double deadline) noexcept:
     return now < deadline
 
 
-cdef bint _is_for_root(uint32_t opcode, Request request) except -1:
+cdef bint _is_for_root(Request request) except -1:
     """Return True if a request is for the root directory, or for a name in it other than that of the control files."""
     if request.is_control:
         return False
-    return request.ino == ROOT or opcode in (FUSE_RENAME, FUSE_RENAME2) and request.arguments[0].new_dir == ROOT
+    return request.ino == ROOT or request.name == "rename" and request.arguments[0].new_dir == ROOT
 
 
 cdef tuple _owner(Request request):

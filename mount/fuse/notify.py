@@ -23,6 +23,7 @@ import trio
 
 from scoutfs.host.scheduling import is_blocked
 from scoutfs.host.workers import offload
+from scoutfs.mount.fuse.backlog import Backlog
 from scoutfs.mount.fuse.protocol import node_of, send_each
 
 _HEADER = struct.Struct("<IiQ")
@@ -78,6 +79,8 @@ class Notifications:
         self.is_before_6_16 = True
         """True if the kernel is older than Linux 6.16, going by its version of the protocol; set by FUSE_INIT."""
         self._watches: dict[int, tuple[list[int], ...]] = {}
+        self.backlog: Backlog | None = None
+        """Continuation of the kernel's queue; set by the `Operations` that read it."""
         self._markers: dict[int, trio.Event] = {}
         self._uniques, self._unread = count(2, 2), select.poll()  # odd numbers stand for interrupts
         if fd is not None:
@@ -158,6 +161,8 @@ class Notifications:
         unique = next(self._uniques)
         if self._unread.poll(0) and not self._send(_CODE_RETRIEVE, _RETRIEVE.pack(unique, node_of(ino))):
             await self._markers.setdefault(unique, trio.Event()).wait()
+        if self.backlog is not None:
+            await self.backlog.wait_started(ino)
 
     def marker_read(self, unique: int) -> None:
         """Handle a NOTIFY_REPLY."""

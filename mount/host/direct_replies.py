@@ -52,7 +52,10 @@ class DirectReplies:
         """
         while True:
             while (writer := self._full_writer(owner)) is not None:
-                await writer.drained.wait()
+                # one at a time: if thousands woke together, all would read, and few would find room afterwards
+                async with writer.turnstile:
+                    if writer.backlog >= BACKLOG_MAX:
+                        await writer.drained.wait()
             data = await read()
             if self._full_writer(owner) is None:
                 return data
@@ -92,6 +95,7 @@ class _Writer:
         self._free, self._busy, self._waiting = list[int](), dict[int, Request](), deque[tuple[Request, bytes]]()
         self._pause = trio.CancelScope()
         self.backlog, self.drained = 0, trio.Event()
+        self.turnstile = trio.Lock()
 
     def add(self, request: Request, header: bytes, data: Buffer) -> None:
         self._used_at = trio.current_time()

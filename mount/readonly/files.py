@@ -64,8 +64,8 @@ class ReadOnlyFiles(RefusingChanges):
         self.root = RootGuard(
             root, lambda: reader.ask(root_directory, reader.files), lambda: reader.is_responsive, report, acl=acl
         )
-        self._notifications, self._buffers = notifications, ReplyBuffers()
-        self._prefetcher = Prefetcher(self._buffers, reader.read)
+        self._notifications, self.buffers = notifications, ReplyBuffers()
+        self._prefetcher = Prefetcher(self.buffers, reader.read)
         self.waiters = DataWaiters()
         self._versions: dict[int, tuple[int, int, int]] = {}
         self._sizes: dict[int, KernelFileSize] = {}
@@ -131,7 +131,7 @@ class ReadOnlyFiles(RefusingChanges):
             raise OSError(errno.EISDIR if inode.is_directory else errno.ENXIO, "not a regular file")
         if (kernel_size := self._sizes.get(ino)) is not None:
             await kernel_size.drop_padding(inode.size)
-        file = OpenFile(self._reader, self._buffers, self._prefetcher, ino, kernel_size, self.waiters)
+        file = OpenFile(self._reader, self.buffers, self._prefetcher, ino, kernel_size, self.waiters)
         return file, OpenReply(keep_cache=self._is_unchanged(inode))
 
     async def find_data(self, ino: int, offset: int, request: Request) -> int | None:
@@ -168,7 +168,7 @@ class ReadOnlyFiles(RefusingChanges):
             self._sizes[inode.ino] = KernelFileSize(inode.ino, inode.size, self._last_byte, self._notifications)
 
     async def _last_byte(self, ino: int, size: int) -> bytes | None:
-        file = OpenFile(self._reader, self._buffers, self._prefetcher, ino, None, self.waiters)
+        file = OpenFile(self._reader, self.buffers, self._prefetcher, ino, None, self.waiters)
         with closing(file), suppress(ScoutfsError, OSError):
             # as readahead, which does not wait for offline data
             rest = bytes(await file.read(size - 1, 2 * BLOCK_SIZE, pages=True))

@@ -80,7 +80,7 @@ class OpenFile:
                 # after failed readahead, the kernel requests the pages that a caller needs, one by one
                 if reader.unchanging or (pages and size > BLOCK_SIZE):
                     raise
-                await self._wait_for_staging(error, pid)
+                await self._wait_for_staging(error, KernelLocks(pid, reader=uid))
                 continue
             if kernel_size is not None:
                 if length < size and version.generation != reader.generation:
@@ -100,9 +100,9 @@ class OpenFile:
         """Drop prefetched data."""
         self._prefetcher.forget(self)
 
-    async def _wait_for_staging(self, error: OfflineError, pid: int) -> None:
+    async def _wait_for_staging(self, error: OfflineError, locks: KernelLocks) -> None:
         """Wait until a block is not offline.  Raises the OSError that an archiver has reported."""
-        waiter, pause = self._waiters.add(error, Waits.READ, KernelLocks(pid)), FIRST_PAUSE
+        waiter, pause = self._waiters.add(error, Waits.READ, locks), FIRST_PAUSE
         try:
             while True:
                 await trio.sleep(pause)

@@ -101,7 +101,7 @@ class ReadWriteOpenFile:
         if pages and size > mmap.PAGESIZE:
             # Readahead may fail: the kernel then requests the pages that a caller needs, one by one.
             return await self._read_pages(offset, size, pid)
-        locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None)
+        locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None, reader=uid)
         attempt = partial(self._read_pages, offset, size, pid) if pages else partial(self._read_direct, offset, size)
         try:
             return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)

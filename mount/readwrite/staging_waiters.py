@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import os
+from collections import Counter
 from collections.abc import Callable, Iterator
 from enum import IntFlag
 from itertools import groupby
@@ -11,6 +13,12 @@ from typing import NamedTuple
 from scoutfs.files.errors import OfflineError
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format.ioctl import WAITS_FOR_SPACE, WAITS_REMOTELY
+
+READS_MAX = 8192
+"""Number of reads of one user, other than root, that may wait at a time.
+
+Linux allows 65,535 asynchronous requests for a mount.  While they are all blocked, so is everybody's readahead.
+"""
 
 
 class Waits(IntFlag):
@@ -32,11 +40,13 @@ class KernelLocks(NamedTuple):
     pid: thread of the caller, 0 if there is none
     pages: start and end of the bytes whose pages cannot be invalidated
     inode: the caller holds the inode lock
+    reader: for a read, the user of the caller
     """
 
     pid: int = 0
     pages: tuple[int, int] | None = None
     inode: bool = False
+    reader: int = 0
 
 
 class Waiter:
@@ -72,6 +82,7 @@ class DataWaiters:
 
     def __init__(self) -> None:
         self._waiters: dict[Waiter, None] = {}
+        self._reads = Counter[int]()
         self.on_wait: Callable[[], None] = lambda: None
         self.listened_at = self.relayed_at = float("-inf")
 
@@ -79,10 +90,16 @@ class DataWaiters:
         return iter(self._waiters)
 
     def add(self, error: OfflineError, op: Waits, locks: KernelLocks, known: Waiter | None = None) -> Waiter:
-        """Add or update a request that failed with `error`.  Raises OSError if the archive has reported an error.
+        """Add or update a request that failed with `error`.
 
         known: result of an earlier call for the same request
+
+        Raises OSError: the error that the archive has reported, or EAGAIN for more than `READS_MAX` reads.
         """
+        if known is None:
+            if locks.reader and self._reads[locks.reader] >= READS_MAX:
+                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+            self._reads[locks.reader] += 1
         known = known or Waiter(error.ino, 0, op, locks)
         known.block, known.op = error.offset // BLOCK_SIZE, op
         known.check()
@@ -92,7 +109,8 @@ class DataWaiters:
 
     def remove(self, waiter: Waiter) -> None:
         """Remove a request."""
-        self._waiters.pop(waiter, None)
+        del self._waiters[waiter]
+        self._reads[waiter.locks.reader] -= 1
 
     def behind(self, ino: int, block: int) -> Iterator[AwaitedBlock]:
         """Yield the awaited blocks after the given one, ordered by inode and block."""

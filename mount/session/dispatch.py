@@ -21,6 +21,7 @@ from scoutfs.log import Log
 from scoutfs.mount.control import tree as control
 from scoutfs.mount.control.handlers import ControlFile, ControlHandlers
 from scoutfs.mount.file_locks.handlers import LockHandlers
+from scoutfs.mount.fuse.backlog import Backlog
 from scoutfs.mount.fuse.dispatcher import Dispatcher
 from scoutfs.mount.fuse.handlers import Files, Ioctl, OpenedDirectory, OpenedFile
 from scoutfs.mount.fuse.init_flags import DIRECT_IO_ALLOW_MMAP, HAS_EXPIRE_ONLY, MAX_WRITE, MINOR_OF_6_16, init_reply
@@ -113,6 +114,7 @@ class Operations:
     file_locks: None if the kernel keeps file locks itself
     notifications: those that `files` sends
     project_of: returns the limits that statfs(2) shows for an inode, if it has any
+    backlog: None starts requests in the order of their arrival
     """
 
     def __init__(
@@ -134,12 +136,14 @@ class Operations:
         file_locks: LockHandlers | None = None,
         notifications: Notifications | None = None,
         project_of: Callable[[int], Awaitable[Account | None]] | None = None,
+        backlog: Backlog | None = None,
     ) -> None:
         self._project_of = project_of
         self.files, self.errors = files, errors
         self._statfs, self._waiting_for, self._log, self._before_unmount = statfs, waiting_for, log, before_unmount
         self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages, locks=file_locks is not None)
         self._locks, self._notifications = file_locks, notifications or Notifications(fuse)
+        self._notifications.backlog = backlog
         self._control = ControlHandlers(tree, owner, root_ctime, self._probed)
         self.initialized = trio.Event()
         """Set once FUSE_INIT is answered."""
@@ -159,7 +163,9 @@ class Operations:
         os.set_blocking(fuse, False)
         names = control.FIRST_INO, control.NAME
         self.direct = DirectReplies(fuse)
-        self.raw_handler = Dispatcher(fuse, MAX_WRITE, self._handlers, names, self.inflight, errors, self.direct)
+        self.raw_handler = Dispatcher(
+            fuse, MAX_WRITE, self._handlers, names, self.inflight, errors, self.direct, backlog
+        )
         self.raw_handler.root_guard = files.root
         self.latencies, self._open = self.raw_handler.latencies, self.raw_handler.handles
 
@@ -300,14 +306,14 @@ class Operations:
 
     def locked_pages(self) -> dict[int, tuple[tuple[int, int], ...]]:
         """Return start and end in bytes of the pages that in-flight requests may keep locked, by inode."""
-        locked: dict[int, tuple[tuple[int, int], ...]] = {}
+        locked: dict[int, list[tuple[int, int]]] = {}
         for request in self.inflight.pending():
             if request.name in ("read", "write") and request.ino < control.FIRST_INO:
                 _, start, what = request.arguments
                 end = start + (what if request.name == "read" else len(what))
                 pages = start // PAGESIZE * PAGESIZE, -(-end // PAGESIZE) * PAGESIZE
-                locked[request.ino] = (*locked.get(request.ino, ()), pages)
-        return locked
+                locked.setdefault(request.ino, []).append(pages)
+        return {ino: tuple(ranges) for ino, ranges in locked.items()}
 
     def is_blocked_in(self, dir_ino: int) -> bool:
         """Return True if an in-flight request may hold the kernel's inode lock of a directory."""

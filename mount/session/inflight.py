@@ -10,6 +10,7 @@ import logging
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 
 import trio
 
@@ -20,6 +21,8 @@ from scoutfs.mount.host.threads import has_ended
 
 POLL_INTERVAL = 0.05
 """Seconds between two polls of the blocked requests."""
+POLLED_PER_SECOND = 30_000
+"""Number of requests that the polls look at in a second, at most; with more in flight, the polls become rarer."""
 FATAL_AFTER = 0.05
 """Seconds after which a request is cancelled if its caller has a fatal signal pending."""
 CALLER_INTERVAL = 0.5
@@ -112,17 +115,19 @@ class InflightRequests:
             if not self._requests:
                 self._begun = trio.Event()
                 await self._begun.wait()
-            await trio.sleep(POLL_INTERVAL)
+            await trio.sleep(max(POLL_INTERVAL, len(self._requests) / POLLED_PER_SECOND))
             self._poll(trio.current_time())
 
     def _poll(self, now: float) -> None:
         lost = self._connection_lost() if self._requests else False
+        # a thread can have tens of thousands of asynchronous reads, and each look at it takes a file of /proc
+        is_killed, is_gone = cache(self._is_killed), cache(has_ended)
         for waiting in list(self._requests.values()):
             age = now - waiting.since
             if age < FATAL_AFTER and not lost:
                 # all following requests are younger
                 break
-            if lost or self._is_unwanted(waiting, age, now):
+            if lost or _is_unwanted(waiting, now, is_killed, is_gone):
                 waiting.request.scope.cancel()
             if age >= LOG_AFTER and not waiting.is_logged and waiting.request.interruptible is None:
                 waiting.is_logged = True
@@ -130,13 +135,16 @@ class InflightRequests:
                 text = f"{_described(waiting.request)} has waited for {age:.0f} s"
                 self._log(logging.WARNING, f"{text}: {why}" if why else text)
 
-    def _is_unwanted(self, waiting: _Waiting, age: float, now: float) -> bool:
-        if not waiting.is_watched or now < waiting.next_check:
-            return False
-        waiting.next_check = now + min(age, CALLER_INTERVAL)
-        request = waiting.request
-        # a killed caller does not wait for its readahead
-        return self._is_killed(request.pid) or (request.pages and request.pid > 0 and has_ended(request.pid))
+
+def _is_unwanted(
+    waiting: _Waiting, now: float, is_killed: Callable[[int], bool], is_gone: Callable[[int], bool]
+) -> bool:
+    if not waiting.is_watched or now < waiting.next_check:
+        return False
+    waiting.next_check = now + min(now - waiting.since, CALLER_INTERVAL)
+    request = waiting.request
+    # a killed caller does not wait for its readahead
+    return is_killed(request.pid) or (request.pages and request.pid > 0 and is_gone(request.pid))
 
 
 def _described(request: Request) -> str:

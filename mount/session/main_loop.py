@@ -37,6 +37,7 @@ from scoutfs.mount.control.listener import ControlListener
 from scoutfs.mount.control.metrics import MountMetrics
 from scoutfs.mount.control.state import ConnectionState, MemberProcess, MountView
 from scoutfs.mount.control.tree import control_directory
+from scoutfs.mount.fuse.backlog import Backlog
 from scoutfs.mount.fuse.free_space import FreeSpace, NoChanges
 from scoutfs.mount.fuse.handlers import Files
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
@@ -200,10 +201,10 @@ class RunningMount:
         if writing is not None:
             files: Files = writing.files(root, errors.damaged, attached.device, legacy.lost_changes, acl=acl)
             locks = writing.lock_handlers(callers, lambda: self.operations.unanswered())
-            waiters = writing.runner.staging.waiters
+            waiters, buffers = writing.runner.staging.waiters, writing.runner.buffers
         else:
             files = ReadOnlyFiles(reader, root, self._log, errors.damaged, Notifications(attached.fuse), acl=acl)
-            waiters = files.waiters
+            waiters, buffers = files.waiters, files.buffers
         legacy.tree.root = control_directory(view)
         self.operations: Operations = Operations(
             attached.fuse,
@@ -222,6 +223,7 @@ class RunningMount:
             file_locks=locks,
             notifications=None if writing is None else writing.notifications,
             project_of=None if writing is None else writing.project_space.account,
+            backlog=Backlog(buffers),
         )
         self.operations.raw_handler.mapped = writing and writing.cache.pages.mapped
         legacy.give_to(self.operations, None if writing is None else writing.cache)

@@ -16,6 +16,7 @@ import pytest
 from scoutfs.format import ioctl as abi
 from scoutfs.host.waiting import within
 from scoutfs.ioctl.client import MountedPath
+from tests.conformance.coherence.syscalls import has_io_uring
 from tests.mounted.cluster import DEADLINE, Cluster, is_running, wait_until
 from tests.mounted.stalling_fuse import READ, stalling_file
 
@@ -246,3 +247,31 @@ fcntl.flock(fd, fcntl.LOCK_EX), os.posix_fadvise(fd, 0, 4096, os.POSIX_FADV_WILL
     await_sleep(holder, "pipe")
     with open(scene.top / "shared/offline") as file:
         wait_until(lambda: not fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB), "the release of the lock")
+
+
+FLOOD = 16_000
+# the structures are those of <linux/io_uring.h>
+READ_DURING_FLOOD = f"""
+import ctypes, struct
+libc, parameters, page = ctypes.CDLL(None), (ctypes.c_uint32 * 30)(), mmap.mmap(-1, 4096)
+ring, source = libc.syscall(425, {FLOOD}, parameters), os.open("online", os.O_RDONLY | os.O_DIRECT)
+entries, submitted, array, completed = parameters[0], parameters[11], parameters[16], parameters[21]
+queues, requests = mmap.mmap(ring, array + 4 * entries), mmap.mmap(ring, 64 * entries, offset=0x10000000)
+address = ctypes.addressof(ctypes.c_char.from_buffer(page))
+for number in range({FLOOD}):
+    struct.pack_into("=BxxxiQQI", requests, 64 * number, 22, source, 0, address, 4096)
+    struct.pack_into("=I", queues, array + 4 * number, number)
+struct.pack_into("=I", queues, submitted, {FLOOD})
+os.seteuid({USER})
+assert libc.syscall(426, ring, {FLOOD}, 0, 0, None, 0) == {FLOOD}
+os.seteuid(0), os.seteuid({OTHER})
+before = struct.unpack_from("=I", queues, completed)[0]
+assert open("online", "rb").read() == {DATA!r}
+after = struct.unpack_from("=I", queues, completed)[0]
+assert after - before <= ({FLOOD} - before) / 2, (before, after)
+"""
+
+
+@pytest.mark.skipif(not has_io_uring(), reason="needs io_uring")
+def test_a_read_overtakes_the_asynchronous_reads_of_another_user(scene: Scene):
+    assert scene.run(READ_DURING_FLOOD).wait(DEADLINE) == 0

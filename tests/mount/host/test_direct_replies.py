@@ -118,3 +118,25 @@ async def test_only_the_reads_of_a_blocked_user_wait_and_their_data_is_not_kept(
             assert (reads, done) == ([1000, 1001], [1001])
             await kernel.receive(len(large) * (SLOTS + 1))
     assert (reads, done) == ([1000, 1001, 1000, 1000], [1001, 1000, 1000])
+
+
+async def test_reads_that_wait_for_room_are_not_all_repeated_when_there_is_some(kernel: Kernel, monkeypatch):
+    monkeypatch.setattr(direct_replies, "BACKLOG_MAX", 1 << 20)
+    reads, count, large = list[int](), 150, reply(1, 1 << 20)
+
+    async def read() -> bytes:
+        reads.append(1)
+        await trio.lowlevel.checkpoint()
+        return large
+
+    async def request() -> None:
+        kernel.replies.send((1000, False), Request(), b"", await kernel.replies.read((1000, False), read))
+
+    for _ in range(SLOTS + 1):
+        kernel.replies.send((1000, False), Request(), b"", large)
+    async with trio.open_nursery() as nursery:
+        for _ in range(count):
+            nursery.start_soon(request)
+        for _ in range(SLOTS + 1 + count):
+            await kernel.receive(len(large))
+    assert len(reads) < 3 * count

@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from scoutfs.files.errors import OfflineError
-from scoutfs.mount.readwrite.staging_waiters import AwaitedBlock, DataWaiters, KernelLocks, Waits
+from scoutfs.mount.readwrite.staging_waiters import READS_MAX, AwaitedBlock, DataWaiters, KernelLocks, Waits
 
 
 def missing(ino: int, block: int) -> OfflineError:
@@ -44,3 +44,14 @@ def test_errors_fail_only_matching_requests():
         waiters.add(missing(5, 7), Waits.READ, KernelLocks(), reader)
     assert caught.value.errno == errno.ENOMEDIUM
     waiters.add(missing(5, 7), Waits.WRITE, KernelLocks(), writer)
+
+
+def test_one_user_cannot_block_all_asynchronous_requests_of_the_kernel():
+    waiters, offline = DataWaiters(), OfflineError(5, 0, 1)
+    added = [waiters.add(offline, Waits.READ, KernelLocks(reader=1000)) for _ in range(READS_MAX)]
+    with pytest.raises(BlockingIOError):
+        waiters.add(offline, Waits.READ, KernelLocks(reader=1000))
+    waiters.add(offline, Waits.READ, KernelLocks(reader=1001))
+    waiters.add(offline, Waits.READ, KernelLocks(reader=1000), known=added[0])
+    waiters.remove(added[0])
+    waiters.add(offline, Waits.READ, KernelLocks(reader=1000))
