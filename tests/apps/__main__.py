@@ -8,7 +8,7 @@ import signal
 import sys
 import time
 
-from tests.apps import fenced, virtual_machines
+from tests.apps import fenced, tools, virtual_machines
 from tests.apps.application import Failed
 from tests.apps.catalog import APPLICATIONS
 from tests.apps.run import busy_machine, plan_of, run
@@ -16,10 +16,12 @@ from tests.apps.run import busy_machine, plan_of, run
 _PACKAGES = {name: each.packages for name, each in APPLICATIONS.items()}
 _PACKAGES |= {name: _PACKAGES[application] for name, application in fenced.RUNS.items()}
 _PACKAGES[virtual_machines.NAME] = virtual_machines.PACKAGES
+_PACKAGES |= {name: each.packages for name, each in tools.TOOLS.items()}
 _EPILOG = f"""\
 A name also picks the applications that begin with it and a dash.  After a violation the exit status is 1, and a
 directory keeps the timeline, the logs and the images.  The seed determines the faults, but not the timing.
 The runs named fenced-... have one fault: the fence of a host whose program is idle inside a transaction.
+Those named tools-... have none.
 
 applications: {" ".join(_PACKAGES)}
 """
@@ -57,6 +59,8 @@ def _run(name: str, args: argparse.Namespace) -> tuple[str, list[str]]:
     """Return the summary and the violations of a run."""
     if name == virtual_machines.NAME:
         return _follow_the_page()
+    if name in tools.TOOLS:
+        return _try_tool(name)
     if name in fenced.RUNS:
         return fenced.run(name, [sys.stdout] * args.verbose)
     return _under_faults(name, args)
@@ -74,6 +78,14 @@ def _follow_the_page() -> tuple[str, list[str]]:
         return f"{virtual_machines.NAME}, {virtual_machines.follow_the_page()} steps", []
     except Failed as error:
         return virtual_machines.NAME, [str(error)]
+
+
+def _try_tool(name: str) -> tuple[str, list[str]]:
+    try:
+        tools.try_tool(name)
+    except Failed as error:
+        return name, [str(error)]
+    return name, []
 
 
 def _matches(word: str) -> list[str]:
