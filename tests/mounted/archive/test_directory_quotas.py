@@ -13,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.locks.ranges import LOCK_GROUP
+from tests.conformance.posix import rename_with
 from tests.mounted.archive.site import MIB, Site, inode_of
 from tests.mounted.cluster import Cluster, wait_until
 
@@ -48,6 +50,11 @@ def test_a_tree_is_limited_with_its_contents_and_released_again(cluster: Cluster
     assert "quota" in cluster.run("fallocate", "-l", "4M", str(tree / "large"), check=False).stderr
     with pytest.raises(OSError, match=os.strerror(errno.EXDEV)):
         old.rename(nested / "moved")
+    with pytest.raises(OSError, match=f"Errno {errno.EXDEV}"):
+        rename_with(str(old), str(outside), RenameFlag.EXCHANGE)
+    contents = old.read_bytes()
+    assert "quota" in cluster.run("fallocate", "--zero-range", "-l", "8M", str(old), check=False).stderr
+    assert old.read_bytes() == contents
     site.serve()
 
     def report() -> dict[str, tuple[int, int]]:
