@@ -6,16 +6,13 @@ All handlers raise ScoutfsError or OSError.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.attributes import NewAttributes
 from scoutfs.files.namespace.rename import Names
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request
-
-if TYPE_CHECKING:
-    from scoutfs.mount.fuse.root_guard import RootGuard
 
 Report = Callable[[str, ScoutfsError], None]
 """Callback for damage that does not end a request, with the interrupted step and the error."""
@@ -53,10 +50,19 @@ class OpenedDirectory(Protocol):
         """Add the entries from position `start` on to the reply, until it is full."""
 
 
+class GuardedRoot(Protocol):
+    """Checks of the requests for the root directory, see `scoutfs.mount.control.root_guard`."""
+
+    def inherit_doubt(self) -> None: ...
+    def applies_to(self, request: Request) -> bool: ...
+    async def run_checked(self, request: Request, handler: Callable[[], object]) -> object: ...
+
+
 class Reading(Protocol):
     """Requests that change nothing."""
 
-    root: RootGuard
+    @property
+    def root(self) -> GuardedRoot: ...
 
     async def lookup(self, dir_ino: int, name: bytes, request: Request) -> Entry: ...
     async def lookup_probed(self, request: Request) -> Entry | None:

@@ -20,13 +20,13 @@ from scoutfs.format.dirent import FIRST_POS, LAST_POS
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.metadata.blocks import DamagedBlock
 from scoutfs.mount.control import tree
+from scoutfs.mount.control.root_guard import RootGuard
 from scoutfs.mount.fuse.buffers import ReplyBuffers
 from scoutfs.mount.fuse.handlers import Report
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.prefetch import Prefetcher
 from scoutfs.mount.fuse.protocol import DirectoryReply, Entry, OpenReply, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory, root_directory
-from scoutfs.mount.fuse.root_guard import RootGuard
 from scoutfs.mount.readonly.erofs import RefusingChanges
 from scoutfs.mount.readonly.file_size import KernelFileSize
 from scoutfs.mount.readonly.open_file import OpenFile
