@@ -47,6 +47,7 @@ THREADS = 64
 
 Probed = tuple[int, int, int, int, int]
 """Size, mode, owner, group and link count that the kernel has for a file."""
+_Ranges = Iterable[tuple[int, int]]
 _Arguments = TypeVarTuple("_Arguments")
 _Tag = TypeVar("_Tag")
 
@@ -59,6 +60,7 @@ class Notifications:
     probe_size: returns the size that the kernel uses for a file, see `scoutfs.mount.host.syscalls.probe_size`
     revalidate: makes the kernel look up the cached path of a node id again
     walk: makes the kernel look up a path of directories; returns 0 or the error number
+    start_write_back: see `scoutfs.mount.host.syscalls.start_write_back`
     """
 
     def __init__(
@@ -68,8 +70,9 @@ class Notifications:
         probe_size: Callable[[bytes, bool, Callable[[], object]], Probed | None] = lambda name, locks_inode, end: None,
         revalidate: Callable[[int], None] = lambda ino: None,
         walk: Callable[[list[bytes]], int] = lambda names: errno.ENOENT,
+        start_write_back: Callable[[bytes, _Ranges, Callable[[], object]], None] = lambda name, ranges, end: None,
     ) -> None:
-        self._revalidate, self.walk = revalidate, walk
+        self._revalidate, self.walk, self.start_write_back = revalidate, walk, start_write_back
         self.has_kernel = fd is not None
         self._fd, self._drop_unused, self.probe_size = fd, drop_unused, probe_size
         self.maps_direct_io = False
@@ -221,6 +224,7 @@ class BlockingNotifications:
     def __init__(self, notifications: Notifications) -> None:
         self._notifications = notifications
         self._threads = trio.CapacityLimiter(THREADS)
+        self._beginning = trio.Semaphore(THREADS)
         self._turns = WeakValueDictionary[object, trio.CapacityLimiter]()
         self._unlimited = trio.CapacityLimiter(math.inf)  # for calls that wait for later ones, or for a user
         self.has_kernel, self.invalidate_attributes = notifications.has_kernel, notifications.invalidate_attributes
@@ -247,6 +251,24 @@ class BlockingNotifications:
                 threads.pop(thread, None)
 
         return await self._watched(probe, blocked)
+
+    async def start_write_back(self, threads: dict[int, _Tag], tag: _Tag, ranges: _Ranges) -> None:
+        """Call `Notifications.start_write_back`; `threads` and `tag` are as for `probe`."""
+
+        def start() -> None:
+            threads[thread := threading.get_native_id()] = tag
+            try:
+                self._notifications.start_write_back(b"pages-%d" % thread, ranges, partial(threads.pop, thread))
+            finally:
+                threads.pop(thread, None)
+
+        await offload(start, limiter=self._unlimited)
+
+    async def begin_invalidation(self, ino: int, start: int, length: int) -> None:
+        """Invalidate pages of a file; return when that is done, or blocks on a page."""
+        async with self._beginning:
+            with trio.CancelScope() as scope:
+                await self._watched(lambda _: self._notifications.invalidate_pages(ino, start, length), scope.cancel)
 
     async def _watched(self, function: Callable[[int], Probed | None], blocked: Callable[[], None]) -> Probed | None:
         thread = 0

@@ -12,7 +12,7 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.linux import clone_mount, mount
@@ -32,6 +32,7 @@ _AT_FDCWD, _FSPICK_CLOEXEC, _FSCONFIG_CMD_RECONFIGURE = -100, 1, 7
 _FSOPEN_CLOEXEC, _FSMOUNT_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 1, 6
 _HELPER_SECONDS = 30
 _AT_STATX_DONT_SYNC = 0x4000
+_SYNC_FILE_RANGE_WRITE = 2
 _STATX_WANTED, _STATX_LENGTH = 0x21E, 256
 """Mask for mode, link count, owner, group and size, and the length of the result of statx(2)."""
 
@@ -189,10 +190,8 @@ def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[],
     if not hasattr(_libc(), "statx"):
         # the C library is older than statx(2)
         return None
-    tree = _clone(directory)
-    path = os.path.join(os.fsencode(directory) if tree < 0 else b"/proc/self/fd/%d" % tree, name)
     attributes = ctypes.create_string_buffer(_STATX_LENGTH)
-    try:
+    with _private_path(directory, name, end) as path:
         if locks_inode:
             with contextlib.suppress(OSError):
                 os.chown(path, -1, -1)
@@ -200,6 +199,33 @@ def probe_size(directory: str, name: bytes, locks_inode: bool, end: Callable[[],
             return None
         nlink, uid, gid, mode, size = struct.unpack_from("=16xIIIH10xQ", attributes)
         return size, mode, uid, gid, nlink
+
+
+def start_write_back(directory: str, name: bytes, ranges: Iterable[tuple[int, int]], end: Callable[[], object]) -> None:
+    """Make the kernel queue the dirty pages of a file in the mount at `directory`; errors are ignored.
+
+    name, end: see `probe_size`
+    ranges: start and length in bytes
+
+    It does not wait for the pages: that would use up an error of their write-back, which a program is owed.
+    """
+    with _private_path(directory, name, end) as path, contextlib.suppress(OSError):
+        # without O_NONBLOCK, the open would wait for the holder of a lease
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
+        try:
+            for start, length in ranges:
+                _libc().sync_file_range(fd, ctypes.c_int64(start), ctypes.c_int64(length), _SYNC_FILE_RANGE_WRITE)
+        finally:
+            os.close(fd)
+
+
+@contextlib.contextmanager
+def _private_path(directory: str, name: bytes, end: Callable[[], object]) -> Iterator[bytes]:
+    """Yield a path for `name` in the mount at `directory`; afterwards call `end`, and look the name up again."""
+    tree = _clone(directory)
+    path = os.path.join(os.fsencode(directory) if tree < 0 else b"/proc/self/fd/%d" % tree, name)
+    try:
+        yield path
     finally:
         end()
         os.path.lexists(path)

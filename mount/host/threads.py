@@ -123,8 +123,13 @@ async def system_call(tid: int) -> bytes:
     return call
 
 
-def maps_writably(tid: int, device: str, ino: int) -> bool:
-    """Return True if /proc shows a writable shared mapping of a file on `device` (MAJOR:MINOR) in a thread.  Blocks."""
+def may_store(tid: int, device: str, ino: int) -> bool:
+    """Return True if a thread that waits for a page of a file on `device` (MAJOR:MINOR) may store to it.  Blocks.
+
+    It may if /proc shows a writable shared mapping of the file, unless the thread is in a call such as read(2) on it.
+    """
+    if ino in _call(tid).files:
+        return False
     numbers = ":".join(f"{int(number):02x}" for number in device.split(":") if number)
     try:
         with open(f"/proc/{tid}/maps", "rb") as file:

@@ -125,6 +125,7 @@ async def move(
     for each in (from_ino, ino):
         await _check_privileges(call, each)
         await runner.cache.pages.drop(each)
+        await runner.backed.end(each)
     async with _changing(runner, from_ino, ino):
         while done < length:
             part = Move(from_ino, from_offset + done, length - done, ino, offset + done, bool(flags), data_version)

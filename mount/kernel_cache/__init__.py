@@ -25,6 +25,7 @@ The server revokes a lock when another mount needs it.  The steps, in this order
 1. Expire the dentries (`KernelInodeCache.forget_names`) while the lock still serves requests, also during its tenure.
 2. Lower the mode and wait until no local request holds the lock in an incompatible mode.
 3. Invalidate the pages (`PageCacheInvalidator.give_up`).  Dirty pages of mappings return as WRITE requests.
+   Then end the loans of blocks for these pages (`readwrite.backed_pages`).
 4. Mark the dentries that are left as overdue, and invalidate the attributes.
 5. Commit the open transaction, drop the cached items, and answer the server.
 6. In the background: prune unused inodes, and repeat notifications that may have arrived too early.
@@ -41,7 +42,7 @@ notification, and the notification waits for the request.
   the lock for writing while the mount holds it for reading.  Then the lock is released all the same.  The directory
   gets no attributes while it has overdue dentries, and without attributes the kernel uses none of them
   (`KernelInodeCache.wait_for_dentries`).
-* Pages: byte ranges of pending READs are left out, since these pages hold no data yet.  A request whose pages block an
+* Pages: byte ranges of pending READs are left out, since these pages hold no data yet.  A write whose pages block an
   invalidation runs under the old mode: this is legal until the server has our answer.
 
 FUSE does not acknowledge replies, and a notification has no effect on a dentry, a listing or a new inode that the
@@ -53,5 +54,6 @@ counts and steps 1 to 4; `inode_state` has the state of one inode; `pages`, `den
 each; `directories` has the entries of directories that are listed repeatedly; `stale_ranges` tracks direct I/O past
 cached pages; `kernel_size` decides about sizes, `file_size` takes its steps, and `growth` tells other mounts; `pruning`
 makes the kernel drop unused inodes, which would keep other mounts from deleting files; `moved_directories` makes it
-follow their renames; `directory_names` keeps the mounts below directories through a fence.
+follow their renames; `directory_names` keeps the mounts below directories through a fence; `bulk_write_back` makes the
+kernel send dirty pages in large requests.
 """

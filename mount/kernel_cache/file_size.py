@@ -263,8 +263,8 @@ class FileSizes:
     # -- requests of probes --------------------------------------------------------------------------------------------
 
     def is_probe(self, pid: int) -> bool:
-        """Return True for the thread of a probe."""
-        return pid in self._probers
+        """Return True for the thread of a probe, or of a `bulk_write_back`."""
+        return pid in self._probers or pid in self._pages.bulk.threads
 
     async def probed(self, pid: int) -> tuple[InodeItem, int] | None:
         """Return the inode and the size for a LOOKUP of the thread `pid`, None if that is no probe."""

@@ -1,15 +1,22 @@
 """Invalidation of the kernel's pages when a lock is revoked (spec 05 §10.3, §10.4, §10.8).
 
-The kernel keeps pages locked while a request for them is pending, and invalidation blocks on locked pages.  So requests
-that would have to wait for the revoked lock run under its old mode; the package's docstring has the reasons.
+The kernel keeps pages locked while a request for them is pending, and invalidation blocks on locked pages.  So the
+pages of READs are left out, and writes that would have to wait for the revoked lock run under its old mode; the
+package's docstring has the reasons.
 """
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
 from functools import partial
 from mmap import PAGESIZE
 from typing import TypeVar
@@ -23,9 +30,10 @@ from scoutfs.files.items import key_fields
 from scoutfs.files.store import LockRequest, inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.host.scheduling import ThreadProgress
-from scoutfs.locks.messages import may_read, serves
+from scoutfs.locks.messages import may_read
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import BlockingNotifications
+from scoutfs.mount.kernel_cache.bulk_write_back import BulkWriteBack
 from scoutfs.mount.kernel_cache.inode_state import CachedInode, Locked, outside
 from scoutfs.mount.kernel_cache.stale_ranges import StaleRanges
 
@@ -49,8 +57,9 @@ class _Group:
     """State of one lock, and of the requests that are admitted while it is revoked.
 
     revoked: the lock while it is revoked and blocked on requests
-    invalidating: (inode, start, length) of the ranges whose invalidation is in progress
-    admits_programs: False while reads and writes of programs have to wait, so that the invalidation can finish
+    invalidating: by inode, start and length of the ranges whose invalidation is in progress
+    pending: by inode, the number of requests that keep pages locked
+    admits_programs: False while the writes of programs have to wait, so that the invalidation can finish
     admitted: number of requests that run under the revoked lock
     written_back: inode and start of the dirty pages that were written during this invalidation
     is_giving_up: its pages are being invalidated, and `Pages` has forgotten them already
@@ -61,22 +70,23 @@ class _Group:
 
     def __init__(self) -> None:
         self.revoked: RevokedLock | None = None
-        self.invalidating: Sequence[tuple[int, int, int]] = ()
+        self.invalidating: dict[int, list[tuple[int, int]]] = {}
+        self.pending = Counter[int]()
         self.admits_programs = self.is_giving_up = False
         self.written_back: set[tuple[int, int]] = set()
         self.admitted = self.revocations = 0
         self.changed: trio.Event | None = None
         self.split_appends: dict[int, tuple[int, int, trio.Event]] = {}
 
-    def waits_for(self, mode: LockMode, ino: int, start: int, end: int, *, of_program: bool) -> bool:
-        """Return True if an invalidation may block on this request, and the old mode of the lock serves it.
+    def waits_for(self, ino: int, start: int, end: int, *, of_program: bool) -> bool:
+        """Return True if an invalidation may block on this change, and the old mode of the lock serves it.
 
         All other requests wait for the next grant: if they were admitted too, there would always be new pages to
         invalidate.
         """
-        if self.revoked is None or not serves(self.revoked.old_mode, mode) or (of_program and not self.admits_programs):
+        if self.revoked is None or self.revoked.old_mode != LockMode.WRITE or (of_program and not self.admits_programs):
             return False
-        return any(one == ino and at < end and start < at + length for one, at, length in self.invalidating)
+        return any(at < end and start < at + length for at, length in self.invalidating.get(ino, ()))
 
 
 class PageCacheInvalidator:
@@ -85,6 +95,7 @@ class PageCacheInvalidator:
     known: returns the state of an inode and creates it if there is none
     inodes: all inodes that the kernel has cached
     stale_ranges: ranges written by direct I/O, see `invalidate_older_pages`
+    before_release: called with a lock that was held for writing and its first inode, after its pages are invalidated
     """
 
     def __init__(
@@ -98,7 +109,10 @@ class PageCacheInvalidator:
         self._groups = defaultdict[int, _Group](_Group)
         self._deferred: list[Callable[[], Awaitable[None]]] = []
         self._changed, self._woken = trio.Event(), trio.Event()
-        self.stale_ranges = StaleRanges()
+        self.stale_ranges, self.bulk = StaleRanges(), BulkWriteBack(notifications)
+        self.before_release: Callable[[RevokedLock, int], Awaitable[None]] | None = None
+        self.discarding: dict[int, set[trio.Event]] = {}
+        """Events for the ends of the calls of `discard`, by inode."""
         self.mapped: set[int] = set()
         """Files that may have pages in a writable mapping: they got pages while they were open for that."""
 
@@ -117,17 +131,14 @@ class PageCacheInvalidator:
 
     @asynccontextmanager
     async def _awaited(self, request: LockRequest, ino: int, start: int, end: int) -> AsyncIterator[HeldLock]:
-        with self._pending(Locked.READ, ino, start, end):
-            normally = self._client.locked(request)
-            taken = await self._unless_revoked(ino, request.mode, normally.__aenter__, start, end, of_program=True)
-        if isinstance(taken, _Revoked):
-            async with self._admitted(ino, taken.lock.held(request.mode)) as held:
-                yield held
-            return
-        try:
-            yield taken
-        finally:
-            await normally.__aexit__(None, None, None)
+        async with AsyncExitStack() as stack:
+            with self._pending(Locked.READ, ino, start, end):
+                held = await stack.enter_async_context(self._client.locked(request))
+            yield held
+
+    def is_mappable(self, ino: int) -> bool:
+        """Return True if a file is open for reading and writing, so that a mapping can dirty its pages."""
+        return (found := self._inodes.get(ino)) is not None and found.writers > 0
 
     def will_cache(self, ino: int) -> None:
         """Record a request that leaves pages of a file in the cache."""
@@ -143,10 +154,9 @@ class PageCacheInvalidator:
         cancelled and called again then.  Only a file that is open for reading and writing can have such pages, through
         a mapping.
         """
-        found = self._inodes.get(ino)
-        if found is None or not found.writers:
+        if not self.is_mappable(ino):
             return await change(self._client)
-        done = await self._unless_revoked(ino, LockMode.WRITE, lambda: change(self._client))
+        done = await self._unless_revoked(ino, lambda: change(self._client))
         return await self._under_revoked_lock(ino, done, change)
 
     async def write(
@@ -169,7 +179,7 @@ class PageCacheInvalidator:
         try:
             with self._pending(Locked.UNWRITTEN, ino, start, end):
                 with self._pending(Locked.WRITE, ino, start, end):
-                    done = await self._unless_revoked(ino, LockMode.WRITE, normally, start, end, of_program=of_program)
+                    done = await self._unless_revoked(ino, normally, start, end, of_program=of_program)
                 return await self._under_revoked_lock(ino, done, write)
         finally:
             if group.revoked is not None and not of_program:
@@ -214,23 +224,25 @@ class PageCacheInvalidator:
 
     def _request(self, ino: int) -> LockRequest:
         # pages that are read may be stored to through a mapping, without a request
-        found = self._inodes.get(ino)
-        return inode_request(ino // LOCK_GROUP, LockMode.WRITE if found and found.writers else LockMode.READ)
+        return inode_request(ino // LOCK_GROUP, LockMode.WRITE if self.is_mappable(ino) else LockMode.READ)
 
     @contextmanager
     def _pending(self, reason: Locked, ino: int, start: int, end: int) -> Iterator[None]:
-        pages = self._known(ino).pages()
+        pages, pending = self._known(ino).pages(), self._group(ino).pending
         pages.request_arrived(reason, start, end)
+        pending[ino] += 1
         self._wake()
         try:
             yield
         finally:
             pages.request_left(reason, start, end)
+            pending[ino] -= 1
+            if not pending[ino]:
+                del pending[ino]
 
     async def _unless_revoked(
         self,
         ino: int,
-        mode: LockMode,
         normally: Callable[[], Awaitable[_Result]],
         start: int = 0,
         end: int = SIZE_MAX,
@@ -244,6 +256,9 @@ class PageCacheInvalidator:
         results: list[_Result] = []
         errors: list[Exception] = []
         group = self._group(ino)
+        if group.revoked is not None and group.waits_for(ino, start, end, of_program=of_program):
+            group.admitted += 1
+            return _Revoked(group.revoked)
         revoked: RevokedLock | None = None
 
         async def run(scope: trio.CancelScope) -> None:
@@ -256,7 +271,7 @@ class PageCacheInvalidator:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run, nursery.cancel_scope)
-                while not group.waits_for(mode, ino, start, end, of_program=of_program):
+                while not group.waits_for(ino, start, end, of_program=of_program):
                     await self._changed.wait()
                 revoked = group.revoked
                 # from now on the lock cannot be released until this request has ended
@@ -277,14 +292,6 @@ class PageCacheInvalidator:
             raise errors[0]
         return results[0]
 
-    @asynccontextmanager
-    async def _admitted(self, ino: int, holding: AbstractAsyncContextManager[HeldLock]) -> AsyncIterator[HeldLock]:
-        try:
-            async with holding as held:
-                yield held
-        finally:
-            self._leave(self._group(ino))
-
     def _leave(self, group: _Group) -> None:
         group.admitted -= 1
         self._wake()
@@ -298,11 +305,14 @@ class PageCacheInvalidator:
 
         Pages of requests that wait for staging are left out: they are locked until the archive has done its work.
         """
+        await self._drop_ranges(ino, [(start, end)])
+
+    async def _drop_ranges(self, ino: int, ranges: Sequence[tuple[int, int]]) -> None:
         found = self._inodes.get(ino)
         if found is None or (span := found.pages().span()) is None:
             return
-        pages, start, end = found.pages(), max(start, span[0]), min(end, span[1])
-        while pieces := outside(start, end, pages.ranges(Locked.STALLED)):
+        pages, ranges = found.pages(), [(max(start, span[0]), min(end, span[1])) for start, end in ranges]
+        while pieces := [piece for it in ranges for piece in outside(*it, pages.ranges(Locked.STALLED))]:
             dropped = trio.Event()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._drop, [(found, ino, *piece) for piece in pieces], dropped)
@@ -319,13 +329,13 @@ class PageCacheInvalidator:
         pages = found.pages()
         return pages.may_have(start, end) or pages.is_pending(_DIRTY, start, end) or self._group(ino).is_giving_up
 
-    async def write_back(self, ino: int, start: int, end: int) -> bool:
-        """Write back the stores to these bytes by a `drop`; return False if some may still be on their way."""
+    async def write_back(self, ino: int, *ranges: tuple[int, int]) -> bool:
+        """Write back the stores to ranges (start, end) by a `drop`; return False if some may still be on their way."""
         while self._group(ino).is_giving_up:
             await self._changed.wait()
-        await self.drop(ino, start, end)
-        await self._notifications.read_queue(ino)  # an invalidation need not wait for write-back in the background
-        return not self._known(ino).pages().is_pending(_DIRTY, start, end)
+        await self._drop_ranges(ino, ranges)
+        found = self._inodes.get(ino)
+        return found is None or not any(found.pages().is_pending(_DIRTY, *it) for it in ranges)
 
     async def invalidate_older_pages(self, ino: int, writer: object) -> None:
         """Invalidate pages that may be older than the direct writes of `writer`.
@@ -408,6 +418,24 @@ class PageCacheInvalidator:
             found.pages().add(start, end)
             self.defer(partial(self.drop, ino, start, end))
 
+    async def discard(self, ino: int, start: int, end: int) -> None:
+        """Invalidate pages whose write-back has failed; call this before the reply, which makes them clean.
+
+        The invalidation blocks on that reply.  It is started first, so that it is ahead of a caller of msync(2).
+        """
+
+        async def drop() -> None:
+            await self.drop(ino, start, end)
+            self.discarding[ino].remove(dropped)
+            if not self.discarding[ino]:
+                del self.discarding[ino]
+            dropped.set()
+
+        self.discarding.setdefault(ino, set()).add(dropped := trio.Event())
+        self._known(ino).pages().add(start, end)
+        self.defer(drop)
+        await self._notifications.begin_invalidation(ino, start, end - start)
+
     def defer(self, invalidate: Callable[[], Awaitable[None]]) -> None:
         """Run a step that may block on pending requests in the background."""
         self._deferred.append(invalidate)
@@ -422,6 +450,8 @@ class PageCacheInvalidator:
         group.is_giving_up = True
         try:
             await self._give_up(lock, group, inodes)
+            if lock.old_mode == LockMode.WRITE and self.before_release is not None:
+                await self.before_release(lock, first)
         finally:
             group.is_giving_up = False
             self._wake()
@@ -438,34 +468,35 @@ class PageCacheInvalidator:
             (found, ino, *piece) for ino, found in inodes if found.has_pages for piece in found.pages().take(excluded)
         ]:
             dropped = trio.Event()
+            for _, ino, at, length in pages:
+                group.invalidating.setdefault(ino, []).append((at, length))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._drop, pages, dropped)
                 with trio.move_on_after(timeout):
                     await dropped.wait()
                 if written and not dropped.is_set():
                     group.revoked = lock
-                    group.invalidating = [(ino, at, length) for _, ino, at, length in pages]
-                    await self._admit(group, pages, dropped, reserve)
+                    await self._admit(group, dropped, reserve)
                 while not dropped.is_set():
-                    # a request that needs a higher mode than this lock had gets it only after the release: exclude its
-                    # pages
-                    if _is_any_pending(pages, Locked.STALLED | Locked.READ | Locked.WRITE):
+                    # these requests get the lock only after the release: begin again without their pages
+                    if self._is_blocked(group, Locked.STALLED | Locked.READ | Locked.WRITE):
                         for found, _, start, length in pages:
                             found.pages().add(start, start + length)
                         break
                     await self._changed.wait()
+                if dropped.is_set():
+                    # Busy programs have new pages by now.  So they wait longer each time, until no pages are left.
+                    group.admits_programs, reserve = False, min(2 * reserve, LONGEST_RESERVE)
                 nursery.cancel_scope.cancel()
-            group.revoked, group.invalidating, group.written_back = None, (), set()
-            # Busy programs have new pages by now.  So they wait longer each time, until no pages are left.
-            group.admits_programs, reserve = False, min(2 * reserve, LONGEST_RESERVE)
+            group.revoked, group.invalidating, group.written_back = None, {}, set()
             while group.admitted:
                 await self._changed.wait()
             await self._finish_appends(lock, group)
         if not may_read(lock.new_mode):
             group.revocations += 1
 
-    async def _admit(self, group: _Group, pages: _Pieces, dropped: trio.Event, reserve: float) -> None:
-        """Admit requests until the pages are dropped, or one of them is stalled.
+    async def _admit(self, group: _Group, dropped: trio.Event, reserve: float) -> None:
+        """Admit writes until the pages are dropped, or a READ or a stalled request has some of them.
 
         Programs would dirty pages faster than these are written back.  So after each further page they wait, until the
         invalidation has written none for `reserve` seconds: it may be blocked on them.  That time doubles whenever
@@ -473,7 +504,7 @@ class PageCacheInvalidator:
         """
 
         def has_ended() -> bool:
-            return dropped.is_set() or _is_any_pending(pages, Locked.STALLED)
+            return dropped.is_set() or self._is_blocked(group, Locked.STALLED | Locked.READ)
 
         while not has_ended():
             self._wake()
@@ -484,6 +515,15 @@ class PageCacheInvalidator:
             if waiting.cancelled_caught:
                 reserve = min(2 * reserve, LONGEST_RESERVE)
             group.admits_programs = waiting.cancelled_caught
+
+    def _is_blocked(self, group: _Group, reasons: Locked) -> bool:
+        """Return True if a request is `Locked` for any of these reasons on pages that are being invalidated."""
+        return any(
+            self._inodes[ino].pages().is_pending(reasons, at, at + length)
+            for ino in group.pending
+            if ino in self._inodes
+            for at, length in group.invalidating.get(ino, ())
+        )
 
     async def _finish_appends(self, lock: RevokedLock, group: _Group) -> None:
         """Admit the rest of each append that the kernel has split, so that no other mount appends in between."""
@@ -497,17 +537,18 @@ class PageCacheInvalidator:
                 while not appender.has_run():
                     await trio.sleep(INVALIDATION_TIMEOUT)
             await self._notifications.read_queue(ino)
-            group.revoked, group.invalidating, group.admits_programs = lock, [(ino, offset, 1)], True
+            group.revoked, group.invalidating, group.admits_programs = lock, {ino: [(offset, 1)]}, True
             self._wake()
             while group.admitted or any(at == offset for at, _ in pages.ranges(Locked.WRITE)):
                 await self._changed.wait()
-            group.revoked, group.invalidating, group.admits_programs = None, (), admits_programs
+            group.revoked, group.invalidating, group.admits_programs = None, {}, admits_programs
 
     async def _drop(self, pages: _Pieces, dropped: trio.Event) -> None:
         for found, *_ in pages:
             found.size_state().pages_dropped()
         try:
-            await self._notifications.invalidate_pages([piece[1:] for piece in pages])
+            mappable = {ino for found, ino, *_ in pages if found.writers}
+            await self.bulk.invalidate([piece[1:] for piece in pages], mappable)
         finally:
             for found, *_ in pages:
                 found.size_state().pages_dropped()
@@ -545,7 +586,3 @@ class PageCacheInvalidator:
 class _Revoked:
     def __init__(self, lock: RevokedLock) -> None:
         self.lock = lock
-
-
-def _is_any_pending(pages: _Pieces, reasons: Locked) -> bool:
-    return any(found.pages().is_pending(reasons, start, start + length) for found, _, start, length in pages)

@@ -1,39 +1,59 @@
-"""Pages that a mapping may store to, prepared so that their write-back never needs the archiver.
+"""Pages that a mapping may store to, prepared so that their write-back needs neither free space nor the archiver.
 
-Write-back must not wait for space: a revocation waits for it, and the archiver may need that lock.  FUSE reports
-neither mmap(2) nor the first store to a page.  So on a volume with an archive, while a file is open for reading and
-writing, a hole gets blocks *on loan* before it enters the page cache, and it is the READ that waits.  A loan ends with
-the last such handle, or when the file has too many: its pages are dropped, and the blocks still unwritten are freed.
-For the same reason, such a file gets pages only while all of it is online.
+Write-back must not fail, since the program may never learn of it.  Nor may it wait for space: a revocation waits for
+it, and the archiver may need that lock.  FUSE reports neither mmap(2) nor the first store to a page.  So while a file
+is open for reading and writing, a hole gets blocks *on loan* before it enters the page cache, and it is the READ that
+waits or fails.  On a volume with an archive, such a file also gets pages only while all of it is online.
+
+When a loan ends, its pages are dropped, and the blocks that are still unwritten are freed.  It ends with the last such
+handle, when the file has too many, when the node runs out of space or quota, and with the lock for writing.  So no
+other node meets a loan, and only the fallocate(2) calls of this one have to be told apart from loans.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 import trio
 
+from scoutfs.client.volume.held_locks import RevokedLock
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch
-from scoutfs.files.data.backing import back_hole, free_unwritten
+from scoutfs.files.data.backing import FREED_MAX, back_hole, free_unwritten, unwritten_parts
 from scoutfs.files.data.extents import read_extents
+from scoutfs.files.errors import FileError
 from scoutfs.files.inode import BLOCK_SIZE
+from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items
-from scoutfs.mount.host.threads import PATIENCE, in_own_thread, maps_writably
+from scoutfs.files.store import inode_request
+from scoutfs.format.payloads import LockMode
+from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.mount.host.threads import PATIENCE, in_own_thread, may_store
+from scoutfs.mount.kernel_cache.inode_state import outside
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 
 LENT_SHARE, LENT_MIN, LENT_MAX = 16, 4096, 65536
 """Limit on the loans of a file: a fraction of the volume, within these numbers of blocks; more than the readahead."""
+LOANS_MAX = 1024
+"""Limit on the number of loans of a file: a lock move waits while they are ended."""
+ENDED_AT_ONCE = FREED_MAX - 1
+"""Maximum number of loans that share an invalidation and an operation."""
+JOINED_MAX = LENT_MIN // 4
+"""Number of blocks up to which consecutive loans become one."""
 
 
 class Unprepared(Exception):
-    """Pages whose write-back might need the archiver: they are holes, or their file is partly offline."""
+    """Pages whose write-back might fail or wait: they are holes, or their file is partly offline."""
+
+    def __init__(self, *, is_offline: bool) -> None:
+        super().__init__()
+        self.is_offline = is_offline
 
 
 @dataclass
@@ -41,18 +61,40 @@ class _Loans:
     """Loans of a file, as ranges of its blocks.
 
     queue, total: those that run, the oldest first, and their number of blocks
-    ending: the one that is being ended, until its pages are read again
+    ending: those that the holder of `lock` is ending; others may only empty it
+    is_renewed: pages of `ending` were read again
     """
 
     queue: deque[range] = field(default_factory=deque)
     total: int = 0
-    ending: range = range(0)
+    ending: Sequence[range] = ()
+    is_renewed: bool = False
     lock: trio.Lock = field(default_factory=trio.Lock)
 
     def add(self, blocks: range) -> None:
-        if blocks:
-            self.queue.append(blocks)
-            self.total += len(blocks)
+        self.total += len(blocks)
+        if self.queue and self.queue[-1].stop == blocks.start and len(self.queue[-1]) + len(blocks) <= JOINED_MAX:
+            blocks = range(self.queue.pop().start, blocks.stop)
+        self.queue.append(blocks)
+
+    def begin_ending(self) -> int:
+        """Move the oldest loans to `ending`; return their number."""
+        ending, total = list[range](), self.total
+        while self.queue and len(ending) < ENDED_AT_ONCE and total - self.total < JOINED_MAX:
+            ending.append(self.queue.popleft())
+            self.total -= len(ending[-1])
+        self.is_renewed, self.ending = False, ending
+        return len(ending)
+
+    def stop_ending(self) -> None:
+        for blocks in self.ending:
+            self.add(blocks)
+        self.ending = ()
+
+    def take_all(self) -> deque[range]:
+        self.stop_ending()
+        taken, self.queue, self.total = self.queue, deque(), 0
+        return taken
 
 
 class BackedPages:
@@ -60,6 +102,7 @@ class BackedPages:
 
     upkeep: runs an operation on a file
     device: MAJOR:MINOR of the mount
+    returns: number of extents that the ends of loans have freed
     """
 
     def __init__(
@@ -67,76 +110,155 @@ class BackedPages:
     ) -> None:
         self._client, self._cache, self._upkeep, self._device = client, cache, upkeep, device
         self._files: dict[int, _Loans] = {}
+        self._kept: list[tuple[int, range]] = []
+        self.returns = 0
+        cache.pages.before_release = self._end_under
 
-    async def is_mapped_by(self, pid: int, ino: int) -> bool:
-        """Return True if a thread has a writable shared mapping of a file."""
+    async def may_store(self, pid: int, ino: int) -> bool:
+        """Return True if the thread that waits for pages of a file may be about to store to them."""
         with trio.move_on_after(PATIENCE):
-            return await in_own_thread(partial(maps_writably, pid, self._device, ino))
+            return await in_own_thread(partial(may_store, pid, self._device, ino))
         return True  # /proc blocks while a page fault holds the lock of the address space
 
     async def lend(self, ino: int, start: int, end: int) -> None:
-        """Back the holes among the pages of a stalled READ.  Raises NoDataSpace."""
-        loans, blocks = self._files.setdefault(ino, _Loans()), _blocks(start, end)
-        total = self._client.volume.super.total_data_blocks
-        await self._end_oldest(ino, loans, min(max(total // LENT_SHARE, LENT_MIN), LENT_MAX))
-        while blocks and (lent := await self._upkeep(back_hole, ino, blocks)):
-            loans.add(lent)
-            blocks = range(lent.stop, blocks.stop)
+        """Back the holes among the pages of a stalled READ.  Raises NoSpace and QuotaExceeded."""
+        limit = min(max(self._client.volume.super.total_data_blocks // LENT_SHARE, LENT_MIN), LENT_MAX)
+        await self._end_oldest(ino, lambda loans: loans.total > limit or len(loans.queue) > LOANS_MAX)
+        blocks = _blocks(start, end)
+        try:
+            while blocks and (lent := await self._upkeep(back_hole, ino, blocks)):
+                self._add(ino, lent)
+                blocks = range(lent.stop, blocks.stop)
+        finally:
+            if not self._cache.pages.is_mappable(ino):
+                self.closing(ino)
+
+    def lend_at_once(self, ino: int, start: int, end: int) -> bool:
+        """Back the first hole as `lend` does; return False if that is refused, or would have to wait for a commit."""
+        if not self._cache.pages.is_mappable(ino):
+            return False
+        try:
+            self._add(ino, self._client.try_run(self._client.upkeep.run, back_hole, ino, _blocks(start, end)))
+        except (trio.WouldBlock, FileError):
+            return False
+        return True
 
     def claim(self, items: Items, ino: int, start: int, end: int) -> bool:
         """Return True if these bytes have no hole, and keep it so until their pages are dropped."""
         blocks = _blocks(start, end)
-        self._renew(ino, blocks)
+        if (loans := self._files.get(ino)) is not None and any(_overlap(it, blocks) for it in loans.ending):
+            loans.is_renewed = True
         extents = read_extents(items, ino, self._client.total_data_blocks, blocks.start, blocks.stop - 1)
         return sum(min(it.end, blocks.stop) - max(it.start, blocks.start) for it in extents) == len(blocks)
 
-    def keep(self, ino: int, start: int, end: int) -> None:
-        """Make the loans for these bytes permanent, before fallocate(2)."""
-        if (loans := self._files.get(ino)) is not None:
-            self._renew(ino, _blocks(start, end))
-            loans.queue = deque(blocks for blocks in loans.queue if not _overlap(blocks, _blocks(start, end)))
-            loans.total = sum(map(len, loans.queue))
+    @contextmanager
+    def keeping(self, ino: int, start: int, end: int) -> Iterator[None]:
+        """Make the loans for these bytes permanent, also those that begin during the block: it is fallocate(2)."""
+        self._kept.append(kept := (ino, _blocks(start, end)))
+        try:
+            if ino in self._files:
+                for blocks in self._files[ino].take_all():
+                    self._add(ino, blocks)
+            yield
+        finally:
+            self._kept.remove(kept)
 
     def closing(self, ino: int) -> None:
         """End the loans of a file in the background, unless another handle still allows mappings."""
 
-        async def end_all(loans: _Loans) -> None:
+        async def end_all() -> None:
             with suppress(ScoutfsError):
-                await self._end_oldest(ino, loans, None)
-            if not found.writers and self._files.get(ino) is loans:
-                del self._files[ino]
+                await self._end_oldest(ino, lambda loans: not found.writers)
+            if not found.writers:
+                self._files.pop(ino, None)
             self._cache.forget(ino, 1)
 
         if ino in self._files:
             found = self._cache.remember(ino)
-            self._cache.pages.defer(partial(end_all, self._files[ino]))
+            self._cache.pages.defer(end_all)
 
-    def _renew(self, ino: int, blocks: range) -> None:
-        if (loans := self._files.get(ino)) is not None and _overlap(loans.ending, blocks):
-            loans.ending = range(0)
+    async def end(self, ino: int) -> None:
+        """End the loans of a file, except those whose pages a stalled request keeps locked."""
+        await self._end_oldest(ino, lambda loans: True)
 
-    async def _end_oldest(self, ino: int, loans: _Loans, limit: int | None) -> None:
-        """End loans down to `limit` blocks, or all of them for as long as the file cannot be mapped."""
+    async def reclaim(self, charged_like: int | None = None) -> None:
+        """Call `end` for all files.
 
-        def free(batch: WriteBatch, ino: int) -> range | None:
-            return free_unwritten(batch, ino, blocks) if loans.ending else None
+        charged_like: only of files that may share a quota with this inode
+        """
+        inode = self._cache.sizes.inode
+        for ino in [ino for ino, loans in self._files.items() if loans.queue or loans.ending]:
+            with suppress(ScoutfsError, OSError):
+                if charged_like is None or _share_an_owner(await inode(ino), await inode(charged_like)):
+                    await self.end(ino)
 
-        found = self._cache.known(ino)
+    async def leave(self) -> None:
+        """End all loans, after the last request of the kernel."""
+        for ino in list(self._files):
+            await self._free_all(self._upkeep, ino)
+
+    def _add(self, ino: int, blocks: range) -> None:
+        loans = self._files.setdefault(ino, _Loans())
+        kept = [(it.start, it.stop) for one, it in self._kept if one == ino]
+        for start, length in outside(blocks.start, blocks.stop, kept):
+            loans.add(range(start, start + length))
+
+    async def _end_oldest(self, ino: int, is_due: Callable[[_Loans], bool]) -> None:
+        """End loans of a file for as long as `is_due`; each one is tried once."""
+        if (loans := self._files.get(ino)) is None or not is_due(loans):
+            return
         async with loans.lock:
-            for _ in range(len(loans.queue)):
-                if loans.total <= (limit or 0) or (limit is None and found.writers):
-                    return
-                blocks = loans.ending = loans.queue.popleft()
-                loans.total -= len(blocks)
+            left = len(loans.queue)
+            while left > 0 and loans.queue and is_due(loans):
+                left -= loans.begin_ending()
                 try:
-                    # without writers the pages can stay: the next one drops them
-                    span = blocks.start * BLOCK_SIZE, blocks.stop * BLOCK_SIZE
-                    if not found.writers or await self._cache.pages.write_back(ino, *span):
-                        while blocks and (rest := await self._upkeep(free, ino)) is not None:
-                            blocks = rest
+                    await self._end(ino, loans)
                 finally:
-                    loans.add(blocks)
-                await trio.lowlevel.checkpoint()
+                    loans.stop_ending()
+
+    async def _end(self, ino: int, loans: _Loans) -> None:
+        """Empty `loans.ending`, unless its pages cannot be dropped or come back."""
+
+        def free(batch: WriteBatch, ino: int) -> int:
+            return 0 if loans.is_renewed else free_unwritten(batch, ino, loans.ending)
+
+        client, pages, ending = self._client, self._cache.pages, loans.ending
+        # without writers the pages can stay: the next one drops them
+        if pages.is_mappable(ino):
+            request = inode_request(ino // LOCK_GROUP, LockMode.READ)
+            if not await client.ask(request, unwritten_parts, ino, client.total_data_blocks, ending):
+                loans.ending = ()
+                return
+            if not await pages.write_back(ino, *[(it.start * BLOCK_SIZE, it.stop * BLOCK_SIZE) for it in ending]):
+                return
+        await self._free(partial(self._upkeep, free, ino))
+        if not loans.is_renewed:
+            loans.ending = ()
+
+    async def _end_under(self, lock: RevokedLock, first: int) -> None:
+        """End the loans under a revoked lock whose pages are dropped; `first` is its first inode number."""
+        run: Callable[..., Awaitable[Any]] = lock.run
+        for ino in [ino for ino in self._files if first <= ino < first + LOCK_GROUP]:
+            await self._free_all(partial(run, self._client.upkeep.run), ino)
+
+    async def _free_all(self, run: Callable[..., Awaitable[Any]], ino: int) -> None:
+        """End the loans of a file without pages.  After an error the file keeps the blocks."""
+        taken = list(self._files.get(ino, _Loans()).take_all())
+        with suppress(ScoutfsError):
+            for at in range(0, len(taken), ENDED_AT_ONCE):
+                await self._free(partial(run, free_unwritten, ino, taken[at : at + ENDED_AT_ONCE]))
+
+    async def _free(self, step: Callable[[], Awaitable[int]]) -> None:
+        """Repeat an operation that returns the result of `free_unwritten`, until nothing is left."""
+        count = FREED_MAX
+        while count == FREED_MAX:
+            count = await step()
+            self.returns += count
+            await trio.lowlevel.checkpoint()
+
+
+def _share_an_owner(one: InodeItem, other: InodeItem) -> bool:
+    return one.uid == other.uid or one.gid == other.gid or one.proj == other.proj != 0
 
 
 def _blocks(start: int, end: int) -> range:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from stat import S_IFDIR, S_IFREG, S_ISDIR
 from typing import TypeVar
@@ -29,7 +29,7 @@ from scoutfs.files.namespace.linking import link, rmdir, unlink
 from scoutfs.files.namespace.rename import Names, RenameFlag, Whiteout
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.log import Log
-from scoutfs.mount.fuse.handlers import Report
+from scoutfs.mount.fuse.handlers import OpenedFile, Report
 from scoutfs.mount.fuse.protocol import Entry, OpenReply, Request, attributes_of
 from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.host.credentials import (
@@ -43,6 +43,7 @@ from scoutfs.mount.host.credentials import (
     writer,
 )
 from scoutfs.mount.host.threads import in_own_thread, is_write, may_write, system_call, truncated_size
+from scoutfs.mount.kernel_cache.bulk_write_back import WriteBackHandle
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.kernel_cache.kernel_size import Need
 from scoutfs.mount.readwrite.lookup import FileLookup, entry_ino, read_lock
@@ -325,8 +326,16 @@ class ReadWriteFiles(FileLookup):
         file, info = self._opened(inode, flags, request)
         return file, info, entry
 
-    async def open(self, ino: int, flags: int, request: Request) -> tuple[ReadWriteOpenFile, OpenReply]:
+    async def open(self, ino: int, flags: int, request: Request) -> tuple[OpenedFile, OpenReply]:
         """Open a regular file."""
+        pages = self._cache.pages
+        if request.pid in pages.bulk.threads:
+            handle = WriteBackHandle(self._latest(request).ino, pages.bulk.opened(request.pid))
+            # a flush would use up an error of the write-back, which a program is owed
+            return handle, OpenReply(False, True, True)
+        if ino in pages.discarding:
+            for dropped in list(pages.discarding[ino]):
+                await dropped.wait()
         inode = await self.inode(ino)
         if inode.offline_blocks and flags & os.O_APPEND and flags & os.O_ACCMODE and not flags & os.O_NONBLOCK:
             # The append would wait with the inode lock.  Here the kernel holds no lock.
@@ -349,7 +358,7 @@ class ReadWriteFiles(FileLookup):
         file, info = self._opened(inode, flags, request)
         try:
             if drops:
-                await self._cache.pages.drop(ino)
+                await pages.drop(ino)
         except BaseException:
             file.close()
             raise
@@ -362,6 +371,10 @@ class ReadWriteFiles(FileLookup):
         return await self.inode(ino)
 
     async def fallocate(self, ino: int, mode: int, offset: int, length: int, request: Request) -> None:
+        with nullcontext() if mode & _PUNCH_HOLE else self.runner.backed.keeping(ino, offset, offset + length):
+            await self._fallocate(ino, mode, offset, length, request)
+
+    async def _fallocate(self, ino: int, mode: int, offset: int, length: int, request: Request) -> None:
         keep_size, kind, end = mode & _KEEP_SIZE != 0, mode & ~_KEEP_SIZE, offset + length
         if kind not in (0, _ZERO_RANGE) and mode != _PUNCH_HOLE | _KEEP_SIZE:
             raise Unsupported(f"flags {mode:#x} of fallocate")

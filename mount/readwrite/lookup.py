@@ -132,6 +132,10 @@ class FileLookup:
 
     async def lookup_probed(self, request: Request) -> Entry | None:
         """Return the file whose size the caller probes (`kernel_cache.file_size`); None for all other callers."""
+        if request.pid in self._cache.pages.bulk.threads:
+            entry = self._written_back(request)
+            self._cache.remember(entry.st_ino)
+            return entry
         if (probed := await self._cache.sizes.probed(request.pid)) is None:
             return None
         entry = attributes_of(probed[0], 0)
@@ -157,6 +161,8 @@ class FileLookup:
     async def _current_attributes(self, ino: int, request: Request) -> Entry:
         if ino == ROOT_INO:
             return await self._root_attributes(request)
+        if request.pid in self._cache.pages.bulk.threads:
+            return self._written_back(request)
         is_unverified = self._cache.directory_names.unverified.pop(request.pid, None) == ino
         inode = await self.inode(ino)
         if is_unverified:
@@ -191,6 +197,8 @@ class FileLookup:
         elif self._cache.sizes.is_probe(request.pid):
             # its chown(2) would remove the capabilities of the file
             value = None
+            if name == ACCESS_NAME:
+                self._cache.uncached(ino)
         else:
             if name == b"security.capability":
                 await self._staging.before_change(ino, request.pid)
@@ -208,7 +216,7 @@ class FileLookup:
         end = size if found is None else found
         if offset >= end or not self._cache.pages.may_be_dirty(ino, offset, end):
             return found
-        if not await self._cache.pages.write_back(ino, offset, end):
+        if not await self._cache.pages.write_back(ino, (offset, end)):
             return offset
         return (await self._find(find_data, ino, offset))[0]
 
@@ -217,7 +225,7 @@ class FileLookup:
         hole, size = await self._find(find_hole, ino, offset)
         while hole is not None and hole < size and pages.may_be_dirty(ino, hole, size):
             end = max((await self._find(find_data, ino, hole))[0] or size, hole + 1)
-            if not await pages.write_back(ino, hole, end):
+            if not await pages.write_back(ino, (hole, end)):
                 return size
             hole, size = await self._find(find_hole, ino, hole)
             if hole is None:  # another mount has truncated the file
@@ -275,6 +283,25 @@ class FileLookup:
         entry.attr_timeout, entry.entry_timeout = timeout, name_timeout
         self._cache.introduced(dir_ino, ino, timeout > 0 and name_timeout > 0, inode.is_directory)
         return entry
+
+    def _written_back(self, request: Request) -> Entry:
+        """Return the attributes that `_latest` has, and make the kernel ignore them."""
+        inode = self._latest(request)
+        self._cache.uncached(inode.ino)
+        self._cache.directories.outdate(inode.ino)
+        entry = attributes_of(inode, 0)
+        entry.st_size = self._cache.known(inode.ino).size_shown(inode)
+        return entry
+
+    def _latest(self, request: Request) -> InodeItem:
+        """Return the file that the caller writes back (`kernel_cache.bulk_write_back`) as it was last opened.
+
+        Takes no lock.  Raises OSError (ENOENT) if the write-back is no longer needed.
+        """
+        ino = self._cache.pages.bulk.wanted_by(request.pid)
+        if ino is None or not self._cache.pages.is_mappable(ino) or (inode := self._cache.known(ino).latest) is None:
+            raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
+        return inode
 
     def _attributes(self, inode: InodeItem) -> Entry:
         """Return the attributes of an inode that the kernel knows."""

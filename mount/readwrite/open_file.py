@@ -7,7 +7,6 @@ import errno
 import mmap
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from os import O_ACCMODE, O_APPEND, O_RDONLY, O_RDWR, O_WRONLY
 
@@ -15,7 +14,6 @@ from scoutfs.client.volume.held_locks import HeldLock
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extent_map import KnownExtents, Piece, read_map
 from scoutfs.files.data.extents import check_online
-from scoutfs.files.errors import NoDataSpace
 from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items, fs_key
@@ -106,7 +104,7 @@ class ReadWriteOpenFile:
         try:
             return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)
         except (OSError, ScoutfsError) as error:
-            if not pages or error.errno != errno.ENOSPC:
+            if not pages or error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
         self._is_full = True
         return await attempt()
@@ -122,21 +120,26 @@ class ReadWriteOpenFile:
     async def _read_pages(self, offset: int, size: int, pid: int) -> Buffer:
         runner, ino, (start, end), needs_blocks = self._runner, self.ino, whole_blocks(offset, size), True
         while True:
-            with suppress(Unprepared):
+            try:
                 read = partial(self._read, offset, size, needs_blocks)
-                return await self._cache.sizes.read_pages(ino, start, end, pid, read)
+                data = await self._cache.sizes.read_pages(ino, start, end, pid, read)
+            except Unprepared as unprepared:
+                is_offline = unprepared.is_offline
+            else:
+                if not needs_blocks:
+                    self._cache.pages.invalidate_after_reply(ino, start, end)
+                return data
             with self._cache.pages.staging(ino, start, end):
-                if self._has_archive is None:
+                if is_offline:
                     self._has_archive = await runner.staging.has_archiver()
                     continue
-                try:
+                if self._is_full and not await runner.backed.may_store(pid, ino):
+                    # Nothing could be freed, so a page fault fails.  Holes stay readable, but do not stay cached.
+                    needs_blocks = runner.backed.lend_at_once(ino, start, end)
+                    self._is_full = not needs_blocks
+                else:
                     await runner.backed.lend(ino, start, end)
                     self._is_full = False
-                except NoDataSpace:
-                    # if the archiver can free nothing, a page fault fails, but holes stay readable
-                    if not self._is_full or await runner.backed.is_mapped_by(pid, ino):
-                        raise
-                    needs_blocks = False
 
     async def _read(
         self, offset: int, size: int, needs_blocks: bool, held: HeldLock, accepts: Callable[[int], bool] | None
@@ -196,13 +199,14 @@ class ReadWriteOpenFile:
             extents = read_map(items, self.ino, client.total_data_blocks, first, last, self._extents.ahead(first))
             self._extents.add(extents)
         pieces = extents.pieces(first, last)
-        if pages and self._has_archive is not False and self._cache.known(self.ino).writers:
+        if pages and self._cache.known(self.ino).writers:
+            if self._inode.offline_blocks and self._has_archive is not False:
+                if self._has_archive is None:
+                    raise Unprepared(is_offline=True)
+                check_online(items, self._inode, client.total_data_blocks)
             has_zeros = needs_blocks and 0 in [it.blkno for it in pieces] and not self._inode.retention
-            if self._has_archive is None and (has_zeros or self._inode.offline_blocks):
-                raise Unprepared
-            check_online(items, self._inode, client.total_data_blocks)
             if has_zeros and not self._runner.backed.claim(items, self.ino, offset, stop):
-                raise Unprepared
+                raise Unprepared(is_offline=False)
         # a lock that is being revoked has no generation
         version = known, client.generation(self.ino) or object()
         return pieces, stop - offset, FileView(version, extents, self._inode.size)

@@ -62,7 +62,7 @@ class OperationRunner:
         """See `loss_reports.report_loss`; every kind of sync has to call it."""
         self.client, self.cache, self.preallocation = client, cache, preallocation
         self.backed = BackedPages(client, cache, self.upkeep, device)
-        self.staging, self.buffers = StagingWaits(client, cache, log), ReplyBuffers()
+        self.staging, self.buffers = StagingWaits(client, cache, self.backed, log), ReplyBuffers()
         self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read)
 
     async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
@@ -131,7 +131,6 @@ class OperationRunner:
     async def preallocate(self, ino: int, offset: int, length: int, caller: Caller, *, keep_size: bool) -> None:
         """Allocate blocks for a range of bytes, as fallocate(2) does."""
         begin, end, found = offset, offset + length, self.cache.known(ino)
-        self.backed.keep(ino, offset, end)
         try:
             while offset < end:
                 if offset > begin:

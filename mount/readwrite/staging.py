@@ -27,7 +27,7 @@ import trio
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extents import check_online, read_extents
-from scoutfs.files.errors import NoDataSpace, OfflineError
+from scoutfs.files.errors import NoDataSpace, OfflineError, QuotaExceeded
 from scoutfs.files.inode import SIZE_MAX, read_inode
 from scoutfs.files.inode_item import read_inode_item
 from scoutfs.files.items import Items
@@ -50,6 +50,7 @@ from scoutfs.mount.host.threads import (
     truncated_size,
 )
 from scoutfs.mount.kernel_cache.inodes import NAMES_TIMEOUT, KernelInodeCache
+from scoutfs.mount.readwrite.backed_pages import BackedPages
 from scoutfs.mount.readwrite.obstacles import FrozenDirectories, HostThreads, obstacles
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waiter, Waits
 
@@ -93,8 +94,8 @@ class _Watch:
 class StagingWaits:
     """Requests of a mount that wait for offline data.  To be used in one event loop."""
 
-    def __init__(self, client: VolumeClient, cache: KernelInodeCache, log: Log) -> None:
-        self._client, self._cache, self._log = client, cache, log
+    def __init__(self, client: VolumeClient, cache: KernelInodeCache, backed: BackedPages, log: Log) -> None:
+        self._client, self._cache, self._backed, self._log = client, cache, backed, log
         self.waiters = DataWaiters()
         self.watched: dict[int, _Watch] = {}
         self._calls, self._frozen = Calls(), FrozenDirectories()
@@ -104,7 +105,7 @@ class StagingWaits:
     async def once_staged(
         self, op: Waits, locks: KernelLocks, attempt: Callable[[], Awaitable[Result]], ino: int = 0
     ) -> Result:
-        """Call `attempt` until it needs neither offline data nor space that an archiver can free; return its result.
+        """Call `attempt` until it needs neither offline data nor space that can be freed; return its result.
 
         ino: file for which it allocates blocks
 
@@ -113,10 +114,17 @@ class StagingWaits:
         pages, waiter, pause = self._cache.pages, None, FIRST_PAUSE
         try:
             while True:
+                returns = self._backed.returns
                 try:
                     return await attempt()
                 except OfflineError as error:
                     waiter = self.waiters.add(error, op, locks, waiter)
+                except QuotaExceeded:
+                    with nullcontext() if locks.pages is None else pages.staging(ino, *locks.pages):
+                        await self._backed.reclaim(ino)
+                    if self._backed.returns == returns:
+                        raise
+                    continue
                 except NoDataSpace:
                     if op is Waits.WRITE and not locks.inode:  # write-back must not wait: see `backed_pages`
                         raise
@@ -124,8 +132,10 @@ class StagingWaits:
                 # staging through another mount needs the lock, whose revocation must not block on these pages
                 with nullcontext() if locks.pages is None else pages.staging(waiter.ino, *locks.pages):
                     if waiter.op is Waits.SPACE:
-                        await self._wait_for_space(pause)
-                        pause = min(2 * pause, LONGEST_PAUSE)
+                        await self._backed.reclaim()
+                        if self._backed.returns == returns:
+                            await self._wait_for_space(pause)
+                            pause = min(2 * pause, LONGEST_PAUSE)
                         continue
                     if locks.inode or locks.pages:
                         await self._watch(waiter.ino)

@@ -10,7 +10,7 @@ import trio
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.writing import write
-from scoutfs.files.errors import NotPermitted, OfflineError, TruncatePending
+from scoutfs.files.errors import NotPermitted, OfflineError, QuotaExceeded, TruncatePending
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.protocol import Request
@@ -53,8 +53,9 @@ class Write:
         request, length, done = self.request, len(self.data), 0
         if not length:
             return 0
-        if not self.pages:
-            self.size.write_arrived(request.pid)
+        if self.pages:
+            return await self._write_back()
+        self.size.write_arrived(request.pid)
         try:
             if self.direct and request.flags & os.O_DSYNC:
                 # A cached write is followed by FSYNC.  This one fails before it has changed the size of the file.
@@ -63,9 +64,8 @@ class Write:
                 done = length
             else:
                 done = await self._with_waits()
-                if not self.pages:
-                    await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
-            if not (self.direct or self.pages) and (
+                await self.cache.sizes.wait_for_readers(self.found, self.offset + done)
+            if not self.direct and (
                 suspects := self.cached.take_suspects(self.offset, self.offset + done, request.pid)
             ):
                 await self.cache.pages.drop_suspects(self.ino, suspects, self.offset, self.offset + done)
@@ -79,10 +79,22 @@ class Write:
                 await self.runner.client.sync_data(self.ino)
             return done
         finally:
-            if not self.pages:
-                self.size.write_answered(self._has_hidden, not done and request.flags & os.O_DIRECT != 0)
+            self.size.write_answered(self._has_hidden, not done and request.flags & os.O_DIRECT != 0)
             if self._answered is not None:
                 self._answered.set()
+
+    async def _write_back(self) -> int:
+        """Write dirty pages.  If that fails, they are invalidated: the kernel would go on serving them."""
+        pages, (start, end) = self.cache.pages, whole_blocks(self.offset, len(self.data))
+        pages.bulk.write_arrived(self.ino)
+        try:
+            if self._at_once():
+                return len(self.data)
+            with pages.bulk.writing(self.ino, start, end):
+                return await self._with_waits()
+        except Exception:
+            await pages.discard(self.ino, start, end)
+            raise
 
     async def _with_waits(self) -> int:
         """Write the bytes; no wait or revocation makes it a short write, which programs take for ENOSPC."""
@@ -112,7 +124,7 @@ class Write:
             return False
         try:
             old_size, found = client.try_run(_write_all, self)
-        except (trio.WouldBlock, NotPermitted, OfflineError, TruncatePending):
+        except (trio.WouldBlock, NotPermitted, OfflineError, QuotaExceeded, TruncatePending):
             return False
         self._written(old_size, self.offset, found, length)
         if not self.direct:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
@@ -63,6 +63,10 @@ class Attached:
     def probe_size(self, name: bytes, locks_inode: bool, end: Callable[[], object]) -> Probed | None:
         """Return the size that the kernel uses for the file `name` in `.scoutfs`, see `syscalls.probe_size`."""
         return syscalls.probe_size(self._shown_at(), control.NAME + b"/" + name, locks_inode, end)
+
+    def start_write_back(self, name: bytes, ranges: Iterable[tuple[int, int]], end: Callable[[], object]) -> None:
+        """Start the write-back of the file `name` in `.scoutfs`, see `syscalls.start_write_back`."""
+        syscalls.start_write_back(self._shown_at(), control.NAME + b"/" + name, ranges, end)
 
     def _shown_at(self) -> str:
         """Return a directory that shows the root of this mount: the mount point may have been moved or covered."""

@@ -224,7 +224,12 @@ class _MountProcess:
                 old = signal.signal(number, lambda number, frame: self._legacy.signals.append(number))
                 stack.callback(signal.signal, number, old)
             notifications = Notifications(
-                attached.fuse, attached.drop_unused, attached.probe_size, attached.revalidate, attached.walk
+                attached.fuse,
+                attached.drop_unused,
+                attached.probe_size,
+                attached.revalidate,
+                attached.walk,
+                attached.start_write_back,
             )
             while isinstance(outcome := self._run_loop(attached, notifications), Life):
                 self._begin(outcome)

@@ -33,6 +33,8 @@ from scoutfs.mount.readwrite.project_space import ProjectSpace
 from scoutfs.mount.readwrite.runner import OperationRunner
 from scoutfs.storage.volume import Volume
 
+LOANS_TIMEOUT = 5.0
+"""Seconds for which an unmount tries to free the blocks on loan; without a server that may block."""
 COMMIT_INTERVAL = 2.0
 """Seconds between commits if sync(2) does not reach the mount, so that little is lost."""
 
@@ -186,6 +188,9 @@ class WritableVolume:
 
         report_delay: receives the reason of a delay, and the remedy if commits fail
         """
+        if self._files is not None:
+            with trio.move_on_after(LOANS_TIMEOUT):
+                await self._files.runner.backed.leave()
         self.cache.forget_all()
         with trio.move_on_after(growth.INTERVAL):  # `leave` waits for a missing server, and says so
             await self.cache.growth.flush()

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from scoutfs.files.batch import ItemChange, WriteBatch, run_operation
 from scoutfs.files.caller import ROOT, Caller
 from scoutfs.files.data.extents import DataExtent, read_extents
-from scoutfs.files.errors import NoSpace
+from scoutfs.files.errors import NoDataSpace
 from scoutfs.files.inode import Inode, encode_inode, read_inode
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import fs_key, fs_range, key_of
@@ -171,7 +171,7 @@ class Space:
         """Return blocks from the start of the last free run."""
         assert count > 0
         if not self.available:
-            raise CommitNeeded if self.freed else NoSpace("the data device is full")
+            raise CommitNeeded if self.freed else NoDataSpace("the data device is full")
         start, length = self.available.pop()
         got = min(count, length, self.run_max)
         if got < length:

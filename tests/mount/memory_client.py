@@ -13,7 +13,7 @@ import trio
 from scoutfs.client.volume.ino_pools import InoPools
 from scoutfs.files.batch import run_operation
 from scoutfs.files.data.extent_map import Piece, spans_of
-from scoutfs.files.errors import NoSpace
+from scoutfs.files.errors import NoDataSpace
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.namespace.deletion import delete_some
 from scoutfs.files.namespace.links import parent
@@ -45,6 +45,8 @@ class MemoryClient:
         self.quotas = self.world
         self.ino_pools = InoPools(None, time.monotonic)
         self.dirty_data = Data(self.world)
+        self.volume = SimpleNamespace(super=SimpleNamespace(total_data_blocks=self.total_data_blocks))
+        self.upkeep = SimpleNamespace(run=lambda batch, operation, *arguments: operation(batch, *arguments))
         self.waiting_for = ""
         self.commits = 0
         self.kept: set[int] = set()
@@ -151,7 +153,7 @@ class MemoryClient:
                 wanted = needed.locks
             except CommitNeeded:
                 if committed:
-                    raise NoSpace("the data device is full") from None
+                    raise NoDataSpace("the data device is full") from None
                 committed = True
                 self.world.commit()
 
@@ -163,7 +165,7 @@ class MemoryClient:
                 return self._attempt(wanted, operation, arguments, keywords)
             except LocksNeeded as needed:
                 wanted = needed.locks
-            except CommitNeeded:
+            except (CommitNeeded, NoDataSpace):
                 break
         raise trio.WouldBlock
 
@@ -315,13 +317,6 @@ class Losing:
         self.start, self.end = lock.start.sort_bytes, lock.end.sort_bytes
         self.old_mode, self.new_mode, self._client = old_mode, new_mode, client
         self.admitted = 0
-
-    @asynccontextmanager
-    async def held(self, mode: LockMode):
-        """Hold the revoked lock."""
-        assert serves(self.old_mode, mode)
-        self.admitted += 1
-        yield Held(self._client)
 
     async def run(self, operation, *arguments, **keywords):
         """Run an operation under the revoked lock."""

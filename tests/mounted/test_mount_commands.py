@@ -141,6 +141,17 @@ def users_cluster() -> Iterator[Cluster]:
         shutil.rmtree(directory, ignore_errors=True)
 
 
+SEEK_IN_DIRTY_MAPPING = """
+import json, mmap, os, sys
+os.chdir(sys.argv[1])
+os.ftruncate(fd := os.open("mapped", os.O_RDWR | os.O_CREAT), 2048 * 4096)
+mapping = mmap.mmap(fd, 0)
+mapping[:] = b"x" * len(mapping)
+assert os.lseek(fd, 0, os.SEEK_HOLE) == len(mapping)
+print(sum(json.load(open(".scoutfs/metrics"))["requests"]["kinds"]["write"]["counts"]))
+"""
+
+
 @pytest.mark.slow
 def test_a_user_mounts_an_image_and_writes_to_it(users_cluster: Cluster):
     volume = users_cluster.volume(1, loop=False)
@@ -148,6 +159,8 @@ def test_a_user_mounts_an_image_and_writes_to_it(users_cluster: Cluster):
     users_cluster.run("mkfs.scoutfs", "-f", "-Q", slot, "--root-owner", f"{NOBODY}:{NOBODY}", volume.device)
     mount = users_cluster.mount(volume, 0, "wait=20")
     users_cluster.run("mkdir", str(mount.directory / "new"))
+    writes = users_cluster.run(str(BIN / "python"), "-ISc", SEEK_IN_DIRTY_MAPPING, str(mount.directory)).stdout
+    assert int(writes) < 512, "dirty pages are written back in bulk"
     [entry] = [entry for entry in users_cluster.mount_table() if entry.target == str(mount.directory)]
     assert (entry.source, entry.type) == (volume.device, "fuse.scoutfs")
     # only the mounting user has access, not even root: so ask as that user

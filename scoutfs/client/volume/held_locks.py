@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import errno
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from scoutfs.client.volume.dirty_data import DirtyData, InflightReads
 from scoutfs.client.volume.item_cache import ItemCache
 from scoutfs.client.volume.lock_client import Downgrade, Holder
-from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import ItemChange, WriteBatch
 from scoutfs.files.data.extent_map import Piece
 from scoutfs.files.store import LockRequest
-from scoutfs.format.payloads import LockMode
 from scoutfs.locks.messages import serves
 
 P = ParamSpec("P")
@@ -163,13 +159,6 @@ class RevokedLock:
     def serves(self, request: LockRequest) -> bool:
         """Return True if the request is for this lock and the old mode includes the requested one."""
         return request.start == self.start and serves(self.old_mode, request.mode)
-
-    @asynccontextmanager
-    async def held(self, mode: LockMode) -> AsyncIterator[HeldLock]:
-        """Hold the lock in the old mode, for requests that must end before the lock can be released."""
-        if not serves(self.old_mode, mode):
-            raise ScoutfsError(f"a lock held in mode {self.old_mode.name} cannot serve {mode.name}", errno.EINVAL)
-        yield HeldLock(self._client, self.start)
 
     async def run(self, operation: Callable[Concatenate[WriteBatch, P], Result], *a: P.args, **k: P.kwargs) -> Result:
         """Run an operation under the old mode, as `VolumeClient.run` does; it commits before the release."""

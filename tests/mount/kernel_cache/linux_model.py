@@ -402,6 +402,9 @@ class Linux:
         await ended.wait()
         return results[0]
 
+    async def start_write_back(self, threads: object, tag: object, ranges: object) -> None:
+        """Do nothing, as if the file could not be opened."""
+
     async def read_queue(self, ino: int) -> None:
         pass
 

@@ -101,28 +101,21 @@ def test_exactly_the_pages_without_pending_requests_are_invalidated(
     assert known.take(Locked.READ) == []
 
 
-@pytest.mark.parametrize("writes", [False, True])
-async def test_a_request_that_keeps_a_page_locked_is_admitted(writes):
-    world = World()
+async def test_a_write_that_keeps_a_page_locked_is_admitted(world):
     world.cache.remember(INO)
-    world.cache.opened(INO, MAPS * writes)
+    world.cache.opened(INO, MAPS)
     world.cache.known(INO).pages().add(0, 8192)
     world.kernel.locked.add(INO)
     done = []
 
+    async def write(through):
+        if through is world.client:
+            await trio.sleep_forever()
+        return "written"
+
     async def request() -> None:
         await trio.sleep(0.02)
-        if writes:
-
-            async def write(through):
-                if through is world.client:
-                    await trio.sleep_forever()
-                return "written"
-
-            done.append(await world.cache.pages.write(INO, 0, 4096, write))
-        else:
-            async with world.cache.pages.locked(INO, 0, 4096) as held:
-                done.append(held)
+        done.append(await world.cache.pages.write(INO, 0, 4096, write))
         world.kernel.locked.clear()
 
     with trio.fail_after(20):
@@ -184,27 +177,32 @@ async def test_a_request_that_needs_a_higher_mode_does_not_block_the_revocation(
     assert got == [LockMode.WRITE]
 
 
-async def test_a_read_of_offline_data_does_not_block_staging_by_another_mount(world):
-    """The request arrives while pages are invalidated, is admitted, and finds its data offline."""
+@pytest.mark.parametrize("is_offline", [False, True])
+async def test_a_read_that_arrives_during_an_invalidation_is_left_out(world, is_offline):
+    """If it were admitted, a program could dirty new pages for ever."""
     world.cache.remember(INO)
+    world.cache.opened(INO, MAPS)
     world.cache.known(INO).pages().add(0, 16384)
     world.kernel.locked.add(INO)
     world.kernel.locked_from = 12288
-    staged = trio.Event()
+    released = trio.Event()
 
     async def request() -> None:
-        await trio.sleep(0.02)
-        async with world.cache.pages.locked(INO, 12288, 16384):
-            pass
-        with world.cache.pages.staging(INO, 12288, 16384):
-            await staged.wait()
+        await until(world.kernel.waits.is_set)
+        if is_offline:
+            with world.cache.pages.staging(INO, 12288, 16384):
+                await released.wait()
+        else:
+            async with world.cache.pages.locked(INO, 12288, 16384):
+                assert released.is_set()
         world.kernel.locked.clear()
 
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(request)
             assert ("pages", INO, 0, 12288) in await world.lose(INO)
-            staged.set()
+            released.set()
+            world.client.grant(INO)
 
 
 async def test_a_request_with_a_locked_page_gets_the_next_grant(world, autojump_clock):

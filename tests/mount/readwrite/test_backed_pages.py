@@ -1,0 +1,131 @@
+"""Blocks on loan for the holes in the page cache, and pages whose write-back fails, on a volume in memory."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import AsyncIterator
+
+import pytest
+import trio
+import trio.testing
+
+from scoutfs.files.caller import ROOT
+from scoutfs.files.data.truncate import set_size
+from scoutfs.files.data.writing import preallocate
+from scoutfs.files.quota_rules import parse_rule
+from scoutfs.format.payloads import LockMode
+from scoutfs.mount.readwrite import backed_pages
+from tests.deadlines import until
+from tests.files.world import BLOCK, Space
+from tests.mount.kernel_world import Kernel
+from tests.mount.mounted_in_memory import CALLER, Mounted
+from tests.mount.requests import refused
+
+KEEP_SIZE, ZERO_RANGE = 0x01, 0x10
+
+
+class File:
+    """Sparse file of 100 blocks that is open for reading and writing, on a volume with 20 free blocks."""
+
+    def __init__(self) -> None:
+        self.kernel = Kernel()
+        self.mounted = Mounted(self.kernel)
+        self.mounted.world.space = Space(64 + 20)
+        self.operations, self.ino, self.handle = self.mounted.operations, 0, 0
+
+    async def read(self, first: int, count: int = 1) -> None:
+        data = await self.operations.read_pages(self.handle, first * BLOCK, count * BLOCK, CALLER)
+        assert data == bytes(count * BLOCK)
+
+    async def close(self) -> None:
+        await self.operations.release(self.handle)
+        await trio.testing.wait_all_tasks_blocked()
+
+    def blocks(self) -> list[int]:
+        return [block for it in self.mounted.world.extents(self.ino) for block in range(it.start, it.end)]
+
+    def was_dropped(self, block: int) -> bool:
+        pages = [told[2:] for told in self.kernel.told if told[:2] == ("pages", self.ino)]
+        return any(start <= block * BLOCK < start + length for start, length in pages)
+
+
+@pytest.fixture
+async def file(nursery: trio.Nursery) -> AsyncIterator[File]:
+    made = File()
+    nursery.start_soon(made.mounted.cache.run)
+    made.ino, made.handle = await made.mounted.new()
+    made.mounted.other_mount(set_size, made.ino, 100 * BLOCK, ROOT)
+    yield made
+    made.mounted.world.check()
+    assert made.operations.errors.text() == ""
+
+
+@pytest.fixture
+def faulting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backed_pages, "may_store", lambda *arguments: True)
+
+
+async def test_only_the_blocks_that_were_stored_to_stay(file: File):
+    await file.read(10, 8)
+    assert file.blocks() == list(range(10, 18))
+    await file.operations.write_pages(file.handle, 12 * BLOCK, b"x" * BLOCK)
+    await file.close()
+    assert file.blocks() == [12]
+
+
+@pytest.mark.parametrize("mode", [0, KEEP_SIZE, ZERO_RANGE])
+async def test_a_fallocate_of_part_of_a_loan_keeps_that_part(file: File, mode: int):
+    await file.read(10, 8)
+    await file.operations.fallocate(file.ino, mode | KEEP_SIZE * bool(mode), 12 * BLOCK, 2 * BLOCK, CALLER)
+    await file.close()
+    assert file.blocks() == [12, 13]
+
+
+@pytest.mark.parametrize("mode", [LockMode.NULL, LockMode.READ])
+async def test_a_fallocate_of_another_node_is_not_undone(file: File, mode: LockMode):
+    await file.read(10, 8)
+    await file.mounted.client.lose(file.ino, mode)
+    assert file.blocks() == []
+    file.mounted.other_mount(preallocate, file.ino, 12 * BLOCK, 2 * BLOCK, ROOT)
+    file.mounted.client.grant(file.ino)
+    await file.close()
+    assert file.blocks() == [12, 13]
+
+
+async def test_the_oldest_loans_end_after_their_pages(file: File, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(backed_pages, "LOANS_MAX", 2)
+    monkeypatch.setattr(backed_pages, "ENDED_AT_ONCE", 1)
+    for block in 10, 20, 30, 40:
+        await file.read(block)
+    assert file.blocks() == [20, 30, 40]
+    assert (file.was_dropped(10), file.was_dropped(20)) == (True, False)
+
+
+async def test_loans_give_way_to_writes_and_to_other_loans(file: File, faulting: None):
+    await file.read(0, 20)
+    await file.read(50)
+    assert (file.blocks(), file.was_dropped(0)) == ([50], True)
+    await file.read(60, 19)
+    _, other = await file.mounted.new(b"other", os.O_WRONLY)
+    assert await file.operations.write(other, 0, bytes(20 * BLOCK)) == 20 * BLOCK
+    await refused(errno.ENOSPC, file.read(0))
+
+
+async def test_a_page_fault_fails_over_quota_but_lent_blocks_take_their_stores(file: File, faulting: None):
+    await file.read(10)
+    file.mounted.world.rule_list = [parse_rule("1 7,L,- 8,L,- 9,L,- D 100 -")]
+    await file.operations.setxattr(file.ino, b"scoutfs.totl.7.8.9", b"100", CALLER)
+    assert await file.operations.write_pages(file.handle, 10 * BLOCK, b"x" * BLOCK) == BLOCK
+    await refused(errno.EDQUOT, file.read(20))
+
+
+async def test_holes_of_a_full_volume_are_read_but_do_not_stay_cached(file: File):
+    await file.operations.write(file.handle, 0, bytes(20 * BLOCK))
+    await file.read(50)
+    await until(lambda: file.was_dropped(50))
+
+
+async def test_pages_are_invalidated_before_their_write_back_fails(file: File):
+    await refused(errno.ENOSPC, file.operations.write_pages(file.handle, 0, b"x" * 30 * BLOCK))
+    assert file.was_dropped(29)
