@@ -11,6 +11,7 @@ from tests.apps.git import Git
 from tests.apps.go import Go
 from tests.apps.hdf5 import HDF5
 from tests.apps.java import Java
+from tests.apps.mappings import Linker, Memmap
 from tests.apps.mariadb import MariaDB
 from tests.apps.postgresql import PostgreSQL
 from tests.apps.qemu import Qemu
@@ -34,6 +35,9 @@ APPLICATIONS: dict[str, Application] = {
     "sqlite": SQLite(Placement.ANYWHERE),
     "hdf5-writers": HDF5(Placement.ANYWHERE),
     "hdf5-bystander": HDF5(Placement.BYSTANDER),
+    "memmap": Memmap(),
+    "linker-lld": Linker("lld"),
+    "linker-mold": Linker("mold"),
     "samba": Samba(),
     "ping_pong": PingPong(),
     "qemu": Qemu(),
