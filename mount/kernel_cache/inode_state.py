@@ -26,6 +26,8 @@ class CachedInode:
     lookups: number of replies that named the inode and that the kernel has not forgotten (FUSE lookup count)
     listed_in: inode number of the directory of the last dentry that a reply has introduced
     unlinked: it had no links when it was read last
+    may_be_deleted: a file of an earlier life that has not been seen with a link since.  Other mounts were free to
+        delete it in between, and may be halfway through.
     kept: the kernel may have its attributes cached
     proved: the kernel has sent a request that names the inode, so notifications reach it
     set_ids: the last reply had a mode with S_ISUID or S_ISGID
@@ -37,7 +39,7 @@ class CachedInode:
 
     def __init__(self) -> None:
         self.lookups = self.listed_in = self.opens = self.writers = self.changers = self.cached_writers = self.moves = 0
-        self.unlinked = self.kept = self.proved = self.set_ids = False
+        self.unlinked = self.may_be_deleted = self.kept = self.proved = self.set_ids = False
         self.shared, self._first_size = 1, -1
         self._mode = self._uid = self._gid = self._nlink = 0  # like the size, until `size_state` takes over
         self._size: KernelSize | None = None
@@ -66,12 +68,20 @@ class CachedInode:
             self._size = KernelSize(max(self._first_size, 0), (self._mode, self._uid, self._gid, self._nlink))
         return self._size
 
+    def inherit(self, earlier: CachedInode) -> None:
+        """Take over an inode of the previous life.  It is not open, and the kernel has no pages or valid attributes."""
+        self.lookups, self.listed_in = earlier.lookups, earlier.listed_in
+        if earlier.is_file:
+            self.may_be_deleted = True
+            self._size = earlier.size_state().successor()
+
     def replied(self, inode: InodeItem, is_current: bool) -> bool:
         """Record the attributes that a reply contains; return False if the kernel must ignore them.
 
         is_current: nothing was awaited since the inode was read
         """
         self.unlinked = not inode.nlink
+        self.may_be_deleted = self.may_be_deleted and self.unlinked
         self.set_ids = inode.is_regular and inode.mode & _SET_IDS != 0
         present = inode.size
         if not inode.is_regular or (self._size is None and self._first_size in (-1, present)):

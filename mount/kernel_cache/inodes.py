@@ -17,6 +17,7 @@ import trio
 from scoutfs.client.volume.held_locks import RevokedLock
 from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.batch import ItemChange
+from scoutfs.files.inode import SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import fs_key, key_fields
 from scoutfs.format.keys import FsType, Zone
@@ -92,10 +93,14 @@ class _Repeated(NamedTuple):
 
 
 class CachedInodes(NamedTuple):
-    """Inodes that the kernel has: lookup counts of regular files, and those of the others with their last directory."""
+    """Inodes that the kernel has at the end of a life.
+
+    files: lookup counts of the regular files that have to be retired
+    others: state of those that the next life takes over
+    """
 
     files: Mapping[int, int]
-    others: Mapping[int, tuple[int, int]]
+    others: Mapping[int, CachedInode]
     directory_names: DirectoryNames
 
 
@@ -129,6 +134,7 @@ class KernelInodeCache:
         self.is_root_in_doubt: Callable[[], bool] = lambda: False
         """See `RootGuard.is_in_doubt`."""
         self.directory_names = DirectoryNames()
+        self._spared: set[int] = set()
         self.moved_directories = MovedDirectories(client, notifications)
         client.serve_kernel(self)
         self.remember(ROOT_INO)
@@ -572,18 +578,26 @@ class KernelInodeCache:
         with trio.move_on_after(CONTENDED):
             await self._unused.evict_all()
 
+    async def spare_closed_files(self) -> None:
+        """Drop the pages of the files that are not open, so that they need not be retired; the life has ended.
+
+        A bind mount of such a file keeps its inode for good.  If the call is cancelled, no file is spared.
+        """
+        closed = [ino for ino, found in self._inodes.items() if found.is_file and not found.opens]
+        await self._blocking_notifications.invalidate_pages([(ino, 0, SIZE_MAX) for ino in closed])
+        self._spared = set(closed)
+
     def left_behind(self) -> CachedInodes:
         """Return the inodes that the kernel has, for the next life of the mount."""
-        files = {ino: found.lookups for ino, found in self._inodes.items() if found.is_file}
-        others = {ino: (found.lookups, found.listed_in) for ino, found in self._inodes.items() if ino not in files}
+        files = {ino: found.lookups for ino, found in self._inodes.items() if found.is_file and ino not in self._spared}
+        others = {ino: found for ino, found in self._inodes.items() if ino not in files}
         return CachedInodes(files, others, self.directory_names)
 
     def inherit(self, inodes: CachedInodes) -> None:
-        """Take over the inodes of the previous life after `invalidate_all`; its files are retired."""
+        """Take over the inodes of the previous life after `invalidate_all`, except the retired ones."""
         self.directory_names = inodes.directory_names
-        for ino, (lookups, listed_in) in inodes.others.items():
-            found = self.known(ino)
-            found.lookups, found.listed_in = lookups, listed_in
+        for ino, earlier in inodes.others.items():
+            self.known(ino).inherit(earlier)
 
     async def run(self) -> None:
         """Send deferred notifications for as long as the mount lives."""

@@ -91,6 +91,12 @@ class KernelSize:
         self._locker: Probe | None = None
         self._is_inode_locked = self._is_changing = False
 
+    def successor(self) -> KernelSize:
+        """Return the state for the mount's next life, in which the file is not open: only the bounds remain."""
+        successor = KernelSize(min(self._low, self._cut()), self._access)
+        successor.attributes_answered(self._ceiling())
+        return successor
+
     # -- decisions -----------------------------------------------------------------------------------------------------
 
     def action(self, need: Need, end: int = 0, is_late: bool = False) -> Action:

@@ -248,7 +248,10 @@ class FileLookup:
 
     async def inode(self, ino: int) -> InodeItem:
         """Return an inode that the kernel knows.  Raises OSError (ESTALE) if it is gone."""
-        return existing(await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers))
+        inode = await self._client.ask(read_lock(ino), read_inode_item, ino, self._client.fmt_vers)
+        if inode is not None and not inode.nlink and self._cache.known(ino).may_be_deleted:
+            inode = None
+        return existing(inode)
 
     def kernel_has_size(self, ino: int) -> bool:
         """Return True if the kernel is known to have the present size of a file."""

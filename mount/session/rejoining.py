@@ -151,17 +151,21 @@ class Rejoining:
         with trio.move_on_after(PAGES_TIMEOUT):
             notifications = BlockingNotifications(Notifications(self._attached.fuse))
             await notifications.invalidate_pages([(ino, 0, SIZE_MAX) for ino in files])
+        if cache is not None:
+            await cache.invalidate_all()
+            with trio.move_on_after(PAGES_TIMEOUT):
+                await cache.spare_closed_files()
         retirement = Retirement(self._attached.probe_size, (lambda ino: None) if cache is None else cache.remember)
         self._operations.retiring, failures = retirement.entry, RepeatFilter(self._view.log)
         while True:
-            if cache is not None:
-                await cache.invalidate_all()
             inos = {*self._operations.open_files(), *(() if cache is None else cache.left_behind().files)}
             if await offload(retirement.retire, inos):
                 return
             self._waits(text := "for its open files to be closed, because its directory is covered or unmounted")
             failures.changed("files", logging.WARNING, f"cannot rejoin yet: waiting {text}")
             await trio.sleep(RETRY_INTERVAL)
+            if cache is not None:
+                await cache.invalidate_all()
 
     def _waits(self, text: str) -> None:
         self._view.rejoining = f"; it is waiting {text}"

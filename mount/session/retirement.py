@@ -1,4 +1,4 @@
-"""Retirement of the kernel's inodes of files after a fence (docs/design.md#rejoining).
+"""Retirement of the kernel's inodes of open files after a fence (docs/design.md#rejoining).
 
 If a lookup returns another generation for a node id, Linux marks the inode as bad and takes it out of its hash table.
 Descriptors and mappings keep that inode, and fail.  Later lookups and file handles get a new one with the same node id.

@@ -135,6 +135,54 @@ def the_old_life_fails_and_the_new_one_works(hosts: Hosts) -> None:
     assert hosts.clusters[nr].links() == ["fenced.lock"]
 
 
+def bind_mounts_of_closed_files_work_again(hosts: Hosts) -> None:
+    """Such a mount keeps the kernel's inode, and no lookup ever replaces it."""
+    hosts.set_constants(QUICK | NO_COMMITS)
+    at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60"))
+    # not in the root: whoever looks at the other mount takes the root's lock, and so causes a commit
+    other, top, views = hosts.mounts[0].directory / "d", hosts.mounts[1].directory / "d", hosts.directory / "views"
+    old = b"a" * (PAGE + 9)
+    expected = {"same": old, "lost": old, "changed": b"b" * len(old), "grown": b"c" * 3 * PAGE, "shrunk": b"d"}
+    top.mkdir()
+    assert other.parent.stat().st_nlink == top.parent.stat().st_nlink
+    views.mkdir()
+    with programs_on(hosts) as start, contextlib.ExitStack() as stack:
+        for name in (*expected, "open", "unlinked"):
+            (top / name).write_bytes(old)
+            (views / name).touch()
+            subprocess.run(["mount", "--bind", top / name, views / name], check=True)
+            stack.callback(subprocess.run, ["umount", "-i", "-l", views / name], check=True)
+        hosts.clusters[1].run("sync", str(top / "same"))
+        with (views / "lost").open("ab") as file:
+            file.write(b"unsynced")
+        assert all(view.read_bytes().startswith(old) for view in views.iterdir())
+        writer = start(views / "open", os.O_RDWR)
+        assert writer("os.pread(fd, 1, 0)") == "b'a'"
+
+        rid = fence(hosts, 1)
+        for name in ("changed", "grown", "shrunk"):
+            (other / name).write_bytes(expected[name])
+        assert (other / "lost").read_bytes() == old
+        # it stays on the volume, but nothing tells the fenced node that its deletion has not begun
+        stack.enter_context((other / "unlinked").open("rb"))
+        (other / "unlinked").unlink()
+        await_rejoin(hosts.mounts[1], rid)
+
+        assert {name: (views / name).read_bytes() for name in expected} == expected
+        assert {name: (views / name).stat().st_size for name in expected} == {k: len(v) for k, v in expected.items()}
+        assert start(views / "lost")("os.fsync(fd)") == "EIO"
+        with pytest.raises(OSError, match="Stale file handle"):
+            (views / "unlinked").read_bytes()
+        assert (top / "open").read_bytes() == old
+        assert [writer(each) for each in ("os.pread(fd, 1, 0)", "os.ftruncate(fd, 0)")] == ["EIO", "EIO"]
+
+        (views / "same").write_bytes(b"e")
+        assert (other / "same").read_bytes() == b"e"
+        (other / "same").write_bytes(b"f")
+        (other / "same").unlink()
+        assert (views / "same").read_bytes() == b"f"
+
+
 def a_leader_gets_its_slot_back(hosts: Hosts) -> None:
     hosts.set_constants(QUICK)
     nr, *others = hosts.start()
@@ -250,9 +298,11 @@ def a_covered_mount_waits_for_its_files(hosts: Hosts) -> None:
 def test_a_fenced_mount_rejoins(make_hosts: Callable[..., Hosts], scenarios: Scenarios) -> None:
     """The scenarios mostly wait, so they run concurrently."""
     client, member = make_hosts("client", 1, 1), make_hosts("member")
+    binds = make_hosts("binds", 1, 1)
     scenarios(
         {
             "client": lambda: the_old_life_fails_and_the_new_one_works(client),
+            "binds": lambda: bind_mounts_of_closed_files_work_again(binds),
             "leader": lambda: a_leader_gets_its_slot_back(member),
         }
     )

@@ -39,7 +39,7 @@ class FencedNode:
         view = Mock(log=RecordedLog())
         view.volume.meta.health, view.volume.data.health = self.meta_health, self.data_health
         writing = Mock()
-        writing.cache.invalidate_all = AsyncMock()
+        writing.cache.invalidate_all = writing.cache.spare_closed_files = AsyncMock()
         writing.cache.left_behind().files = {}
         writing.file_locks.state.granted = lambda: self.locks
         operations, attached = Mock(open_files=list), Mock(fuse=None, device="0:0")
