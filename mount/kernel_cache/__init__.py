@@ -46,7 +46,7 @@ notification, and the notification waits for the request.
   invalidation runs under the old mode: this is legal until the server has our answer.
 
 FUSE does not acknowledge replies, and a notification has no effect on a dentry, a listing or a new inode that the
-kernel has yet to take from a reply.  Therefore these notifications are repeated (`inodes.FOLLOW_UPS`), and a lock that
+kernel has yet to take from a reply.  Therefore these notifications are repeated (`follow_ups`), and a lock that
 was revoked recently counts as contended: such replies under it carry no timeout.  Pages and sizes depend on neither.
 
 Handlers report events to this package, and assign none of its fields.  `inodes` is the entry point, with the lookup

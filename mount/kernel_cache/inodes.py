@@ -30,6 +30,7 @@ from scoutfs.mount.kernel_cache.dentries import CachedDentries
 from scoutfs.mount.kernel_cache.directories import DirectoryCache
 from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
 from scoutfs.mount.kernel_cache.file_size import FileSizes
+from scoutfs.mount.kernel_cache.follow_ups import NAMES_TIMEOUT, FollowUps
 from scoutfs.mount.kernel_cache.growth import GrowthAnnouncer
 from scoutfs.mount.kernel_cache.inode_state import CachedInode
 from scoutfs.mount.kernel_cache.listings import ReaddirCache
@@ -45,17 +46,13 @@ CONTENDED = 10.0
 """Seconds after a revocation during which a lock counts as contended: rules are stricter, and cost requests."""
 CONSUMED = 1.0
 """Seconds after which the kernel has certainly processed a reply."""
-FOLLOW_UPS = (0.005, 0.05, 0.5, 5.0)
-"""Delays in seconds after which a notification is repeated that the kernel may have received before the reply."""
 KNOWN_MAX, DROPPED_AT_ONCE = 110_000, 10_000
 """Maximum number of inodes that the kernel should cache, for the memory for each, and how many to evict beyond that.
 
 More than the 100,000 names that find, du and rm read before they use the first one.
 """
-NAMES_TIMEOUT = 1.0
-"""Timeout in seconds for expiring single dentries: that blocks on requests that hold the inode lock of a directory."""
 DEADLOCK_TIMEOUT = 0.05
-"""The same while a request waits for the lock that is about to be revoked: then it is probably the one that blocks."""
+"""Timeout in seconds for expiring dentries while a request waits for their lock: it is probably the one that blocks."""
 
 
 NEVER = float("-inf")
@@ -84,14 +81,6 @@ class _Overdue(NamedTuple):
     until: float
 
 
-class _Repeated(NamedTuple):
-    """Dentries, inodes and listings whose notification is repeated, because the reply may reach the kernel after it."""
-
-    names: Sequence[tuple[int, bytes]] = ()
-    inos: Sequence[int] = ()
-    listings: Sequence[int] = ()
-
-
 class CachedInodes(NamedTuple):
     """Inodes that the kernel has at the end of a life.
 
@@ -114,7 +103,6 @@ class KernelInodeCache:
         self._client, self._notifications = client, notifications
         self._inodes: dict[int, CachedInode] = {}
         self._groups = defaultdict[int, _Group](_Group)
-        self._follow_ups: list[tuple[float, _Repeated]] = []
         self._overdue: dict[int, _Overdue] = {}
         self._renamed_in: set[int] = set()
         self._rename_found = trio.Event()
@@ -122,8 +110,8 @@ class KernelInodeCache:
         self._names = CachedDentries(CONSUMED + DENTRY_LEASE)
         self.directories = DirectoryCache(self._inodes)
         self._drop_above = KNOWN_MAX
-        self._woken = trio.Event()
         self._blocking_notifications = BlockingNotifications(notifications)
+        self._follow_ups = FollowUps(self._blocking_notifications, self._listings)
         self._unused = InodePruning(client, self._inodes, notifications)
         self.pages = PageCacheInvalidator(client, self.known, self._inodes, self._blocking_notifications)
         self.sizes = FileSizes(client, self.known, self.pages, self._blocking_notifications)
@@ -238,7 +226,7 @@ class KernelInodeCache:
         found.kept = False
         self.directories.outdate(ino)
         if not self._notifications.invalidate_attributes(ino):
-            self._repeat_later(_Repeated(inos=[ino]))
+            self._follow_ups.repeat(inos=[ino])
 
     def _drop_oldest(self) -> None:
         """Make the kernel evict those inodes that it has cached for longest, as far as they are unused."""
@@ -259,7 +247,7 @@ class KernelInodeCache:
             if ino in self._listings:
                 self._listings.lose((ino,), 0)
             if not found.unlinked and self._listings.lacks_attributes(found.listed_in):
-                self._woken.set()
+                self._follow_ups.wake()
             self._drop_above = max(KNOWN_MAX, min(self._drop_above, len(self._inodes) + DROPPED_AT_ONCE))
             self._client.drop_inode(ino, found.unlinked)
 
@@ -385,7 +373,7 @@ class KernelInodeCache:
         if self.was_taken(dir_ino):
             self._group(dir_ino).taken_at = NEVER
             if self._listings.lacks_attributes(dir_ino):
-                self._woken.set()
+                self._follow_ups.wake()
 
     def listed(self, dir_ino: int, generation: int) -> float:
         """Record a READDIRPLUS reply with names read in `generation` of their lock; return the timeout of its dentries.
@@ -394,12 +382,12 @@ class KernelInodeCache:
         after.
         """
         if self._listings.deadline == float("inf"):
-            # `run` sleeps without a deadline
-            self._woken.set()
+            # `FollowUps.run` sleeps without a deadline
+            self._follow_ups.wake()
         self._listings.hand_out(dir_ino, trio.current_time())
         if timeout := self._dentry_timeout(dir_ino, generation, trio.current_time()):
             return timeout
-        self._repeat_later(_Repeated(listings=[dir_ino]))
+        self._follow_ups.repeat(listings=[dir_ino])
         return 0.0
 
     def keep_listed(self, dir_ino: int, name: bytes) -> None:
@@ -448,7 +436,7 @@ class KernelInodeCache:
         group, taken = self._group(dir_inos[0]), self._names.take(dir_inos)
         if taken and trio.current_time() - group.named_at < CONSUMED:
             # a LOOKUP that revalidates a dentry does not hold the inode lock, so its reply may come later
-            self._repeat_later(_Repeated(names=taken))
+            self._follow_ups.repeat(names=taken)
         names = group.expiring = group.expiring | dict.fromkeys(taken)
         yield list(names)
         if group.expiring is names:
@@ -542,7 +530,7 @@ class KernelInodeCache:
             found.shared += 1
         await self.pages.give_up(lock, inodes if lost else [(ino, found) for ino, found in inodes if found.writers])
         if lost:
-            await self._drop_listings(ino for ino, _ in inodes if ino in self._listings)
+            await self._follow_ups.drop_listings(ino for ino, _ in inodes if ino in self._listings)
             self._mark_overdue(_inos_under(lock.start))
             self._forget(group, inodes)
             self._unused.forget([ino for ino, found in inodes if not found.opens and ino != ROOT_INO])
@@ -564,7 +552,7 @@ class KernelInodeCache:
             for ino in inos[at : at + LOCK_GROUP]:
                 self.changed(ino)
             await trio.lowlevel.checkpoint()
-        await self._drop_listings([ino for ino in inos if ino in self._listings])
+        await self._follow_ups.drop_listings([ino for ino in inos if ino in self._listings])
 
     async def invalidate_all(self) -> None:
         """Invalidate all attributes and listings, wait for the end of all dentries, and evict unused inodes.
@@ -605,7 +593,7 @@ class KernelInodeCache:
             nursery.start_soon(self.pages.run)
             nursery.start_soon(self._unused.run)
             nursery.start_soon(self.growth.run)
-            nursery.start_soon(self._send_deferred)
+            nursery.start_soon(self._follow_ups.run)
             nursery.start_soon(self._expire_renamed)
 
     async def _expire_renamed(self) -> None:
@@ -618,39 +606,6 @@ class KernelInodeCache:
                 with self._expiring([ino]) as names:
                     await self.expire_dentries(names)
 
-    async def _send_deferred(self) -> None:
-        while True:
-            with trio.move_on_at(min(self._listings.deadline, *(time for time, _ in self._follow_ups), float("inf"))):
-                await self._woken.wait()
-                self._woken = trio.Event()
-            now = trio.current_time()
-            if useless := self._listings.take_useless(now):
-                await self._drop_listings(ino for ino, _ in useless)
-                self._listings.forgotten(useless)
-            for due in [one for one in self._follow_ups if one[0] <= now]:
-                self._follow_ups.remove(due)
-                repeated = due[1]
-                if repeated.names:
-                    with trio.move_on_after(NAMES_TIMEOUT):
-                        await self._blocking_notifications.expire_dentries(repeated.names)
-                for ino in repeated.inos:
-                    self._notifications.invalidate_attributes(ino)
-                if repeated.listings:
-                    await self._drop_listings(repeated.listings)
-
-    async def _drop_listings(self, dir_inos: Iterable[int]) -> None:
-        """Invalidate listings.  A reader keeps a page of one locked for as long as its own buffer is not mapped.
-
-        Nobody else gets past that page, and the invalidation is first in line for it.  So it is not awaited for long.
-        """
-        inos = list(dir_inos)
-        for batches in [inos], [[ino] for ino in inos]:
-            with trio.move_on_after(NAMES_TIMEOUT):
-                async with trio.open_nursery() as nursery:
-                    for batch in filter(None, batches):
-                        nursery.start_soon(self._blocking_notifications.invalidate_listings, batch)
-                return
-
     def _forget(self, group: _Group, inodes: list[tuple[int, CachedInode]]) -> None:
         now = trio.current_time()
         missed = []
@@ -662,15 +617,10 @@ class KernelInodeCache:
                 if not self._notifications.invalidate_attributes(ino) and found.lookups:
                     missed.append(ino)
         if missed:
-            self._repeat_later(_Repeated(inos=missed))
+            self._follow_ups.repeat(inos=missed)
         if listings := self._listings.lose((ino for ino, _ in inodes), now - CONSUMED):
-            self._repeat_later(_Repeated(listings=listings))
+            self._follow_ups.repeat(listings=listings)
         group.lost_at = now
-
-    def _repeat_later(self, repeated: _Repeated) -> None:
-        now = trio.current_time()
-        self._follow_ups += [(now + delay, repeated) for delay in FOLLOW_UPS]
-        self._woken.set()
 
 
 def _inos_under(start: bytes) -> range:

@@ -49,7 +49,8 @@ from scoutfs.mount.host.threads import (
     system_call,
     truncated_size,
 )
-from scoutfs.mount.kernel_cache.inodes import NAMES_TIMEOUT, KernelInodeCache
+from scoutfs.mount.kernel_cache.follow_ups import NAMES_TIMEOUT
+from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.backed_pages import BackedPages
 from scoutfs.mount.readwrite.obstacles import FrozenDirectories, HostThreads, obstacles
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waiter, Waits

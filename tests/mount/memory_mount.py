@@ -123,7 +123,7 @@ async def do(client: MemoryClient, cache: KernelInodeCache, name: str, *argument
     elif name == "want deletion":
         await cache.deletion_wanted(arguments[0] // LOCK_GROUP)
     elif name == "drop listing":
-        await cache._drop_listings(arguments)
+        await cache._follow_ups.drop_listings(arguments)
     elif name == "skip group":
         world.next_ino += LOCK_GROUP
     elif name == "write":

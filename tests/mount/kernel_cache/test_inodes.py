@@ -11,8 +11,9 @@ from scoutfs.format.keys import InodeIndexType
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import LISTING_SIZE
+from scoutfs.mount.kernel_cache.follow_ups import FOLLOW_UPS
 from scoutfs.mount.kernel_cache.inode_state import MAPS
-from scoutfs.mount.kernel_cache.inodes import CONSUMED, CONTENDED, DENTRY_LEASE, FOLLOW_UPS, KEPT
+from scoutfs.mount.kernel_cache.inodes import CONSUMED, CONTENDED, DENTRY_LEASE, KEPT
 from tests.deadlines import until
 from tests.mount.kernel_world import DIRECTORY, INO, World
 
@@ -96,6 +97,7 @@ async def test_notifications_for_unknown_inodes_are_repeated(world, nursery, aut
 async def test_notifications_for_recent_dentries_are_repeated(world, nursery, monkeypatch, autojump_clock):
     # threads send them, which the test clock does not wait for
     monkeypatch.setattr("scoutfs.mount.kernel_cache.inodes.NAMES_TIMEOUT", float("inf"))
+    monkeypatch.setattr("scoutfs.mount.kernel_cache.follow_ups.NAMES_TIMEOUT", float("inf"))
     nursery.start_soon(world.cache.run)
     world.cache.remember(INO)
     assert world.attributes(named=False) == KEPT
