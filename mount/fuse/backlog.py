@@ -13,15 +13,15 @@ from typing import NamedTuple
 
 import trio
 
-from scoutfs.mount.fuse.buffers import ReplyBuffers
+from scoutfs.mount.fuse.buffers import AT_ONCE, ReplyBuffers
 from scoutfs.mount.fuse.protocol import Request
 
 LONG = 256
 """Number of waiting requests from which every further read waits here."""
 BATCH = 8
 """Number of requests that start together."""
-BUFFER_PATIENCE = 0.05
-"""Seconds after which requests start although all buffers are in use: only then can their callers be killed."""
+PATIENCE = 0.05
+"""Seconds after which further requests start although the earlier ones are blocked, perhaps for long."""
 
 
 class _Deferred(NamedTuple):
@@ -33,7 +33,10 @@ class _Deferred(NamedTuple):
 class Backlog:
     """Requests that were read but not started.  Users take turns, and so do the threads of each user.
 
-    buffers: those of the reads.  Requests stay here while all are in use, since the queue for them has no turns.
+    The queues behind this one have no turns, for example those for buffers and for the items.  So requests stay here
+    while many of the latest ones are unfinished, or all buffers are in use.
+
+    buffers: those of the reads
     """
 
     def __init__(self, buffers: ReplyBuffers) -> None:
@@ -44,6 +47,9 @@ class Backlog:
         """Numbers of the requests for each inode, ascending."""
         self._numbers, self._length = count(), 0
         self._is_running = False
+        self._unfinished: set[int] = set()
+        """Numbers of the requests that have started since `PATIENCE` last ran out, and have not ended."""
+        self._finished = trio.lowlevel.ParkingLot()
         self._watchers = trio.lowlevel.ParkingLot()
 
     def is_congested(self) -> bool:
@@ -76,9 +82,13 @@ class Backlog:
             for _ in range(min(BATCH, self._length)):
                 nursery.start_soon(self._serve_next)
             await trio.lowlevel.checkpoint()
-            with trio.move_on_after(BUFFER_PATIENCE):
+            with trio.move_on_after(PATIENCE) as waiting:
+                while len(self._unfinished) >= AT_ONCE:
+                    await self._finished.park()
                 async with self._buffers.few:
                     pass
+            if waiting.cancelled_caught:
+                self._unfinished.clear()
         self._is_running = False
 
     async def _serve_next(self) -> None:
@@ -86,7 +96,12 @@ class Backlog:
         if self._length:
             deferred = self._take_next()
             self._watchers.unpark_all()
-            await deferred.serve()
+            self._unfinished.add(deferred.number)
+            try:
+                await deferred.serve()
+            finally:
+                self._unfinished.discard(deferred.number)
+                self._finished.unpark()
 
     def _take_next(self) -> _Deferred:
         uid, threads = self._users.popitem(last=False)

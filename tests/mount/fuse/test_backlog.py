@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from scoutfs.mount.fuse.backlog import BATCH, BUFFER_PATIENCE, Backlog
+from scoutfs.mount.fuse.backlog import BATCH, PATIENCE, Backlog
 from scoutfs.mount.fuse.buffers import AT_ONCE, ReplyBuffers
 from scoutfs.mount.fuse.dispatcher import Dispatcher
 from scoutfs.mount.fuse.notify import Notifications
@@ -32,6 +32,7 @@ class Mount:
         self.started, self.buffers, self.device_answers = list[Request](), ReplyBuffers(), True
         self.inflight, self.backlog = InflightRequests(lambda *line: None), Backlog(self.buffers)
         self.errors = RequestErrors(lambda *line: None)
+        self.commit: trio.Event | None = None
         parts = lambda name: (self._handle, None), (1 << 63, b".c"), self.inflight, self.errors, None, self.backlog
         self._dispatcher = Dispatcher(fuse.fileno(), 1 << 16, *parts)
 
@@ -39,6 +40,8 @@ class Mount:
         self.started.append(request := arguments[-1])
         if request.name != "read":
             return Entry(0)
+        if self.commit is not None:
+            await self.commit.wait()
         async with self.buffers.few:
             if not self.device_answers:
                 await trio.sleep_forever()
@@ -109,10 +112,27 @@ async def test_reads_in_the_backlog_count_as_queued_and_in_flight(mount: Mount, 
 async def test_reads_stay_while_the_device_is_busy_but_can_be_killed(mount: Mount, nursery, autojump_clock):
     mount.device_answers = False
     await in_session(mount, nursery, *[(op.READ, USER, THREAD)] * FLOOD)
-    await trio.sleep(BUFFER_PATIENCE / 2)
+    await trio.sleep(PATIENCE / 2)
     started = len(mount.started)
     assert AT_ONCE <= started <= AT_ONCE + 2 * BATCH
     for request in mount.inflight.pending()[started:]:
         request.scope.cancel()
-    await trio.sleep(FLOOD * BUFFER_PATIENCE)
+    await trio.sleep(FLOOD * PATIENCE)
     assert len(mount.inflight.pending()) == len(mount.started) == started
+
+
+async def test_reads_stay_while_a_commit_holds_them_up(mount: Mount, nursery, autojump_clock):
+    """In the queue for the items' mutex they would all come before the next step of that commit."""
+    mount.commit = trio.Event()
+    await in_session(mount, nursery, *[(op.READ, USER, THREAD)] * FLOOD)
+    await trio.sleep(PATIENCE / 2)
+    assert AT_ONCE <= len(mount.started) <= AT_ONCE + 2 * BATCH
+    mount.commit.set()
+    assert len(await mount.order()) == FLOOD
+
+
+async def test_reads_that_wait_for_long_do_not_stop_the_backlog(mount: Mount, nursery, autojump_clock):
+    mount.commit = trio.Event()
+    await in_session(mount, nursery, *[(op.READ, USER, THREAD)] * FLOOD)
+    await trio.sleep(PATIENCE * (FLOOD // AT_ONCE + 1))
+    assert len(mount.started) == FLOOD
