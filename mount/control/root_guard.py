@@ -40,11 +40,11 @@ CHECKED_FOR = 10.0
 _CHANGE = Access.WRITE | Access.EXECUTE
 _NEEDED = {
     "lookup": Access.EXECUTE,
-    "opendir": Access.READ,
     "readdir": Access.READ,
+    "setattr": Access.WRITE,
     **dict.fromkeys(("create", "tmpfile", "mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename"), _CHANGE),
 }
-"""Permissions for a directory that Linux has checked before it sends a request."""
+"""Permissions that Linux has checked before it sends a request.  `df` opens the root, so OPENDIR is free."""
 _NEEDED_FOR_XATTRS = {"getxattr": Access.READ, "setxattr": Access.WRITE, "removexattr": Access.WRITE}
 """The same for extended attributes of users."""
 
@@ -144,7 +144,7 @@ class RootGuard:
 
     def _admits(self, root: RootDirectory, request: Request) -> bool:
         caller, needed = known_caller(request), _needed(request)
-        if overrides_permissions(caller, needed):
+        if overrides_permissions(caller, needed) or (request.name == "setattr" and caller.owns(root.inode.uid)):
             return True
         acl = parse_acl(root.acl, "root directory") if self._acl and root.acl is not None else None
         return may_access(root.inode, needed, caller.uid, caller.groups, acl, root=-1)

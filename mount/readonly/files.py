@@ -141,8 +141,8 @@ class ReadOnlyFiles(RefusingChanges):
         return await self._reader.ask(self._reader.files.find_hole, ino, offset)
 
     async def opendir(self, ino: int, request: Request) -> ReadOnlyDirectory:
-        inode = await self._inode(ino)
-        if not inode.is_directory:
+        # `df` opens the root directory, which must not wait for a server
+        if ino != ROOT_INO and not (await self._inode(ino)).is_directory:
             raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
         return ReadOnlyDirectory(self._reader, ino, self._report, self._before_attributes, self._entry_timeout)
 

@@ -81,6 +81,7 @@ async def test_requests_are_checked_again_after_old_attributes_were_shown(mounte
         partial(operations.rmdir, ROOT_INO, b"directory"),
         partial(operations.getxattr, ROOT_INO, b"user.a"),
         partial(operations.setxattr, ROOT_INO, b"user.a", b"1"),
+        partial(operations.setattr, ROOT_INO, mtime=0),
         partial(operations.rename, directory, b"inner", ROOT_INO, b"new", 0),
     ):
         await refused(errno.EACCES, request(USER))

@@ -226,3 +226,12 @@ async def test_numbers_of_control_files_are_refused_in_a_volume(volume, monkeypa
     monkeypatch.setattr(world.operations.files._reader.files, "lookup", lambda parent, name: inode)
     await refused(errno.EIO, world.operations.lookup(1, b"a", CALLER))
     assert "control files" in world.log[0][1]
+
+
+async def test_the_root_can_be_opened_without_a_server(volume, autojump_clock):
+    """As `df` does."""
+    world = make(volume, unchanging=False)
+    world.source.connected, world.source.answer = False, None
+    with trio.fail_after(1):
+        assert (await world.operations.getattr(1, CALLER)).attr_timeout == 0
+        await world.operations.opendir(1, CALLER)
