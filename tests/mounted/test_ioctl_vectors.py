@@ -27,6 +27,16 @@ OTHERWISE = {"walk: room for 0": 0, "scoutfs df": 2, "nobody: alloc": 2}
 """Results that differ on purpose: the module overruns an empty buffer, and lists every allocator."""
 VARYING = {5: [(0, 16), (40, 52)], 10: [(0, 40)], 18: [(16, 32), (56, 80)]}
 """Bytes of the arguments that belong to one volume."""
+FIRST_FILE = 11264
+"""Inode number of the first recorded file."""
+
+
+def skip_inode_numbers(directory: Path, wanted: int) -> None:
+    """Make files without names until the next one gets the number `wanted`."""
+    ino = 0
+    while ino < wanted - 1:
+        with opened(directory, os.O_TMPFILE | os.O_WRONLY) as fd:
+            ino = os.fstat(fd).st_ino
 
 
 def recorded(name: str) -> list[dict[str, Any]]:
@@ -103,10 +113,15 @@ class Replay:
 
 @pytest.mark.usefixtures("each_type")
 def test_recorded_calls(cluster: Cluster):
+    # the kernel module has one pool of inode numbers for directories, and one for files
+    cluster.constants |= {"scoutfs.client.volume.ino_pools.BURST": 0}
     volume = cluster.volume(1, loop=False)
     mount = cluster.mount(volume, 0, "quorum_heartbeat_timeout_ms=2000", "wait=30", "user_archive")
     replay = Replay(top := mount.directory / "vec")
-    replay.make({".": None, "d": None, "d/file": DIGITS, "copy": DIGITS})
+    replay.make({".": None, "d": None})
+    skip_inode_numbers(top, FIRST_FILE)
+    cluster.run("scoutfs", "sync", str(top))
+    replay.make({"d/file": DIGITS, "copy": DIGITS})
     os.link(file := top / "d/file", top / "link")
     replay.make({"from": bytes(8192), "to": b"", "restored": b""})
     for name, value in (("srch.k", b""), ("hide.totl.x.1.2.3", b"7"), ("hide.indx.y.4.5", b"")):

@@ -27,7 +27,7 @@ async def with_locks() -> AsyncIterator[VolumeClient]:
     """Run a mount that has the locks and the blocks to change the root directory, and a new transaction."""
     async with cluster_on(MemoryIO(new_images())) as cluster:
         files = (await cluster.mount(1, works=False)).files
-        await files.run(set_attributes, 1, NewAttributes(mode=0o700), ROOT)
+        await files.run(set_attributes, 1, NewAttributes(mode=0o700, gid=1), ROOT)
         await files.sync()
         await files.transactions.wait_open()
         yield files
