@@ -24,23 +24,25 @@ COMMON = 0
 """Tree of the root directory, and of everything that has no other."""
 DEEP = 0
 """Level of an inode that begins no tree; the directories in the root have level 1, and theirs level 2."""
-BURST, RATE = 64, 2.0
-"""Number of groups that a node begins at once, and per second after that: for each level, and for new pools."""
-POOLS_MAX = 4096
+BURSTS = (2048, 1024, 256)
+"""Number of groups that a node begins at once, by level.  That of `DEEP` is for new pools: a project needs two."""
+RATE = 2.0
+"""Number of groups per second that a node begins after a burst."""
+POOLS_MAX = 8192
 """Number of pools and groups that a node remembers."""
 
 
 class _Allowance:
     """Token bucket for new groups."""
 
-    def __init__(self, now: Callable[[], float]) -> None:
-        self._now = now
-        self._tokens = float(BURST)
+    def __init__(self, burst: int, now: Callable[[], float]) -> None:
+        self._burst, self._now = burst, now
+        self._tokens = float(burst)
         self._filled_at = now()
 
     def is_left(self) -> bool:
         now = self._now()
-        self._tokens = min(self._tokens + (now - self._filled_at) * RATE, BURST)
+        self._tokens = min(self._tokens + (now - self._filled_at) * RATE, self._burst)
         self._filled_at = now
         return self._tokens >= 1
 
@@ -72,7 +74,7 @@ class InoPools:
         """Free numbers of one group, by tree and by whether they are for directories."""
         self._trees: dict[int, int] = {}
         """Tree of each group that a pool of directories has begun."""
-        self._allowances = [_Allowance(self._now) for _ in range(3)]
+        self._allowances = [_Allowance(burst, self._now) for burst in BURSTS]
         """Allowances by level; that of `DEEP` is for new pools."""
 
     def tree_of(self, dir_ino: int, project: int = 0) -> int:

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from scoutfs.client.volume import ino_pools
-from scoutfs.client.volume.ino_pools import BATCH, BURST, COMMON, DEEP, RATE, InoPools
+from scoutfs.client.volume.ino_pools import BATCH, COMMON, DEEP, RATE, InoPools
 from scoutfs.locks.ranges import LOCK_GROUP
 
 
@@ -51,11 +51,22 @@ async def test_a_burst_of_top_directories_shares_groups_but_later_ones_do_not() 
     node = Node()
     tops = [await node.mkdir(1, 1) for _ in range(10_000)]
     files = [await node.create(top) for top in tops]
-    assert len(groups(tops[:BURST])) == BURST
-    assert len(groups(tops + files)) <= 2 * (BURST + 10)
+    assert len(groups(tops[:1024])) == 1024
+    assert len(groups(tops + files)) <= 2 * (1024 + 10)
     assert len(groups([await node.mkdir(tops[0], 2) for _ in range(2)])) == 2, "each level has its own allowance"
     node.now += 2 / RATE
     assert len(groups([await node.mkdir(1, 1) for _ in range(2)]) - groups(tops)) == 2
+
+
+async def test_hundreds_of_trees_at_once_share_no_group() -> None:
+    node = Node()
+    tops = [await node.mkdir(1, 1) for _ in range(1024)]
+    tops += [await node.mkdir(tops[0], 2) for _ in range(256)]
+    files = [await node.create(top) for top in tops]
+    assert len(groups(tops + files)) == 2 * (1024 + 256)
+    node = Node()
+    made = [await make(1, project=project) for project in range(1, 1025) for make in (node.mkdir, node.create)]
+    assert len(groups(made)) == 2 * 1024
 
 
 async def test_no_number_is_used_twice(monkeypatch: pytest.MonkeyPatch) -> None:
