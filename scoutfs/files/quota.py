@@ -19,9 +19,15 @@ from scoutfs.files.quota_rules import Rule, encode_rule, rank, read_rules
 from scoutfs.files.quota_usage import attributes_of, bytes_to_allocate, bytes_to_write, charged_bytes
 from scoutfs.files.store import QUOTA_LOCK, QUOTA_READ_LOCK, Quotas
 from scoutfs.files.xattr.indexes import Total
+from scoutfs.files.xattr.reading import list_xattrs
 from scoutfs.format.hashes import hash64
 from scoutfs.format.keys import QUOTA_RULE_TYPE, Zone
 from scoutfs.format.quota import QuotaOp, QuotaRuleFlag, QuotaSource
+
+USER_XATTRS_MAX = 65 << 10
+"""Bytes of `user.` attributes that an inode under a limit may have, since no total counts them.  Any one value fits."""
+XATTR_OVERHEAD = 64
+"""Bytes that an attribute counts besides its name and its value."""
 
 
 class LimitReached(QuotaExceeded):
@@ -61,12 +67,29 @@ def check_allocation(batch: WriteBatch, inode: InodeItem, offset: int, end: int)
     return _room(batch, accounts, QuotaOp.DATA, amount)
 
 
-def check_project(batch: WriteBatch, directory: InodeItem, inode: InodeItem) -> None:
-    """Raise OtherProject if an inode would get a name under the limit of a project that it is not charged to."""
+def check_project(batch: WriteBatch, directory: InodeItem, inode: InodeItem, *, is_inside: bool = False) -> None:
+    """Raise OtherProject if an inode would get a name under the limit of a project that it is not charged to.
+
+    is_inside: it is renamed within the directory.  Only a limited tree may be: others could evade `scoutfs quota set`.
+    """
     if directory.proj not in (0, inode.proj):
         _rules(batch)
-        if batch.quotas.ledger.of_project(directory.proj) is not None:
+        ledger = batch.quotas.ledger
+        is_nested = is_inside and inode.proj == inode.ino and ledger.of_project(inode.proj) is not None
+        if ledger.of_project(directory.proj) is not None and not is_nested:
             raise OtherProject(f"inode {inode.ino} does not belong to project {directory.proj}")
+
+
+def check_user_xattr(batch: WriteBatch, inode: InodeItem, name: bytes, size: int) -> None:
+    """Raise QuotaExceeded if a value of `size` bytes would grow the `user.` attributes of a limited inode too far."""
+    _rules(batch)
+    if not batch.quotas.ledger.of_inode(attributes_of(inode)):
+        return
+    sizes = {found.name: found.size for found in list_xattrs(batch, inode.ino) if found.name.startswith(b"user.")}
+    is_growing = size > sizes.get(name, -1)
+    sizes[name] = size
+    if is_growing and sum(XATTR_OVERHEAD + len(each) + sizes[each] for each in sizes) > USER_XATTRS_MAX:
+        raise QuotaExceeded(f"inode {inode.ino} is under a quota, and has no room for attribute {name!r}")
 
 
 def charge(batch: WriteBatch, inode: InodeItem, growth: Usage) -> None:

@@ -8,7 +8,7 @@ import grp
 import os
 import pwd
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from scoutfs.api import MountedVolume, QuotaOp, QuotaSource
@@ -17,7 +17,6 @@ from scoutfs.archive.policy import SIZE, parse_amount
 from scoutfs.archive.status import START, read_status
 from scoutfs.archive.volume import ArchivedVolume
 from scoutfs.errors import ScoutfsError, UsageError
-from scoutfs.files.quota_ledger import QuotaOwner, limited_owner
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.tools.archive.mounts import Actions, as_root, mount_point, opened, split_at_mount
 from scoutfs.tools.json_output import json_line
@@ -96,47 +95,47 @@ def _set_directory(path: str, mount: str | None, limits: Mapping[QuotaOp, int]) 
             ino, parent = projects.find_directory(volume.root, names, create=any(limits.values()))
         except NotADirectoryError as error:
             raise ScoutfsError(f"{path}: not a directory, or reached by a symbolic link", errno.ENOTDIR) from error
-        present, outer = (projects.inode_of(volume, each).proj for each in (ino, parent))
-        has_project = present not in (0, outer)
-        project = present if has_project else ino
-        if not has_project and any(limits.values()):
-            _begin_project(volume, path, ino)
-        # From here on no file of another project can be moved into the part of the tree that is done.
+        directory = projects.described(volume, ino)
+        project, is_mixed = projects.own_project(directory), projects.MIXED in directory.xattrs
+        if not project and not any(limits.values()):
+            print(f"{path} has no limit of its own.")
+            return root
+        if not project and ino % LOCK_GROUP:
+            print(f"{path} shares a cluster lock with other directories.  One that this command creates has its own.")
+        project = project or projects.new_project(volume, ino)
+        if project not in projects.limited_projects(volume):
+            is_mixed = is_mixed or directory.inode.proj == project
+            volume.set_hidden(ino, {projects.TOP: b"%d" % project, projects.MIXED: b""})
+        # The limit comes first: the walk relies on it.
         _set_limits(volume, QuotaSource.PROJ, project, limits)
-        if _has_limit(volume, project):
-            _assign(volume, path, ino, project, {0, outer})
-        elif project == ino:
-            volume.set_attributes(ino, project_id=outer)
-            _assign(volume, path, ino, outer, {project})
+        if project in projects.limited_projects(volume):
+            _assign(volume, path, ino, project, None, is_mixed=is_mixed)
+            volume.set_hidden(ino, {projects.MIXED: None})
+        else:
+            # MIXED stays, since nothing keeps other inodes out of what is left of the project
+            volume.set_hidden(ino, {projects.MIXED: b""})
+            _assign(volume, path, ino, projects.described(volume, parent).inode.proj, project, is_mixed=is_mixed)
+            volume.set_hidden(ino, {projects.TOP: None})
+        volume.sync()
     return root
 
 
-def _begin_project(volume: ArchivedVolume, path: str, ino: int) -> None:
-    if _has_limit(volume, ino):
-        # a restore keeps the projects, but not the inode numbers
-        advice = f"give {path} an unused project number, and try again; see scoutfs set-attr-x --help"
-        raise ScoutfsError(f"project {ino} has a limit for other files: {advice}", errno.EEXIST)
-    volume.set_attributes(ino, project_id=ino)
-    if ino % LOCK_GROUP:
-        print(f"{path} shares a cluster lock with other directories.  One that this command creates has its own.")
-
-
-def _has_limit(volume: ArchivedVolume, project: int) -> bool:
-    return QuotaOwner(QuotaSource.PROJ, project) in map(limited_owner, quotas.own_rules(volume))
-
-
-def _assign(volume: ArchivedVolume, path: str, ino: int, project: int, replaced: Collection[int]) -> None:
+def _assign(volume: ArchivedVolume, path: str, ino: int, project: int, replaced: int | None, *, is_mixed: bool) -> None:
     with shown_progress(lambda: None) as advance:
-        counts = projects.assign(volume, ino, project, replaced, lambda: advance(1, 0))
-    volume.sync()
+        walk = projects.Walk(volume, project, replaced, lambda: advance(1, 0))
+        walk.run(ino)
+        is_complete = not is_mixed or walk.settle()
     texts = {
         "changed": f"given to project {project}" if project else "taken out of the project",
         "other": "left in other projects",
         "retained": "retained, and so left as they are",
     }
     for name, text in texts.items():
-        if counts[name]:
-            print(f"{path}: inodes {text}: {counts[name]}")
+        if walk.counts[name]:
+            print(f"{path}: inodes {text}: {walk.counts[name]}")
+    if not is_complete:
+        advice = "stop the programs that write there, and run this command again"
+        raise ScoutfsError(f"{path} keeps changing, so a part of it may have been left out: {advice}", errno.EBUSY)
 
 
 def _report(args: argparse.Namespace) -> int:

@@ -140,10 +140,9 @@ def rename(
     for inode in (moved, target):
         if inode is not None and inode.retention:
             raise NotPermitted(f"inode {inode.ino} is retained")
-    if old_dir is not new_dir:
-        check_project(batch, new_dir, moved)
-        if target is not None and flags == _EXCHANGE:
-            check_project(batch, old_dir, target)
+    check_project(batch, new_dir, moved, is_inside=old_dir is new_dir)
+    if target is not None and flags == _EXCHANGE:
+        check_project(batch, old_dir, target, is_inside=old_dir is new_dir)
     batch.need_space()
     if new_entry is not None and target is not None and flags == _EXCHANGE:
         redirect_entry(batch, old_dir, old_entry, target)

@@ -19,6 +19,7 @@ from scoutfs.files.errors import (
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import NUMBER_MAX, damaged, fs_key, fs_range, key_fields
 from scoutfs.files.namespace.entries import set_changed
+from scoutfs.files.quota import check_user_xattr
 from scoutfs.files.xattr.reading import StoredXattr, locate_xattr, stored_value
 from scoutfs.files.xattr.tags import NO_TAGS, BadTag, Tags, indx_name, parse_number, parse_tags, totl_name
 from scoutfs.format.block import BlockError
@@ -28,7 +29,7 @@ from scoutfs.format.srch import SearchEntry
 from scoutfs.format.xattr import HEADER_SIZE, NAME_MAX, VALUE_MAX, IndxEntry, Xattr, indx_key, split_xattr, xattr_name
 
 _PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")
-_RETAINED_PREFIX = b"user."
+_USER_PREFIX = b"user."
 CAPABILITIES = b"security.capability"
 
 
@@ -48,7 +49,7 @@ def set_xattr(
     replace: True if the attribute must exist
 
     Raises Unsupported, BadTag, NoSpace, AttributeNameTooLong, ValueTooLarge, Refused, NotPermitted, NoAttribute,
-    Exists, in the order of spec 06 §4.5, and as `WriteBatch` does.
+    Exists, in the order of spec 06 §4.5; QuotaExceeded, and as `WriteBatch` does.
     """
     tags, inode = _opened(batch, ino, name)
     if tags.totl and tags.indx:
@@ -68,6 +69,9 @@ def set_xattr(
         raise BadTag(f"attribute {name!r}: an indx attribute cannot have a value")
     if tags.indx and found is not None:
         return
+    # an administrator is exempt, so that a restore loses no attributes
+    if name.startswith(_USER_PREFIX) and Capability.SYS_ADMIN not in caller.capabilities:
+        check_user_xattr(batch, inode, name, len(value))
     total = parse_number(value) if tags.totl else 0
     if found is None:
         _index(batch, inode.ino, inode.next_xattr_id, name, tags, created=True)
@@ -191,7 +195,7 @@ def _check_rights(batch: WriteBatch, inode: InodeItem, name: bytes, tags: Tags, 
         if batch.fmt_vers < 2:
             raise Unsupported(f"attribute {name!r}: volumes of format version 1 do not support the tag indx")
         indx_name(name)
-    if name.startswith(_RETAINED_PREFIX):
+    if name.startswith(_USER_PREFIX):
         if not inode.is_regular and not inode.is_directory:
             raise NotPermitted(f"attribute {name!r} is only possible for regular files and directories")
         if inode.retention:

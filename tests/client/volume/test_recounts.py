@@ -21,7 +21,7 @@ from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.errors import OtherProject, QuotaExceeded
 from scoutfs.files.namespace.create import create, create_unlinked
 from scoutfs.files.namespace.linking import link
-from scoutfs.files.namespace.rename import Names
+from scoutfs.files.namespace.rename import Names, RenameFlag
 from scoutfs.files.quota import add_rule
 from scoutfs.files.quota_ledger import QuotaOwner, limit_rule
 from scoutfs.files.quota_rules import parse_rule
@@ -195,6 +195,21 @@ async def test_a_rule_of_higher_rank_replaces_the_limits(tmp_path: Path) -> None
         await tenant.file(2 * LIMIT)
 
 
+async def test_the_attributes_of_a_limited_inode_are_bounded(tmp_path: Path) -> None:
+    async with tenant_of(tmp_path) as tenant:
+        old, new = await tenant.file(), await tenant.file()
+        for name in (b"user.a", b"user.b"):
+            await tenant.run(set_attribute, old, name, bytes(65535), USER)
+        await tenant.limit(ANN, LIMIT)
+        await tenant.run(set_attribute, old, b"user.a", bytes(60000), USER)
+        await tenant.run(set_attribute, old, b"user.restored", bytes(60000), ROOT)
+        with pytest.raises(QuotaExceeded):
+            await tenant.run(set_attribute, old, b"user.a", bytes(60001), USER)
+        assert (
+            await until_refused(lambda done: tenant.run(set_attribute, new, b"user.%d" % done, bytes(4096), USER)) == 15
+        )
+
+
 async def test_no_name_leads_into_a_limited_project(tmp_path: Path) -> None:
     async with tenant_of(tmp_path) as tenant:
         outside, inside = await tenant.node.make(b"outside"), await tenant.file()
@@ -204,7 +219,10 @@ async def test_no_name_leads_into_a_limited_project(tmp_path: Path) -> None:
             await tenant.run(link, outside, tenant.top, b"link")
         with pytest.raises(OtherProject):
             await tenant.node.files.rename(Names(ROOT_INO, b"outside", tenant.top, b"moved"), 0)
-        await tenant.node.files.rename(Names(tenant.top, b"before the limit", tenant.top, b"renamed"), 0)
+        old, new = (tenant.top, b"before the limit"), (tenant.top, tenant.names[inside])
+        for names, flags in ((Names(*old, tenant.top, b"renamed"), 0), (Names(*new, *old), RenameFlag.EXCHANGE)):
+            with pytest.raises(OtherProject):
+                await tenant.node.files.rename(names, flags)
         await tenant.node.files.rename(Names(tenant.top, tenant.names[inside], ROOT_INO, b"still charged"), 0)
         await tenant.append(inside, 10)
         assert await tenant.room() == LIMIT - 10

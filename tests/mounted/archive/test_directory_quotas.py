@@ -9,12 +9,16 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from scoutfs.api import MountedVolume, ScoutfsError
+from scoutfs.archive import projects
 from scoutfs.files.namespace.rename import RenameFlag
 from scoutfs.locks.ranges import LOCK_GROUP
+from scoutfs.tools import quota
 from tests.conformance.posix import rename_with
 from tests.mounted.archive.site import MIB, Site, inode_of
 from tests.mounted.cluster import Cluster, wait_until
@@ -71,6 +75,61 @@ def test_a_tree_is_limited_with_its_contents_and_released_again(cluster: Cluster
     wait_until(lambda: df(nested) == (4 * MIB, MIB, 50, 6), "df of the outer tree")
     limit(site, tree, "0", "--inodes", "0")
     assert (inode_of(inner).proj, df(tree)[0]) == (0, df(site.root)[0])
+
+
+def test_a_directory_that_was_moved_out_is_not_taken_for_its_tree(cluster: Cluster):
+    site = Site(cluster)
+    apollo, gemini, third = (site.root / name for name in ("apollo", "gemini", "third"))
+    limit(site, apollo, "10M")
+    third.mkdir()
+    for target in (gemini, third / "stray"):
+        site.file("apollo/sub/file", 1)[0].parent.rename(target)
+    assert "no limit of its own" in limit(site, gemini, "0").stdout
+    limit(site, gemini, "500M")
+    # as after a restore, the number of the directory is the project of other files
+    cluster.run("scoutfs", "quota", "set", str(site.root), "--project", str(third.stat().st_ino), "1M")
+    limit(site, third, "20M")
+    paths = apollo, gemini / "file", third / "stray/file"
+    assert [df(path)[0] // MIB for path in paths] == [10, 500, 20]
+    assert str(third) in cluster.run("scoutfs", "quota", "report", str(site.root), check=False).stdout
+    limit(site, apollo / "nested", "1M")
+    (apollo / "nested").rename(apollo / "renamed")
+    limit(site, gemini, "0")
+    assert (df(apollo)[0], inode_of(gemini / "file").proj) == (10 * MIB, 0)
+
+
+def test_an_interrupted_walk_is_completed_or_fails_whatever_is_moved(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+    site = Site(cluster)
+    tree, file = site.root / "tree", site.file("tree/sub/half/file", 1)[0]
+    half, entries = file.parent.stat().st_ino, projects._entries
+
+    def run(before_listing: Callable[[int], object]) -> None:
+        def listed(volume: MountedVolume, directory: int) -> set[int]:
+            before_listing(directory)
+            return entries(volume, directory)
+
+        monkeypatch.setattr(projects, "_entries", listed)
+        quota.main(["set", "--directory", str(tree), "4M"])
+
+    def interrupt(directory: int) -> None:
+        if directory == half:
+            raise KeyboardInterrupt
+
+    def hide(directory: int) -> None:
+        if directory == (tree / "sub").stat().st_ino and file.exists():
+            file.parent.rename(tree / "half")
+
+    def keep_busy(directory: int) -> None:
+        os.utime(tree)
+
+    with pytest.raises(KeyboardInterrupt):
+        run(interrupt)
+    run(hide)
+    assert inode_of(tree / "half/file").proj == tree.stat().st_ino
+    run(keep_busy)  # a complete tree may change while its limit does
+    limit(site, tree, "0")
+    with pytest.raises(ScoutfsError, match="run this command again"):
+        run(keep_busy)
 
 
 def test_files_from_before_the_limit_join_the_tree_when_they_are_undeleted(cluster: Cluster):
