@@ -267,7 +267,7 @@ class VolumeClient:
             as far as they are available.
         """
         kept, wanted = len(holder.held), tuple[LockRequest, ...]()
-        locks = OperationLocks(holder, revoked)
+        locks, settled = OperationLocks(holder, revoked), None
         try:
             for request in self._likely_locks.get(kind, ()):
                 # with an inode lock held, the inode locks of the last operation are of no use
@@ -290,6 +290,13 @@ class VolumeClient:
                         if len(self._likely_locks) >= LIKELY_LOCKS_MAX:
                             self._likely_locks.clear()
                         self._likely_locks[kind] = wanted
+                except LimitReached as reached:
+                    if reached.is_certain and reached.account is settled:
+                        raise
+                    # a deletion may need one of these locks, and would wait behind another node that waits for it
+                    self._locking.release_to(holder, kept)
+                    settled = reached.account
+                    await self.recounts.settle(settled)
                 except DeviceTooSmall as error:
                     self._locking.release_to(holder, kept)
                     self._repeats.changed("size", logging.WARNING, f"changes are blocked: {error}")
@@ -429,7 +436,7 @@ class VolumeClient:
 
         The locks stay held while the operation waits; otherwise other mounts could starve it.
         """
-        received = settled = None
+        received = None
         while True:
             await self.transactions.wait_open()
             if self._attempts.is_leaving:
@@ -463,11 +470,6 @@ class VolumeClient:
                     raise
                 received = self.transactions.received_data_blocks
                 await self._reclaim_space()
-            except LimitReached as reached:
-                if reached.is_certain and reached.account is settled:
-                    raise
-                settled = reached.account
-                await self.recounts.settle(settled)
             except RecountNeeded as needed:
                 await self.recounts.refresh(needed.account)
             except TotalsNeeded:

@@ -9,6 +9,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
+import trio
 
 from scoutfs.client.volume import quotas as mount_quotas
 from scoutfs.files.acl import set_attribute
@@ -23,7 +24,7 @@ from scoutfs.files.namespace.create import create, create_unlinked
 from scoutfs.files.namespace.linking import link
 from scoutfs.files.namespace.rename import Names, RenameFlag
 from scoutfs.files.quota import add_rule
-from scoutfs.files.quota_ledger import QuotaOwner, limit_rule
+from scoutfs.files.quota_ledger import Account, QuotaOwner, limit_rule
 from scoutfs.files.quota_rules import parse_rule
 from scoutfs.format.quota import QuotaOp, QuotaSource
 from tests.client.cluster import ROOT_INO, Mount, mounted
@@ -142,6 +143,26 @@ async def test_what_is_freed_can_be_used_at_once(tmp_path: Path) -> None:
         await tenant.run(set_size, ino, 40 * BLOCK, USER)
         await tenant.run(finish_truncate, ino)
         assert await tenant.room() == LIMIT - 40
+
+
+async def test_a_request_at_the_limit_holds_no_lock_while_files_are_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A deletion needs the same lock, and waits behind the request of another node, such as the archive service."""
+    async with tenant_of(tmp_path, ANN) as tenant:
+        old, new = await tenant.file(LIMIT), await tenant.file()
+        recounts = tenant.node.files.recounts
+        commit = recounts.commit
+
+        async def commit_after_other_node(account: Account) -> None:
+            monkeypatch.undo()
+            with trio.fail_after(20):
+                await tenant.mark(new, 0)
+            await tenant.node.remove(tenant.names[old], tenant.top)
+            await commit(account)
+
+        monkeypatch.setattr(recounts, "commit", commit_after_other_node)
+        await tenant.append(new, LIMIT)
 
 
 async def test_a_new_total_neither_resets_nor_doubles_the_count(
