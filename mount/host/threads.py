@@ -29,6 +29,8 @@ _DESCRIPTOR_ARGUMENTS = (1, 3)
 """Fields of a system call that may be the file to change: the first argument, or the third as for splice(2)."""
 _TRUNCATE = {"x86_64": 76, "aarch64": 45, "riscv64": 45, "loongarch64": 45, "ppc64le": 92, "s390x": 92}
 """Number of truncate(2); the next one is ftruncate(2)."""
+_SENDFILE = {"x86_64": 40, "aarch64": 71, "riscv64": 71, "loongarch64": 71, "ppc64le": 186, "s390x": 187}
+"""Number of sendfile(2)."""
 _WRITES = {"x86_64": (1, 18, 20, 40, 209, 275, 296, 326, 328), "aarch64": (2, 64, 66, 68, 70, 71, 76, 285, 287)}
 """Numbers of write(2) and its variants, io_submit(2), sendfile(2), splice(2) and copy_file_range(2)."""
 _SILENT_SYNCS = {
@@ -123,19 +125,29 @@ async def system_call(tid: int) -> bytes:
     return call
 
 
-def may_store(tid: int, device: str, ino: int) -> bool:
-    """Return True if a thread that waits for a page of a file on `device` (MAJOR:MINOR) may store to it.  Blocks.
+def maps_writably(tid: int, device: str, ino: int) -> bool | None:
+    """Return True if a thread has a writable shared mapping of a file on `device` (MAJOR:MINOR).  Blocks.
 
-    It may if /proc shows a writable shared mapping of the file, unless the thread is in a call such as read(2) on it.
+    None if the thread is hidden from this process.
     """
-    if ino in _call(tid).files:
-        return False
     numbers = ":".join(f"{int(number):02x}" for number in device.split(":") if number)
     try:
         with open(f"/proc/{tid}/maps", "rb") as file:
             return re.search(rf"w.s \w+ {numbers} {ino} ".encode(), file.read()) is not None
     except OSError:
+        return False if tid and has_ended(tid) else None
+
+
+def reads_from(tid: int, call: bytes, device: str, ino: int) -> bool:
+    """Return True if the `system_call` of a thread has this file as its source, like read(2) or splice(2).  Blocks."""
+    if not call[:1].isdigit():
         return False
+    number, first, second, *_ = call.split()
+    source = second if int(number) == _SENDFILE.get(os.uname().machine) else first
+    with suppress(OSError):
+        file = _file(tid, int(source, 16))
+        return (f"{file.major}:{file.minor}", file.ino) == (device, ino)
+    return False
 
 
 def truncated_size(call: bytes) -> int | None:

@@ -6,13 +6,16 @@ is open for reading and writing, a hole gets blocks *on loan* before it enters t
 waits or fails.  On a volume with an archive, such a file also gets pages only while all of it is online.
 
 When a loan ends, its pages are dropped, and the blocks that are still unwritten are freed.  It ends with the last such
-handle, when the file has too many, when the node runs out of space or quota, and with the lock for writing.  So no
+handle, when its user has too many, when the node runs out of space or quota, and with the lock for writing.  So no
 other node meets a loan, and only the fallocate(2) calls of this one have to be told apart from loans.
+
+Most such files are never mapped, and a read must not cost space for long.  So the loans of a file are few and short
+until /proc shows that one of its readers has a writable mapping.  Those pages stay: they may be pinned for direct I/O.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -34,18 +37,22 @@ from scoutfs.files.items import Items
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
-from scoutfs.mount.host.threads import PATIENCE, in_own_thread, may_store
+from scoutfs.mount.host.threads import PATIENCE, in_own_thread, maps_writably, reads_from, system_call
 from scoutfs.mount.kernel_cache.inode_state import outside
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 
 LENT_SHARE, LENT_MIN, LENT_MAX = 16, 4096, 65536
-"""Limit on the loans of a file: a fraction of the volume, within these numbers of blocks; more than the readahead."""
+"""Limit on the loans for all mapped files: a fraction of the volume, within these numbers of blocks."""
+UNMAPPED_MAX = 2048
+"""Limit on the loans for all other files, in blocks."""
+UNMAPPED_TERM = 1.0
+"""Seconds after which those end."""
 LOANS_MAX = 1024
 """Limit on the number of loans of a file: a lock move waits while they are ended."""
 ENDED_AT_ONCE = FREED_MAX - 1
 """Maximum number of loans that share an invalidation and an operation."""
 JOINED_MAX = LENT_MIN // 4
-"""Number of blocks up to which consecutive loans become one."""
+"""Number of blocks up to which consecutive loans become one, and that each user may borrow; more than the readahead."""
 
 
 class Unprepared(Exception):
@@ -63,12 +70,18 @@ class _Loans:
     queue, total: those that run, the oldest first, and their number of blocks
     ending: those that the holder of `lock` is ending; others may only empty it
     is_renewed: pages of `ending` were read again
+    uid: user who has borrowed last
+    is_mapped: the file has been seen in a writable mapping
+    has_term: a task will end the loans unless the file is mapped
     """
 
     queue: deque[range] = field(default_factory=deque)
     total: int = 0
     ending: Sequence[range] = ()
     is_renewed: bool = False
+    uid: int = 0
+    is_mapped: bool = False
+    has_term: bool = False
     lock: trio.Lock = field(default_factory=trio.Lock)
 
     def add(self, blocks: range) -> None:
@@ -110,37 +123,53 @@ class BackedPages:
     ) -> None:
         self._client, self._cache, self._upkeep, self._device = client, cache, upkeep, device
         self._files: dict[int, _Loans] = {}
+        """Loans by inode number, in the order in which the files have last borrowed."""
         self._kept: list[tuple[int, range]] = []
         self.returns = 0
         cache.pages.before_release = self._end_under
 
     async def may_store(self, pid: int, ino: int) -> bool:
-        """Return True if the thread that waits for pages of a file may be about to store to them."""
+        """Return True if the thread that waits for a page of a file may be about to store to it."""
         with trio.move_on_after(PATIENCE):
-            return await in_own_thread(partial(may_store, pid, self._device, ino))
+            if not await in_own_thread(partial(maps_writably, pid, self._device, ino)):
+                return False
+            return not await in_own_thread(partial(reads_from, pid, await system_call(pid), self._device, ino))
         return True  # /proc blocks while a page fault holds the lock of the address space
 
-    async def lend(self, ino: int, start: int, end: int) -> None:
-        """Back the holes among the pages of a stalled READ.  Raises NoSpace and QuotaExceeded."""
+    async def is_mapped(self, ino: int) -> bool:
+        """Return True if a thread that has opened or read a file has a writable mapping of it, or is hidden."""
+        if not self._cache.pages.is_mappable(ino):
+            return False
+        tids = [tid for tid, _ in self._cache.known(ino).pages().readers()]
+        found = (maps_writably(tid, self._device, ino) is not False for tid in reversed(tids))
+        with trio.move_on_after(PATIENCE):
+            return await in_own_thread(partial(any, found))
+        return True
+
+    async def lend(self, ino: int, start: int, end: int, uid: int) -> None:
+        """Back the holes among the pages of a stalled READ of a user.  Raises NoSpace and QuotaExceeded."""
         limit = min(max(self._client.volume.super.total_data_blocks // LENT_SHARE, LENT_MIN), LENT_MAX)
-        await self._end_oldest(ino, lambda loans: loans.total > limit or len(loans.queue) > LOANS_MAX)
+        await self._end_oldest(ino, lambda loans: len(loans.queue) > LOANS_MAX)
+        await self._limit(uid, UNMAPPED_MAX, mapped=False)
+        await self._limit(uid, limit, mapped=True)
         blocks = _blocks(start, end)
         try:
             while blocks and (lent := await self._upkeep(back_hole, ino, blocks)):
-                self._add(ino, lent)
+                self._borrowed(ino, lent, uid)
                 blocks = range(lent.stop, blocks.stop)
         finally:
             if not self._cache.pages.is_mappable(ino):
                 self.closing(ino)
 
-    def lend_at_once(self, ino: int, start: int, end: int) -> bool:
+    def lend_at_once(self, ino: int, start: int, end: int, uid: int) -> bool:
         """Back the first hole as `lend` does; return False if that is refused, or would have to wait for a commit."""
         if not self._cache.pages.is_mappable(ino):
             return False
         try:
-            self._add(ino, self._client.try_run(self._client.upkeep.run, back_hole, ino, _blocks(start, end)))
+            lent = self._client.try_run(self._client.upkeep.run, back_hole, ino, _blocks(start, end))
         except (trio.WouldBlock, FileError):
             return False
+        self._borrowed(ino, lent, uid)
         return True
 
     def claim(self, items: Items, ino: int, start: int, end: int) -> bool:
@@ -196,6 +225,54 @@ class BackedPages:
         """End all loans, after the last request of the kernel."""
         for ino in list(self._files):
             await self._free_all(self._upkeep, ino)
+
+    def _borrowed(self, ino: int, blocks: range, uid: int) -> None:
+        loans = self._files[ino] = self._files.pop(ino, _Loans())
+        loans.uid = uid
+        self._add(ino, blocks)
+        if not (loans.is_mapped or loans.has_term):
+            loans.has_term = True
+            self._cache.pages.defer(partial(self._expire, ino, loans))
+
+    async def _classify(self, ino: int, loans: _Loans) -> bool:
+        """Update and return `loans.is_mapped`."""
+        if not loans.is_mapped and await self.is_mapped(ino):
+            loans.is_mapped = True
+        return loans.is_mapped
+
+    async def _expire(self, ino: int, loans: _Loans) -> None:
+        """End the loans of a file after each term, until it has none or is mapped."""
+        while self._files.get(ino) is loans and (loans.queue or loans.ending) and not loans.is_mapped:
+            await trio.sleep(UNMAPPED_TERM)
+            if loans.queue and not await self._classify(ino, loans):
+                with suppress(ScoutfsError):
+                    await self.end(ino)
+        loans.has_term = False
+
+    async def _limit(self, uid: int, limit: int, *, mapped: bool) -> None:
+        """End the oldest loans of a user while the node has more than `limit` blocks, and the user more than a share.
+
+        mapped: the kind of files that count
+
+        The loans of other users stay: they could keep their pages locked, and this user would wait for that.
+        """
+
+        def is_over() -> bool:
+            totals = Counter[int]()
+            for loans in self._files.values():
+                if loans.total and loans.is_mapped == mapped:
+                    totals[loans.uid] += loans.total
+            return totals.total() > limit and totals[uid] > max(limit // len(totals), JOINED_MAX)
+
+        if not is_over():
+            return
+        for ino, loans in list(self._files.items()):
+            if loans.queue and (loans.uid, loans.is_mapped) == (uid, mapped):
+                if mapped or not await self._classify(ino, loans):
+                    with suppress(ScoutfsError):
+                        await self._end_oldest(ino, lambda _: is_over())
+                if not is_over():
+                    return
 
     def _add(self, ino: int, blocks: range) -> None:
         loans = self._files.setdefault(ino, _Loans())

@@ -11,9 +11,9 @@ from functools import partial
 from os import O_ACCMODE, O_APPEND, O_RDONLY, O_RDWR, O_WRONLY
 
 from scoutfs.client.volume.held_locks import HeldLock
-from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extent_map import KnownExtents, Piece, read_map
 from scoutfs.files.data.extents import check_online
+from scoutfs.files.errors import NoDataSpace, NoSpace, QuotaExceeded
 from scoutfs.files.inode import BLOCK_SIZE, Inode, decode_inode
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.items import Items, fs_key
@@ -98,16 +98,13 @@ class ReadWriteOpenFile:
             self._cache.known(self.ino).read_arrived(pid, uid)
         if pages and size > mmap.PAGESIZE:
             # Readahead may fail: the kernel then requests the pages that a caller needs, one by one.
-            return await self._read_pages(offset, size, pid)
+            return await self._read_pages(offset, size, pid, uid)
         locks = KernelLocks(pid, whole_blocks(offset, size) if pages else None, reader=uid)
-        attempt = partial(self._read_pages, offset, size, pid) if pages else partial(self._read_direct, offset, size)
-        try:
-            return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)
-        except (OSError, ScoutfsError) as error:
-            if not pages or error.errno not in (errno.ENOSPC, errno.EDQUOT):
-                raise
-        self._is_full = True
-        return await attempt()
+        if pages:
+            attempt = partial(self._read_pages, offset, size, pid, uid)
+        else:
+            attempt = partial(self._read_direct, offset, size)
+        return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)
 
     def write(self, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
         """Write bytes as `Write.run` does."""
@@ -117,7 +114,7 @@ class ReadWriteOpenFile:
         async with self._cache.pages.reading(self.ino) as held:
             return await self._read(offset, size, False, held, None) or b""
 
-    async def _read_pages(self, offset: int, size: int, pid: int) -> Buffer:
+    async def _read_pages(self, offset: int, size: int, pid: int, uid: int) -> Buffer:
         runner, ino, (start, end), needs_blocks = self._runner, self.ino, whole_blocks(offset, size), True
         while True:
             try:
@@ -132,14 +129,34 @@ class ReadWriteOpenFile:
             with self._cache.pages.staging(ino, start, end):
                 if is_offline:
                     self._has_archive = await runner.staging.has_archiver()
-                    continue
-                if self._is_full and not await runner.backed.may_store(pid, ino):
-                    # Nothing could be freed, so a page fault fails.  Holes stay readable, but do not stay cached.
-                    needs_blocks = runner.backed.lend_at_once(ino, start, end)
-                    self._is_full = not needs_blocks
                 else:
-                    await runner.backed.lend(ino, start, end)
-                    self._is_full = False
+                    needs_blocks = await self._borrow(start, end, pid, uid)
+
+    async def _borrow(self, start: int, end: int, pid: int, uid: int) -> bool:
+        """Get blocks on loan for pages; return False if there are none, and the caller can do without.
+
+        Such a caller neither waits for space nor ends other loans.  Raises NoSpace and QuotaExceeded for the others.
+        """
+        backed, ino = self._runner.backed, self.ino
+        is_readahead = end - start > mmap.PAGESIZE  # any mapping could store to its pages
+        may_store = partial(backed.is_mapped, ino) if is_readahead else partial(backed.may_store, pid, ino)
+        # after a refusal, only a page fault is worth the commit that `lend` makes before it fails
+        if self._is_full and (is_readahead or not await may_store()):
+            if backed.lend_at_once(ino, start, end, uid):
+                self._is_full = False
+                return True
+            if is_readahead and await may_store():
+                raise NoDataSpace("no blocks are left for the readahead of a mapped file")
+            return False
+        try:
+            await backed.lend(ino, start, end, uid)
+        except (NoSpace, QuotaExceeded):
+            self._is_full = True
+            if await may_store():
+                raise
+            return False
+        self._is_full = False
+        return True
 
     async def _read(
         self, offset: int, size: int, needs_blocks: bool, held: HeldLock, accepts: Callable[[int], bool] | None

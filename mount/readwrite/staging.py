@@ -113,6 +113,7 @@ class StagingWaits:
         Raises OSError: the error that the archive has reported, or EINTR to give way.
         """
         pages, waiter, pause = self._cache.pages, None, FIRST_PAUSE
+        is_write_back = op is Waits.WRITE and not locks.inode  # it must not wait: see `backed_pages`
         try:
             while True:
                 returns = self._backed.returns
@@ -121,13 +122,15 @@ class StagingWaits:
                 except OfflineError as error:
                     waiter = self.waiters.add(error, op, locks, waiter)
                 except QuotaExceeded:
+                    if is_write_back:
+                        raise
                     with nullcontext() if locks.pages is None else pages.staging(ino, *locks.pages):
                         await self._backed.reclaim(ino)
                     if self._backed.returns == returns:
                         raise
                     continue
                 except NoDataSpace:
-                    if op is Waits.WRITE and not locks.inode:  # write-back must not wait: see `backed_pages`
+                    if is_write_back:
                         raise
                     waiter = self.waiters.add(OfflineError(ino, 0, 0), Waits.SPACE, locks, waiter)
                 # staging through another mount needs the lock, whose revocation must not block on these pages

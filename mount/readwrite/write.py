@@ -9,8 +9,9 @@ import trio
 
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.batch import WriteBatch
+from scoutfs.files.data.extent_changes import extent_at
 from scoutfs.files.data.writing import write
-from scoutfs.files.errors import NotPermitted, OfflineError, QuotaExceeded, TruncatePending
+from scoutfs.files.errors import NoSpace, NotPermitted, OfflineError, QuotaExceeded, TruncatePending
 from scoutfs.files.inode import BLOCK_SIZE
 from scoutfs.format.checksum import Buffer
 from scoutfs.mount.fuse.protocol import Request
@@ -39,7 +40,7 @@ class Write:
         self.pages, self.appends = request.pages, request.flags & os.O_APPEND != 0
         # the kernel does not invalidate pages that were read during an asynchronous write
         self.direct = not self.pages and (direct_io or request.flags & os.O_DIRECT != 0)
-        self._has_hidden = self._is_misplaced = self._announces = False
+        self._has_hidden = self._is_misplaced = self._announces = self.skips_holes = False
         self._answered: trio.Event | None = None
         self._done = 0
         if not self.direct:
@@ -91,7 +92,13 @@ class Write:
             if self._at_once():
                 return len(self.data)
             with pages.bulk.writing(self.ino, start, end):
-                return await self._with_waits()
+                try:
+                    return await self._with_waits()
+                except (NoSpace, QuotaExceeded):
+                    # the pages that have blocks must not be lost with those that get none
+                    self.skips_holes = True
+                    await self._with_waits()
+                    raise
         except Exception:
             await pages.discard(self.ino, start, end)
             raise
@@ -245,10 +252,22 @@ def _write_some(batch: WriteBatch, job: Write, offset: int, data: Buffer) -> tup
     if not pieces or offset >= size:
         return size, offset, len(data)
     start, end = pieces[0]
-    stop = start + write(batch, ino, start, data[start - offset : end - offset], None, preallocation, pages=True).length
+    stop, is_hole = _run_at(batch, ino, start, end) if job.skips_holes else (end, False)
+    if not is_hole:
+        part = data[start - offset : stop - offset]
+        stop = start + write(batch, ino, start, part, None, preallocation, pages=True).length
     if stop == end:
         stop = pieces[1][0] if len(pieces) > 1 else offset + len(data)
     return size, offset, stop - offset
+
+
+def _run_at(batch: WriteBatch, ino: int, start: int, end: int) -> tuple[int, bool]:
+    """Return the end of the extent or hole at byte `start`, at most `end`, and True for a hole."""
+    found = extent_at(batch, ino, start // BLOCK_SIZE)
+    if found is None:
+        return end, True
+    is_hole = found.start * BLOCK_SIZE > start
+    return min((found.start if is_hole else found.end) * BLOCK_SIZE, end), is_hole
 
 
 def whole_blocks(offset: int, size: int) -> tuple[int, int]:

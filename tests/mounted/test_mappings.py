@@ -106,6 +106,8 @@ def test_stores_to_holes_of_a_full_volume_fail_and_reads_do_not(cluster: Cluster
         assert store(early) == store(late) == -signal.SIGBUS
         with mmap.mmap(late, 0):
             assert os.pread(late, 16 * PAGE, MIB) == bytes(16 * PAGE)
+            with open(os.devnull, "wb") as sink:
+                assert os.sendfile(sink.fileno(), late, 2 * MIB, 16 * PAGE) == 16 * PAGE
         assert os.pread(late, 2 * SIZE, 0) == bytes(SIZE + 1)
         assert store(late) == -signal.SIGBUS
         (mount.directory / "filler").unlink()
@@ -121,8 +123,10 @@ def test_holes_that_were_read_are_holes_again(cluster: Cluster):
         with MountedVolume(mount.directory) as asked:
             return bool(list(asked.extents((mount.directory / name).stat().st_ino)))
 
-    with sparse(mount.directory / "closed") as fd:
+    with sparse(mount.directory / "closed") as fd, mmap.mmap(fd, 0), sparse(mount.directory / "open") as unmapped:
         os.pread(fd, SIZE, 0)
+        os.pread(unmapped, SIZE, 0)
+        wait_until(lambda: not has_blocks("open"), "the end of a reader's loans")
         assert has_blocks("closed")
     wait_until(lambda: not has_blocks("closed"), "the end of the loans")
     with sparse(mount.directory / "unmounted", 64 * SIZE) as fd:

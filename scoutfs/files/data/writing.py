@@ -24,6 +24,7 @@ from scoutfs.files.errors import (
 from scoutfs.files.inode import BLOCK_SIZE, SIZE_MAX
 from scoutfs.files.inode_item import InodeItem
 from scoutfs.files.quota import check_allocation, check_write
+from scoutfs.files.quota_usage import bytes_to_allocate
 from scoutfs.files.store import CommitNeeded, VersionNotOpen
 from scoutfs.format.checksum import Buffer
 from scoutfs.format.extent import ExtentFlag
@@ -59,8 +60,8 @@ def write(
 
     offset: first byte to write, None to append
     caller: credentials for clearing set-id bits and capabilities, None if they were cleared already
-    pages: True for dirty pages of a memory mapping, which keep set-id bits, and which neither quotas nor a lack of
-        metadata blocks may reject (spec 06 §9.4, §14)
+    pages: True for dirty pages of a memory mapping, which keep set-id bits, which a lack of metadata blocks does not
+        reject, and quotas only in holes (spec 06 §9.4, §14)
 
     Processes as much as fits in one transaction, at least one byte; call it again for the rest.  Raises IsADirectory,
     WrongType, NotPermitted for a retained file, FileTooLarge, QuotaExceeded, NoSpace, CommitNeeded, VersionNotOpen,
@@ -74,7 +75,7 @@ def write(
     if not 0 <= offset < SIZE_MAX:
         raise FileTooLarge(f"inode {ino}: byte {offset} exceeds the maximum file size")
     data = data[: SIZE_MAX - offset]
-    if not pages and not batch.quotas.no_rules:
+    if not batch.quotas.no_rules and (not pages or bytes_to_allocate(batch, ino, offset, offset + len(data))):
         room = check_write(batch, inode, offset, offset + len(data)) // BLOCK_SIZE
         if room < options.blocks:
             options = options._replace(blocks=room + 1)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import errno
 import os
 from collections.abc import AsyncIterator
+from functools import partial
 
 import pytest
 import trio
@@ -20,7 +22,7 @@ from tests.deadlines import until
 from tests.files.world import BLOCK, Space
 from tests.mount.kernel_world import Kernel
 from tests.mount.mounted_in_memory import CALLER, Mounted
-from tests.mount.requests import refused
+from tests.mount.requests import caller, refused
 
 KEEP_SIZE, ZERO_RANGE = 0x01, 0x10
 
@@ -34,9 +36,19 @@ class File:
         self.mounted.world.space = Space(64 + 20)
         self.operations, self.ino, self.handle = self.mounted.operations, 0, 0
 
-    async def read(self, first: int, count: int = 1) -> None:
-        data = await self.operations.read_pages(self.handle, first * BLOCK, count * BLOCK, CALLER)
+    async def read(self, first: int, count: int = 1, uid: int = 0) -> None:
+        data = await self.operations.read_pages(self.handle, first * BLOCK, count * BLOCK, caller(uid))
         assert data == bytes(count * BLOCK)
+
+    async def another(self, name: bytes) -> File:
+        other = copy.copy(self)
+        other.ino, other.handle = await self.mounted.new(name)
+        self.mounted.other_mount(set_size, other.ino, 100 * BLOCK, ROOT)
+        return other
+
+    async def exhaust_quota(self) -> None:
+        self.mounted.world.rule_list = [parse_rule("1 7,L,- 8,L,- 9,L,- D 100 -")]
+        await self.operations.setxattr(self.ino, b"scoutfs.totl.7.8.9", b"100", CALLER)
 
     async def close(self) -> None:
         await self.operations.release(self.handle)
@@ -63,7 +75,19 @@ async def file(nursery: trio.Nursery) -> AsyncIterator[File]:
 
 @pytest.fixture
 def faulting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backed_pages, "may_store", lambda *arguments: True)
+    monkeypatch.setattr(backed_pages, "maps_writably", lambda *arguments: True)
+
+
+@pytest.fixture
+def unmapped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backed_pages, "maps_writably", lambda *arguments: False)
+
+
+@pytest.fixture
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Limits of 8 blocks for mapped files and of 4 for others, and loans that do not expire."""
+    for name, value in ("LENT_MAX", 8), ("UNMAPPED_MAX", 4), ("JOINED_MAX", 1), ("UNMAPPED_TERM", 3600):
+        monkeypatch.setattr(backed_pages, name, value)
 
 
 async def test_only_the_blocks_that_were_stored_to_stay(file: File):
@@ -102,6 +126,48 @@ async def test_the_oldest_loans_end_after_their_pages(file: File, monkeypatch: p
     assert (file.was_dropped(10), file.was_dropped(20)) == (True, False)
 
 
+async def test_the_loans_of_a_reader_expire(file: File, unmapped: None, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(backed_pages, "UNMAPPED_TERM", 0.001)
+    for block in 10, 20:
+        await file.read(block, 4)
+        await until(lambda: not file.blocks())
+        assert file.was_dropped(block)
+
+
+@pytest.mark.parametrize("seen", [True, None])
+async def test_the_loans_of_a_mapping_or_a_hidden_thread_do_not_expire(
+    file: File, monkeypatch: pytest.MonkeyPatch, seen: bool | None
+):
+    monkeypatch.setattr(backed_pages, "UNMAPPED_TERM", 0.001)
+    monkeypatch.setattr(backed_pages, "maps_writably", lambda tid, device, ino: ino == file.ino and seen)
+    other = await file.another(b"other")
+    await file.read(10)
+    for _ in range(3):
+        await other.read(10)
+        await until(lambda: not other.blocks())
+    assert (file.blocks(), file.was_dropped(10)) == ([10], False)
+
+
+@pytest.mark.parametrize(("kind", "left"), [("unmapped", [0, 0, 0, 3, 3]), ("faulting", [0, 3, 3, 3, 3])])
+async def test_all_files_share_a_limit(
+    file: File, small_limits: None, request: pytest.FixtureRequest, kind: str, left: list[int]
+):
+    request.getfixturevalue(kind)
+    files = [await file.another(b"%d" % number) for number in range(5)]
+    for each in files:
+        await each.read(0, 3)
+    assert [len(each.blocks()) for each in files] == left
+
+
+async def test_a_user_ends_no_loans_of_another(file: File, faulting: None, small_limits: None):
+    other = await file.another(b"other")
+    await file.read(0, 5, uid=1)
+    await file.read(10, uid=1)
+    for block in range(0, 16, 4):
+        await other.read(block, 3, uid=2)
+    assert (len(file.blocks()), len(other.blocks())) == (6, 6)
+
+
 async def test_loans_give_way_to_writes_and_to_other_loans(file: File, faulting: None):
     await file.read(0, 20)
     await file.read(50)
@@ -114,10 +180,37 @@ async def test_loans_give_way_to_writes_and_to_other_loans(file: File, faulting:
 
 async def test_a_page_fault_fails_over_quota_but_lent_blocks_take_their_stores(file: File, faulting: None):
     await file.read(10)
-    file.mounted.world.rule_list = [parse_rule("1 7,L,- 8,L,- 9,L,- D 100 -")]
-    await file.operations.setxattr(file.ino, b"scoutfs.totl.7.8.9", b"100", CALLER)
+    await file.exhaust_quota()
     assert await file.operations.write_pages(file.handle, 10 * BLOCK, b"x" * BLOCK) == BLOCK
     await refused(errno.EDQUOT, file.read(20))
+
+
+async def test_write_back_over_quota_is_refused_in_holes_only(file: File):
+    await file.read(10)
+    await file.read(12, 2)
+    await file.exhaust_quota()
+    await refused(errno.EDQUOT, file.operations.write_pages(file.handle, 9 * BLOCK, b"x" * 6 * BLOCK))
+    assert (file.was_dropped(9), file.was_dropped(14)) == (True, True)
+    await file.close()
+    assert file.blocks() == [10, 12, 13]
+
+
+@pytest.mark.parametrize("count", [1, 8])
+async def test_a_reader_gets_its_readahead_without_space_and_ends_no_loans(
+    file: File, unmapped: None, small_limits: None, count: int
+):
+    other = await file.another(b"other")
+    await other.read(0, 20, uid=1)
+    for first in 10, 20:
+        await file.read(first, count)
+        await until(partial(file.was_dropped, first + count - 1))
+    assert (file.blocks(), len(other.blocks())) == ([], 20)
+
+
+async def test_a_mapped_file_gets_no_readahead_without_space(file: File, faulting: None):
+    await file.operations.write(file.handle, 0, bytes(20 * BLOCK))
+    for _ in range(2):
+        await refused(errno.ENOSPC, file.read(50, 8))
 
 
 async def test_holes_of_a_full_volume_are_read_but_do_not_stay_cached(file: File):
