@@ -229,6 +229,10 @@ def test_a_repair_and_the_steps_after_it(site: Archived, lost: bytes) -> None:
     for number in range(150):
         os.setxattr(site.add(f"many/{number}"), "user.padding", bytes(700))
     os.setxattr(site.root / "many/75", "user.mark", b"in the middle")
+    if lost.endswith(b"head"):
+        # these entries lie between the root's attributes and the archiver's notes, which then share no leaf
+        for number in range(150):
+            (site.root / f"{number:0250}").symlink_to("many")
     site.archive("copy", site.root)
     site.archive("release", *(site.root / f"many/{number}" for number in range(0, 150, 2)))
     with site.unmounted():
