@@ -12,6 +12,7 @@ from scoutfs.files.errors import (
     Exists,
     NoAttribute,
     NotPermitted,
+    QuotaExceeded,
     Refused,
     Unsupported,
     ValueTooLarge,
@@ -69,9 +70,13 @@ def set_xattr(
         raise BadTag(f"attribute {name!r}: an indx attribute cannot have a value")
     if tags.indx and found is not None:
         return
-    # an administrator is exempt, so that a restore loses no attributes
-    if name.startswith(_USER_PREFIX) and Capability.SYS_ADMIN not in caller.capabilities:
-        check_user_xattr(batch, inode, name, len(value))
+    if name.startswith(_USER_PREFIX):
+        try:
+            check_user_xattr(batch, inode, name, len(value))
+        except QuotaExceeded:
+            # an administrator is exempt, so that a restore loses no attributes
+            if Capability.SYS_ADMIN not in caller.capabilities:
+                raise
     total = parse_number(value) if tags.totl else 0
     if found is None:
         _index(batch, inode.ino, inode.next_xattr_id, name, tags, created=True)
