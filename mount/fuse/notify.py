@@ -39,6 +39,8 @@ _NO_INO = 2**64 - 1
 _OFFSET_MAX = 2**63 - 1
 _UNREADABLE = memoryview(mmap.mmap(-1, 1, prot=0))
 _BLOCKED_POLL = 0.001
+_BLOCKED_TIMEOUT = 1.0
+"""Seconds after which an invalidation is taken to be blocked: /proc may belong to another PID namespace."""
 
 LISTING_SIZE = 1 << 40
 """Upper bound in bytes of a cached listing."""
@@ -267,7 +269,7 @@ class BlockingNotifications:
     async def begin_invalidation(self, ino: int, start: int, length: int) -> None:
         """Invalidate pages of a file; return when that is done, or blocks on a page."""
         async with self._beginning:
-            with trio.CancelScope() as scope:
+            with trio.move_on_after(_BLOCKED_TIMEOUT) as scope:
                 await self._watched(lambda _: self._notifications.invalidate_pages(ino, start, length), scope.cancel)
 
     async def _watched(self, function: Callable[[int], Probed | None], blocked: Callable[[], None]) -> Probed | None:

@@ -130,23 +130,33 @@ def maps_writably(tid: int, device: str, ino: int) -> bool | None:
 
     None if the thread is hidden from this process.
     """
-    numbers = ":".join(f"{int(number):02x}" for number in device.split(":") if number)
     try:
-        with open(f"/proc/{tid}/maps", "rb") as file:
-            return re.search(rf"w.s \w+ {numbers} {ino} ".encode(), file.read()) is not None
+        return bool(_writable_mappings(tid, device, ino))
     except OSError:
         return False if tid and has_ended(tid) else None
 
 
+def _writable_mappings(tid: int, device: str, ino: int) -> list[range]:
+    """Return the addresses of these mappings.  Raises OSError."""
+    numbers = ":".join(f"{int(number):02x}" for number in device.split(":") if number)
+    with open(f"/proc/{tid}/maps", "rb") as file:
+        found = re.findall(rf"(?m)^(\w+)-(\w+) .w.s \w+ {numbers} {ino} ".encode(), file.read())
+    return [range(int(start, 16), int(end, 16)) for start, end in found]
+
+
 def reads_from(tid: int, call: bytes, device: str, ino: int) -> bool:
-    """Return True if the `system_call` of a thread has this file as its source, like read(2) or splice(2).  Blocks."""
+    """Return True if the `system_call` of a thread has this file as its source, like read(2) or splice(2).  Blocks.
+
+    False if its buffer is a mapping of the same file: the call then stores to it.
+    """
     if not call[:1].isdigit():
         return False
     number, first, second, *_ = call.split()
     source = second if int(number) == _SENDFILE.get(os.uname().machine) else first
     with suppress(OSError):
         file = _file(tid, int(source, 16))
-        return (f"{file.major}:{file.minor}", file.ino) == (device, ino)
+        is_into_itself = any(int(second, 16) in addresses for addresses in _writable_mappings(tid, device, ino))
+        return (f"{file.major}:{file.minor}", file.ino) == (device, ino) and not is_into_itself
     return False
 
 

@@ -131,8 +131,9 @@ class BackedPages:
     async def may_store(self, pid: int, ino: int) -> bool:
         """Return True if the thread that waits for a page of a file may be about to store to it."""
         with trio.move_on_after(PATIENCE):
-            if not await in_own_thread(partial(maps_writably, pid, self._device, ino)):
-                return False
+            maps = await in_own_thread(partial(maps_writably, pid, self._device, ino))
+            if not maps:
+                return maps is None  # a hidden thread may
             return not await in_own_thread(partial(reads_from, pid, await system_call(pid), self._device, ino))
         return True  # /proc blocks while a page fault holds the lock of the address space
 
@@ -145,6 +146,10 @@ class BackedPages:
         with trio.move_on_after(PATIENCE):
             return await in_own_thread(partial(any, found))
         return True
+
+    def has_loans(self, ino: int | None = None) -> bool:
+        """Return True if a file has blocks on loan; None stands for any file."""
+        return any(loans.queue or loans.ending for each, loans in self._files.items() if ino in (None, each))
 
     async def lend(self, ino: int, start: int, end: int, uid: int) -> None:
         """Back the holes among the pages of a stalled READ of a user.  Raises NoSpace and QuotaExceeded."""

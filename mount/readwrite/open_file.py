@@ -133,15 +133,15 @@ class ReadWriteOpenFile:
                     needs_blocks = await self._borrow(start, end, pid, uid)
 
     async def _borrow(self, start: int, end: int, pid: int, uid: int) -> bool:
-        """Get blocks on loan for pages; return False if there are none, and the caller can do without.
+        """Try to get blocks on loan for pages; return False if there are none, and the caller can do without.
 
-        Such a caller neither waits for space nor ends other loans.  Raises NoSpace and QuotaExceeded for the others.
+        Such a caller does not wait for space.  Raises NoSpace and QuotaExceeded for the others.
         """
         backed, ino = self._runner.backed, self.ino
         is_readahead = end - start > mmap.PAGESIZE  # any mapping could store to its pages
         may_store = partial(backed.is_mapped, ino) if is_readahead else partial(backed.may_store, pid, ino)
         # after a refusal, only a page fault is worth the commit that `lend` makes before it fails
-        if self._is_full and (is_readahead or not await may_store()):
+        if self._is_full and not backed.has_loans() and (is_readahead or not await may_store()):
             if backed.lend_at_once(ino, start, end, uid):
                 self._is_full = False
                 return True
@@ -150,11 +150,17 @@ class ReadWriteOpenFile:
             return False
         try:
             await backed.lend(ino, start, end, uid)
-        except (NoSpace, QuotaExceeded):
+        except (NoSpace, QuotaExceeded) as error:
             self._is_full = True
             if await may_store():
                 raise
-            return False
+            # a reader may store to its pages next, which must not fail only because loans hold the space
+            returns = backed.returns
+            await backed.reclaim(ino if isinstance(error, QuotaExceeded) else None)
+            self._is_full = backed.returns == returns
+            if self._is_full and is_readahead and backed.has_loans(ino):
+                raise
+            return not self._is_full
         self._is_full = False
         return True
 

@@ -196,15 +196,33 @@ async def test_write_back_over_quota_is_refused_in_holes_only(file: File):
 
 
 @pytest.mark.parametrize("count", [1, 8])
-async def test_a_reader_gets_its_readahead_without_space_and_ends_no_loans(
-    file: File, unmapped: None, small_limits: None, count: int
-):
-    other = await file.another(b"other")
-    await other.read(0, 20, uid=1)
-    for first in 10, 20:
+async def test_a_reader_gets_its_readahead_without_space(file: File, unmapped: None, count: int):
+    await file.operations.write(file.handle, 0, bytes(20 * BLOCK))
+    for first in 30, 40:
         await file.read(first, count)
         await until(partial(file.was_dropped, first + count - 1))
-    assert (file.blocks(), len(other.blocks())) == ([], 20)
+    assert file.blocks() == list(range(20))
+
+
+@pytest.mark.parametrize("count", [1, 8])
+async def test_no_page_goes_without_a_block_while_loans_hold_the_space(
+    file: File, unmapped: None, small_limits: None, count: int
+):
+    """The reader may store to it next, and the volume is not full."""
+    other = await file.another(b"other")
+    await other.read(0, 20, uid=1)
+    await file.read(10, count)
+    assert (file.blocks(), other.blocks()) == (list(range(10, 10 + count)), [])
+
+
+async def test_readahead_fails_if_only_a_part_of_it_gets_blocks(file: File, unmapped: None, small_limits: None):
+    await refused(errno.ENOSPC, file.read(0, 30))
+
+
+async def test_a_hidden_thread_gets_no_page_without_a_block(file: File, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(backed_pages, "maps_writably", lambda *arguments: None)
+    await file.operations.write(file.handle, 0, bytes(20 * BLOCK))
+    await refused(errno.ENOSPC, file.read(50))
 
 
 async def test_a_mapped_file_gets_no_readahead_without_space(file: File, faulting: None):
@@ -213,7 +231,7 @@ async def test_a_mapped_file_gets_no_readahead_without_space(file: File, faultin
         await refused(errno.ENOSPC, file.read(50, 8))
 
 
-async def test_holes_of_a_full_volume_are_read_but_do_not_stay_cached(file: File):
+async def test_holes_of_a_full_volume_are_read_but_do_not_stay_cached(file: File, unmapped: None):
     await file.operations.write(file.handle, 0, bytes(20 * BLOCK))
     await file.read(50)
     await until(lambda: file.was_dropped(50))
