@@ -156,10 +156,12 @@ class ReadWriteOpenFile:
                 raise
             # a reader may store to its pages next, which must not fail only because loans hold the space
             returns = backed.returns
-            await backed.reclaim(ino if isinstance(error, QuotaExceeded) else None)
-            self._is_full = backed.returns == returns
-            if self._is_full and is_readahead and backed.has_loans(ino):
-                raise
+            charged = ino if isinstance(error, QuotaExceeded) else None
+            await backed.reclaim(charged)
+            is_held_up = backed.returns == returns and backed.has_loans(charged)
+            if is_held_up and is_readahead:
+                raise  # its own pages may keep those loans from ending
+            self._is_full = backed.returns == returns and not is_held_up
             return not self._is_full
         self._is_full = False
         return True

@@ -7,6 +7,7 @@ import errno
 import os
 from collections.abc import AsyncIterator
 from functools import partial
+from unittest import mock
 
 import pytest
 import trio
@@ -213,6 +214,18 @@ async def test_no_page_goes_without_a_block_while_loans_hold_the_space(
     await other.read(0, 20, uid=1)
     await file.read(10, count)
     assert (file.blocks(), other.blocks()) == (list(range(10, 10 + count)), [])
+
+
+async def test_a_reader_tries_again_if_loans_could_not_be_ended(
+    file: File, unmapped: None, small_limits: None, monkeypatch: pytest.MonkeyPatch
+):
+    other = await file.another(b"other")
+    await other.read(0, 20, uid=1)
+    # the first attempt meets pages that another request keeps locked
+    write_back = mock.AsyncMock(side_effect=[False, True])
+    monkeypatch.setattr(file.mounted.cache.pages, "write_back", write_back)
+    await file.read(10)
+    assert (file.blocks(), other.blocks()) == ([10], [])
 
 
 async def test_readahead_fails_if_only_a_part_of_it_gets_blocks(file: File, unmapped: None, small_limits: None):
