@@ -17,7 +17,7 @@ README = (ROOT / "README.md").read_text()
 PERFORMANCE = (ROOT / "docs/performance.md").read_text()
 # The specification cites commits of the original.
 DOCUMENTS = sorted({*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")} - {*ROOT.glob("docs/spec/*.md")})
-WORDS_MAX = 42_000
+WORDS_MAX = 40_000
 
 
 def _found(pattern: str, paths: list[Path]) -> list[tuple[str, str]]:
