@@ -414,7 +414,8 @@ def test_state_and_free_space_can_be_read_while_a_create_waits_for_a_server(clus
     wait_until(lambda: waits_for_answer(process.pid), "the wait of touch")
     # the kernel holds the lock of the root directory now, and drops unused dentries, as without memory
     syscalls.drop_unused(str(mount.directory))
-    assert "role 1" in cluster.run("cat", str(mount.control("quorum/status")), timeout=10).stdout
+    status = str(mount.control("quorum/status"))
+    wait_until(lambda: "role 1" in cluster.run("cat", status, timeout=10).stdout, "the candidacy")
     space = within(10.0, lambda: "{0.f_bavail} {0.f_bfree} {0.f_blocks}".format(os.statvfs(mount.directory)))
     available, free, total = map(int, space.split())
     assert 0 < available < free < total
