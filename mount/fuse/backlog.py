@@ -61,7 +61,7 @@ class Backlog:
         return request.pid != 0 and request.pid in self._users.get(request.uid, ())
 
     def add(self, request: Request, serve: Callable[[], Awaitable[None]], nursery: trio.Nursery) -> None:
-        """Have `serve` called in a task of `nursery` when a request has its turn."""
+        """Queue a request; `serve` runs in a task of `nursery` when it has its turn."""
         deferred = _Deferred(next(self._numbers), request, serve)
         threads = self._users.setdefault(request.uid, OrderedDict())
         threads.setdefault(request.pid, deque()).append(deferred)

@@ -85,7 +85,7 @@ def attribute_changer(request: Request, name: bytes) -> Caller:
     """Return the credentials for setting or removing the extended attribute `name`.
 
     For an access control list the kernel has checked the ownership, also for root of a user namespace.  For a trusted
-    attribute it has checked CAP_SYS_ADMIN, which /proc need not show: an overlay acts as whoever has mounted it.
+    attribute it has checked CAP_SYS_ADMIN, which /proc need not show: an overlay acts as its mounter.
     """
     if name.startswith(b"trusted."):
         return Caller(request.uid, request.gid, _SetIdGroups(request), Capability.SYS_ADMIN)

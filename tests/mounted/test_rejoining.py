@@ -139,7 +139,7 @@ def bind_mounts_of_closed_files_work_again(hosts: Hosts) -> None:
     """Such a mount keeps the kernel's inode, and no lookup ever replaces it."""
     hosts.set_constants(QUICK | NO_COMMITS)
     at_once(lambda: hosts.mount(0, "wait=60"), lambda: hosts.mount(1, "wait=60"))
-    # not in the root: whoever looks at the other mount takes the root's lock, and so causes a commit
+    # not in the root: a lookup on the other mount takes the root's lock, and so causes a commit
     other, top, views = hosts.mounts[0].directory / "d", hosts.mounts[1].directory / "d", hosts.directory / "views"
     old = b"a" * (PAGE + 9)
     expected = {"same": old, "lost": old, "changed": b"b" * len(old), "grown": b"c" * 3 * PAGE, "shrunk": b"d"}

@@ -137,7 +137,7 @@ CALLERS = {
 
 @pytest.mark.parametrize("caller", CALLERS)
 def test_a_volume_is_the_upper_layer_of_an_overlay(mounts: list[Mount], tmp_path: Path, caller: str):
-    """The overlay works with the credentials of whoever has mounted it, which /proc does not show."""
+    """The overlay works with the credentials of its mounter, which /proc does not show."""
     if "overlay" not in Path("/proc/filesystems").read_text():
         pytest.skip("needs overlayfs")
     uid, privileges = CALLERS[caller]

@@ -71,7 +71,7 @@ def test_capabilities_in_another_user_namespace_do_not_count():
 def test_may_override_trusts_the_kernel_about_capabilities():
     with process(user=1234, group=77) as pid:
         assert not may_override(request(pid, 1234, 77), Capability.FOWNER)
-        assert may_override(request(pid, 4321, 77), Capability.FOWNER), "an overlay acts as whoever has mounted it"
+        assert may_override(request(pid, 4321, 77), Capability.FOWNER), "an overlay acts as its mounter"
     with process("setpriv", "--reuid=1234", "--inh-caps=+chown", "--ambient-caps=+chown") as pid:
         assert may_override(request(pid, 1234, 0), Capability.CHOWN)
         assert not may_override(request(pid, 1234, 0), Capability.FOWNER)
