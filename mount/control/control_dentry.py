@@ -14,7 +14,7 @@ from typing import Protocol
 import trio
 
 from scoutfs.errors import ScoutfsError
-from scoutfs.host.workers import offload, start_in_thread
+from scoutfs.host.workers import Tier, offload, start_in_thread
 
 INTERVAL = 2.0
 """Seconds between two lookups: the kernel may drop the dentry while it is not open."""
@@ -56,7 +56,7 @@ class ControlDentry:
         """Look the dentry up, again and again, until cancelled or released."""
         while not self._is_released:
             async with self._opening:
-                found = await offload(self._look_up)
+                found = await offload(self._look_up, tier=Tier.BACKGROUND)
                 await self._close()
                 self._held = found
             self.cached.set()
@@ -104,5 +104,5 @@ class ControlDentry:
         # In a thread: this may be the last use of the filesystem, and then the kernel sends requests.  Unlike
         # `offload`, this starts the thread even if the caller is cancelled.
         closed = trio.Event()
-        start_in_thread(partial(os.close, held), lambda outcome: closed.set(), [])
+        start_in_thread(partial(os.close, held), lambda outcome: closed.set(), [], Tier.BACKGROUND)
         await closed.wait()

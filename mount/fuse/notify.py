@@ -22,7 +22,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from scoutfs.host.scheduling import is_blocked
-from scoutfs.host.workers import offload
+from scoutfs.host.workers import Tier, offload
 from scoutfs.mount.fuse.backlog import Backlog
 from scoutfs.mount.fuse.protocol import node_of, send_each
 
@@ -264,7 +264,7 @@ class BlockingNotifications:
             finally:
                 threads.pop(thread, None)
 
-        await offload(start, limiter=self._unlimited)
+        await offload(start, limiter=self._unlimited, tier=Tier.BACKGROUND)
 
     async def begin_invalidation(self, ino: int, start: int, length: int) -> None:
         """Invalidate pages of a file; return when that is done, or blocks on a page."""
@@ -287,7 +287,7 @@ class BlockingNotifications:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch)
-            result = await offload(run, limiter=self._unlimited)
+            result = await offload(run, limiter=self._unlimited, tier=Tier.REQUEST)
             nursery.cancel_scope.cancel()
             return result
         return None
@@ -312,7 +312,7 @@ class BlockingNotifications:
                 self._notifications.invalidate_pages(ino, start, length)
 
         turn = self._turns.setdefault(ranges := tuple(pages), trio.CapacityLimiter(1))
-        await offload(forget, ranges, limiter=turn)
+        await offload(forget, ranges, limiter=turn, tier=Tier.INVALIDATION)
 
     async def invalidate_listings(self, dir_inos: Iterable[int]) -> None:
         """Invalidate the listings of directories, which the kernel stores as their pages."""
@@ -321,7 +321,7 @@ class BlockingNotifications:
             for ino in dir_inos:
                 self._notifications.invalidate_pages(ino, 0, LISTING_SIZE)
 
-        await offload(forget, limiter=self._unlimited)
+        await offload(forget, limiter=self._unlimited, tier=Tier.INVALIDATION)
 
     async def drop_directories(self, inos: Iterable[int]) -> None:
         """Drop the dentries of removed directories, and the negative dentries in them."""
@@ -336,4 +336,4 @@ class BlockingNotifications:
         await self._send(self._notifications.prune_all)
 
     async def _send(self, function: Callable[[Unpack[_Arguments]], None], *arguments: *_Arguments) -> None:
-        await offload(function, *arguments, limiter=self._threads)
+        await offload(function, *arguments, limiter=self._threads, tier=Tier.BACKGROUND)

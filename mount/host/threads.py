@@ -19,7 +19,7 @@ from typing import NamedTuple, TypeVar
 import trio
 
 from scoutfs.host.scheduling import read_status
-from scoutfs.host.workers import offload
+from scoutfs.host.workers import Tier, offload
 from scoutfs.mount.host.signals import is_killed
 
 PATIENCE = 1.0
@@ -110,7 +110,7 @@ class Calls:
 
 async def in_own_thread(function: Callable[[], _Result]) -> _Result:
     """Run a function that a user can prolong, without using up the threads for other work."""
-    return await offload(function, limiter=trio.CapacityLimiter(1))
+    return await offload(function, limiter=trio.CapacityLimiter(1), tier=Tier.REQUEST)
 
 
 async def system_call(tid: int) -> bytes:

@@ -19,7 +19,7 @@ from scoutfs.files.namespace.links import Link, links
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.format.superblock import ROOT_INO
-from scoutfs.host.workers import offload
+from scoutfs.host.workers import Tier, offload
 from scoutfs.locks.ranges import LOCK_GROUP
 from scoutfs.mount.fuse.notify import Notifications
 
@@ -56,7 +56,7 @@ class MovedDirectories:
         ino = self.callers.pop(pid)
         with trio.move_on_after(TIMEOUT):
             while ino in self.inos and (names := await self._path(ino)):
-                error = await offload(self._walk, names)
+                error = await offload(self._walk, names, tier=Tier.REQUEST)
                 if not error:
                     self.inos.discard(ino)
                 elif error != errno.ESTALE:

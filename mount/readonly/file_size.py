@@ -13,7 +13,7 @@ import errno
 import os
 from collections.abc import Awaitable, Callable
 
-from scoutfs.host.workers import offload
+from scoutfs.host.workers import Tier, offload
 from scoutfs.mount.fuse.notify import Notifications
 
 LastByte = Callable[[int, int], Awaitable[bytes | None]]
@@ -47,7 +47,7 @@ class KernelFileSize:
         stale = {end: token for end, token in self._padded.items() if end < size}
         if not stale:
             return
-        await offload(self._notifications.invalidate_pages, self._ino, 0, 0)
+        await offload(self._notifications.invalidate_pages, self._ino, 0, 0, tier=Tier.INVALIDATION)
         self._padded = {end: token for end, token in self._padded.items() if stale.get(end) is not token}
         self._replied = None
         # the kernel ignores pending attributes after an invalidation, but takes the size from stored data
@@ -55,7 +55,7 @@ class KernelFileSize:
         if byte is not None and all(end >= size for end in self._padded):
             self._may_have(size)
             self._padded[size] = object()
-            await offload(self._notifications.store, self._ino, size - 1, byte)
+            await offload(self._notifications.store, self._ino, size - 1, byte, tier=Tier.INVALIDATION)
 
     def before_pages(self, size: int, offset: int, length: int, in_flight: int) -> None:
         """Prepare the kernel for the reply to a READ of pages, which must follow without a checkpoint.

@@ -25,7 +25,7 @@ from scoutfs.client.connection.client import FENCED
 from scoutfs.client.connection.renewals import Renewals
 from scoutfs.errors import ScoutfsError
 from scoutfs.host.paths import mount_name
-from scoutfs.host.workers import offload, run_in_thread
+from scoutfs.host.workers import Tier, offload, run_in_thread
 from scoutfs.metadata.free_space import Statfs as StoredStatfs
 from scoutfs.metadata.free_space import read_statfs
 from scoutfs.mount.cluster.detached_fences import serve_detached_fences
@@ -580,7 +580,7 @@ class RunningMount:
     async def _detach(self) -> None:
         directory = self._attached.directory
         try:
-            await offload(syscalls.detach, directory)
+            await offload(syscalls.detach, directory, tier=Tier.REQUEST)
         except syscalls.AttachError as error:
             self._log(logging.WARNING, f"{error}: detaching it lazily, open files return errors from now on")
             await self._detach_lazily()
@@ -590,7 +590,7 @@ class RunningMount:
             syscalls.detach(self._attached.directory, lazy=True)
 
         try:
-            await offload(detach)
+            await offload(detach, tier=Tier.REQUEST)
         except syscalls.AttachError as error:
             self._log(logging.WARNING, f"cannot detach {error}")
 

@@ -18,7 +18,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.rejoining import VOTE_TIMEOUT, next_pause
 from scoutfs.files.inode import SIZE_MAX
 from scoutfs.format.block import FormatError
-from scoutfs.host.workers import offload
+from scoutfs.host.workers import Tier, offload
 from scoutfs.log import RepeatFilter
 from scoutfs.mount.control.state import MountView
 from scoutfs.mount.file_locks.lost import LostLocks, granted_locks, holders_text, local_locks, lockable_files
@@ -159,7 +159,7 @@ class Rejoining:
         self._operations.retiring, failures = retirement.entry, RepeatFilter(self._view.log)
         while True:
             inos = {*self._operations.open_files(), *(() if cache is None else cache.left_behind().files)}
-            if await offload(retirement.retire, inos):
+            if await offload(retirement.retire, inos, tier=Tier.REQUEST):
                 return
             self._waits(text := "for its open files to be closed, because its directory is covered or unmounted")
             failures.changed("files", logging.WARNING, f"cannot rejoin yet: waiting {text}")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 
 import trio
 
-from scoutfs.host.workers import offload
+from scoutfs.host.workers import Tier, offload
 from scoutfs.mount.fuse.protocol import Entry, Request
 from scoutfs.mount.session.dispatch import Operations
 
@@ -63,5 +63,5 @@ async def evict_retired(operations: Operations, drop_unused: Callable[[], None])
     while operations.retired:
         closed = operations.retired_closed = trio.Event()
         await trio.sleep(EVICT_DELAY)
-        await offload(drop_unused)
+        await offload(drop_unused, tier=Tier.BACKGROUND)
         await closed.wait()

@@ -36,7 +36,7 @@ from scoutfs.host.background_log import LogStream
 from scoutfs.host.linux import SHORTAGES
 from scoutfs.host.mount_table import mounted_at
 from scoutfs.host.paths import mount_name
-from scoutfs.host.workers import WorkerPool
+from scoutfs.host.workers import Tier, reserve_threads
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.member.handle import MemberHandle, MemberOptions, spawn_member
 from scoutfs.member.process import MonotonicClock
@@ -68,8 +68,8 @@ from scoutfs.storage.volume import Volume
 
 _RESOURCE_ERRORS = SHORTAGES | {errno.EAGAIN}
 
-RESERVE_THREADS = 8
-"""Worker threads that always exist: for a commit, write-back, a flush, and some reads and notifications."""
+RESERVE_THREADS = {Tier.STORAGE: 8, Tier.INVALIDATION: 8, Tier.REQUEST: 8, Tier.BACKGROUND: 2}
+"""Numbers of worker threads that always exist."""
 
 _GC_THRESHOLDS = 50_000, 10, 10
 """Thresholds of the garbage collector.  With the defaults, a tenth of the time of a create passes in it: new items are
@@ -208,7 +208,7 @@ class _MountProcess:
         with contextlib.ExitStack() as stack:
             try:
                 stack.enter_context(self._log.running())
-                WorkerPool(RESERVE_THREADS, self._log).install()
+                reserve_threads(RESERVE_THREADS, self._log)
                 self._cover_aio()
                 attached = self._attach()
             except ScoutfsError:

@@ -3,18 +3,23 @@
 A task has two ways to run one, which differ in what a cancellation does: `run_in_thread` waits for the end of the
 function, `offload` leaves it behind.  Both are built on `start_in_thread` and `start_job`, which also serve callers
 that cannot await.  `trio.to_thread` is not used: it fails if the host refuses a thread.
+
+While the host refuses threads, jobs run on a reserve.  With a single reserve the node could deadlock: a CREATE holds
+its directory and waits for a commit, notifications for that directory block on it and take every thread, and the commit
+stays in the queue.  So each `Tier` has a reserve of its own (spec 05 §10.7).
 """
 
 from __future__ import annotations
 
 import contextlib
+import enum
 import errno
 import logging
 import threading
 import time
 import traceback
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, ClassVar, TypeVar
 
@@ -44,6 +49,19 @@ _thread = threading.local()
 """State of a thread during a function of `start_in_thread`: `token` and `cancelled`."""
 
 
+class Tier(enum.Enum):
+    """Class of jobs that share a reserve of threads.  A job may depend on jobs of the tiers before its own."""
+
+    STORAGE = enum.auto()
+    """Jobs that never block on the node itself, such as commits and device I/O."""
+    INVALIDATION = enum.auto()
+    """Invalidations of pages.  They block on pending requests, and the release of a cluster lock waits for them."""
+    REQUEST = enum.auto()
+    """Steps of a request that can block on other requests, such as a read of /proc during a page fault."""
+    BACKGROUND = enum.auto()
+    """Jobs that can block on any request, and that neither requests nor cluster locks depend on."""
+
+
 async def run_in_thread(function: Callable[..., _Result], *arguments: Any) -> _Result:
     """Run a blocking function in a thread, to its end even if the caller is cancelled; return its result.
 
@@ -68,12 +86,16 @@ async def run_in_thread(function: Callable[..., _Result], *arguments: Any) -> _R
 
 
 async def offload(
-    function: Callable[..., _Result], *arguments: Any, limiter: trio.CapacityLimiter | None = None
+    function: Callable[..., _Result],
+    *arguments: Any,
+    limiter: trio.CapacityLimiter | None = None,
+    tier: Tier = Tier.STORAGE,
 ) -> _Result:
     """Run a blocking function in a thread, and return its result.  If the caller is cancelled, the function continues.
 
     limiter: has a token taken until the function ends.  By default each function has its own: calls that hang must not
         hold up others, such as the reads that renew a lease.
+    tier: must be given for a function that can block on a FUSE request of this node
     """
     limiter = _limiter_of(function) if limiter is None else limiter
     task, borrower = trio.lowlevel.current_task(), object()
@@ -89,11 +111,13 @@ async def offload(
             trio.lowlevel.reschedule(task, result)
 
     await limiter.acquire_on_behalf_of(borrower)
-    start_in_thread(partial(function, *arguments), ended, cancelled)
+    start_in_thread(partial(function, *arguments), ended, cancelled, tier)
     return await trio.lowlevel.wait_task_rescheduled(abort)
 
 
-def start_in_thread(function: Callable[[], object], ended: _Deliver, cancelled: list[object]) -> None:
+def start_in_thread(
+    function: Callable[[], object], ended: _Deliver, cancelled: list[object], tier: Tier = Tier.STORAGE
+) -> None:
     """Start a blocking function in a thread; `ended` gets its outcome in the event loop.
 
     cancelled: the function `is_cancelled` once this is not empty
@@ -111,13 +135,21 @@ def start_in_thread(function: Callable[[], object], ended: _Deliver, cancelled: 
         finally:
             _thread.cancelled = ()
 
-    start_job(run, deliver)
+    start_job(run, deliver, tier)
 
 
-def start_job(function: Callable[[], object], deliver: _Deliver) -> None:
+def start_job(function: Callable[[], object], deliver: _Deliver, tier: Tier = Tier.STORAGE) -> None:
     """Start a blocking function in a thread; `deliver` gets its outcome in that thread."""
-    pool = WorkerPool.installed
+    pool = WorkerPool.installed.get(tier)
     (trio.lowlevel.start_thread_soon if pool is None else pool.start)(function, deliver)
+
+
+def reserve_threads(reserves: Mapping[Tier, int], log: Log) -> None:
+    """Start a pool with the given number of threads for each tier, to run the jobs of this process from now on.
+
+    Raises NoThread.  A forked child needs pools of its own.
+    """
+    WorkerPool.installed = {tier: WorkerPool(count, log) for tier, count in reserves.items()}
 
 
 def is_cancelled() -> bool:
@@ -136,11 +168,11 @@ class WorkerPool:
     The reserve does the jobs in turn while the host refuses new threads.  All of it may block on jobs that depend on
     queued ones.  So one more thread does nothing but try to start others.
 
-    reserve: number of threads that are started now; raises NoThread.  A forked child needs a pool of its own.
+    reserve: number of threads that are started now; raises NoThread
     """
 
-    installed: ClassVar[WorkerPool | None] = None
-    """Pool of this process; one without uses the threads of trio."""
+    installed: ClassVar[Mapping[Tier, WorkerPool]] = {}
+    """Pools of this process.  A tier without one uses the threads of trio."""
 
     def __init__(self, reserve: int, log: Log) -> None:
         self._log = log
@@ -153,10 +185,6 @@ class WorkerPool:
         for _ in range(reserve):
             start_thread(lambda: self._work(-1))
         start_thread(self._retry)
-
-    def install(self) -> None:
-        """Run all jobs of this process from now on."""
-        WorkerPool.installed = self
 
     def start(self, function: Callable[[], object], deliver: _Deliver) -> None:
         """Call `deliver` in a thread with the outcome of `function`; never blocks on other jobs."""

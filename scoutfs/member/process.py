@@ -30,7 +30,7 @@ from scoutfs.fencing.requests import FenceRequests, FenceView, LocalFencer
 from scoutfs.format.quorum import Event, QuorumConfig
 from scoutfs.host.background_log import LogStream
 from scoutfs.host.lines import LinkDecoder, LinkError, LinkMessage, decode_pair, receive
-from scoutfs.host.workers import WorkerPool
+from scoutfs.host.workers import Tier, reserve_threads
 from scoutfs.keys.current import CurrentKeys
 from scoutfs.member.link import LinkOutbox, encode_fences
 from scoutfs.member.supervisor import traceback_lines
@@ -265,7 +265,7 @@ class _Member:
     def _set_up(self) -> None:
         # a stalled standard error must not delay heartbeats
         sys.stderr = LogStream(self._log)
-        WorkerPool(RESERVE_THREADS, self._log).install()
+        reserve_threads({Tier.STORAGE: RESERVE_THREADS}, self._log)
         self._options.keys.inherit()
         sock = bind_socket(self._slot, self._config.slots[self._slot])
         token = trio.lowlevel.current_trio_token()

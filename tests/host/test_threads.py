@@ -13,40 +13,31 @@ import trio.testing
 
 from scoutfs.host import workers
 from scoutfs.host.threads import NoThread, for_each
-from scoutfs.host.workers import THREADS_MAX, WorkerPool, is_cancelled, offload, run_in_thread, start_job
+from scoutfs.host.workers import (
+    THREADS_MAX,
+    Tier,
+    WorkerPool,
+    is_cancelled,
+    offload,
+    reserve_threads,
+    run_in_thread,
+    start_job,
+)
+from tests.host.thread_limit import Limit
 
 DEADLINE = 30.0
 
 
-class Limit:
-    """Number of threads that may still be started."""
-
-    def __init__(self) -> None:
-        self.left = 1000
-        self.started: list[threading.Thread] = []
-
-
 @pytest.fixture
 def limit(monkeypatch: pytest.MonkeyPatch) -> Limit:
-    limit, start = Limit(), threading.Thread.start
-
-    def limited(thread: threading.Thread) -> None:
-        if limit.left <= 0:
-            raise RuntimeError("can't start new thread")
-        limit.left -= 1
-        limit.started.append(thread)
-        start(thread)
-
-    monkeypatch.setattr(threading.Thread, "start", limited)
-    return limit
+    return Limit(monkeypatch)
 
 
 @pytest.fixture
-def logged(limit: Limit, monkeypatch: pytest.MonkeyPatch) -> queue.SimpleQueue[str]:
+def logged(limit: Limit) -> queue.SimpleQueue[str]:
     """Install a pool with a reserve of two for this test; return its log."""
     lines: queue.SimpleQueue[str] = queue.SimpleQueue()
-    monkeypatch.setattr(WorkerPool, "installed", None)
-    WorkerPool(2, lambda level, text: lines.put(text)).install()
+    reserve_threads({Tier.STORAGE: 2}, lambda level, text: lines.put(text))
     return lines
 
 

@@ -40,7 +40,7 @@ MEMBER, OTHER, FAREWELL = GreetingFlag.QUORUM, GreetingFlag.NONE, GreetingFlag.F
 ADDRESS = SlotAddress("127.0.0.1", 23450)
 
 
-async def run_here(function, *arguments):
+async def run_here(function, *arguments, tier=None):
     """Run a function without a thread, whose time would not follow the mock clock."""
     await trio.lowlevel.checkpoint()
     return function(*arguments)

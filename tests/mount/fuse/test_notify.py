@@ -5,17 +5,21 @@ from __future__ import annotations
 import socket
 import struct
 import threading
+from collections.abc import Iterable, Iterator
 
 import pytest
 import trio
 import trio.testing
 
+from scoutfs.host.workers import Tier, offload, reserve_threads
 from scoutfs.mount.fuse import notify
 from scoutfs.mount.fuse.notify import Notifications
+from tests.host.thread_limit import Limit
 from tests.mount.requests import node_id
 
 EXPIRE_ONLY = 1
 """FUSE_EXPIRE_ONLY in <linux/fuse.h>."""
+DEADLINE = 20.0
 
 
 def test_each_dentry_is_expired_by_a_message_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,3 +75,61 @@ async def test_abandoned_invalidations_of_locked_pages_leave_threads_for_others(
     for ino in locked:
         await notifications.invalidate_pages([(ino, 0, 4096)])
     assert sorted(calls) == sorted([2, *locked, *locked])
+
+
+class BlockedKernel(Notifications):
+    """Kernel in which dentries, and the pages of the file `LOCKED`, stay locked until `unlocked` is set.
+
+    invalidated: inodes whose pages or listings are gone
+    """
+
+    LOCKED = 3
+
+    def __init__(self) -> None:
+        super().__init__(None)
+        self.unlocked = threading.Event()
+        self.invalidated: list[int] = []
+
+    def expire_dentries(self, names: Iterable[tuple[int, bytes]]) -> None:
+        self.unlocked.wait()
+
+    def invalidate_pages(self, ino: int, start: int, length: int) -> None:
+        if ino == self.LOCKED:
+            self.unlocked.wait()
+        self.invalidated.append(ino)
+
+
+@pytest.fixture
+def kernel(monkeypatch: pytest.MonkeyPatch) -> Iterator[BlockedKernel]:
+    """Yield a blocked kernel on a host that refuses threads.  Each tier has a reserve of one."""
+    limit, kernel = Limit(monkeypatch), BlockedKernel()
+    reserve_threads(dict.fromkeys(Tier, 1), lambda level, text: None)
+    limit.left = 0
+    yield kernel
+    kernel.unlocked.set()
+    limit.left = 1000
+
+
+async def test_blocked_expiries_leave_threads_for_a_lock_move(kernel: BlockedKernel) -> None:
+    notifications = notify.BlockingNotifications(kernel)
+    async with trio.open_nursery() as nursery:
+        for _ in Tier:
+            nursery.start_soon(notifications.expire_dentries, [(1, b"name")])
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    with trio.fail_after(DEADLINE):
+        await notifications.invalidate_pages([(2, 0, 4096)])
+        assert await offload(sum, [1, 2]) == 3
+    assert kernel.invalidated == [2]
+
+
+async def test_blocked_invalidations_leave_a_thread_for_a_commit(kernel: BlockedKernel) -> None:
+    notifications = notify.BlockingNotifications(kernel)
+    with trio.fail_after(DEADLINE):
+        async with trio.open_nursery() as nursery:
+            for page in range(len(Tier)):
+                nursery.start_soon(notifications.invalidate_pages, [(kernel.LOCKED, page * 4096, 4096)])
+            await trio.testing.wait_all_tasks_blocked()
+            # the commit lets the WRITE finish that keeps the pages locked
+            await offload(kernel.unlocked.set)
+    assert kernel.invalidated == [kernel.LOCKED] * len(Tier)
