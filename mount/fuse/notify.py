@@ -22,7 +22,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from scoutfs.host.scheduling import is_blocked
-from scoutfs.host.workers import Tier, offload
+from scoutfs.host.workers import Tier, event_loop, offload
 from scoutfs.mount.fuse.backlog import Backlog
 from scoutfs.mount.fuse.protocol import node_of, send_each
 
@@ -314,14 +314,25 @@ class BlockingNotifications:
         turn = self._turns.setdefault(ranges := tuple(pages), trio.CapacityLimiter(1))
         await offload(forget, ranges, limiter=turn, tier=Tier.INVALIDATION)
 
-    async def invalidate_listings(self, dir_inos: Iterable[int]) -> None:
-        """Invalidate the listings of directories, which the kernel stores as their pages."""
+    async def invalidate_listings(self, dir_inos: Iterable[int], timeout: float) -> bool:
+        """Invalidate the listings of directories, which the kernel stores as their pages.
+
+        Returns False if that is still blocked after `timeout` seconds.  The wait for a thread does not count: until
+        the invalidation has begun, the kernel serves the listings.
+        """
+        scope = trio.CancelScope()
+
+        def start_timer() -> None:
+            scope.deadline = trio.current_time() + timeout
 
         def forget() -> None:
+            event_loop().run_sync_soon(start_timer)
             for ino in dir_inos:
                 self._notifications.invalidate_pages(ino, 0, LISTING_SIZE)
 
-        await offload(forget, limiter=self._unlimited, tier=Tier.INVALIDATION)
+        with scope:
+            await offload(forget, limiter=self._unlimited, tier=Tier.INVALIDATION)
+        return not scope.cancelled_caught
 
     async def drop_directories(self, inos: Iterable[int]) -> None:
         """Drop the dentries of removed directories, and the negative dentries in them."""

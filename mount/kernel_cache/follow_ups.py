@@ -80,9 +80,9 @@ class FollowUps:
         Nobody else gets past that page, and the invalidation is first in line for it.  So it is not awaited for long.
         """
         inos = list(dir_inos)
-        for batches in [inos], [[ino] for ino in inos]:
-            with trio.move_on_after(NAMES_TIMEOUT):
-                async with trio.open_nursery() as nursery:
-                    for batch in filter(None, batches):
-                        nursery.start_soon(self._notifications.invalidate_listings, batch)
-                return
+        if not inos or await self._notifications.invalidate_listings(inos, NAMES_TIMEOUT):
+            return
+        # one listing is blocked, and the rest of the batch with it
+        async with trio.open_nursery() as nursery:
+            for ino in inos:
+                nursery.start_soon(self._notifications.invalidate_listings, [ino], NAMES_TIMEOUT)

@@ -14,6 +14,8 @@ import trio.testing
 from scoutfs.host.workers import Tier, offload, reserve_threads
 from scoutfs.mount.fuse import notify
 from scoutfs.mount.fuse.notify import Notifications
+from scoutfs.mount.kernel_cache.follow_ups import NAMES_TIMEOUT, FollowUps
+from scoutfs.mount.kernel_cache.listings import ReaddirCache
 from tests.host.thread_limit import Limit
 from tests.mount.requests import node_id
 
@@ -133,3 +135,22 @@ async def test_blocked_invalidations_leave_a_thread_for_a_commit(kernel: Blocked
             # the commit lets the WRITE finish that keeps the pages locked
             await offload(kernel.unlocked.set)
     assert kernel.invalidated == [kernel.LOCKED] * len(Tier)
+
+
+async def test_a_listing_is_not_given_up_while_its_invalidation_waits_for_a_thread(
+    kernel: BlockedKernel, mock_clock: trio.testing.MockClock
+) -> None:
+    notifications = notify.BlockingNotifications(kernel)
+
+    async def release_lock() -> None:
+        await FollowUps(notifications, ReaddirCache(1.0)).drop_listings([2])
+        assert 2 in kernel.invalidated
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(notifications.invalidate_pages, [(kernel.LOCKED, 0, 4096)])
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.start_soon(release_lock)
+        for _ in range(5):
+            await trio.testing.wait_all_tasks_blocked()
+            mock_clock.jump(NAMES_TIMEOUT)
+        kernel.unlocked.set()
