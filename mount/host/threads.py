@@ -39,6 +39,13 @@ _SILENT_SYNCS = {
     **dict.fromkeys(("ppc64le", "s390x"), (36, 21, 52, 431)),
 }
 """Numbers of sync(2), mount(2), umount2(2) and fsconfig(2), which sync a filesystem and drop its error."""
+_POPULATING = {
+    "x86_64": (9, 25, 149, 151, 325, 216),
+    **dict.fromkeys(("aarch64", "riscv64", "loongarch64"), (222, 216, 228, 230, 284, 234)),
+    "ppc64le": (90, 163, 150, 152, 378, 239),
+    "s390x": (90, 163, 150, 152, 374, 267),
+}
+"""Numbers of mmap(2), mremap(2), mlock(2), mlockall(2), mlock2(2) and remap_file_pages(2), which can fault pages in."""
 _LIBC = ctypes.CDLL(None)
 _AT_STATX_DONT_SYNC, _STATX_INO = 0x4000, 0x100
 _STATX = struct.Struct("=28xH2xQ96xII112x")
@@ -169,6 +176,11 @@ def truncated_size(call: bytes) -> int | None:
 def is_write(call: bytes) -> bool:
     """Return True if a `system_call` is known to write to a file."""
     return bool(call) and int(call.split()[0]) in _WRITES.get(os.uname().machine, ())
+
+
+def is_populating(call: bytes) -> bool:
+    """Return True if a `system_call` is known to fault pages in without storing to them, as MAP_POPULATE does."""
+    return bool(call) and int(call.split()[0]) in _POPULATING.get(os.uname().machine, ())
 
 
 def ignores_sync_errors(call: bytes) -> bool:

@@ -15,6 +15,9 @@ until /proc shows that one of its readers has a writable mapping.  Those pages s
 
 from __future__ import annotations
 
+import logging
+import os
+import signal
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -37,7 +40,8 @@ from scoutfs.files.items import Items
 from scoutfs.files.store import inode_request
 from scoutfs.format.payloads import LockMode
 from scoutfs.locks.ranges import LOCK_GROUP
-from scoutfs.mount.host.threads import PATIENCE, in_own_thread, maps_writably, reads_from, system_call
+from scoutfs.log import Log
+from scoutfs.mount.host.threads import PATIENCE, in_own_thread, is_populating, maps_writably, reads_from, system_call
 from scoutfs.mount.kernel_cache.inode_state import outside
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 
@@ -119,9 +123,15 @@ class BackedPages:
     """
 
     def __init__(
-        self, client: VolumeClient, cache: KernelInodeCache, upkeep: Callable[..., Awaitable[Any]], device: str
+        self,
+        client: VolumeClient,
+        cache: KernelInodeCache,
+        upkeep: Callable[..., Awaitable[Any]],
+        device: str,
+        log: Log,
     ) -> None:
         self._client, self._cache, self._upkeep, self._device = client, cache, upkeep, device
+        self._log = log
         self._files: dict[int, _Loans] = {}
         """Loans by inode number, in the order in which the files have last borrowed."""
         self._kept: list[tuple[int, range]] = []
@@ -136,6 +146,18 @@ class BackedPages:
                 return maps is None  # a hidden thread may
             return not await in_own_thread(partial(reads_from, pid, await system_call(pid), self._device, ino))
         return True  # /proc blocks while a page fault holds the lock of the address space
+
+    async def refused(self, tid: int, ino: int, error: Exception) -> None:
+        """Handle the final refusal of a page: kill the thread's process if it is in mlock(2) or uses MAP_POPULATE.
+
+        Linux raises no SIGBUS in these calls.  It repeats the failed READ without end, and only SIGKILL stops that.
+        Giving the thread its page is no way out: the page would have no block, so the next store to it would be lost.
+        """
+        with trio.move_on_after(PATIENCE), suppress(OSError):
+            if is_populating(await system_call(tid)):
+                os.kill(tid, signal.SIGKILL)
+                text = f"killed process {tid}, which cannot populate its writable mapping of inode {ino}: {error}"
+                self._log(logging.WARNING, f"{text}; make room, and allocate the file with fallocate")
 
     async def is_mapped(self, ino: int) -> bool:
         """Return True if a thread that has opened or read a file has a writable mapping of it, or is hidden."""

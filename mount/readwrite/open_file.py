@@ -104,7 +104,11 @@ class ReadWriteOpenFile:
             attempt = partial(self._read_pages, offset, size, pid, uid)
         else:
             attempt = partial(self._read_direct, offset, size)
-        return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)
+        try:
+            return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)
+        except (NoSpace, QuotaExceeded) as error:
+            await self._runner.backed.refused(pid, self.ino, error)
+            raise
 
     def write(self, offset: int, data: Buffer, request: Request) -> Awaitable[int]:
         """Write bytes as `Write.run` does."""

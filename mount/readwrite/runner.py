@@ -61,7 +61,7 @@ class OperationRunner:
         self.report_loss = partial(report_loss, client, self.lost_changes)
         """See `loss_reports.report_loss`; every kind of sync has to call it."""
         self.client, self.cache, self.preallocation = client, cache, preallocation
-        self.backed = BackedPages(client, cache, self.upkeep, device)
+        self.backed = BackedPages(client, cache, self.upkeep, device, log)
         self.staging, self.buffers = StagingWaits(client, cache, self.backed, log), ReplyBuffers()
         self.prefetcher = Prefetcher(self.buffers, client.dirty_data.read)
 

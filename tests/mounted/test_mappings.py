@@ -18,11 +18,16 @@ import pytest
 
 from scoutfs.api import MountedVolume
 from scoutfs.ioctl.client import MountedPath
-from tests.mounted.cluster import Cluster, Mount, Volume, cluster_in, wait_until
+from tests.mounted.cluster import DEADLINE, Cluster, Mount, Volume, cluster_in, wait_until
 
 MIB, PAGE = 1 << 20, mmap.PAGESIZE
 SIZE = 8 * MIB
 STORE = "import mmap; mapping = mmap.mmap(0, 0); mapping[:] = b'x' * len(mapping); mapping.flush()"
+POPULATE = {
+    "MAP_POPULATE": "mmap.mmap(fd, 0, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)",
+    "mlock": "it = mmap.mmap(fd, 0); assert libc.mlock((ctypes.c_char * len(it)).from_buffer(it), len(it)) == 0",
+}
+"""Programs that fault in all pages of the file `fd`, without a store."""
 
 
 def small_volume(cluster: Cluster, size: str) -> Volume:
@@ -114,6 +119,24 @@ def test_stores_to_holes_of_a_full_volume_fail_and_reads_do_not(cluster: Cluster
         assert store(late) == 0
     mount.umount()
     cluster.run("fsck.scoutfs", "-n", str(volume.metadev), volume.device)
+
+
+@pytest.mark.parametrize("call", POPULATE)
+def test_populating_a_mapping_on_a_full_volume_ends_the_process(cluster: Cluster, call: str):
+    def populate(fd: int) -> int:
+        program = f"import ctypes, mmap; libc = ctypes.CDLL(None); fd = {fd}; {POPULATE[call]}"
+        return subprocess.run([sys.executable, "-c", program], pass_fds=[fd], timeout=DEADLINE, check=False).returncode
+
+    mount = cluster.mount(small_volume(cluster, "32M"), 0, "wait=60")
+    with sparse(mount.directory / "file", 16 * PAGE) as fd, sparse(mount.directory / "other", 16 * PAGE) as other:
+        fill(mount.directory)
+        assert populate(fd) == -signal.SIGKILL
+        assert "cannot populate its writable mapping" in mount.log()
+        # room for one file, which the loans of the other one have to give up
+        os.truncate(filler := mount.directory / "filler", filler.stat().st_size - 24 * PAGE)
+        with mmap.mmap(other, 0, flags=mmap.MAP_SHARED) as mapping:
+            assert mapping[:] == bytes(16 * PAGE)
+            assert populate(fd) == 0
 
 
 def test_holes_that_were_read_are_holes_again(cluster: Cluster):
