@@ -50,7 +50,7 @@ _thread = threading.local()
 
 
 class Tier(enum.Enum):
-    """Class of jobs that share a reserve of threads.  A job may depend on jobs of the tiers before its own."""
+    """Class of jobs that share a reserve of threads.  Jobs can block on those of the tiers before their own."""
 
     STORAGE = enum.auto()
     """Jobs that never block on the node itself, such as commits and device I/O."""
