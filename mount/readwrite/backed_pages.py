@@ -16,13 +16,13 @@ until /proc shows that one of its readers has a writable mapping.  Those pages s
 from __future__ import annotations
 
 import logging
-import os
 import signal
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from os import kill
 from typing import Any
 
 import trio
@@ -57,6 +57,8 @@ ENDED_AT_ONCE = FREED_MAX - 1
 """Maximum number of loans that share an invalidation and an operation."""
 JOINED_MAX = LENT_MIN // 4
 """Number of blocks up to which consecutive loans become one, and that each user may borrow; more than the readahead."""
+SPINS = 3
+"""Number of refusals of one page in one system call after which a populating thread is taken to spin."""
 
 
 class Unprepared(Exception):
@@ -135,6 +137,8 @@ class BackedPages:
         self._files: dict[int, _Loans] = {}
         """Loans by inode number, in the order in which the files have last borrowed."""
         self._kept: list[tuple[int, range]] = []
+        self._refusals: dict[int, tuple[tuple[bytes, int, int], int]] = {}
+        """By populating thread, its last `refused` READ (system call, inode, offset) and how often that has failed."""
         self.returns = 0
         cache.pages.before_release = self._end_under
 
@@ -147,17 +151,27 @@ class BackedPages:
             return not await in_own_thread(partial(reads_from, pid, await system_call(pid), self._device, ino))
         return True  # /proc blocks while a page fault holds the lock of the address space
 
-    async def refused(self, tid: int, ino: int, error: Exception) -> None:
-        """Handle the final refusal of a page: kill the thread's process if it is in mlock(2) or uses MAP_POPULATE.
+    async def refused(self, tid: int, ino: int, offset: int, error: Exception) -> None:
+        """Record that a READ has failed for lack of space or quota; kill the thread's process if it spins on that page.
 
-        Linux raises no SIGBUS in these calls.  It repeats the failed READ without end, and only SIGKILL stops that.
-        Giving the thread its page is no way out: the page would have no block, so the next store to it would be lost.
+        Linux raises no SIGBUS in mlock(2) or for MAP_POPULATE.  It repeats the READ without end, and only a fatal
+        signal stops that.  Serving the page is no way out: it has no block, so the next store to it would be lost.
+
+        One refusal proves nothing.  It may be of readahead, while the thread has gone on to populate another mapping.
         """
         with trio.move_on_after(PATIENCE), suppress(OSError):
-            if is_populating(await system_call(tid)):
-                os.kill(tid, signal.SIGKILL)
-                text = f"killed process {tid}, which cannot populate its writable mapping of inode {ino}: {error}"
-                self._log(logging.WARNING, f"{text}; make room, and allocate the file with fallocate")
+            call = await system_call(tid)
+            previous, count = self._refusals.pop(tid, (None, 0))
+            if not is_populating(call):
+                return
+            refusal = call, ino, offset
+            count = count + 1 if refusal == previous else 1
+            if count < SPINS:
+                self._refusals[tid] = refusal, count
+                return
+            kill(tid, signal.SIGKILL)
+            text = f"killed process {tid}, which cannot populate its writable mapping of inode {ino}: {error}"
+            self._log(logging.WARNING, f"{text}; make room, and allocate the file with fallocate")
 
     async def is_mapped(self, ino: int) -> bool:
         """Return True if a thread that has opened or read a file has a writable mapping of it, or is hidden."""

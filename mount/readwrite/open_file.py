@@ -11,6 +11,7 @@ from functools import partial
 from os import O_ACCMODE, O_APPEND, O_RDONLY, O_RDWR, O_WRONLY
 
 from scoutfs.client.volume.held_locks import HeldLock
+from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.extent_map import KnownExtents, Piece, read_map
 from scoutfs.files.data.extents import check_online
 from scoutfs.files.errors import NoDataSpace, NoSpace, QuotaExceeded
@@ -106,8 +107,9 @@ class ReadWriteOpenFile:
             attempt = partial(self._read_direct, offset, size)
         try:
             return await self._runner.staging.once_staged(Waits.READ, locks, attempt, self.ino)
-        except (NoSpace, QuotaExceeded) as error:
-            await self._runner.backed.refused(pid, self.ino, error)
+        except (OSError, ScoutfsError) as error:  # the archiver's refusal is an OSError
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                await self._runner.backed.refused(pid, self.ino, offset, error)
             raise
 
     def write(self, offset: int, data: Buffer, request: Request) -> Awaitable[int]:

@@ -19,6 +19,7 @@ from scoutfs.files.data.writing import preallocate
 from scoutfs.files.quota_rules import parse_rule
 from scoutfs.format.payloads import LockMode
 from scoutfs.mount.readwrite import backed_pages
+from scoutfs.mount.readwrite.staging import StagingWaits
 from tests.deadlines import until
 from tests.files.world import BLOCK, Space
 from tests.mount.kernel_world import Kernel
@@ -242,6 +243,25 @@ async def test_a_mapped_file_gets_no_readahead_without_space(file: File, faultin
     await file.operations.write(file.handle, 0, bytes(20 * BLOCK))
     for _ in range(2):
         await refused(errno.ENOSPC, file.read(50, 8))
+
+
+@pytest.mark.parametrize("refuser", ["node", "archiver"])
+async def test_a_process_is_killed_only_if_it_spins_on_one_page(
+    file: File, faulting: None, monkeypatch: pytest.MonkeyPatch, refuser: str
+):
+    monkeypatch.setattr(backed_pages, "is_populating", lambda call: True)
+    monkeypatch.setattr(backed_pages, "kill", kill := mock.Mock())
+    await file.operations.write(file.handle, 0, bytes(20 * BLOCK))
+    if refuser == "archiver":
+        reported = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        monkeypatch.setattr(StagingWaits, "_wait_for_space", mock.AsyncMock(side_effect=reported))
+    # single pages of readahead, which may fail while the thread populates another mapping
+    for page in range(50, 60):
+        await refused(errno.ENOSPC, file.read(page))
+    kill.assert_not_called()
+    for _ in range(backed_pages.SPINS):
+        await refused(errno.ENOSPC, file.read(50))
+    kill.assert_called_once()
 
 
 async def test_holes_of_a_full_volume_are_read_but_do_not_stay_cached(file: File, unmapped: None):
