@@ -16,7 +16,7 @@ from scoutfs.fencing.reservation_rules import KeyRemoved, ReservationError, Unit
 from scoutfs.host.paths import mounts_directory
 from scoutfs.host.workers import offload
 from scoutfs.log import Log
-from scoutfs.mount.cluster.twins import check_initiators, check_replaced_keys
+from scoutfs.mount.cluster.duplicate_hosts import check_initiators, check_replaced_keys
 from scoutfs.mount.options import MountOptions
 from scoutfs.storage.reservations import MountKey, distinct, is_image, require_reservations
 from scoutfs.storage.volume import Volume

@@ -52,7 +52,7 @@ from scoutfs.mount.host.threads import (
 from scoutfs.mount.kernel_cache.follow_ups import NAMES_TIMEOUT
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.readwrite.backed_pages import BackedPages
-from scoutfs.mount.readwrite.obstacles import FrozenDirectories, HostThreads, obstacles
+from scoutfs.mount.readwrite.blocking_waiters import FrozenDirectories, HostThreads, obstacles
 from scoutfs.mount.readwrite.staging_waiters import DataWaiters, KernelLocks, Waiter, Waits
 
 SCAN_INTERVAL = 0.25

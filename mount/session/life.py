@@ -14,7 +14,7 @@ from scoutfs.format.block import FormatError
 from scoutfs.host.addresses import source_for
 from scoutfs.log import Log
 from scoutfs.mount.cluster.device_key import register_key
-from scoutfs.mount.cluster.twins import check_slot_is_free
+from scoutfs.mount.cluster.duplicate_hosts import check_slot_is_free
 from scoutfs.mount.session import rundir
 from scoutfs.mount.session.preflight import MountRequest, Prepared, prepare_volume
 from scoutfs.storage.reservations import FenceRecords

@@ -30,8 +30,8 @@ from scoutfs.metadata.free_space import Statfs as StoredStatfs
 from scoutfs.metadata.free_space import read_statfs
 from scoutfs.mount.cluster.detached_fences import serve_detached_fences
 from scoutfs.mount.cluster.device_key import keep_key
+from scoutfs.mount.cluster.duplicate_hosts import answer_questions
 from scoutfs.mount.cluster.membership import Membership
-from scoutfs.mount.cluster.twins import answer_questions
 from scoutfs.mount.control.control_dentry import ControlDentry
 from scoutfs.mount.control.listener import ControlListener
 from scoutfs.mount.control.metrics import MountMetrics

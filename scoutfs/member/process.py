@@ -38,11 +38,11 @@ from scoutfs.metadata.btree import tree_of
 from scoutfs.metadata.mounts import mount_addresses, of_other_hosts
 from scoutfs.quorum.agent import Agent, bind_socket
 from scoutfs.quorum.blocks import update_block
-from scoutfs.quorum.doubts import DurableDoubt
 from scoutfs.quorum.leaders import dead_leader
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import MemberWatch, may_resume, running_rids
 from scoutfs.quorum.status import Exchange, QuorumStatus
+from scoutfs.quorum.suspicion import DurableDoubt
 from scoutfs.server.fencing.earlier_leaders import read_all_blocks
 from scoutfs.server.fencing.eviction import EVICT_TIMEOUT_DEFAULT_MS, Limits
 from scoutfs.storage.confirmations import is_confirmed

@@ -7,7 +7,7 @@ from typing import NamedTuple, TypeAlias
 
 from scoutfs.format.message import Message
 from scoutfs.format.quorum import Event
-from scoutfs.quorum.doubts import DurableDoubt
+from scoutfs.quorum.suspicion import DurableDoubt
 
 
 class Send(NamedTuple):

@@ -44,7 +44,6 @@ from scoutfs.quorum.actions import (
 )
 from scoutfs.quorum.blocks import QuorumBlockError, UpdateRefused, update_block
 from scoutfs.quorum.changes import change_in_progress
-from scoutfs.quorum.doubts import DurableDoubt
 from scoutfs.quorum.election import Election
 from scoutfs.quorum.key_guard import KeyGuard
 from scoutfs.quorum.key_rules import has_foreign_leader, leader_refusal
@@ -53,6 +52,7 @@ from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import MemberWatch
 from scoutfs.quorum.senders import SenderFilter
 from scoutfs.quorum.status import QuorumStatus, Role
+from scoutfs.quorum.suspicion import DurableDoubt
 from scoutfs.storage.volume import Volume
 
 PUBLISH_INTERVAL = 0.1

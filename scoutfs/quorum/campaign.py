@@ -11,7 +11,6 @@ from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event
 from scoutfs.quorum.actions import Publish, ReadPurpose
 from scoutfs.quorum.candidacy import NO_SLOT, Candidacy, is_recorded_leader, next_candidacy
-from scoutfs.quorum.doubts import due_doubt
 from scoutfs.quorum.leaders import Blocks, find_server, greatest_stop, greatest_term, named_successor
 from scoutfs.quorum.leadership import Leadership
 from scoutfs.quorum.outbox import Outbox
@@ -19,6 +18,7 @@ from scoutfs.quorum.own_block import QuorumBlockUpdates
 from scoutfs.quorum.preference import HEAD_START, Challenges, has_yielded, module_members
 from scoutfs.quorum.roster import Roster
 from scoutfs.quorum.status import Role
+from scoutfs.quorum.suspicion import due_doubt
 from scoutfs.quorum.tiebreak import UnheardLeader
 from scoutfs.quorum.timeouts import HAND_OVER_TIME, LEASE, LIFE_INTERVAL, RETURN_TIME
 from scoutfs.quorum.voter import Voter

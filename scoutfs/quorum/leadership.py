@@ -11,7 +11,6 @@ from scoutfs.fencing.leases import LENGTH, outlasted
 from scoutfs.format.message import MessageType
 from scoutfs.format.quorum import Event, LeaseTerms
 from scoutfs.quorum.actions import ContinueServer, Publish, ReadPurpose, StartServer, StopServer, WriteEvent
-from scoutfs.quorum.doubts import doubters, first_terms
 from scoutfs.quorum.leaders import Blocks, later_leader
 from scoutfs.quorum.led_server import LedServer, ServerStatus
 from scoutfs.quorum.liveness import UnreachableMembers
@@ -19,6 +18,7 @@ from scoutfs.quorum.outbox import Outbox
 from scoutfs.quorum.own_block import QuorumBlockUpdates
 from scoutfs.quorum.roster import MemberWatch, marked_as_fenced, running_rids
 from scoutfs.quorum.status import Role
+from scoutfs.quorum.suspicion import doubters, first_terms
 from scoutfs.quorum.tiebreak import is_asked_for_life
 from scoutfs.quorum.timeouts import LIFE_INTERVAL, POLL_INTERVAL, RESIGNATION_BACK_OFF
 from scoutfs.quorum.voter import Voter

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 
 from scoutfs.format.quorum import Doubt, Event, QuorumBlock
 from scoutfs.quorum.actions import WriteEvent
-from scoutfs.quorum.doubts import DurableDoubt
 from scoutfs.quorum.leaders import Leader
+from scoutfs.quorum.suspicion import DurableDoubt
 
 
 @dataclass

@@ -14,8 +14,8 @@ from scoutfs.format.dirent import FIRST_POS, NAME_MAX, DirentType, is_possible_n
 from scoutfs.format.hashes import dirent_name_hash
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.host.sorter import Sorter
-from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.output import NEW_SEQ, NewItems
+from scoutfs.repair.suspect_inodes import Named, Reason
 from scoutfs.repair.table import ROOT, InodeTable
 
 LOST_FOUND = b"lost+found"

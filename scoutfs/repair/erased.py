@@ -13,8 +13,8 @@ from scoutfs.format.superblock import SuperBlock
 from scoutfs.metadata.blocks import BlockReader
 from scoutfs.metadata.btree import Root
 from scoutfs.metadata.snapshot import Roots, Snapshot
-from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.rebuild import COUNTER_MAX, paths_of
+from scoutfs.repair.suspect_inodes import Named, Reason
 from scoutfs.storage.damaged import rootless_super_block
 from scoutfs.storage.device import Device
 from scoutfs.storage.identity import Identity

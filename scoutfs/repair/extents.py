@@ -14,8 +14,8 @@ from scoutfs.format.block import DATA_START_BLKNO
 from scoutfs.format.extent import Extent, ExtentFlag, data_extent_key
 from scoutfs.host.sorter import Sorter
 from scoutfs.metadata.claims import Claim, conflicts
-from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.output import NewItems
+from scoutfs.repair.suspect_inodes import Named, Reason
 
 _BLOCKS_MAX = 1 << 52
 _VALUE = struct.Struct("<QB7x")

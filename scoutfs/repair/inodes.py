@@ -20,10 +20,10 @@ from scoutfs.format.parts import split_target
 from scoutfs.host.sorter import Sorter
 from scoutfs.repair.archived import ArchiveEvidence, without_gaps
 from scoutfs.repair.attributes import AttributeMender
-from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.entries import Copy, Entries
 from scoutfs.repair.extents import Extents, FileExtent, without_overlaps
 from scoutfs.repair.output import NEW_SEQ, NewItems
+from scoutfs.repair.suspect_inodes import Named, Reason
 from scoutfs.repair.table import ROOT, InodeTable
 
 _FORMATS: Mapping[DirentType, int] = MappingProxyType(

@@ -32,7 +32,6 @@ from scoutfs.metadata.btree import NO_ROOT, Root
 from scoutfs.metadata.snapshot import Roots, Snapshot
 from scoutfs.metadata.writer import BlockWriter
 from scoutfs.repair.archived import ArchiveEvidence
-from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.entries import LOST_FOUND, Entries
 from scoutfs.repair.extents import Extents
 from scoutfs.repair.free_space import free_metadata, free_tree
@@ -40,6 +39,7 @@ from scoutfs.repair.inodes import InodeMender
 from scoutfs.repair.new_blocks import NewBlocks, new_seq
 from scoutfs.repair.output import NEW_SEQ, NewItems
 from scoutfs.repair.surviving import SurvivingItems
+from scoutfs.repair.suspect_inodes import Named, Reason
 from scoutfs.repair.table import ROOT, InodeTable
 from scoutfs.repair.tree import TreeBuilder
 from scoutfs.storage.device import Device

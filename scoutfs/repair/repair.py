@@ -15,7 +15,6 @@ from scoutfs.fsck import quorum
 from scoutfs.fsck.check import Outcome, Progress, check_volume
 from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.report import Report
-from scoutfs.repair.doubts import Named, NamedFile
 from scoutfs.repair.erased import files_in, searching_super_block
 from scoutfs.repair.policy import IN_PLACE, MOUNTS, NOT_REPAIRED, WITHOUT_USER_DATA, errors_of
 from scoutfs.repair.rebuild import Rebuilt, rebuild
@@ -27,6 +26,7 @@ from scoutfs.repair.small_blocks import (
     possible_super_blocks,
     possible_totals,
 )
+from scoutfs.repair.suspect_inodes import Named, NamedFile
 from scoutfs.repair.transaction import Replacement, commit, count_write, counted
 from scoutfs.storage.damaged import doubtful_blocks
 from scoutfs.storage.device import Device

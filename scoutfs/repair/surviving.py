@@ -31,7 +31,7 @@ from scoutfs.fsck.space import MetadataSpace
 from scoutfs.fsck.tree import TreeRules, Walker, is_misplaced
 from scoutfs.host.sorter import Sorter
 from scoutfs.metadata.salvage import Search
-from scoutfs.repair.doubts import Doubts, Ranges
+from scoutfs.repair.suspect_inodes import Doubts, Ranges
 from scoutfs.storage.device import Device, DeviceError
 
 _KEPT = (Zone.QUOTA, Zone.FS)

@@ -37,7 +37,6 @@ from scoutfs.metadata.snapshot import Roots
 from scoutfs.network.connection import KEEPALIVE_DEFAULT_MS, host_answers
 from scoutfs.network.listener import Listener, listen
 from scoutfs.network.socket_owners import PeerCheck
-from scoutfs.quorum.doubts import DoubtCheck, DurableDoubt, earlier_leases_end, lease_length
 from scoutfs.quorum.leader_check import LeaderCheck
 from scoutfs.quorum.leaders import (
     KNOCK_TIMEOUT,
@@ -52,6 +51,7 @@ from scoutfs.quorum.leaders import (
 from scoutfs.quorum.led_server import ServerStatus
 from scoutfs.quorum.roster import MemberWatch
 from scoutfs.quorum.status import Exchange
+from scoutfs.quorum.suspicion import DoubtCheck, DurableDoubt, earlier_leases_end, lease_length
 from scoutfs.server.clients import Clients
 from scoutfs.server.fencing.authority import Authority
 from scoutfs.server.fencing.client_recovery import Surroundings

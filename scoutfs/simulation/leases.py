@@ -12,8 +12,8 @@ from typing import Any
 
 from scoutfs.fencing.leases import DRIFT, GRACE, LENGTH, Grants, lease_end
 from scoutfs.format.quorum import QuorumBlock
-from scoutfs.quorum.doubts import DoubtCheck, lease_length
 from scoutfs.quorum.leaders import Blocks, later_leader
+from scoutfs.quorum.suspicion import DoubtCheck, lease_length
 from scoutfs.server.fencing.authority import CHECKS_PER_LEASE
 from scoutfs.simulation.member_view import MemberView
 from scoutfs.simulation.world import World

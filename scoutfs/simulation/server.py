@@ -7,7 +7,6 @@ from functools import partial
 from typing import Any
 
 from scoutfs.quorum.actions import StartServer
-from scoutfs.quorum.doubts import DurableDoubt, earlier_leases_end
 from scoutfs.quorum.leaders import (
     KNOCK_TIMEOUT,
     KNOCKS,
@@ -20,6 +19,7 @@ from scoutfs.quorum.leaders import (
     time_to_stop,
 )
 from scoutfs.quorum.led_server import ServerStatus
+from scoutfs.quorum.suspicion import DurableDoubt, earlier_leases_end
 from scoutfs.simulation.config import ServerRules
 from scoutfs.simulation.disk import SUPER
 from scoutfs.simulation.evictor import Evictor

@@ -29,9 +29,9 @@ from scoutfs.files.xattr.writing import set_xattr
 from scoutfs.format.extent import ExtentFlag
 from scoutfs.format.keys import FsType, Key, Zone
 from scoutfs.repair.archived import without_gaps
-from scoutfs.repair.doubts import Reason
 from scoutfs.repair.extents import FileExtent
 from scoutfs.repair.repair import Repaired
+from scoutfs.repair.suspect_inodes import Reason
 from scoutfs.server.trees import get_log_trees
 from scoutfs.storage.volume import Volume
 from scoutfs.tools.fsck.output import repair_lines

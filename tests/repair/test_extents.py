@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scoutfs.format.extent import Extent
-from scoutfs.repair.doubts import Named, Reason
 from scoutfs.repair.extents import Extents, FileExtent, without_overlaps
 from scoutfs.repair.output import NewItems
+from scoutfs.repair.suspect_inodes import Named, Reason
 
 
 def _extents(*extents: tuple[int, FileExtent], named: Named | None = None) -> Extents:

@@ -13,7 +13,7 @@ import pytest
 from scoutfs.fencing.leases import DRIFT, LENGTH
 from scoutfs.format.message import Message, MessageType
 from scoutfs.format.quorum import Doubt, LeaseTerms
-from scoutfs.quorum import doubts, leadership
+from scoutfs.quorum import leadership, suspicion
 from scoutfs.quorum.campaign import Campaign
 from scoutfs.quorum.own_block import QuorumBlockUpdates
 from scoutfs.quorum.status import Role
@@ -138,15 +138,15 @@ def take_for_doubted(patch: pytest.MonkeyPatch, doubt: Callable[[Doubt, LeaseTer
     """Let successors adapt their doubts to the terms that they find."""
 
     def end(blocks: Any, slot: int, elected: float, held: Any, now: float) -> float:
-        terms = doubts.last_terms({nr: block for nr, block in blocks.items() if nr != slot})
+        terms = suspicion.last_terms({nr: block for nr, block in blocks.items() if nr != slot})
         held = held._replace(doubt=doubt(held.doubt, terms)) if held and terms else held
-        return doubts.earlier_leases_end(blocks, slot, elected, held, now)
+        return suspicion.earlier_leases_end(blocks, slot, elected, held, now)
 
     patch.setattr(server, "earlier_leases_end", end)
 
 
 def server_ignores_doubts(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(doubts.DoubtCheck, "passes", lambda *_: True)
+    patch.setattr(suspicion.DoubtCheck, "passes", lambda *_: True)
 
 
 def server_ignores_its_terms(patch: pytest.MonkeyPatch) -> None:

@@ -13,9 +13,9 @@ from scoutfs.fsck.check import Outcome, Progress
 from scoutfs.fsck.kinds import Kind, Severity
 from scoutfs.fsck.report import Finding
 from scoutfs.host.quoting import shown as shown_name
-from scoutfs.repair.doubts import Reason
 from scoutfs.repair.policy import MOUNTS
 from scoutfs.repair.repair import Repaired
+from scoutfs.repair.suspect_inodes import Reason
 from scoutfs.storage import Device
 from scoutfs.tools.json_output import json_line, json_name
 from scoutfs.tools.reading.problems import OVERWRITTEN, UNPROVEN

@@ -17,7 +17,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Host, Registration
 from scoutfs.format.quorum import Event, Mark, MemberFeature
 from scoutfs.format.twins import InitiatorUse, build_initiators, initiator_id, initiator_offset, parse_initiators
-from scoutfs.mount.cluster import twins
+from scoutfs.mount.cluster import duplicate_hosts
 from scoutfs.mount.cluster.device_key import register_key
 from scoutfs.storage import Volume
 from tests.reservation_model import TARGETS, Initiator
@@ -29,9 +29,9 @@ HERE, ELSEWHERE = "127.0.0.1", "192.0.2.2"
 @pytest.fixture
 def storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Storage]:
     monkeypatch.setenv("SCOUTFS_STATE_DIR", str(tmp_path / "state"))
-    monkeypatch.setattr(twins, "ANSWER_TIMEOUT", 0.05)
-    monkeypatch.setattr(twins, "_POLL", 0.01)
-    monkeypatch.setattr(twins, "is_local", lambda address: address == HERE)
+    monkeypatch.setattr(duplicate_hosts, "ANSWER_TIMEOUT", 0.05)
+    monkeypatch.setattr(duplicate_hosts, "_POLL", 0.01)
+    monkeypatch.setattr(duplicate_hosts, "is_local", lambda address: address == HERE)
     storage = Storage(tmp_path)
     assert storage.mkfs() == 0
     yield storage
@@ -59,11 +59,13 @@ def answers(monkeypatch: pytest.MonkeyPatch, volume: Volume, rid: int) -> None:
         async def sleep(seconds: float) -> None:
             ended.set()
 
-        monkeypatch.setattr(twins, "trio", SimpleNamespace(sleep=sleep))
-        await twins.answer_questions(volume, rid, ended)
+        monkeypatch.setattr(duplicate_hosts, "trio", SimpleNamespace(sleep=sleep))
+        await duplicate_hosts.answer_questions(volume, rid, ended)
 
-    monkeypatch.setattr(twins, "ANSWER_TIMEOUT", 5.0)
-    monkeypatch.setattr(twins, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: trio.run(look)))
+    monkeypatch.setattr(duplicate_hosts, "ANSWER_TIMEOUT", 5.0)
+    monkeypatch.setattr(
+        duplicate_hosts, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: trio.run(look))
+    )
 
 
 @pytest.mark.parametrize("login", ["b/1", "b/2"])
@@ -147,11 +149,11 @@ def test_a_slot_is_refused_only_while_its_member_answers(storage: Storage, monke
     begin(member, 0, 7)
     with monkeypatch.context() as patch:
         answers(patch, member, 7)
-        twins.check_slot_is_free(newcomer, 1, 8)
-        twins.check_slot_is_free(member, 0, 7)
+        duplicate_hosts.check_slot_is_free(newcomer, 1, 8)
+        duplicate_hosts.check_slot_is_free(member, 0, 7)
         with pytest.raises(ScoutfsError, match="is alive on another host"):
-            twins.check_slot_is_free(newcomer, 0, 8)
-    twins.check_slot_is_free(newcomer, 0, 8)
+            duplicate_hosts.check_slot_is_free(newcomer, 0, 8)
+    duplicate_hosts.check_slot_is_free(newcomer, 0, 8)
 
 
 def test_the_layout_of_initiators() -> None:

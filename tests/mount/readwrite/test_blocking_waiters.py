@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from scoutfs.mount.host.threads import Sleep, SystemCall
-from scoutfs.mount.readwrite.obstacles import FrozenDirectories, HostThreads, obstacles
+from scoutfs.mount.readwrite.blocking_waiters import FrozenDirectories, HostThreads, obstacles
 from scoutfs.mount.readwrite.staging_waiters import KernelLocks, Waiter, Waits
 
 FILE, TARGET = frozenset({7}), frozenset({8})

@@ -7,7 +7,7 @@ import struct
 import pytest
 
 from scoutfs.format.quorum import Doubt, Event, LeaseTerms, Mark, QuorumBlock
-from scoutfs.quorum.doubts import DoubtCheck, DurableDoubt, due_doubt, earlier_leases_end, lease_length
+from scoutfs.quorum.suspicion import DoubtCheck, DurableDoubt, due_doubt, earlier_leases_end, lease_length
 
 TERMS = LeaseTerms(5, 2000, 2000)
 
