@@ -52,7 +52,7 @@ async def release(call: Call, offset: int, length: int, data_version: int) -> in
         while (offset := await call.change(step)) < end:
             is_begun = True
             await trio.lowlevel.checkpoint()  # lets other tasks run
-        while not await call.change(archive.release_behind_end):
+        while not await call.change(archive.release_past_eof):
             await trio.lowlevel.checkpoint()
     return 0
 

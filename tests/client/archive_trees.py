@@ -11,7 +11,7 @@ from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.files.acl import set_attribute
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
 from scoutfs.files.caller import ROOT
-from scoutfs.files.data.archive import punch_offline, release, release_behind_end, stage
+from scoutfs.files.data.archive import punch_offline, release, release_past_eof, stage
 from scoutfs.files.data.extents import DataExtent, read_extents
 from scoutfs.files.data.move_blocks import Move, move_blocks
 from scoutfs.files.data.truncate import finish_truncate, set_size
@@ -139,7 +139,7 @@ class ArchiveTree(Tree):
             node.offline |= {block for block in now if any(each.start <= block < each.end for each in extents)}
             first = now.stop
             self.between()
-        while not await files.run(release_behind_end, ino):
+        while not await files.run(release_past_eof, ino):
             self.between()
 
     async def stage(self, files: VolumeClient) -> None:

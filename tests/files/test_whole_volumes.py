@@ -12,7 +12,7 @@ import pytest
 from scoutfs.files.acl import remove_attribute, set_attribute
 from scoutfs.files.attr_x import NewAttrX, set_attr_x
 from scoutfs.files.caller import ROOT
-from scoutfs.files.data.archive import release, release_behind_end
+from scoutfs.files.data.archive import release, release_past_eof
 from scoutfs.files.data.truncate import finish_truncate, set_size
 from scoutfs.files.data.writing import preallocate, write
 from scoutfs.files.errors import NoAttribute, TruncatePending
@@ -204,7 +204,7 @@ def test_transactions_of_a_mount(seed: int) -> None:
             big = world.make(b"big")
             world.run(write, big, 0, b"x" * 50_000, ROOT)
             world.run(release, big, 0, 13 * BLOCK, 1)
-            world.run(release_behind_end, big)
+            world.run(release_past_eof, big)
             world.run(set_attr_x, world.make(b"kept"), NewAttrX(retention=True, project_id=7), ROOT)
         work(world, rng, files)
         world.check()

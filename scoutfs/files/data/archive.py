@@ -29,7 +29,7 @@ def release(batch: WriteBatch, ino: int, offset: int, length: int, data_version:
     unlike in the original: the archive has no data for them, and readers of a file that grew later would block forever.
 
     Processes as much as fits in one transaction.  Returns the offset at which to continue, finally `offset` + `length`;
-    then call `release_behind_end`.  Raises Refused, WrongType, Stale if the data has another version, and as
+    then call `release_past_eof`.  Raises Refused, WrongType, Stale if the data has another version, and as
     `WriteBatch` does.
     """
     inode = batch.open(ino)
@@ -57,7 +57,7 @@ def release(batch: WriteBatch, ino: int, offset: int, length: int, data_version:
     return block * BLOCK_SIZE
 
 
-def release_behind_end(batch: WriteBatch, ino: int) -> bool:
+def release_past_eof(batch: WriteBatch, ino: int) -> bool:
     """Free preallocated blocks beyond the end of a fully released file; return True if none are left."""
     inode = batch.open(ino)
     if not inode.is_regular or inode.online_blocks or not inode.size:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.data.extent_changes import extent_at, insert_extent, set_extent
 from scoutfs.files.data.extents import DataExtent
-from scoutfs.files.data.writing import clear_behind_end, set_contents_changed
+from scoutfs.files.data.writing import clear_past_eof, set_contents_changed
 from scoutfs.files.errors import (
     BadRange,
     FileTooLarge,
@@ -71,7 +71,7 @@ def move_blocks(batch: WriteBatch, move: Move) -> int:
     if end > SIZE_MAX:
         raise FileTooLarge(f"inode {target.ino}: byte {end} exceeds the maximum file size")
     for inode in (source, target):
-        clear_behind_end(batch, inode)
+        clear_past_eof(batch, inode)
     done = _move(batch, source, target, move)
     set_contents_changed(batch, source, source.size)
     if move.stage:

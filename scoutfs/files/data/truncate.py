@@ -10,7 +10,7 @@ from scoutfs.files.data.extents import DataExtent, check_online
 from scoutfs.files.data.writing import (
     check_changeable,
     check_overwrite,
-    clear_behind_end,
+    clear_past_eof,
     read_block,
     set_contents_changed,
 )
@@ -39,7 +39,7 @@ def set_size(batch: WriteBatch, ino: int, size: int, caller: Caller) -> InodeIte
     if size != inode.size:
         check_online(batch, inode, batch.space.total_blocks, size)
     if size > inode.size:
-        clear_behind_end(batch, inode)
+        clear_past_eof(batch, inode)
     if size == inode.size:
         # An overlay does this to a copy that has its capabilities.  For truncate(2), Linux removes them itself.
         take_set_ids(inode, caller)

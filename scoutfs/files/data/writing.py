@@ -83,7 +83,7 @@ def write(
     if not pages:
         batch.need_space()
     if offset // BLOCK_SIZE > inode.size // BLOCK_SIZE:
-        clear_behind_end(batch, inode)
+        clear_past_eof(batch, inode)
     if caller is not None and not pages:
         written_by(batch, inode, caller)
     overwrites = partial(check_overwrite, batch, inode, None if pages else caller) if offset < inode.size else None
@@ -136,7 +136,7 @@ def preallocate(
         allocated += 1
     size = min(block * BLOCK_SIZE, end)
     if not keep_size and size > inode.size:
-        clear_behind_end(batch, inode)
+        clear_past_eof(batch, inode)
         inode.size = size
         inode.next_data_version()
         inode.modified(batch.now)
@@ -217,7 +217,7 @@ def write_blocks(
     return min(block * BLOCK_SIZE, end) - offset
 
 
-def clear_behind_end(batch: WriteBatch, inode: InodeItem) -> None:
+def clear_past_eof(batch: WriteBatch, inode: InodeItem) -> None:
     """Zero the last block after end of file before the file grows: an uncommitted write may have left data there.
 
     Raises DeviceError, and as reading items does.

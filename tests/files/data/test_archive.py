@@ -13,7 +13,7 @@ from scoutfs.files.attr_x import NewAttrX, set_attr_x
 from scoutfs.files.batch import WriteBatch
 from scoutfs.files.caller import ROOT
 from scoutfs.files.data.allocation import Preallocation, request
-from scoutfs.files.data.archive import punch_offline, release, release_behind_end, stage
+from scoutfs.files.data.archive import punch_offline, release, release_past_eof, stage
 from scoutfs.files.data.extent_changes import extent_at
 from scoutfs.files.data.move_blocks import Move, move_blocks
 from scoutfs.files.data.truncate import finish_truncate, set_size
@@ -59,18 +59,18 @@ def test_extents_match_a_recorded_volume() -> None:
     before = world.inode(all_of_it)
     world.tick()
     through(world, release, all_of_it, 0, 25 * BLOCK, 25)
-    assert world.steps(release_behind_end, all_of_it)
+    assert world.steps(release_past_eof, all_of_it)
     after = world.inode(all_of_it)
     assert layout(world, all_of_it) == [(0, 25, 1)]
     assert after == before._replace(online_blocks=0, offline_blocks=25, meta_seq=after.meta_seq)
     tail = written(world, b"rel_tail", 50_001)
     through(world, release, tail, 10 * BLOCK, 3 * BLOCK, 13)
-    assert world.run(release_behind_end, tail)
+    assert world.run(release_past_eof, tail)
     assert layout(world, tail) == [(0, 10, 0), (10, 3, 1), (13, 3, 2)]
     part = written(world, b"rel_part_staged", 163_840)
     contents = world.contents(part)
     through(world, release, part, 0, 40 * BLOCK, 40)
-    world.steps(release_behind_end, part)
+    world.steps(release_past_eof, part)
     before = world.inode(part)
     assert world.run(stage, part, 8 * BLOCK, contents[8 * BLOCK : 20 * BLOCK], 40) == 12 * BLOCK
     assert layout(world, part) == [(0, 8, 1), (8, 12, 0), (20, 20, 3)]
@@ -82,7 +82,7 @@ def test_extents_match_a_recorded_volume() -> None:
     assert (layout(world, part), world.contents(part)) == ([(0, 8, 0), (8, 32, 0)], contents)
     punched = written(world, b"punched", 81_920)
     through(world, release, punched, 0, 20 * BLOCK, 20)
-    world.steps(release_behind_end, punched)
+    world.steps(release_past_eof, punched)
     through(world, punch_offline, punched, 4 * BLOCK, 6 * BLOCK, 20)
     assert layout(world, punched) == [(0, 4, 1), (10, 10, 1)]
     assert world.inode(punched).version == 21
@@ -93,7 +93,7 @@ def test_the_end_of_a_file_is_staged_with_zeros() -> None:
     world = World()
     ino = written(world, b"f", 10_000)
     through(world, release, ino, 0, 3 * BLOCK, 3)
-    world.steps(release_behind_end, ino)
+    world.steps(release_past_eof, ino)
     assert world.run(stage, ino, 0, b"x" * 10_000, 3) == 10_000
     assert world.contents(ino) == b"x" * 10_000
     assert world.inode(ino).data_version == 3
@@ -105,7 +105,7 @@ def test_release_frees_blocks_beyond_end_of_file() -> None:
     ino = written(world, b"f", 6 * BLOCK)
     world.run(preallocate, ino, 6 * BLOCK, 4 * BLOCK, ROOT, keep_size=True)
     through(world, release, ino, 4 * BLOCK, 6 * BLOCK, 6)
-    assert world.steps(release_behind_end, ino)
+    assert world.steps(release_past_eof, ino)
     assert layout(world, ino) == [(0, 4, 0), (4, 2, 1)]
     world.run(stage, ino, 4 * BLOCK, b"x" * 2 * BLOCK, 6)
     world.run(set_size, ino, 100 * BLOCK, ROOT)
@@ -124,7 +124,7 @@ def test_releasing_in_pieces() -> None:
     version = world.inode(ino).data_version
     assert through(world, release, ino, 0, 64 * BLOCK, version) == 3
     assert (world.inode(ino).online_blocks, world.inode(ino).offline_blocks) == (0, 20)
-    world.steps(release_behind_end, ino)
+    world.steps(release_past_eof, ino)
     assert not world.space.used
     assert through(world, punch_offline, ino, 0, 64 * BLOCK, version) == 1
     assert layout(world, ino) == []
