@@ -136,7 +136,7 @@ class ControlHandlers:
         entries += [(name, child, self._entry(child, node)) for name, child, node in self._tree.entries(ino)]
         return ControlDirectory(self._tree, entries)
 
-    def _entry(self, ino: int, node: control.Node) -> Entry:
+    def _entry(self, ino: int, node: control.TreeEntry) -> Entry:
         """Return attributes that the kernel must not cache: they can change at any time."""
         nlink, size, mtime = 1, 0, self._changed_at
         if isinstance(node, control.Directory):

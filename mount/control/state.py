@@ -61,7 +61,7 @@ class Metrics(Protocol):
 
 
 @dataclass
-class MountView:
+class NodeView:
     """State of a mount as texts, all from memory.
 
     handle: None for a mount without a cluster

@@ -62,7 +62,7 @@ class File:
 class Directory:
     """A directory; `entries` returns its present contents."""
 
-    entries: Callable[[], Mapping[str, Node]]
+    entries: Callable[[], Mapping[str, TreeEntry]]
 
     @property
     def mode(self) -> int:
@@ -70,7 +70,7 @@ class Directory:
         return stat.S_IFDIR | 0o755
 
 
-Node: TypeAlias = File | Directory
+TreeEntry: TypeAlias = File | Directory
 
 
 class Fence(Protocol):
@@ -187,14 +187,14 @@ def control_directory(mount: ShownMount) -> Directory:
     files = _identity_files(mount) | _own_files(mount)
     if mount.options.given.key_file is not None:
         files["key_ids"] = _text_file(mount.keys_text)
-    directories: dict[str, Node] = {
+    directories: dict[str, TreeEntry] = {
         "counters": _counters(mount),
         "srch": _fixed({COMPACT_DELAY.name: _option_file(mount.options, COMPACT_DELAY)}),
         "volume_options": _fixed({"data_alloc_zone_blocks": _zone_blocks_file(mount)}),
     }
     options = _mount_options(mount)
 
-    def entries() -> Mapping[str, Node]:
+    def entries() -> Mapping[str, TreeEntry]:
         found = files | directories
         if (member := mount.member) is not None:
             found |= {"quorum": _quorum(mount, member), "fence": _fences(mount, member)}
@@ -218,14 +218,14 @@ class ControlTree:
         self._lookups: dict[int, int] = {}
         self._next = FIRST_INO + 1
 
-    def node(self, ino: int) -> Node:
+    def node(self, ino: int) -> TreeEntry:
         """Return the node with the inode number `ino`."""
-        node: Node = self.root
+        node: TreeEntry = self.root
         for name in self._path(ino):
             node = self._entries(node).get(name) or _absent()
         return node
 
-    def lookup(self, parent: int, name: bytes) -> tuple[int, Node]:
+    def lookup(self, parent: int, name: bytes) -> tuple[int, TreeEntry]:
         """Return number and node of `name` in the directory `parent`, and increment its lookup count."""
         text = os.fsdecode(name)
         node = self._entries(self.node(parent)).get(text) or _absent()
@@ -233,7 +233,7 @@ class ControlTree:
         self.remember(ino)
         return ino, node
 
-    def entries(self, ino: int) -> list[tuple[bytes, int, Node]]:
+    def entries(self, ino: int) -> list[tuple[bytes, int, TreeEntry]]:
         """Return name, number and node of each entry of the directory `ino`, sorted by name."""
         path = self._path(ino)
         entries = self._entries(self.node(ino))
@@ -271,13 +271,13 @@ class ControlTree:
         return ino
 
     @staticmethod
-    def _entries(node: Node) -> Mapping[str, Node]:
+    def _entries(node: TreeEntry) -> Mapping[str, TreeEntry]:
         if isinstance(node, File):
             raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
         return node.entries()
 
 
-def _identity_files(mount: ShownMount) -> dict[str, Node]:
+def _identity_files(mount: ShownMount) -> dict[str, TreeEntry]:
     return {
         "data_device_maj_min": _text_file(lambda: "{}:{}\n".format(*mount.device)),
         "format_version": _text_file(lambda: f"{mount.fmt_vers}\n"),
@@ -286,7 +286,7 @@ def _identity_files(mount: ShownMount) -> dict[str, Node]:
     }
 
 
-def _own_files(mount: ShownMount) -> dict[str, Node]:
+def _own_files(mount: ShownMount) -> dict[str, TreeEntry]:
     """Files that the original does not have."""
     return {
         "connection": _text_file(mount.connection_text),
@@ -323,7 +323,7 @@ def _counters(mount: ShownMount) -> Directory:
 
 
 def _mount_options(mount: ShownMount) -> Directory:
-    files: dict[str, Node] = {
+    files: dict[str, TreeEntry] = {
         name: _option_file(mount.options, option) for name, option in NUMBERS.items() if option.writable
     }
     files["metadev_path"] = _text_file(lambda: mount.metadata_path)
@@ -392,7 +392,7 @@ def _private_file(read: Callable[[], str]) -> File:
     return File(lambda: os.fsencode(read()), private=True)
 
 
-def _fixed(entries: Mapping[str, Node]) -> Directory:
+def _fixed(entries: Mapping[str, TreeEntry]) -> Directory:
     return Directory(lambda: entries)
 
 

@@ -14,22 +14,22 @@ from functools import partial
 import trio
 
 from scoutfs.client.connection.discovery import has_left
+from scoutfs.client.node_lifecycle import VOTE_TIMEOUT, next_pause
 from scoutfs.errors import ScoutfsError
-from scoutfs.fencing.rejoining import VOTE_TIMEOUT, next_pause
 from scoutfs.files.inode import SIZE_MAX
 from scoutfs.format.block import FormatError
 from scoutfs.host.workers import Tier, offload
 from scoutfs.log import RepeatFilter
-from scoutfs.mount.control.state import MountView
+from scoutfs.mount.control.state import NodeView
 from scoutfs.mount.file_locks.lost import LostLocks, granted_locks, holders_text, local_locks, lockable_files
 from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
 from scoutfs.mount.host.threads import all_threads
-from scoutfs.mount.session.attached import Attached
+from scoutfs.mount.session.carried_state import CarriedState, Loss
 from scoutfs.mount.session.dispatch import Operations
-from scoutfs.mount.session.legacy import Legacy, Loss
-from scoutfs.mount.session.life import Life
+from scoutfs.mount.session.kernel_connection import KernelConnection
+from scoutfs.mount.session.resources import NodeResources
 from scoutfs.mount.session.retirement import Retirement
-from scoutfs.mount.session.writable import WritableVolume
+from scoutfs.mount.session.writable import ReadWriteAccess
 
 POLL_INTERVAL = 0.2
 """Seconds between two checks of a condition."""
@@ -45,19 +45,19 @@ _DETACHED = "its directory was unmounted: stop the programs that still use it"
 class Rejoining:
     """The end of one life.
 
-    successor: blocking function that ends the life and returns the next one, see `Life.successor`
+    successor: blocking function that ends the life and returns the next one, see `NodeResources.successor`
     """
 
     def __init__(
         self,
-        view: MountView,
+        view: NodeView,
         operations: Operations,
-        writing: WritableVolume | None,
-        legacy: Legacy,
-        attached: Attached,
-        successor: Callable[[], Life],
+        writing: ReadWriteAccess | None,
+        carried: CarriedState,
+        attached: KernelConnection,
+        successor: Callable[[], NodeResources],
     ) -> None:
-        self._view, self._operations, self._writing, self._legacy = view, operations, writing, legacy
+        self._view, self._operations, self._writing, self._carried = view, operations, writing, carried
         self._attached, self._successor, self._options = attached, successor, view.options.given
         self._begun = trio.current_time()
         file_locks = None if writing is None else writing.file_locks
@@ -72,12 +72,12 @@ class Rejoining:
 
     def ended(self, reason: str) -> str:
         """Record what the life has lost; return the line for the log."""
-        lost_changes = self._legacy.lost_changes
+        lost_changes = self._carried.lost_changes
         lost_changes.fenced(tid for _, tid in all_threads())
         unsynced = 0 if self._writing is None else self._writing.record_losses(lost_changes)
         locks = [] if self._granted_locks is None else self._granted_locks()
         loss = Loss(unsynced, len(self._operations.open_files()), len(locks))
-        self._legacy.ended(reason, loss)
+        self._carried.ended(reason, loss)
         until = "has rejoined the cluster" if self._options.rejoins else "is unmounted and mounted again"
         return f"{reason}: all requests fail until it {until}; {loss}"
 
@@ -87,14 +87,14 @@ class Rejoining:
         if number is not None and (signaled := await self._lost_locks.signal_holders(number)):
             self._view.log(logging.WARNING, f"sent {number.name} for the lost file locks to {holders_text(signaled)}")
 
-    async def next_life(self, stop_writers: Callable[[], Awaitable[None]], *, is_member: bool) -> Life:
+    async def next_life(self, stop_writers: Callable[[], Awaitable[None]], *, is_member: bool) -> NodeResources:
         """Wait until the mount may join the cluster again, and return its next life.
 
         stop_writers: returns when the member and the check of the key have ended
         """
-        volume, legacy = self._view.volume, self._legacy
-        legacy.pause = next_pause(legacy.pause, legacy.fences, trio.current_time() - self._begun)
-        not_before = trio.current_time() + legacy.pause
+        volume, carried = self._view.volume, self._carried
+        carried.pause = next_pause(carried.pause, carried.fences, trio.current_time() - self._begun)
+        not_before = trio.current_time() + carried.pause
 
         self._waits("for its I/O to complete")
         await stop_writers()
@@ -108,7 +108,7 @@ class Rejoining:
         with trio.move_on_after(VOTE_TIMEOUT if is_member else math.inf):
             while not await offload(has_left, volume, self._view.rid):
                 await trio.sleep(POLL_INTERVAL)
-        self._waits(f"{legacy.pause:.0f} s, because it was fenced again")
+        self._waits(f"{carried.pause:.0f} s, because it was fenced again")
         await trio.sleep_until(not_before)
         self._waits("for its devices")
         failures = RepeatFilter(self._view.log)
@@ -133,7 +133,7 @@ class Rejoining:
         search_at = -math.inf
         while not await self._lost_locks.are_given_up():
             if trio.current_time() >= search_at:
-                holders = self._legacy.lock_holders = await self._lost_locks.holders()
+                holders = self._carried.lock_holders = await self._lost_locks.holders()
                 text = (
                     "for programs to give up their lost file locks; stop these processes and their children, and the"
                     f" node rejoins by itself: {holders_text(holders)}"
@@ -142,7 +142,7 @@ class Rejoining:
                 messages.changed("locks", logging.WARNING, f"cannot rejoin yet: waiting {text}")
                 search_at = trio.current_time() + HOLDERS_INTERVAL
             await trio.sleep(POLL_INTERVAL)
-        self._legacy.lock_holders = []
+        self._carried.lock_holders = []
 
     async def _drop_caches(self) -> None:
         """Leave the kernel nothing that the next life would take for its own."""

@@ -20,7 +20,7 @@ EVICT_DELAY = 1.0
 """Seconds from the close of a retired file to the eviction: the kernel lets go of its dentry after the request."""
 
 Probe = Callable[[bytes, bool, Callable[[], object]], object | None]
-"""Blocking function that looks a name up in `.scoutfs`, see `Attached.probe_size`."""
+"""Blocking function that looks a name up in `.scoutfs`, see `KernelConnection.probe_size`."""
 
 
 class Retirement:

@@ -43,7 +43,7 @@ from scoutfs.member.process import MonotonicClock
 from scoutfs.mount.cluster.membership import Membership, WantedRole
 from scoutfs.mount.cluster.shared_keys import MountKeys
 from scoutfs.mount.control.health import ClusterHealth
-from scoutfs.mount.control.state import MountView
+from scoutfs.mount.control.state import NodeView
 from scoutfs.mount.control.tree import RunningOptions
 from scoutfs.mount.control.volume_options import LiveVolumeOptions
 from scoutfs.mount.fuse.notify import Notifications
@@ -54,14 +54,14 @@ from scoutfs.mount.host.privileges import ask_for_protection
 from scoutfs.mount.options import NOT_A_MEMBER, NUMBERS, MountOptions, option_string
 from scoutfs.mount.readonly.offline_client import OfflineClient
 from scoutfs.mount.session import rundir
-from scoutfs.mount.session.attached import Attached
+from scoutfs.mount.session.carried_state import CarriedState
 from scoutfs.mount.session.endings import MountOutcome
 from scoutfs.mount.session.guardian import Guardian
-from scoutfs.mount.session.legacy import Legacy
-from scoutfs.mount.session.life import Life
-from scoutfs.mount.session.main_loop import ENDING_SIGNALS, RunningMount, SessionClient
+from scoutfs.mount.session.kernel_connection import KernelConnection
+from scoutfs.mount.session.node import ENDING_SIGNALS, Node, SessionClient
 from scoutfs.mount.session.preflight import MountRequest, Prepared, lacks_fence_daemon, prepare
-from scoutfs.mount.session.writable import COMMIT_INTERVAL, WritableVolume
+from scoutfs.mount.session.resources import NodeResources
+from scoutfs.mount.session.writable import COMMIT_INTERVAL, ReadWriteAccess
 from scoutfs.network.connection import Connected, connect
 from scoutfs.storage.confirmations import is_confirmed
 from scoutfs.storage.volume import Volume
@@ -127,7 +127,7 @@ class _MountProcess:
     ) -> None:
         self._request, self._readiness = request, readiness
         self._options: MountOptions = request.options
-        self._life, self._legacy = Life(prepared, rundir.draw_rid(prepared.volume.fsid)), Legacy()
+        self._life, self._carried = NodeResources(prepared, rundir.draw_rid(prepared.volume.fsid)), CarriedState()
         name = mount_name(self._volume.fsid, self._rid)
         self._log = MountLog(name, foreground=self._options.foreground, file=log_file)
         self._keys = CurrentKeys(prepared.shared_keys)
@@ -141,7 +141,7 @@ class _MountProcess:
         self._role = WantedRole(self._options.finds_slot, slot, self._volume.quorum_config.slots.get(slot))
         self._running = RunningOptions(self._options, self._log, self._option_changed)
         self._member: MemberHandle | None = None
-        self._writing: WritableVolume | None = None
+        self._writing: ReadWriteAccess | None = None
 
     @property
     def _prepared(self) -> Prepared:
@@ -221,7 +221,7 @@ class _MountProcess:
                 self._note_missing_majority()
             stack.callback(os.close, attached.fuse)
             for number in not_ignored(*ENDING_SIGNALS):
-                old = signal.signal(number, lambda number, frame: self._legacy.signals.append(number))
+                old = signal.signal(number, lambda number, frame: self._carried.signals.append(number))
                 stack.callback(signal.signal, number, old)
             notifications = Notifications(
                 attached.fuse,
@@ -231,7 +231,7 @@ class _MountProcess:
                 attached.walk,
                 attached.start_write_back,
             )
-            while isinstance(outcome := self._run_loop(attached, notifications), Life):
+            while isinstance(outcome := self._run_loop(attached, notifications), NodeResources):
                 self._begin(outcome)
             return outcome
 
@@ -239,12 +239,12 @@ class _MountProcess:
         if self._life.registration is not None:
             self._life.registration.cover_aio()
 
-    def _successor(self) -> Life:
+    def _successor(self) -> NodeResources:
         """Return the next life, which begins as a client; called in a thread."""
         options = replace(self._running.given.with_slot(NOT_A_MEMBER), finds_slot=False)
         return self._life.successor(replace(self._request, options=options), self._log)
 
-    def _begin(self, life: Life) -> None:
+    def _begin(self, life: NodeResources) -> None:
         """Continue as another life.  Raises ScoutfsError.
 
         The other threads of this process are idle, or blocked in the kernel, so it can fork.
@@ -271,7 +271,7 @@ class _MountProcess:
             if find(quorum) is None and (lacking := lacking_members_text(quorum)):
                 self._readiness.say(f"{lacking}; until then, file operations will block")
 
-    def _run_loop(self, attached: Attached, notifications: Notifications) -> MountOutcome | Life:
+    def _run_loop(self, attached: KernelConnection, notifications: Notifications) -> MountOutcome | NodeResources:
         try:
             with contextlib.redirect_stderr(cast("TextIO", LogStream(self._log))):
                 return trio.run(self._serve_until_left, attached, notifications, clock=MonotonicClock())
@@ -300,7 +300,7 @@ class _MountProcess:
             self._volume, self._volume.super.quorum_config, slot, self._rid, member_options, registration
         )
 
-    def _attach(self) -> Attached:
+    def _attach(self) -> KernelConnection:
         directory, root_mode = self._prepared.directory, self._prepared.root.inode.mode
         source, is_fuseblk = self._volume.data_path, True
         try:
@@ -311,7 +311,7 @@ class _MountProcess:
                 text = f"sync(1) does not reach this mount, which commits changes every {COMMIT_INTERVAL:.0f} s instead"
                 self._log(logging.INFO, f"{text}: {error}")
         mounted = mounted_at(directory)
-        return Attached(directory, fuse, "" if mounted is None else mounted.device, is_fuseblk)
+        return KernelConnection(directory, fuse, "" if mounted is None else mounted.device, is_fuseblk)
 
     def _option_changed(self, name: str, value: int) -> None:
         self._log(logging.INFO, f"{name} is {value} now")
@@ -328,7 +328,9 @@ class _MountProcess:
             # mount(8) passes the recorded options again for a remount
             self._record_options()
 
-    async def _serve_until_left(self, attached: Attached, notifications: Notifications) -> MountOutcome | Life:
+    async def _serve_until_left(
+        self, attached: KernelConnection, notifications: Notifications
+    ) -> MountOutcome | NodeResources:
         counters, member, options = Counters(), self._member, self._running
 
         async def change_keys(path: str) -> None:
@@ -357,12 +359,12 @@ class _MountProcess:
                 connected, lambda: None if member.slot is None else member.alive, self._lacks_fencing
             )
             if not self._options.read_only:
-                self._writing = WritableVolume(
+                self._writing = ReadWriteAccess(
                     self._volume, connected, notifications, options, self._log, is_synced=attached.is_fuseblk
                 )
 
         listening = self._publish()
-        view = MountView(
+        view = NodeView(
             volume=self._volume,
             rid=self._rid,
             options=options,
@@ -375,7 +377,7 @@ class _MountProcess:
             health=health,
             keys=self._keys,
         )
-        running = RunningMount(
+        running = Node(
             attached,
             self._prepared.root,
             view,
@@ -385,12 +387,12 @@ class _MountProcess:
             listening=listening,
             membership=membership,
             on_detached=self._unpublish,
-            legacy=self._legacy,
+            carried=self._carried,
             successor=self._successor,
         )
         # the binding closes its descriptor at the end of the life
         pyfuse3.init(running.operations, f"/dev/fd/{os.dup(attached.fuse)}", set())
-        if self._legacy.fences:
+        if self._carried.fences:
             gc.collect()  # the caches of the previous life
             return await running.run(None, None)
         role = f"as member of quorum slot {self._options.slot}" if self._options.is_member else "as client"

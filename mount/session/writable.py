@@ -42,7 +42,7 @@ POLL_INTERVAL = 0.5
 """Seconds between two checks for failing commits during an unmount."""
 
 
-class WritableVolume:
+class ReadWriteAccess:
     """Volume that the mount may change.  Create it before `client` runs.
 
     client: connection to the servers

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
-from scoutfs.fencing.rejoining import PAUSE_MAX, VOTE_TIMEOUT, next_pause
+from scoutfs.client.node_lifecycle import PAUSE_MAX, VOTE_TIMEOUT, next_pause
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.member import SimulatedMember

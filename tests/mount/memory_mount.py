@@ -33,8 +33,8 @@ from scoutfs.mount.host import syscalls
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.readwrite.files import ReadWriteFiles
-from scoutfs.mount.session.attached import Attached
 from scoutfs.mount.session.dispatch import Operations, RequestErrors
+from scoutfs.mount.session.kernel_connection import KernelConnection
 from tests.files.world import Space, World
 from tests.mount.fakes import FakeMount
 from tests.mount.memory_client import MemoryClient
@@ -61,7 +61,7 @@ async def serve(fuse: int) -> None:
     client = MemoryClient(world)
     view = FakeMount()
     kind = OlderKernel if "older-kernel" in sys.argv else Notifications
-    attached = Attached(sys.argv[1], fuse, mounted_at(sys.argv[1]).device)
+    attached = KernelConnection(sys.argv[1], fuse, mounted_at(sys.argv[1]).device)
     notifications = kind(fuse, attached.drop_unused, attached.probe_size)
     cache = KernelInodeCache(client, notifications)
     root = RootDirectory(client.world.inode(1))

@@ -15,7 +15,7 @@ from typing import Any
 
 from scoutfs.format.quorum import Event
 from scoutfs.mount.commands import mount
-from scoutfs.mount.session import life, rejoining
+from scoutfs.mount.session import rejoining, resources
 from scoutfs.quorum import agent
 from scoutfs.server import lifecycle, membership, requests
 
@@ -44,7 +44,7 @@ def main() -> int:
     _surround(requests, "record", lambda *_: "record")
     _surround(requests, "reclaim", lambda *_: "reclaim")
     _surround(rejoining.Rejoining, "_waits", awaited)
-    _surround(life.Life, "successor", lambda *_: "registration")
+    _surround(resources.NodeResources, "successor", lambda *_: "registration")
     return mount.main()
 
 

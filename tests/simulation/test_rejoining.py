@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from scoutfs.fencing.rejoining import next_pause
+from scoutfs.client.node_lifecycle import next_pause
 from scoutfs.simulation import rejoining
 from scoutfs.simulation.faults import FaultKind
 from scoutfs.simulation.invariants import Violation

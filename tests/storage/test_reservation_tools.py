@@ -14,7 +14,7 @@ import pytest
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.reservation_rules import PLACEHOLDER, KeyRemoved, Reserved
 from scoutfs.mount.options import parse_options
-from scoutfs.mount.session import life
+from scoutfs.mount.session import resources
 from scoutfs.mount.session.preflight import MountRequest, prepare_volume
 from scoutfs.storage import SystemIO
 from scoutfs.tools import fsck
@@ -105,9 +105,9 @@ def test_a_mount_rejoins_unless_a_tool_has_fenced_it(
 ) -> None:
     monkeypatch.setenv("SCOUTFS_STATE_DIR", str(tmp_path / "state"))
     prepare = partial(prepare_volume, io=Initiator(storage.target, "b"))
-    monkeypatch.setattr(life, "prepare_volume", prepare)
+    monkeypatch.setattr(resources, "prepare_volume", prepare)
     request = MountRequest(storage.paths[1], "/mnt", parse_options(f"metadev_path={storage.paths[0]}"))
-    first = life.Life(prepare(request, "/mnt", print), 2)
+    first = resources.NodeResources(prepare(request, "/mnt", print), 2)
     first.register(print)
     if is_tool:
         first.prepared.volume.close()  # its claim on the shared files would refuse the tool
@@ -118,7 +118,7 @@ def test_a_mount_rejoins_unless_a_tool_has_fenced_it(
         assert storage.target.registered() == keys
     else:
         Mount(storage, 1, "a").key.fence(0, 2)
-        monkeypatch.setattr(life, "is_shut_down", lambda *_: False)  # that leader has only a key here
+        monkeypatch.setattr(resources, "is_shut_down", lambda *_: False)  # that leader has only a key here
         second = first.successor(request, print)
         assert storage.target.registered() == {1, second.rid}
         second.withdraw()

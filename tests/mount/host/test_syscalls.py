@@ -48,10 +48,10 @@ def test_an_invalid_mount_namespace(tmp_path):
 def test_eviction_ignores_a_lack_of_file_descriptors(monkeypatch):
     """The eviction runs in the background: an exception would end the mount."""
     pytest.importorskip("pyfuse3")
-    from scoutfs.mount.session import attached
+    from scoutfs.mount.session import kernel_connection
 
     def refuse(directory):
         raise OSError(errno.ENFILE, os.strerror(errno.ENFILE))
 
-    monkeypatch.setattr(attached, "mounted_at", refuse)
-    attached.Attached("/mnt", 3, "0:50").drop_unused()
+    monkeypatch.setattr(kernel_connection, "mounted_at", refuse)
+    kernel_connection.KernelConnection("/mnt", 3, "0:50").drop_unused()

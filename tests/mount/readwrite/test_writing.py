@@ -9,7 +9,7 @@ from scoutfs.counters import Counters
 from scoutfs.mount.control.tree import RunningOptions
 from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.options import COMPACT_DELAY, NUMBERS, parse_options
-from scoutfs.mount.session.writable import WritableVolume
+from scoutfs.mount.session.writable import ReadWriteAccess
 from scoutfs.storage import Device
 from scoutfs.storage.creation import NewVolume, write_volume
 from scoutfs.storage.volume import Volume
@@ -27,7 +27,7 @@ async def test_background_work_uses_the_current_options(tmp_path: Path) -> None:
     with Volume.open(data, meta) as volume:
         client = Client(volume, 5, member=False, keepalive_ms=24000, log=log, counters=Counters())
         options = RunningOptions(parse_options(""), log, lambda name, value: writing.option_changed(name))
-        writing = WritableVolume(volume, client, Notifications(None), options, log)
+        writing = ReadWriteAccess(volume, client, Notifications(None), options, log)
         background = writing._background
         assert (background.compact_delay_ms, background.orphan_scan_delay_ms) == (10_000, 10_000)
         options.write(COMPACT_DELAY, b"1000")

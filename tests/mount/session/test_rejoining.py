@@ -15,8 +15,8 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.format.file_locks import EXCLUSIVE, Lock, Owner
 from scoutfs.mount.file_locks import lost
 from scoutfs.mount.options import parse_options
-from scoutfs.mount.session import life, rejoining
-from scoutfs.mount.session.legacy import Legacy
+from scoutfs.mount.session import rejoining, resources
+from scoutfs.mount.session.carried_state import CarriedState
 from scoutfs.mount.session.preflight import MountRequest
 from scoutfs.storage.volume import Volume
 from tests.server.fakes import RecordedLog, memory_volume, record_mount
@@ -43,7 +43,7 @@ class FencedNode:
         writing.cache.left_behind().files = {}
         writing.file_locks.state.granted = lambda: self.locks
         operations, attached = Mock(open_files=list), Mock(fuse=None, device="0:0")
-        return rejoining.Rejoining(view, operations, writing, Legacy(), attached, self.successor)
+        return rejoining.Rejoining(view, operations, writing, CarriedState(), attached, self.successor)
 
     async def stop_writers(self) -> None:
         while self.has_writers:
@@ -108,12 +108,12 @@ def test_the_next_life_is_refused(found: str, refusal: str, tmp_path: Path, monk
         return SimpleNamespace(volume=volume, directory="/mnt", request=request, needs_key=False)
 
     monkeypatch.setenv("SCOUTFS_STATE_DIR", str(tmp_path))
-    monkeypatch.setattr(life.Life, "register", Mock())
+    monkeypatch.setattr(resources.NodeResources, "register", Mock())
     request, volume = MountRequest("/dev/data", "/mnt", parse_options("")), memory_volume()
     if found == "another volume":
         record_mount(volume, 0xB2)
         volume.uuid = bytes(16)
-    monkeypatch.setattr(life, "prepare_volume", lambda *_: prepared(volume))
+    monkeypatch.setattr(resources, "prepare_volume", lambda *_: prepared(volume))
     with pytest.raises(ScoutfsError, match=refusal):
-        life.Life(prepared(memory_volume()), RID).successor(request, print)
-    assert not life.Life.register.called
+        resources.NodeResources(prepared(memory_volume()), RID).successor(request, print)
+    assert not resources.NodeResources.register.called

@@ -55,7 +55,7 @@ CONSTANTS = {
     "scoutfs.server.fencing.client_recovery.RECONNECT_TIMEOUT": 8.0,
     "scoutfs.server.fencing.client_recovery.RECOVERY_TIME": 12.0,
     "scoutfs.server.clients.RECOVERY_TIME": 12.0,
-    "scoutfs.fencing.rejoining.PAUSE_MAX": 4.0,
+    "scoutfs.client.node_lifecycle.PAUSE_MAX": 4.0,
 }
 """Short timeouts, which a busy machine still keeps."""
 RECOVERY_TIMEOUT = 60.0

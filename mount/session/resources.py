@@ -1,4 +1,4 @@
-"""Life of a mount: the time for which it is one node of the cluster, with one rid (docs/design.md#rejoining)."""
+"""NodeResources of a mount: the time for which it is one node of the cluster, with one rid (docs/design.md#rejoining)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from scoutfs.storage.reservations import FenceRecords
 
 
 @dataclass(slots=True)
-class Life:
+class NodeResources:
     """Open devices, rid, and the registrations on this host and on the devices.  The methods block.
 
     registration: None for a mount without a cluster, and for one that could not be registered
@@ -41,7 +41,7 @@ class Life:
         if options.is_member:
             check_slot_is_free(volume, options.slot, self.rid)
 
-    def successor(self, request: MountRequest, log: Log) -> Life:
+    def successor(self, request: MountRequest, log: Log) -> NodeResources:
         """End this life, whose I/O has ended, and return a registered one whose writes the devices accept.
 
         May be repeated after a ScoutfsError or FormatError.
@@ -51,7 +51,7 @@ class Life:
         self.end(clean=False)
         old, prepared = self.prepared.volume, prepare_volume(request, self.prepared.directory, lambda text: None)
         volume = prepared.volume
-        life = Life(prepared, rundir.draw_rid(volume.fsid))
+        life = NodeResources(prepared, rundir.draw_rid(volume.fsid))
         try:
             if (volume.fsid, volume.uuid) != (old.fsid, old.uuid):
                 raise ScoutfsError(f"{volume.data_path} now holds a different volume: unmount this one", errno.ESTALE)

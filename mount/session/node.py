@@ -35,7 +35,7 @@ from scoutfs.mount.cluster.membership import Membership
 from scoutfs.mount.control.control_dentry import ControlDentry
 from scoutfs.mount.control.listener import ControlListener
 from scoutfs.mount.control.metrics import MountMetrics
-from scoutfs.mount.control.state import ConnectionState, MemberProcess, MountView
+from scoutfs.mount.control.state import ConnectionState, MemberProcess, NodeView
 from scoutfs.mount.control.tree import control_directory
 from scoutfs.mount.fuse.backlog import Backlog
 from scoutfs.mount.fuse.free_space import FreeSpace, NoChanges
@@ -52,15 +52,15 @@ from scoutfs.mount.ioctl.requests import handlers
 from scoutfs.mount.readonly.files import ReadOnlyFiles
 from scoutfs.mount.readonly.volume_reader import RootsSource, VolumeReader
 from scoutfs.mount.readwrite.loss_reports import LOSS_TEXT, is_untold
-from scoutfs.mount.session.attached import Attached
+from scoutfs.mount.session.carried_state import CarriedState
 from scoutfs.mount.session.dispatch import Operations, RequestErrors
 from scoutfs.mount.session.endings import Departure, MountOutcome
 from scoutfs.mount.session.expiry import invalidate_without_lease
-from scoutfs.mount.session.legacy import Legacy
-from scoutfs.mount.session.life import Life
+from scoutfs.mount.session.kernel_connection import KernelConnection
 from scoutfs.mount.session.rejoining import Rejoining
+from scoutfs.mount.session.resources import NodeResources
 from scoutfs.mount.session.retirement import evict_retired
-from scoutfs.mount.session.writable import WritableVolume
+from scoutfs.mount.session.writable import ReadWriteAccess
 from scoutfs.storage.reservations import MountKey
 from scoutfs.storage.volume import Volume
 
@@ -147,7 +147,7 @@ class SessionMember(MemberProcess, Protocol):
     def kill(self) -> None: ...
 
 
-class RunningMount:
+class Node:
     """One life of a mount whose directory is attached.
 
     root: snapshot of the root directory
@@ -160,18 +160,18 @@ class RunningMount:
 
     def __init__(
         self,
-        attached: Attached,
+        attached: KernelConnection,
         root: RootDirectory,
-        view: MountView,
+        view: NodeView,
         client: SessionClient,
         member: SessionMember | None,
         *,
-        writing: WritableVolume | None = None,
+        writing: ReadWriteAccess | None = None,
         listening: socket.socket | None,
         membership: Membership | None,
         on_detached: Callable[[], None],
-        legacy: Legacy,
-        successor: Callable[[], Life],
+        carried: CarriedState,
+        successor: Callable[[], NodeResources],
     ) -> None:
         self._attached, self._view, self._client, self._member = attached, view, client, member
         self._writing, self._listening, self._on_detached = writing, listening, on_detached
@@ -182,7 +182,7 @@ class RunningMount:
         self._commands = ControlListener(obey, self._ending, partial(self._end_as, Departure.FORCED), self._report_use)
         self._control = ControlDentry(attached.open_control, attached.is_mounted, client)
         self._keeping_key, self._key_kept = trio.CancelScope(), trio.Event()
-        self._legacy, self._next_life = legacy, cast(Life | None, None)
+        self._carried, self._next_life = carried, cast(NodeResources | None, None)
         self._holders_told = trio.Event()
         self._aborted = False
         self._fuse_poll = select.poll()
@@ -199,17 +199,17 @@ class RunningMount:
         reader = VolumeReader(client.leased(view.volume), client, self._log, tolerant=view.options.given.norecovery)
         callers, locks = Callers(attached.fuse, attached.device, self._log), None
         if writing is not None:
-            files: Files = writing.files(root, errors.damaged, attached.device, legacy.lost_changes, acl=acl)
+            files: Files = writing.files(root, errors.damaged, attached.device, carried.lost_changes, acl=acl)
             locks = writing.lock_handlers(callers, lambda: self.operations.unanswered())
             waiters, buffers = writing.runner.staging.waiters, writing.runner.buffers
         else:
             files = ReadOnlyFiles(reader, root, self._log, errors.damaged, Notifications(attached.fuse), acl=acl)
             waiters, buffers = files.waiters, files.buffers
-        legacy.tree.root = control_directory(view)
+        carried.tree.root = control_directory(view)
         self.operations: Operations = Operations(
             attached.fuse,
             files,
-            legacy.tree,
+            carried.tree,
             self._free_space.statfs,
             errors,
             self._log,
@@ -226,8 +226,8 @@ class RunningMount:
             backlog=Backlog(buffers),
         )
         self.operations.raw_handler.mapped = writing and writing.cache.pages.mapped
-        legacy.give_to(self.operations, None if writing is None else writing.cache)
-        self._rejoining = Rejoining(view, self.operations, writing, legacy, attached, successor)
+        carried.give_to(self.operations, None if writing is None else writing.cache)
+        self._rejoining = Rejoining(view, self.operations, writing, carried, attached, successor)
         client.on_end = self._rejoining.ended
         # a mount without a cluster asks its client only for the free space
         runner, cluster = None if writing is None else writing.runner, cast(Cluster, client)
@@ -237,7 +237,7 @@ class RunningMount:
         if writing is not None and writing.file_locks is not None:
             view.list_locks = writing.file_locks.listing
         view.metrics = MountMetrics(
-            self._free_space.statfs, self.operations, view.counters, writing, view.health, legacy.fields
+            self._free_space.statfs, self.operations, view.counters, writing, view.health, carried.fields
         )
         view.errors_text, view.request_count = errors.text, self.operations.raw_handler.count
         if writing is not None:
@@ -246,7 +246,7 @@ class RunningMount:
 
     async def run(
         self, ready: Callable[[], None] | None, wait: float | None, say: Callable[[str], None] | None = None
-    ) -> MountOutcome | Life:
+    ) -> MountOutcome | NodeResources:
         """Serve until the mount ends and has left, or until it has a next life after a fence.
 
         `ready` is called once it serves, or if `wait` seconds are given, once it is usable.  `say` gets the reasons why
@@ -288,7 +288,7 @@ class RunningMount:
             await self._wait_for_end()
             if self._next_life is None:
                 clean = await self._leave()
-                self._commands.warn(LOSS_TEXT, partial(is_untold, self._legacy.lost_changes))
+                self._commands.warn(LOSS_TEXT, partial(is_untold, self._carried.lost_changes))
             else:
                 await self._stop_serving()
             nursery.cancel_scope.cancel()
@@ -509,11 +509,11 @@ class RunningMount:
         with trio.move_on_after(DRAIN_TIMEOUT):
             while not self.operations.direct.is_idle:
                 await trio.sleep(DRAIN_POLL)
-        self._legacy.take_from(self.operations, None if self._writing is None else self._writing.cache)
+        self._carried.take_from(self.operations, None if self._writing is None else self._writing.cache)
 
     def _end_as(self, departure: Departure) -> None:
         if self._next_life is not None:
-            self._legacy.signals.append(signal.SIGTERM)
+            self._carried.signals.append(signal.SIGTERM)
         elif departure is Departure.FORCED:
             self._departure = departure
             self._forced.set()
@@ -527,8 +527,8 @@ class RunningMount:
         with trio.open_signal_receiver(*taken) as signals:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)
             task_status.started()
-            while self._legacy.signals:
-                signal.raise_signal(self._legacy.signals.pop())
+            while self._carried.signals:
+                signal.raise_signal(self._carried.signals.pop())
             async for number in signals:
                 if number == signal.SIGHUP and in_background:
                     continue

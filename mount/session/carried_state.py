@@ -37,7 +37,7 @@ class Loss:
 
 
 @dataclass(slots=True)
-class Legacy:
+class CarriedState:
     """The legacy of all earlier lives; empty for the first one.
 
     signals: ending signals that have arrived between two event loops

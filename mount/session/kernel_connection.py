@@ -14,7 +14,7 @@ from scoutfs.mount.host import syscalls
 
 
 @dataclass(frozen=True, slots=True)
-class Attached:
+class KernelConnection:
     """The place of a mount: directory, FUSE descriptor, device number in the mount table.
 
     is_fuseblk: the kernel passes on sync(2) and the end of umount(2), see `scoutfs.mount.host.fuseblk`
