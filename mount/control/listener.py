@@ -34,7 +34,7 @@ _PEER = struct.Struct("3i")
 class ControlListener:
     """Server for the connections of commands.
 
-    obey: carries out an order; None for a mount without a cluster
+    obey: carries out an order
     ending: set when the mount begins to leave, which ends all orders
     abandon: called when a command requests it
     followed: runs for each command that follows, until that has gone
@@ -42,7 +42,7 @@ class ControlListener:
 
     def __init__(
         self,
-        obey: Obey | None,
+        obey: Obey,
         ending: trio.Event,
         abandon: Callable[[], None],
         followed: Callable[[], Awaitable[None]],
@@ -94,8 +94,6 @@ class ControlListener:
     async def _result(self, payload: Any, say: Callable[[str], Awaitable[None]]) -> bytes:
         """Carry out an order; return the last line for the command."""
         try:
-            if self._obey is None:
-                raise ScoutfsError("a norecovery mount accepts no cluster commands", errno.EOPNOTSUPP)
             await self._obey(Order.parse(payload), say)
         except (ScoutfsError, FormatError) as error:
             return encode("refused", [getattr(error, "errno", errno.EINVAL), str(error)])

@@ -9,27 +9,10 @@ from typing import Any, Protocol
 
 import trio
 
-from scoutfs.mount.control.health import ClusterHealth
 from scoutfs.mount.fuse.free_space import SpaceNow
 
 ANSWER_TIMEOUT = 1.0
 """Maximum seconds for which a reader waits for the free space; then the last known numbers are shown."""
-
-
-class Commits(Protocol):
-    """Commits of a mount that writes.
-
-    commits: their number
-    commit_secs: the sum of their durations
-    committed_at: time of the last one, or of the start of the mount, on trio's clock
-    """
-
-    @property
-    def commits(self) -> int: ...
-    @property
-    def commit_secs(self) -> float: ...
-    @property
-    def committed_at(self) -> float: ...
 
 
 class Errors(Protocol):
@@ -58,25 +41,13 @@ class Requests(Protocol):
     def latencies(self) -> Callable[[], dict[str, Any]]: ...
 
 
-class Writing(Protocol):
-    """State of a mount that writes.
-
-    metrics: returns groups of further numbers
-    """
-
-    @property
-    def commits(self) -> Commits: ...
-    def metrics(self) -> Mapping[str, Mapping[str, int]]: ...
-
-
 class MountMetrics:
     """Numbers about a mount.
 
     statfs: returns the free space
     counters: returns the counters of the original by name
-    writing: None for a mount that writes nothing
-    health: None for a mount without a cluster
-    fenced: returns the numbers about the fences of this mount
+    refresh_health: asks the server for the health of the cluster
+    further_groups: returns the groups that depend on the kind of node
     """
 
     def __init__(
@@ -84,12 +55,14 @@ class MountMetrics:
         statfs: Callable[[], Awaitable[SpaceNow]],
         requests: Requests,
         counters: Callable[[], Mapping[str, int]],
-        writing: Writing | None,
-        health: ClusterHealth | None = None,
-        fenced: Callable[[], dict[str, Any]] = dict,
+        refresh_health: Callable[[], Awaitable[None]],
+        further_groups: Callable[[], dict[str, Any]],
     ) -> None:
-        self._health, self._fenced = health, fenced
-        self._statfs, self._requests, self._counters, self._writing = statfs, requests, counters, writing
+        self._statfs = statfs
+        self._requests = requests
+        self._counters = counters
+        self._refresh_health = refresh_health
+        self._further_groups = further_groups
         self._space: SpaceNow | None = None
         self._blocked: list[float] = []
 
@@ -99,8 +72,7 @@ class MountMetrics:
         self._blocked = self._requests.inflight.blocked(trio.current_time())
         with trio.move_on_after(ANSWER_TIMEOUT):
             # before the free space: a server whose storage hangs still answers this
-            if self._health is not None:
-                await self._health.refresh()
+            await self._refresh_health()
             self._space = await self._statfs()
 
     def text(self) -> str:
@@ -113,14 +85,4 @@ class MountMetrics:
             "requests": requests.latencies(),
             "counters": {name: value for name, value in self._counters().items() if value},
         }
-        if self._health is not None:
-            found |= self._health.groups() | {"fenced": self._fenced()}
-        if self._writing is not None:
-            commits = self._writing.commits
-            found["commits"] = {
-                "count": commits.commits,
-                "total_secs": round(commits.commit_secs, 6),
-                "age_secs": round(trio.current_time() - commits.committed_at, 3),
-            }
-            found |= self._writing.metrics()
-        return json.dumps(found) + "\n"
+        return json.dumps(found | self._further_groups()) + "\n"

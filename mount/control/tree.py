@@ -6,13 +6,15 @@ for a few seconds at most: they are read from the device and changed by the serv
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import logging
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from types import MappingProxyType
 from typing import Any, Literal, NoReturn, Protocol, TypeAlias
 
 from scoutfs.client.volume.ino_pools import INO_MAX
@@ -131,8 +133,7 @@ class ShownMount(Protocol):
     def member(self) -> ShownMember | None: ...
     @property
     def leaving(self) -> bool: ...
-    @property
-    def list_locks(self) -> Callable[[], Awaitable[dict[str, Any]]] | None: ...
+    async def list_locks(self) -> dict[str, Any] | None: ...
     def now(self) -> float: ...
     def counters(self) -> Mapping[str, int]: ...
     def log(self, level: int, text: str, /) -> None: ...
@@ -154,15 +155,30 @@ class RunningOptions:
     def __init__(self, given: MountOptions, log: Log, on_change: Callable[[str, int], None]) -> None:
         self.given = given
         self._values = {**given.numbers, COMPACT_DELAY.name: COMPACT_DELAY.default}
-        self._log, self._on_change = log, on_change
+        self._log = log
+        self._watchers = [on_change]
 
     def __getitem__(self, name: str) -> int:
         return self._values[name]
 
+    @contextlib.contextmanager
+    def watched_by(self, on_change: Callable[[str, int], None]) -> Iterator[None]:
+        """Return a context in which another function is called with the name and value of each changed option."""
+        self._watchers.append(on_change)
+        try:
+            yield
+        finally:
+            self._watchers.remove(on_change)
+
+    @property
+    def current(self) -> MountOptions:
+        """All options, with the current values of the numeric ones."""
+        return replace(self.given, numbers=MappingProxyType({name: self._values[name] for name in NUMBERS}))
+
     @property
     def text(self) -> str:
-        """The option string with the present values, after `ro` for a mount that started with it."""
-        text = option_string(self.given, {name: self._values[name] for name in NUMBERS})
+        """Option string with the current values.  It starts with `ro` if the node was mounted read-only."""
+        text = option_string(self.current)
         return f"ro,{text}" if self.given.read_only else text
 
     def write(self, option: NumberOption, data: bytes) -> None:
@@ -179,7 +195,8 @@ class RunningOptions:
         """Set an option to a valid value.  Each setting of `ino_alloc_per_lock` begins new lock groups."""
         if value != self._values[name] or name == "ino_alloc_per_lock":
             self._values[name] = value
-            self._on_change(name, value)
+            for on_change in self._watchers:
+                on_change(name, value)
 
 
 def control_directory(mount: ShownMount) -> Directory:
@@ -292,14 +309,13 @@ def _own_files(mount: ShownMount) -> dict[str, TreeEntry]:
         "connection": _text_file(mount.connection_text),
         "control": _text_file(mount.control_text),
         # Requests are shown with names of files, which may be in private directories.
-        # The lambdas look the functions up late: the mount replaces them after it has created these files.
-        "errors": _private_file(lambda: mount.errors_text()),
+        "errors": _private_file(mount.errors_text),
         "locks": _locks_file(mount),
         "log": _private_file(mount.log_text),
-        "metrics": File(lambda: os.fsencode(mount.metrics_text()), refresh=lambda: mount.refresh_metrics()),
+        "metrics": File(lambda: os.fsencode(mount.metrics_text()), refresh=mount.refresh_metrics),
         "options": _text_file(lambda: mount.options.text + "\n"),
         "pids": _text_file(mount.pids_text),
-        "requests": _private_file(lambda: mount.requests_text()),
+        "requests": _private_file(mount.requests_text),
         "waiting": _text_file(mount.waiting_text),
     }
 
@@ -309,8 +325,7 @@ def _locks_file(mount: ShownMount) -> File:
     found: list[object] = [None]
 
     async def refresh() -> None:
-        if mount.list_locks is not None:
-            found[0] = await mount.list_locks()
+        found[0] = await mount.list_locks()
 
     return File(lambda: f"{json.dumps(found[0])}\n".encode(), refresh=refresh, private=True)
 

@@ -19,10 +19,8 @@ class OfflineClient:
     unchanging = True
     connected = True
     stays_recorded = False
-    server = renewals = None
-    waiting_since = None
-    unreached_since = None
-    waiting_for = lease_text = refusal = ""
+    server = None
+    refusal = ""
 
     on_end: Callable[[str], str] = staticmethod(str)
 
@@ -30,18 +28,12 @@ class OfflineClient:
         self._volume = volume
         self.ended = trio.Event()
         """Never set: no server can fence this mount."""
-        self.refused = trio.Event()
-        """Never set: this mount may read a copy."""
         self.tried = trio.Event()
         self.tried.set()
 
     def leased(self, volume: Volume, /) -> Volume:
         """Return `volume`: there is no lease."""
         return volume
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Do nothing: there is no connection."""
-        task_status.started()
 
     async def roots(self) -> Roots:
         """Read the roots from the super block.  Raises VolumeError or DeviceError."""
@@ -59,9 +51,6 @@ class OfflineClient:
 
     async def confirm_end(self) -> None:
         """Return immediately: the volume does not record this mount."""
-
-    def end(self, reason: str) -> None:
-        """Do nothing: no fence concerns a mount without a cluster."""
 
     def abandon(self) -> None:
         """Do nothing: no task waits for this client."""

@@ -1,23 +1,22 @@
-"""State that a mount keeps from one life to the next: what the kernel still knows, and what fences have cost."""
+"""State that a fenced node passes on to its successor: what Linux still refers to, and what fences have cost."""
 
 from __future__ import annotations
 
 import time
-from collections import Counter
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from scoutfs.mount.control.tree import ControlTree, Directory
 from scoutfs.mount.file_locks.lost import HoldingProcess
-from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
-from scoutfs.mount.kernel_cache.inodes import CachedInodes, KernelInodeCache
+from scoutfs.mount.kernel_cache.inodes import CachedInodes
 from scoutfs.mount.readwrite.lost_changes import LostChanges
-from scoutfs.mount.session.dispatch import Operations
+from scoutfs.mount.session.access import KernelCaches
+from scoutfs.mount.session.dispatch import InheritedRequests, Operations
 
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """Numbers of the things that a fence has ended.
+    """Counts of what a node has lost in a fence.
 
     unsynced_files: files and directories with uncommitted changes
     """
@@ -32,57 +31,57 @@ class Loss:
             (self.open_files, "{} open file"),
             (self.file_locks, "{} file lock"),
         )
-        lost = [text.format(count) + "s" * (count != 1) for count, text in counts if count]
+        lost = [text.format(count) + ("" if count == 1 else "s") for count, text in counts if count]
         return f"it lost {', '.join(lost)}" if lost else "nothing was lost"
 
 
 @dataclass(slots=True)
 class CarriedState:
-    """The legacy of all earlier lives; empty for the first one.
-
-    signals: ending signals that have arrived between two event loops
-    fences: number of lives that have ended
-    last: time in seconds since 1970, reason and loss of the last end
-    pause: seconds for which the mount has waited on purpose before it rejoined last
-    lock_holders: processes that keep the mount from rejoining at present
-    """
+    """State from all earlier nodes of a mount; empty for the first node."""
 
     tree: ControlTree = field(default_factory=lambda: ControlTree(Directory(dict)))
-    signals: list[int] = field(default_factory=list)
-    lost_changes: LostChanges = field(default_factory=LostChanges)
+    """Inode numbers of the control files, which Linux may still have cached."""
+    requests: InheritedRequests = field(default_factory=InheritedRequests)
+    """Handles and lookup counts that future requests may refer to."""
     fences: int = 0
-    last: tuple[float, str, Loss] | None = None
+    """Number of nodes that were fenced."""
     pause: float = 0.0
+    """Seconds for which the last rejoin was delayed on purpose."""
     lock_holders: list[HoldingProcess] = field(default_factory=list)
+    """Processes whose lost file locks currently prevent the rejoin."""
+    _last_fence: tuple[float, str, Loss] | None = None
+    """Time in seconds since 1970, reason and loss of the last fence."""
     _inodes: CachedInodes | None = None
-    _retired: Counter[int] = field(default_factory=Counter)
-    _last_handle: int = 0
+    """Inodes that Linux had cached when the previous node stopped serving."""
 
-    def ended(self, reason: str, loss: Loss) -> None:
-        """Record the end of a life."""
-        self.fences, self.last = self.fences + 1, (time.time(), reason, loss)
+    @property
+    def lost_changes(self) -> LostChanges:
+        """Changes that the fences have discarded."""
+        return self.requests.lost_changes
 
-    def take_from(self, operations: Operations, cache: KernelInodeCache | None) -> None:
-        """Take the kernel's state from a life that answers no further request."""
-        self._inodes = CachedInodes({}, {}, DirectoryNames()) if cache is None else cache.left_behind()
-        self._last_handle = operations.raw_handler.last_handle
-        self._retired.update(self._inodes.files)
+    def record_fence(self, reason: str, loss: Loss) -> None:
+        """Count a fence of the current node."""
+        self.fences += 1
+        self._last_fence = time.time(), reason, loss
 
-    def give_to(self, operations: Operations, cache: KernelInodeCache | None) -> None:
-        """Give the kernel's state to a life that has not answered a request yet."""
-        operations.lost_changes, operations.retired = self.lost_changes, self._retired
-        operations.raw_handler.last_handle = operations.raw_handler.last_retired = self._last_handle
+    def take_from(self, operations: Operations, cache: KernelCaches, pause: float) -> None:
+        """Take over the state of a node that will answer no further request."""
+        self.pause = pause
+        self._inodes = cache.left_behind()
+        self.requests.is_initialized = True
+        self.requests.last_handle = operations.raw_handler.last_handle
+        self.requests.retired.update(self._inodes.files)
+
+    def give_inodes_to(self, cache: KernelCaches) -> None:
+        """Pass the cached inodes on to a node that has not answered any request yet."""
         if self._inodes is not None:
-            operations.initialized.set()
-            operations.files.root.inherit_doubt()
-            if cache is not None:
-                cache.inherit(self._inodes)
+            cache.inherit(self._inodes)
 
-    def fields(self) -> dict[str, Any]:
+    def fence_metrics(self) -> dict[str, Any]:
         """Return the group `fenced` of `.scoutfs/metrics`."""
-        if self.last is None:
+        if self._last_fence is None:
             return {"count": 0, "last": None, "lock_holders": []}
-        at, reason, loss = self.last
+        at, reason, loss = self._last_fence
         return {
             "count": self.fences,
             "last": {"time": round(at, 3), "reason": reason, "loss": str(loss)} | asdict(loss),

@@ -6,7 +6,8 @@ import errno
 import logging
 import os
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from mmap import PAGESIZE
 from typing import Any, NoReturn
@@ -92,6 +93,39 @@ class RequestErrors:
         return "".join(f"{name} {count}\n" for name, count in lines)
 
 
+class UnansweredRequests:
+    """Requests that Linux is still waiting for: those in flight, and those whose replies are being written.
+
+    fuse: descriptor of the connection
+    """
+
+    def __init__(self, fuse: int, inflight: InflightRequests) -> None:
+        self.inflight = inflight
+        self.direct = DirectReplies(fuse)
+
+    def pending(self) -> list[Request]:
+        """Return the requests."""
+        return self.inflight.pending() + self.direct.pending()
+
+
+@dataclass(slots=True)
+class InheritedRequests:
+    """State of the FUSE connection that earlier nodes of the mount have left behind."""
+
+    is_initialized: bool = False
+    """True if an earlier node has answered FUSE_INIT."""
+    last_handle: int = 0
+    """Highest file handle that earlier nodes have given out.  Requests with such a handle fail."""
+    retired: Counter[int] = field(default_factory=Counter)
+    """Lookup counts of retired inodes, until Linux forgets them."""
+    lost_changes: LostChanges = field(default_factory=LostChanges)
+    """Changes that fences have discarded."""
+
+
+async def _no_project(ino: int) -> None:
+    return None
+
+
 async def _call(commit: Callable[[], Awaitable[None]]) -> None:
     await commit()
 
@@ -108,13 +142,16 @@ class Operations:
     acl: access control lists are in use
     keeps_pages: the kernel may cache pages until it is told to drop them
     owner: user and group of the control files
-    connection_lost: returns True once the kernel has ended the connection
-    waiting_for: returns what blocked requests wait for, as far as that is known
+    unanswered: table of the requests in flight
     before_unmount: called with a function that commits everything; umount(2) blocks until this returns
     file_locks: None if the kernel keeps file locks itself
     notifications: those that `files` sends
     project_of: returns the limits that statfs(2) shows for an inode, if it has any
     backlog: None starts requests in the order of their arrival
+    ioctls: handlers of ioctl(2) by request number
+    mapped: see `Dispatcher.mapped`
+    retiring: see `Retirement.entry`
+    inherited: None for the first node of a mount
     """
 
     def __init__(
@@ -130,44 +167,58 @@ class Operations:
         acl: bool = True,
         keeps_pages: bool = True,
         owner: tuple[int, int] = (0, 0),
-        connection_lost: Callable[[], bool] = lambda: False,
-        waiting_for: Callable[[], str] = str,
+        unanswered: UnansweredRequests | None = None,
         before_unmount: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]] = _call,
         file_locks: LockHandlers | None = None,
         notifications: Notifications | None = None,
-        project_of: Callable[[int], Awaitable[Account | None]] | None = None,
+        project_of: Callable[[int], Awaitable[Account | None]] = _no_project,
         backlog: Backlog | None = None,
+        ioctls: Mapping[int, Ioctl] | None = None,
+        mapped: object = False,
+        retiring: Callable[[Request], Entry | None] = lambda request: None,
+        inherited: InheritedRequests | None = None,
     ) -> None:
-        self._project_of = project_of
-        self.files, self.errors = files, errors
-        self._statfs, self._waiting_for, self._log, self._before_unmount = statfs, waiting_for, log, before_unmount
-        self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages, locks=file_locks is not None)
-        self._locks, self._notifications = file_locks, notifications or Notifications(fuse)
-        self._notifications.backlog = backlog
-        self._control = ControlHandlers(tree, owner, root_ctime, self._probed)
+        unanswered = unanswered or UnansweredRequests(fuse, InflightRequests(log))
+        inherited = inherited or InheritedRequests()
+        self.files = files
+        self.errors = errors
+        self.inflight = unanswered.inflight
+        self.direct = unanswered.direct
+        self.ioctls = dict(ioctls or {})
+        self.lost_changes = inherited.lost_changes
+        self.retired = inherited.retired
+        self.retired_closed = trio.Event()
+        """Set when a handle of an earlier node is closed."""
         self.initialized = trio.Event()
         """Set once FUSE_INIT is answered."""
         self.is_unmounted = False
-        """True once the kernel has unmounted the filesystem, if it has the type fuseblk."""
-        self.lost_changes = LostChanges()
-        self.retired = Counter[int]()
-        """Lookup counts of the inodes that earlier lives have retired, until the kernel forgets them."""
-        self.retired_closed = trio.Event()
-        """Set when a handle of an earlier life is closed."""
-        self.retiring: Callable[[Request], Entry | None] = lambda request: None
-        """See `Retirement.entry`."""
-        self.ioctls: dict[int, Ioctl] = {}
-        """Handlers of ioctl(2) by request number."""
-        self.inflight = InflightRequests(log, connection_lost=connection_lost, waiting_for=waiting_for)
-        # a read must not block the event loop if the caller of the request is killed just before
+        """True once Linux has unmounted the filesystem.  Only a mount of the type fuseblk learns that."""
+        self._statfs = statfs
+        self._project_of = project_of
+        self._waiting_for = self.inflight.waiting_for
+        self._before_unmount = before_unmount
+        self._retiring = retiring
+        self._log = log
+        self._locks = file_locks
+        self._init_reply = partial(init_reply, acl=acl, keeps_pages=keeps_pages, locks=file_locks is not None)
+        self._notifications = notifications or Notifications(fuse)
+        self._notifications.backlog = backlog
+        self._control = ControlHandlers(tree, owner, root_ctime, self._probed)
+        # Reading must not block the event loop if the caller of a request is killed just before.
         os.set_blocking(fuse, False)
         names = control.FIRST_INO, control.NAME
-        self.direct = DirectReplies(fuse)
         self.raw_handler = Dispatcher(
             fuse, MAX_WRITE, self._handlers, names, self.inflight, errors, self.direct, backlog
         )
         self.raw_handler.root_guard = files.root
-        self.latencies, self._open = self.raw_handler.latencies, self.raw_handler.handles
+        self.raw_handler.mapped = mapped
+        self.raw_handler.last_handle = inherited.last_handle
+        self.raw_handler.last_retired = inherited.last_handle
+        self.latencies = self.raw_handler.latencies
+        self._open = self.raw_handler.handles
+        if inherited.is_initialized:
+            self.initialized.set()
+            files.root.inherit_doubt()
 
     def _handlers(self, name: str) -> tuple[Any, Any]:
         """Return the handlers of a request: for inodes of the volume, and for control files."""
@@ -200,7 +251,7 @@ class Operations:
         self._notifications.marker_read(request.unique)
 
     async def statfs(self, request: Request) -> bytes:
-        project = None if self._project_of is None else await self._project_of(request.ino)
+        project = await self._project_of(request.ino)
         return statvfs_of(await self._statfs(), project)
 
     async def syncfs(self, request: Request) -> None:
@@ -219,7 +270,7 @@ class Operations:
                 (self._control if ino >= control.FIRST_INO else self.files).forget(ino, count - owed)
 
     async def _probed(self, request: Request) -> Entry | None:
-        return self.retiring(request) or await self.files.lookup_probed(request)
+        return self._retiring(request) or await self.files.lookup_probed(request)
 
     def read(self, fh: int, offset: int, size: int, request: Request) -> Awaitable[Buffer]:
         file: OpenedFile = self._open.get(fh) or _refuse(errno.EIO)  # a control file of an earlier life
@@ -293,10 +344,6 @@ class Operations:
             # the kernel does not let them be read: `rsync -X` and `cp --preserve=xattr` would fail
             names = [name for name in names if name not in hidden]
         return b"".join(name + b"\0" for name in names)
-
-    def unanswered(self) -> list[Request]:
-        """Return the requests that are in flight, or whose replies are being written."""
-        return self.inflight.pending() + self.direct.pending()
 
     def open_files(self) -> list[int]:
         """Return the inodes of the open files of the volume; last those that may have dirty pages."""

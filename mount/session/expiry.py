@@ -19,7 +19,7 @@ from scoutfs.files.inode import SIZE_MAX
 from scoutfs.format.superblock import ROOT_INO
 from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.kernel_cache.inode_state import outside
-from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
+from scoutfs.mount.session.access import KernelCaches
 
 INTERVAL = 0.1
 """Seconds between two checks of the blocked requests."""
@@ -36,12 +36,9 @@ class KernelUse(Protocol):
 
 
 async def invalidate_without_lease(
-    renewals: Renewals, use: KernelUse, notifications: BlockingNotifications, cache: KernelInodeCache | None
+    renewals: Renewals, use: KernelUse, notifications: BlockingNotifications, cache: KernelCaches
 ) -> None:
-    """Invalidate the caches each time that the lease runs out, until cancelled.
-
-    cache: None for a read-only mount, whose attributes and dentries time out within a second
-    """
+    """Invalidate the caches each time that the lease runs out, until cancelled."""
     try:
         await renewals.wait_valid()
     except ScoutfsError:
@@ -50,9 +47,8 @@ async def invalidate_without_lease(
         await renewals.wait_expired()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_invalidate_pages, use, notifications)
-            if cache is not None:
-                nursery.start_soon(cache.invalidate_inodes)
-                nursery.start_soon(_expire_root, use, cache)
+            nursery.start_soon(cache.invalidate_inodes)
+            nursery.start_soon(_expire_root, use, cache)
             try:
                 await renewals.wait_valid()
             except ScoutfsError:
@@ -76,7 +72,7 @@ async def _invalidate_pages(use: KernelUse, notifications: BlockingNotifications
             inos = [ino for ino in {*before, *locked} if before.get(ino) != locked.get(ino)]
 
 
-async def _expire_root(use: KernelUse, cache: KernelInodeCache) -> None:
+async def _expire_root(use: KernelUse, cache: KernelCaches) -> None:
     """Expire the dentries in the root directory, as soon as no request holds its inode lock.
 
     Otherwise the notification would wait for that lock, and all later lookups behind it, where no signal reaches them.

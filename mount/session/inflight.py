@@ -62,7 +62,9 @@ class InflightRequests:
         waiting_for: Callable[[], str] = str,
         is_killed: Callable[[int], bool] = is_killed,
     ) -> None:
-        self._log, self._connection_lost, self._waiting_for = log, connection_lost, waiting_for
+        self.waiting_for = waiting_for
+        self._log = log
+        self._connection_lost = connection_lost
         self._is_killed = is_killed
         # in the order of their start
         self._requests: dict[int, _Waiting] = {}
@@ -98,7 +100,7 @@ class InflightRequests:
     def text(self, now: float) -> str:
         """Return a line for each blocked request: duration, request, thread and reason."""
         waiting = self._blocked(now)
-        why = self._waiting_for()
+        why = self.waiting_for()
         lines = [f"{now - it.since:.1f} s: {_described(it.request)}{why and f': {why}'}" for it in waiting]
         if len(lines) > SHOWN_MAX:
             lines[SHOWN_MAX:] = [f"and {len(lines) - SHOWN_MAX} more"]
@@ -131,7 +133,7 @@ class InflightRequests:
                 waiting.request.scope.cancel()
             if age >= LOG_AFTER and not waiting.is_logged and waiting.request.interruptible is None:
                 waiting.is_logged = True
-                why = self._waiting_for()
+                why = self.waiting_for()
                 text = f"{_described(waiting.request)} has waited for {age:.0f} s"
                 self._log(logging.WARNING, f"{text}: {why}" if why else text)
 

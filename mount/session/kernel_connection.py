@@ -1,39 +1,98 @@
-"""Place of a mount in the directory tree, and the system calls that the mount makes on itself there."""
+"""FUSE connection of a mount, its place in the directory tree, and the system calls that it makes on itself there."""
 
 from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+import os
+import select
+from collections.abc import Callable, Iterable, Iterator
+
+import pyfuse3
 
 from scoutfs.host.mount_table import mount_of, mount_table, mounted_at
 from scoutfs.mount.control import tree as control
-from scoutfs.mount.fuse.notify import Probed
+from scoutfs.mount.fuse.notify import Notifications, Probed
 from scoutfs.mount.host import syscalls
+from scoutfs.mount.session.dispatch import Operations
+
+IDLE_TASKS = 32
+"""Number of tasks that are kept ready for requests."""
+MAX_TASKS = 1 << 20
+"""Limit of tasks for requests.  It must never be reached, because then not even an interrupt would be read."""
+READAHEAD_KB = 4096
+"""Readahead of the kernel in KiB: four requests of the maximum size."""
 
 
-@dataclass(frozen=True, slots=True)
 class KernelConnection:
-    """The place of a mount: directory, FUSE descriptor, device number in the mount table.
+    """Connection to Linux, which all nodes of a mount use in turn.
 
-    is_fuseblk: the kernel passes on sync(2) and the end of umount(2), see `scoutfs.mount.host.fuseblk`
+    directory: mount point
+    fuse: descriptor of /dev/fuse
+    device: MAJOR:MINOR of the mount in the mount table
+    is_fuseblk: Linux passes on sync(2) and the end of umount(2), see `scoutfs.mount.host.fuseblk`
     """
 
-    directory: str
-    fuse: int
-    device: str
-    is_fuseblk: bool = False
+    def __init__(self, directory: str, fuse: int, device: str, is_fuseblk: bool = False) -> None:
+        self.directory = directory
+        self.fuse = fuse
+        self.device = device
+        self.is_fuseblk = is_fuseblk
+        self.notifications = Notifications(
+            fuse, self.drop_unused, self.probe_size, self.revalidate, self.walk, self.start_write_back
+        )
+        self.was_found_lost = False
+        """True once `is_lost` has returned True."""
+        self._hangups = select.poll()
+        self._hangups.register(fuse, 0)
+
+    # -- requests ------------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def session(self, operations: Operations) -> Iterator[None]:
+        """Return a context in which `serve` passes requests to the handlers of one node."""
+        # The binding closes its descriptor at the end, but the successor needs the connection.
+        pyfuse3.init(operations, f"/dev/fd/{os.dup(self.fuse)}", set())
+        try:
+            yield
+        finally:
+            pyfuse3.close(unmount=False)
+
+    async def serve(self) -> None:
+        """Handle requests until the connection ends or `stop_serving` is called, and all handlers have returned."""
+        await pyfuse3.main(min_tasks=IDLE_TASKS, max_tasks=MAX_TASKS)
+
+    def stop_serving(self) -> None:
+        """Stop reading requests.  Unread ones stay in the kernel's queue."""
+        pyfuse3.terminate()
+
+    def is_lost(self) -> bool:
+        """Return True if Linux has ended the connection.  Blocked requests poll this, since `serve` awaits them."""
+        is_lost = bool(self._hangups.poll(0))
+        self.was_found_lost |= is_lost
+        return is_lost
+
+    # -- the mount point -----------------------------------------------------------------------------------------------
+
+    def enlarge_readahead(self) -> None:
+        """Set the kernel's readahead.  Without the permission for that, the default stays."""
+        name = f"{self.device}-fuseblk" if self.is_fuseblk else self.device
+        with contextlib.suppress(OSError), open(f"/sys/class/bdi/{name}/read_ahead_kb", "w") as file:
+            file.write(f"{READAHEAD_KB}\n")
+
+    def detach(self, *, lazy: bool = False) -> None:
+        """Unmount the directory, see `syscalls.detach`.  Blocks on requests; raises AttachError."""
+        syscalls.detach(self.directory, lazy=lazy)
 
     def is_mounted(self) -> bool:
-        """Return True if the directory still shows this mount; False also if no descriptor is free to find out."""
+        """Return True if the directory still shows this mount; False if not, or if the mount table is unreadable."""
         with contextlib.suppress(OSError):
             mounted = mounted_at(self.directory)
             return mounted is not None and mounted.device == self.device
         return False
 
     def may_be_shown(self) -> bool:
-        """Return False if certainly no directory shows this mount or a part of it."""
+        """Return False only if it is certain that no directory shows this mount or a part of it."""
         with contextlib.suppress(OSError):
             return any(entry.device == self.device for entry in mount_table())
         return True

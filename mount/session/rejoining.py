@@ -1,6 +1,7 @@
-"""Steps of a mount from a fence to its next life (docs/design.md#rejoining).
+"""Steps by which a fenced node makes way for its successor (docs/design.md#rejoining).
 
-Until they are done, the ended life answers the kernel: with EIO, and with the files of `.scoutfs`.
+`scoutfs.client.node_lifecycle` decides the order of the steps.  Until they are done, the fenced node answers the
+kernel: it serves the files of `.scoutfs`, and fails all other requests with EIO.
 """
 
 from __future__ import annotations
@@ -8,164 +9,218 @@ from __future__ import annotations
 import errno
 import logging
 import math
-from collections.abc import Awaitable, Callable
 from functools import partial
 
 import trio
 
 from scoutfs.client.connection.discovery import has_left
-from scoutfs.client.node_lifecycle import VOTE_TIMEOUT, next_pause
+from scoutfs.client.node_lifecycle import RETRY_INTERVAL, Step
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.inode import SIZE_MAX
 from scoutfs.format.block import FormatError
 from scoutfs.host.workers import Tier, offload
 from scoutfs.log import RepeatFilter
-from scoutfs.mount.control.state import NodeView
-from scoutfs.mount.file_locks.lost import LostLocks, granted_locks, holders_text, local_locks, lockable_files
-from scoutfs.mount.fuse.notify import BlockingNotifications, Notifications
+from scoutfs.mount.control.control_dentry import ControlDentry
+from scoutfs.mount.control.listener import ControlListener
+from scoutfs.mount.file_locks.lost import LostLocks, holders_text
+from scoutfs.mount.fuse.notify import BlockingNotifications
 from scoutfs.mount.host.threads import all_threads
-from scoutfs.mount.session.carried_state import CarriedState, Loss
+from scoutfs.mount.session.access import VolumeAccess
+from scoutfs.mount.session.carried_state import Loss
+from scoutfs.mount.session.context import MountContext
 from scoutfs.mount.session.dispatch import Operations
-from scoutfs.mount.session.kernel_connection import KernelConnection
+from scoutfs.mount.session.participation import Participation
 from scoutfs.mount.session.resources import NodeResources
 from scoutfs.mount.session.retirement import Retirement
-from scoutfs.mount.session.writable import ReadWriteAccess
+from scoutfs.mount.session.steps import StepFunction, StepRunner
 
 POLL_INTERVAL = 0.2
 """Seconds between two checks of a condition."""
-RETRY_INTERVAL = 1.0
-"""Seconds between two attempts to open the devices."""
+COMMANDS_INTERVAL = 0.5
+"""Seconds between two checks for a waiting umount command."""
 PAGES_TIMEOUT = 10.0
-"""Seconds for the kernel to drop the pages of open files: a user can keep a page locked."""
+"""Seconds for the kernel to drop the pages of open files.  A user can keep a page locked forever."""
 HOLDERS_INTERVAL = 2.0
-"""Seconds between two searches for the holders of lost file locks, each of which reads all descriptors of the host."""
+"""Seconds between two searches for the holders of lost file locks.  Each one reads all descriptors of the host."""
+DRAIN_TIMEOUT = 3.0
+"""Seconds for the last requests of a node to be answered, and again for their replies to be written."""
+DRAIN_POLL = 0.005
+
 _DETACHED = "its directory was unmounted: stop the programs that still use it"
 
 
 class Rejoining:
-    """The end of one life.
+    """End of one node after a fence.
 
-    successor: blocking function that ends the life and returns the next one, see `NodeResources.successor`
+    session_over: set when the node has stopped reading FUSE requests
     """
 
     def __init__(
         self,
-        view: NodeView,
+        mount: MountContext,
+        resources: NodeResources,
+        steps: StepRunner,
+        participation: Participation,
+        access: VolumeAccess,
         operations: Operations,
-        writing: ReadWriteAccess | None,
-        carried: CarriedState,
-        attached: KernelConnection,
-        successor: Callable[[], NodeResources],
+        retirement: Retirement,
+        control: ControlDentry,
+        commands: ControlListener,
+        session_over: trio.Event,
     ) -> None:
-        self._view, self._operations, self._writing, self._carried = view, operations, writing, carried
-        self._attached, self._successor, self._options = attached, successor, view.options.given
-        self._begun = trio.current_time()
-        file_locks = None if writing is None else writing.file_locks
-        self._granted_locks = None if file_locks is None else file_locks.state.granted
-        if self._granted_locks is not None:
-            locked_files = partial(granted_locks, self._granted_locks)
-        elif writing is not None:
-            locked_files = partial(lockable_files, operations.open_files)
-        else:
-            locked_files = partial(local_locks, attached.device, operations.open_files)
-        self._lost_locks = LostLocks(attached.device, locked_files)
+        self.successor: NodeResources | None = None
+        """Resources of the next node, once the step REGISTER has succeeded."""
+        self._mount = mount
+        self._log = mount.log
+        self._resources = resources
+        self._steps = steps
+        self._participation = participation
+        self._access = access
+        self._operations = operations
+        self._retirement = retirement
+        self._control = control
+        self._commands = commands
+        self._session_over = session_over
+        self._lost_locks = LostLocks(mount.kernel.device, partial(access.locked_files, operations.open_files))
+        self._registration_errors = RepeatFilter(mount.log)
 
-    def ended(self, reason: str) -> str:
-        """Record what the life has lost; return the line for the log."""
-        lost_changes = self._carried.lost_changes
-        lost_changes.fenced(tid for _, tid in all_threads())
-        unsynced = 0 if self._writing is None else self._writing.record_losses(lost_changes)
-        locks = [] if self._granted_locks is None else self._granted_locks()
-        loss = Loss(unsynced, len(self._operations.open_files()), len(locks))
-        self._carried.ended(reason, loss)
-        until = "has rejoined the cluster" if self._options.rejoins else "is unmounted and mounted again"
+    def functions(self) -> dict[Step, StepFunction]:
+        """Return the implementations of the steps."""
+        return {
+            Step.STOP_WRITERS: self._stop_writers,
+            Step.AWAIT_IO: self._await_io,
+            Step.AWAIT_LOCK_HOLDERS: self._await_lock_holders,
+            Step.DROP_CACHES: self._drop_caches,
+            Step.AWAIT_RECLAIM: self._await_reclaim,
+            Step.PAUSE: self._pause,
+            Step.RECHECK_LOCK_HOLDERS: self._await_lock_holders,
+            Step.REGISTER: self._register,
+            Step.BACK_OFF: trio.sleep_forever,
+            Step.AWAIT_COMMANDS: self._await_commands,
+            Step.STOP_SERVING: self._stop_serving,
+            Step.WITHDRAW: self._withdraw,
+        }
+
+    def record_fence(self, reason: str) -> str:
+        """Record what the node loses, before any request fails; return the line for the log."""
+        carried = self._mount.carried
+        carried.lost_changes.fenced(tid for _, tid in all_threads())
+        loss = Loss(
+            unsynced_files=self._access.record_losses(carried.lost_changes),
+            open_files=len(self._operations.open_files()),
+            file_locks=self._access.count_file_locks(),
+        )
+        carried.record_fence(reason, loss)
+        until = "has rejoined the cluster" if self._mount.options.given.rejoins else "is unmounted and mounted again"
         return f"{reason}: all requests fail until it {until}; {loss}"
 
-    async def signal_lock_holders(self) -> None:
-        """Send the signal of the option `lost_lock_signal`, after `ended`."""
-        number = self._options.lost_lock_signal
+    async def watch_for_fence(self) -> None:
+        """Wait for a fence.  Then stop everything that still acts in the node's name, even if the node is leaving."""
+        await self._participation.client.ended.wait()
+        self._participation.kill_member()
+        number = self._mount.options.given.lost_lock_signal
         if number is not None and (signaled := await self._lost_locks.signal_holders(number)):
-            self._view.log(logging.WARNING, f"sent {number.name} for the lost file locks to {holders_text(signaled)}")
+            self._log(logging.WARNING, f"sent {number.name} for the lost file locks to {holders_text(signaled)}")
+        self._steps.fenced(wants_slot=self._participation.wants_slot)
 
-    async def next_life(self, stop_writers: Callable[[], Awaitable[None]], *, is_member: bool) -> NodeResources:
-        """Wait until the mount may join the cluster again, and return its next life.
-
-        stop_writers: returns when the member and the check of the key have ended
-        """
-        volume, carried = self._view.volume, self._carried
-        carried.pause = next_pause(carried.pause, carried.fences, trio.current_time() - self._begun)
-        not_before = trio.current_time() + carried.pause
-
+    async def _stop_writers(self) -> None:
         self._waits("for its I/O to complete")
-        await stop_writers()
+        await self._participation.await_writers()
+
+    async def _await_io(self) -> None:
+        volume = self._resources.prepared.volume
         while volume.meta.health.pending or volume.data.health.pending:
             await trio.sleep(POLL_INTERVAL)
-        # Before the inodes are retired: Linux does not tell us when a process closes a descriptor of a retired one.
-        await self._await_lock_holders()
-        self._waits("for the kernel to drop its caches")
-        await self._drop_caches()
-        self._waits("for the leader to reclaim it")
-        with trio.move_on_after(VOTE_TIMEOUT if is_member else math.inf):
-            while not await offload(has_left, volume, self._view.rid):
-                await trio.sleep(POLL_INTERVAL)
-        self._waits(f"{carried.pause:.0f} s, because it was fenced again")
-        await trio.sleep_until(not_before)
-        self._waits("for its devices")
-        failures = RepeatFilter(self._view.log)
-        while True:
-            # again: where Linux keeps the locks, it grants them even now
-            await self._await_lock_holders()
-            try:
-                if not self._attached.may_be_shown():
-                    raise ScoutfsError(_DETACHED, errno.ENOENT)
-                return await offload(self._successor)
-            except (ScoutfsError, FormatError) as error:
-                self._waits(f"for its devices: {error}")
-                failures.changed("rejoin", logging.INFO, f"cannot rejoin yet, retrying: {error}")
-            await trio.sleep(RETRY_INTERVAL)
 
     async def _await_lock_holders(self) -> None:
-        """Wait until no program believes that it holds a lock, and meanwhile name those that do.
+        """Wait until no program believes that it holds a file lock, and meanwhile name the programs that do.
 
-        Such a program would open files by name on the next life, and change them under the lock's present holder.
+        Such a program would open files by name through the successor, and change them under the lock's new holder.
         """
-        messages = RepeatFilter(self._view.log)
+        carried = self._mount.carried
+        messages = RepeatFilter(self._log)
         search_at = -math.inf
         while not await self._lost_locks.are_given_up():
             if trio.current_time() >= search_at:
-                holders = self._carried.lock_holders = await self._lost_locks.holders()
+                carried.lock_holders = await self._lost_locks.holders()
                 text = (
                     "for programs to give up their lost file locks; stop these processes and their children, and the"
-                    f" node rejoins by itself: {holders_text(holders)}"
+                    f" node rejoins by itself: {holders_text(carried.lock_holders)}"
                 )
                 self._waits(text)
                 messages.changed("locks", logging.WARNING, f"cannot rejoin yet: waiting {text}")
                 search_at = trio.current_time() + HOLDERS_INTERVAL
             await trio.sleep(POLL_INTERVAL)
-        self._carried.lock_holders = []
+        carried.lock_holders = []
 
     async def _drop_caches(self) -> None:
-        """Leave the kernel nothing that the next life would take for its own."""
-        cache = None if self._writing is None else self._writing.cache
-        files = self._operations.open_files()
+        """Leave nothing in the kernel's caches that the successor would mistake for its own."""
+        self._waits("for the kernel to drop its caches")
+        cache = self._access.cache
+        open_files = self._operations.open_files
         with trio.move_on_after(PAGES_TIMEOUT):
-            notifications = BlockingNotifications(Notifications(self._attached.fuse))
-            await notifications.invalidate_pages([(ino, 0, SIZE_MAX) for ino in files])
-        if cache is not None:
-            await cache.invalidate_all()
-            with trio.move_on_after(PAGES_TIMEOUT):
-                await cache.spare_closed_files()
-        retirement = Retirement(self._attached.probe_size, (lambda ino: None) if cache is None else cache.remember)
-        self._operations.retiring, failures = retirement.entry, RepeatFilter(self._view.log)
+            notifications = BlockingNotifications(self._mount.kernel.notifications)
+            await notifications.invalidate_pages([(ino, 0, SIZE_MAX) for ino in open_files()])
+        await cache.invalidate_all()
+        with trio.move_on_after(PAGES_TIMEOUT):
+            await cache.spare_closed_files()
+        messages = RepeatFilter(self._log)
         while True:
-            inos = {*self._operations.open_files(), *(() if cache is None else cache.left_behind().files)}
-            if await offload(retirement.retire, inos, tier=Tier.REQUEST):
+            inos = {*open_files(), *cache.left_behind().files}
+            if await offload(self._retirement.retire, inos, tier=Tier.REQUEST):
                 return
-            self._waits(text := "for its open files to be closed, because its directory is covered or unmounted")
-            failures.changed("files", logging.WARNING, f"cannot rejoin yet: waiting {text}")
+            text = "for its open files to be closed, because its directory is covered or unmounted"
+            self._waits(text)
+            messages.changed("files", logging.WARNING, f"cannot rejoin yet: waiting {text}")
             await trio.sleep(RETRY_INTERVAL)
-            if cache is not None:
-                await cache.invalidate_all()
+            await cache.invalidate_all()
+
+    async def _await_reclaim(self) -> None:
+        self._waits("for the leader to reclaim it")
+        while not await offload(has_left, self._resources.prepared.volume, self._resources.rid):
+            await trio.sleep(POLL_INTERVAL)
+
+    async def _pause(self) -> None:
+        self._waits(f"{self._steps.lifecycle.pause:.0f} s, because it was fenced again")
+        try:
+            await trio.sleep_forever()
+        finally:
+            self._waits("for its devices")
+
+    async def _register(self) -> bool:
+        mount = self._mount
+        try:
+            if not mount.kernel.may_be_shown():
+                raise ScoutfsError(_DETACHED, errno.ENOENT)
+            self.successor = await offload(self._resources.successor, mount.options.given, mount.host.io, self._log)
+        except (ScoutfsError, FormatError) as error:
+            self._waits(f"for its devices: {error}")
+            self._registration_errors.changed("rejoin", logging.INFO, f"cannot rejoin yet, retrying: {error}")
+            return False
+        return True
+
+    async def _await_commands(self) -> None:
+        await self._control.release()
+        while self._commands.has_followers.is_set() or self._operations.is_unmounted:
+            await trio.sleep(COMMANDS_INTERVAL)
+
+    async def _stop_serving(self) -> None:
+        operations = self._operations
+        self._mount.kernel.stop_serving()
+        with trio.move_on_after(DRAIN_TIMEOUT):
+            await self._session_over.wait()
+        for request in operations.inflight.pending():
+            request.scope.cancel()
+        await self._session_over.wait()
+        with trio.move_on_after(DRAIN_TIMEOUT):
+            while not operations.direct.is_idle:
+                await trio.sleep(DRAIN_POLL)
+        self._mount.carried.take_from(operations, self._access.cache, self._steps.lifecycle.pause)
+
+    async def _withdraw(self) -> None:
+        successor, self.successor = self.successor, None
+        if successor is not None:
+            await offload(successor.withdraw)
 
     def _waits(self, text: str) -> None:
-        self._view.rejoining = f"; it is waiting {text}"
+        self._steps.rejoining_text = f"; it is waiting {text}"

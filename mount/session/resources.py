@@ -1,38 +1,40 @@
-"""NodeResources of a mount: the time for which it is one node of the cluster, with one rid (docs/design.md#rejoining)."""
+"""Resources that a node acquires before its event loop starts: open devices, a rid, and its registrations."""
 
 from __future__ import annotations
 
 import errno
 import logging
 import os
-from dataclasses import dataclass
+from dataclasses import replace
 
 from scoutfs.client.connection.discovery import is_shut_down
 from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Registration
 from scoutfs.format.block import FormatError
 from scoutfs.host.addresses import source_for
+from scoutfs.keys.current import CurrentKeys
 from scoutfs.log import Log
 from scoutfs.mount.cluster.device_key import register_key
 from scoutfs.mount.cluster.duplicate_hosts import check_slot_is_free
+from scoutfs.mount.options import NOT_A_MEMBER, MountOptions
 from scoutfs.mount.session import rundir
-from scoutfs.mount.session.preflight import MountRequest, Prepared, prepare_volume
+from scoutfs.mount.session.preflight import Prepared, prepare_volume
 from scoutfs.storage.reservations import FenceRecords
+from scoutfs.storage.system import SystemIO
 
 
-@dataclass(slots=True)
 class NodeResources:
-    """Open devices, rid, and the registrations on this host and on the devices.  The methods block.
+    """Resources of one node.  The methods block."""
 
-    registration: None for a mount without a cluster, and for one that could not be registered
-    """
-
-    prepared: Prepared
-    rid: int
-    registration: Registration | None = None
+    def __init__(self, prepared: Prepared, rid: int) -> None:
+        self.prepared = prepared
+        self.rid = rid
+        self.shared_keys = CurrentKeys(prepared.shared_keys)
+        self.registration: Registration | None = None
+        """Record of the node on this host; None without a cluster, or if it could not be created."""
 
     def register(self, log: Log) -> None:
-        """Register the mount on this host, and its key on the devices.  Raises ScoutfsError."""
+        """Register the node on this host, and its key on the devices.  Raises ScoutfsError."""
         volume, options = self.prepared.volume, self.prepared.request.options
         if not options.norecovery:
             self._register_on_host(log)
@@ -41,21 +43,28 @@ class NodeResources:
         if options.is_member:
             check_slot_is_free(volume, options.slot, self.rid)
 
-    def successor(self, request: MountRequest, log: Log) -> NodeResources:
-        """End this life, whose I/O has ended, and return a registered one whose writes the devices accept.
+    def cover_aio(self) -> None:
+        """Keep the node registered until its asynchronous writes have ended, see `Registration.cover_aio`."""
+        if self.registration is not None:
+            self.registration.cover_aio()
 
-        May be repeated after a ScoutfsError or FormatError.
+    def successor(self, options: MountOptions, io: SystemIO, log: Log) -> NodeResources:
+        """Release the resources of a fenced node whose I/O has ended, and return registered ones for its successor.
+
+        The successor starts as a client.  The call may be repeated after a ScoutfsError or FormatError.
         """
         if self.registration is not None:
             self.registration.disown()
         self.end(clean=False)
-        old, prepared = self.prepared.volume, prepare_volume(request, self.prepared.directory, lambda text: None)
+        old = self.prepared.volume
+        request = replace(self.prepared.request, options=replace(options.with_slot(NOT_A_MEMBER), finds_slot=False))
+        prepared = prepare_volume(request, self.prepared.directory, lambda text: None, io=io)
         volume = prepared.volume
-        life = NodeResources(prepared, rundir.draw_rid(volume.fsid))
+        successor = NodeResources(prepared, rundir.draw_rid(volume.fsid))
         try:
             if (volume.fsid, volume.uuid) != (old.fsid, old.uuid):
                 raise ScoutfsError(f"{volume.data_path} now holds a different volume: unmount this one", errno.ESTALE)
-            # nothing tells when that tool has finished
+            # There is no way to find out when that tool has finished.
             if self.rid in FenceRecords(volume.data, volume.fsid).fenced_by_tools():
                 text = (
                     "a tool such as fsck.scoutfs has fenced this node: unmount it, and mount again when the tool has"
@@ -65,19 +74,23 @@ class NodeResources:
             if is_shut_down(volume, self.rid):
                 text = "all other hosts have unmounted the volume, so a tool such as fsck.scoutfs may be changing it"
                 raise ScoutfsError(f"{text}: mount it on one of them, or unmount and mount here", errno.EBUSY)
-            life.register(log)
+            successor.register(log)
             if not request.options.read_only:
                 volume.probe_writes()
         except (ScoutfsError, FormatError):
-            life.withdraw()
+            successor.withdraw()
             raise
-        return life
+        return successor
 
     def withdraw(self) -> None:
-        """End a life that no other node has heard of."""
+        """Undo `register` for a node that no other node has seen."""
+        self.remove_key()
+        self.end(clean=True)
+
+    def remove_key(self) -> None:
+        """Remove the reservation key from the devices, if the node has one."""
         if self.prepared.volume.key is not None:
             self.prepared.volume.key.leave()
-        self.end(clean=True)
 
     def end(self, *, clean: bool) -> None:
         """Close the devices and release the registration, see `Registration.release`; idempotent."""
@@ -87,13 +100,16 @@ class NodeResources:
             registration.release(clean=clean)
 
     def _address(self) -> str:
-        """Return the IP address that servers know this life by, empty if it is unknown."""
-        slots, slot = self.prepared.volume.super.quorum_config.slots, self.prepared.request.options.slot
-        sources = (source_for(to.address, to.port) for to in slots.values())
-        return slots[slot].address if slot in slots else next(sources, "")
+        """Return the IP address that servers know this node by; empty if it is unknown."""
+        slots = self.prepared.volume.super.quorum_config.slots
+        own_slot = self.prepared.request.options.slot
+        if own_slot in slots:
+            return slots[own_slot].address
+        sources = (source_for(member.address, member.port) for member in slots.values())
+        return next(sources, "")
 
     def _register_on_host(self, log: Log) -> None:
-        """Register, or log why not: the fence daemon can still fence the mount."""
+        """Create the record on this host.  A failure is only logged, because the fence daemon can still fence."""
         volume, slot = self.prepared.volume, self.prepared.request.options.slot
         try:
             self.registration = Registration.create(

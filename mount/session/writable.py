@@ -1,9 +1,10 @@
-"""Parts of a writable mount: volume client, background work and kernel cache state."""
+"""File access of a read-write node: cluster locks, transactions, background work and the state of Linux's caches."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from typing import Any
 
 import trio
 
@@ -14,15 +15,12 @@ from scoutfs.client.volume.volume_client import VolumeClient
 from scoutfs.errors import ScoutfsError
 from scoutfs.files.data.allocation import Preallocation
 from scoutfs.log import Log
-from scoutfs.mount.control.metrics import Commits
 from scoutfs.mount.control.tree import RunningOptions
 from scoutfs.mount.file_locks.handlers import LockHandlers
+from scoutfs.mount.file_locks.lost import LockedFiles, granted_locks, lockable_files
 from scoutfs.mount.file_locks.releases import Releases
-from scoutfs.mount.fuse.free_space import OwnSpace
 from scoutfs.mount.fuse.handlers import Report
-from scoutfs.mount.fuse.notify import Notifications
 from scoutfs.mount.fuse.protocol import Request
-from scoutfs.mount.fuse.root import RootDirectory
 from scoutfs.mount.ioctl.caller import Callers
 from scoutfs.mount.kernel_cache import growth
 from scoutfs.mount.kernel_cache.inodes import KernelInodeCache
@@ -30,11 +28,11 @@ from scoutfs.mount.options import COMPACT_DELAY
 from scoutfs.mount.readwrite.files import ReadWriteFiles
 from scoutfs.mount.readwrite.lost_changes import VOLUME, LostChanges
 from scoutfs.mount.readwrite.project_space import ProjectSpace
-from scoutfs.mount.readwrite.runner import OperationRunner
-from scoutfs.storage.volume import Volume
+from scoutfs.mount.session.kernel_connection import KernelConnection
+from scoutfs.mount.session.preflight import Prepared
 
 LOANS_TIMEOUT = 5.0
-"""Seconds for which an unmount tries to free the blocks on loan; without a server that may block."""
+"""Seconds for which an unmount tries to free the blocks on loan.  Without a server, that could block forever."""
 COMMIT_INTERVAL = 2.0
 """Seconds between commits if sync(2) does not reach the mount, so that little is lost."""
 
@@ -43,64 +41,126 @@ POLL_INTERVAL = 0.5
 
 
 class ReadWriteAccess:
-    """Volume that the mount may change.  Create it before `client` runs.
+    """Read-write implementation of `VolumeAccess`, which documents the members.  Create it before `client` runs.
 
-    client: connection to the servers
-    notifications: invalidations for the kernel
-    options: current values of the mount options
-    is_synced: the kernel passes on sync(2), so that commits can be rare
+    report_damage: receives errors that do not fail a request
+    lost_changes: changes that fences of earlier nodes of this mount have discarded
     """
+
+    keeps_pages = True
 
     def __init__(
         self,
-        volume: Volume,
+        prepared: Prepared,
         client: Client,
-        notifications: Notifications,
+        kernel: KernelConnection,
         options: RunningOptions,
+        report_damage: Report,
+        lost_changes: LostChanges,
         log: Log,
-        *,
-        is_synced: bool = False,
     ) -> None:
-        self._options, self._log, self._is_synced, self.notifications = options, log, is_synced, notifications
-        self.file_locks = None if options.given.local_lock else client.share_file_locks()
-        self._client = VolumeClient(volume, client, log)
+        self._options = options
+        self._kernel = kernel
+        self._file_locks = None if options.given.local_lock else client.share_file_locks()
+        self._client = VolumeClient(prepared.volume, client, log)
         self._background = Background(self._client, log)
-        self.cache = KernelInodeCache(self._client, notifications)
-        self.project_space = ProjectSpace(self._client)
-        self._files: ReadWriteFiles | None = None
-        self._client.ino_pools.reset(options["ino_alloc_per_lock"])
-        self.option_changed("lock_idle_count")
-        self.option_changed("orphan_scan_delay_ms")
-        self.option_changed(COMPACT_DELAY.name)
+        self.cache = KernelInodeCache(self._client, kernel.notifications)
+        self.project_account = ProjectSpace(self._client).account
+        self.files = ReadWriteFiles(
+            self._client,
+            self.cache,
+            prepared.root,
+            report_damage,
+            log,
+            acl=options.given.acl,
+            device=kernel.device,
+            preallocation=self._preallocation,
+            needs_flush=self._file_locks is not None,
+            lost_changes=lost_changes,
+        )
+        self.runner = self.files.runner
+        self.waiters = self.runner.staging.waiters
+        self.buffers = self.runner.buffers
+        self.mapped = self.cache.pages.mapped
+        self.space = self._client.transactions
+        for name in ("ino_alloc_per_lock", "lock_idle_count", "orphan_scan_delay_ms", COMPACT_DELAY.name):
+            self.option_changed(name, options[name])
 
     @property
     def waiting_for(self) -> str:
-        """Reasons why requests are blocked; empty if there are none."""
         return self._client.waiting_for
 
     @property
-    def space(self) -> OwnSpace:
-        """Changes of the free space by this mount."""
-        return self._client.transactions
-
-    @property
-    def commits(self) -> Commits:
-        """Commits of this mount."""
-        return self._client.transactions
-
-    def metrics(self) -> dict[str, dict[str, int]]:
-        """Return the numbers of locks and the sizes of the caches for `.scoutfs/metrics`."""
-        found = self._client.metrics()
-        found["caches"]["inodes"] = self.cache.count
-        return found
-
-    @property
     def failing(self) -> str:
-        """Reason why commits fail; empty if they do not."""
         return self._client.transactions.failing
 
+    def lock_handlers(self, callers: Callers, unanswered: Callable[[], list[Request]]) -> LockHandlers | None:
+        if self._file_locks is None:
+            return None
+        releases = Releases(self._kernel.notifications, unanswered, self.waiters)
+        return LockHandlers(self._file_locks, releases, self.files, callers)
+
+    async def list_locks(self) -> dict[str, Any] | None:
+        return None if self._file_locks is None else await self._file_locks.listing()
+
+    def metrics(self) -> dict[str, Any]:
+        transactions = self._client.transactions
+        commits = {
+            "count": transactions.commits,
+            "total_secs": round(transactions.commit_secs, 6),
+            "age_secs": round(trio.current_time() - transactions.committed_at, 3),
+        }
+        groups = self._client.metrics()
+        groups["caches"]["inodes"] = self.cache.count
+        return {"commits": commits, **groups}
+
+    def option_changed(self, name: str, value: int) -> None:
+        if name == "lock_idle_count":
+            self._client.locks.idle_count = value
+        elif name == "orphan_scan_delay_ms":
+            self._background.orphan_scan_delay_ms = value
+        elif name == COMPACT_DELAY.name:
+            self._background.compact_delay_ms = value
+        elif name == "ino_alloc_per_lock":
+            self._client.ino_pools.reset(value)
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._client.serve)
+            nursery.start_soon(self._background.run)
+            nursery.start_soon(self.cache.run)
+            nursery.start_soon(self.runner.staging.run)
+            if not self._kernel.is_fuseblk:
+                nursery.start_soon(self._commit_often)
+            task_status.started()
+
+    async def refusal(self) -> str:
+        try:
+            if self._client.client.connected:
+                await self._client.transactions.wait_open()
+        except ScoutfsError as error:
+            if self._client.transactions.is_refused:
+                return str(error)
+        return ""
+
+    async def leave(self, report_delay: Callable[[str], None]) -> None:
+        with trio.move_on_after(LOANS_TIMEOUT):
+            await self.runner.backed.leave()
+        self.cache.forget_all()
+        # Without a server this would block silently.  The commit below waits too, but reports why.
+        with trio.move_on_after(growth.INTERVAL):
+            await self.cache.growth.flush()
+
+        def report_unless_failing(text: str) -> None:
+            if not self.failing:
+                report_delay(text)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._report_failures, report_delay)
+            await self._client.leave(report_unless_failing)
+            nursery.cancel_scope.cancel()
+
     def record_losses(self, lost: LostChanges) -> int:
-        """Record the uncommitted changes as lost; return the number of files and directories that have any."""
         inos = self._client.unsynced_inodes()
         for ino in inos:
             lost.add(ino)
@@ -110,100 +170,19 @@ class ReadWriteAccess:
             lost.add(VOLUME)
         return len(inos)
 
-    async def refusal(self) -> str:
-        """Wait for the first transaction; return the reason if the server refuses it.  Does not wait for a server."""
-        try:
-            if self._client.client.connected:
-                await self._client.transactions.wait_open()
-        except ScoutfsError as error:
-            return str(error) if self._client.transactions.is_refused else ""
-        return ""
+    def count_file_locks(self) -> int:
+        return 0 if self._file_locks is None else len(self._file_locks.state.granted())
 
-    def files(
-        self, root: RootDirectory, report: Report, device: str, lost_changes: LostChanges, *, acl: bool
-    ) -> ReadWriteFiles:
-        """Return the handlers of requests for files; `device` is MAJOR:MINOR of the mount."""
-        self._files = ReadWriteFiles(
-            self._client,
-            self.cache,
-            root,
-            report,
-            self._log,
-            acl=acl,
-            device=device,
-            preallocation=self._preallocation,
-            needs_flush=self.file_locks is not None,
-            lost_changes=lost_changes,
-        )
-        return self._files
-
-    def lock_handlers(self, callers: Callers, pending: Callable[[], list[Request]]) -> LockHandlers | None:
-        """Return the handlers of lock requests, None with `local_lock`; `files` must have been called.
-
-        pending: returns the requests in flight
-        """
-        assert self._files is not None
-        if self.file_locks is None:
-            return None
-        releases = Releases(self.notifications, pending, self.runner.staging.waiters)
-        return LockHandlers(self.file_locks, releases, self._files, callers)
-
-    @property
-    def runner(self) -> OperationRunner:
-        """Runner for operations on file data; `files` must have been called."""
-        assert self._files is not None
-        return self._files.runner
-
-    def option_changed(self, name: str) -> None:
-        """Apply the new value of an option."""
-        if name == "lock_idle_count":
-            self._client.locks.idle_count = self._options[name]
-        elif name == "orphan_scan_delay_ms":
-            self._background.orphan_scan_delay_ms = self._options[name]
-        elif name == COMPACT_DELAY.name:
-            self._background.compact_delay_ms = self._options[name]
-        elif name == "ino_alloc_per_lock":
-            self._client.ino_pools.reset(self._options[name])
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled; the client must run concurrently."""
-        async with trio.open_nursery() as nursery:
-            await nursery.start(self._client.serve)
-            nursery.start_soon(self._background.run)
-            nursery.start_soon(self.cache.run)
-            if self._files is not None:
-                nursery.start_soon(self._files.runner.staging.run)
-            if not self._is_synced:
-                nursery.start_soon(self._commit_often)
-            task_status.started()
+    def locked_files(self, open_files: Callable[[], Iterable[int]]) -> Awaitable[LockedFiles]:
+        if self._file_locks is None:
+            return lockable_files(open_files)
+        return granted_locks(self._file_locks.state.granted)
 
     async def _commit_often(self) -> None:
-        with suppress(ScoutfsError):  # the mount was abandoned
+        with suppress(ScoutfsError):  # the node was abandoned
             while True:
                 await trio.sleep(COMMIT_INTERVAL)
                 await self._client.sync()
-
-    async def leave(self, report_delay: Callable[[str], None]) -> None:
-        """Commit the last changes and send the farewell, after the last request of the kernel.
-
-        report_delay: receives the reason of a delay, and the remedy if commits fail
-        """
-        if self._files is not None:
-            with trio.move_on_after(LOANS_TIMEOUT):
-                await self._files.runner.backed.leave()
-        self.cache.forget_all()
-        with trio.move_on_after(growth.INTERVAL):  # `leave` waits for a missing server, and says so
-            await self.cache.growth.flush()
-
-        def explain(text: str) -> None:
-            # failing commits are the only relevant reason
-            if not self.failing:
-                report_delay(text)
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._report_failures, report_delay)
-            await self._client.leave(explain)
-            nursery.cancel_scope.cancel()
 
     async def _report_failures(self, report_delay: Callable[[str], None]) -> None:
         last = ""

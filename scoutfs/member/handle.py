@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import gc
 import logging
-import os
-import signal
 import socket
 import time
 from collections import deque
@@ -22,14 +19,13 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.registration import Registration
 from scoutfs.fencing.requests import Answer, FenceView
 from scoutfs.format.quorum import QuorumConfig
-from scoutfs.host import linux
 from scoutfs.host.lines import LinkDecoder, LinkError, LinkMessage, decode_pair, receive
 from scoutfs.host.workers import offload
 from scoutfs.keys.ring import KeyRefused, KeyRing
 from scoutfs.log import Log
 from scoutfs.member.link import LinkOutbox, decode_counters, decode_fences, decode_status
 from scoutfs.member.process import MemberOptions, ServerFactory, record_end, run_member, server_thread
-from scoutfs.member.supervisor import END_SIGNAL, START_SIGNAL, WantedSlot, supervise
+from scoutfs.member.supervisor import StartSupervisor, Supervisor, WantedSlot, fork_supervisor
 from scoutfs.quorum.actions import FOUND_FENCED
 from scoutfs.quorum.slots import verify_slots
 from scoutfs.quorum.status import QuorumStatus, Role
@@ -53,6 +49,7 @@ def spawn_member(
     registration: Registration | None,
     *,
     make_server: ServerFactory = server_thread,
+    start_supervisor: StartSupervisor = fork_supervisor,
     timeout: float = START_TIMEOUT,
 ) -> MemberHandle:
     """Start the member of `slot`; returns once its agent takes part in the quorum.  Raises ScoutfsError.
@@ -66,28 +63,17 @@ def spawn_member(
         verify_slots(config, slot)
     wanted = WantedSlot(slot)
     our_end, child_end = socket.socketpair()
-    parent = os.getpid()
     keep = volume.descriptors if registration is None else (*volume.descriptors, registration.fileno())
-    # the child never frees the existing objects: keep their pages shared
-    gc.collect()
-    gc.freeze()
+    registrations = None if registration is None else registration.path.parent
+    run = partial(run_member, child_end, volume, config, rid, options, make_server, registrations)
     try:
-        pid = os.fork()
-    except OSError as error:
+        supervisor = start_supervisor(child_end, keep, wanted, run)
+    except ScoutfsError:
         our_end.close()
-        child_end.close()
-        text = f"cannot start the member process: {error.strerror}"
-        raise ScoutfsError(text, error.errno or errno.EAGAIN) from error
-    if pid == 0:
-        try:
-            registrations = None if registration is None else registration.path.parent
-            run = partial(run_member, child_end, volume, config, rid, options, make_server, registrations)
-            supervise(child_end, parent, keep, wanted, run)
-        finally:
-            os._exit(0)
-    gc.unfreeze()
-    child_end.close()
-    handle = MemberHandle(pid, our_end, slot, wanted, lambda nr: record_end(volume, config, nr, rid), registration)
+        raise
+    handle = MemberHandle(
+        supervisor, our_end, slot, wanted, lambda nr: record_end(volume, config, nr, rid), registration
+    )
     try:
         if slot is not None:
             handle.wait_for_start(timeout)
@@ -103,7 +89,6 @@ class MemberHandle:
     `status`, `counters`, `fences` and `server` hold the values that the member reported last.  `on_change` is called
     after each change, in the event loop of `run`.
 
-    supervisor: process id of the supervisor; `pid` is that of the last member process
     sock: our end of the link
     slot: None while the mount is only a client; a member that has failed keeps its slot
     wanted: shared with the supervisor
@@ -113,14 +98,17 @@ class MemberHandle:
 
     def __init__(
         self,
-        supervisor: int,
+        supervisor: Supervisor,
         sock: socket.socket,
         slot: int | None,
         wanted: WantedSlot,
         record_end: Callable[[int], bool],
         registration: Registration | None,
     ) -> None:
-        self.supervisor, self.pid = supervisor, 0
+        self.supervisor = supervisor.pid
+        """PID of the supervisor; 0 once it has exited."""
+        self.pid = 0
+        """PID of the last member process; 0 before the first one has started."""
         self.slot, self._wanted = slot, wanted
         self.alive = False
         self.left: str | None = None
@@ -131,7 +119,7 @@ class MemberHandle:
         self.server: dict[str, Any] = {}
         self.on_change: Callable[[], None] = lambda: None
         self._sock, self._record_end, self._registration = sock, record_end, registration
-        self._pidfd = linux.pidfd_open(supervisor)
+        self._supervisor = supervisor
         self._options: dict[str, int] = {}
         self._may_serve = False
         self._decoder = LinkDecoder()
@@ -207,8 +195,7 @@ class MemberHandle:
         self.slot, self.pid, self.left, self._start_failure = slot, 0, None, None
         self._has_left = self._is_idle = False
         self._wanted.set(slot)
-        with contextlib.suppress(OSError):
-            linux.pidfd_send_signal(self._pidfd, START_SIGNAL)
+        self._supervisor.start_member()
         while not (self.alive or self._is_idle):
             await self.changed()
         if not self.alive:
@@ -281,7 +268,7 @@ class MemberHandle:
                 task_status.started()
                 await self._listen(stream)
                 nursery.cancel_scope.cancel()
-            await trio.lowlevel.wait_readable(self._pidfd)
+            await self._supervisor.wait()
             self._ended()
             if not self._has_left:
                 await self._end_for_member(stream)
@@ -292,9 +279,8 @@ class MemberHandle:
     def reap(self) -> None:
         """Kill the process and wait for its end; for a member that `run` does not supervise."""
         self.kill()
-        os.waitpid(self.supervisor, 0)
+        self._supervisor.reap()
         self.alive = False
-        os.close(self._pidfd)
         self._sock.close()
 
     async def _send(self, stream: trio.SocketStream) -> None:
@@ -319,9 +305,7 @@ class MemberHandle:
 
     def _end_processes(self) -> None:
         if self.supervisor:
-            with contextlib.suppress(OSError):
-                linux.pidfd_send_signal(self._pidfd, END_SIGNAL)
-                linux.pidfd_send_signal(self._pidfd, signal.SIGCONT)
+            self._supervisor.end()
 
     def _take(self, entry: LinkMessage) -> None:
         match entry:
@@ -405,8 +389,7 @@ class MemberHandle:
 
     def _ended(self) -> None:
         """Reap the supervisor, and log its end if that was not requested."""
-        os.waitpid(self.supervisor, 0)
-        os.close(self._pidfd)
+        self._supervisor.reap()
         self.alive, self.supervisor, self.fences, self._is_idle = False, 0, (), True
         if not self._has_left:
             self.left = self.left or "killed with its supervisor"

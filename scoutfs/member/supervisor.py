@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import gc
 import logging
 import mmap
 import os
@@ -19,6 +20,9 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
+import trio
+
+from scoutfs.errors import ScoutfsError
 from scoutfs.host import linux
 from scoutfs.host.lines import encode
 
@@ -68,17 +72,102 @@ class WantedSlot:
         self._memory[0] = _NO_SLOT if slot is None else slot
 
 
-def supervise(
-    link: socket.socket, parent: int, keep: Iterable[int], wanted: WantedSlot, run_member: Callable[[int, bool], bool]
-) -> None:
-    """Run the member of each slot that is wanted, until END_SIGNAL.  Raises OSError if the link is broken.
+MemberMain = Callable[[int, bool], bool]
+"""Main function of a member process.  It gets the slot, and True after a restart.  It returns True if the member has
+left the quorum, and False if it has to be started again."""
 
-    link: our end of the socketpair
-    parent: pid of the mount
-    keep: descriptors to keep open besides `link` and the standard ones; an inherited one would outlive the mount
-    run_member: runs in a child, with the slot and True for a restart; returns True if the member has left for good
+
+class Supervisor:
+    """Handle of the supervisor process in the mount process."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self._pidfd = linux.pidfd_open(pid)
+
+    def start_member(self) -> None:
+        """Make an idle supervisor look at its `WantedSlot`."""
+        self._send(START_SIGNAL)
+
+    def end(self) -> None:
+        """Make the supervisor kill the member process and exit, even if it is stopped."""
+        self._send(END_SIGNAL)
+        self._send(signal.SIGCONT)
+
+    async def wait(self) -> None:
+        """Wait until the process has exited."""
+        await trio.lowlevel.wait_readable(self._pidfd)
+
+    def reap(self) -> None:
+        """Block until the process has exited, and release the handle."""
+        os.waitpid(self.pid, 0)
+        os.close(self._pidfd)
+
+    def _send(self, number: int) -> None:
+        with contextlib.suppress(OSError):
+            linux.pidfd_send_signal(self._pidfd, number)
+
+
+class MemberLauncher:
+    """Process management inside the supervisor, which sleeps in these methods until it gets a signal."""
+
+    def await_start(self) -> bool:
+        """Wait for `Supervisor.start_member`; return False after `Supervisor.end`."""
+        return signal.sigwait({START_SIGNAL, END_SIGNAL}) != END_SIGNAL
+
+    def pause(self, seconds: float) -> bool:
+        """Wait for the given time; return False after `Supervisor.end`."""
+        return not linux.await_signal(END_SIGNAL, seconds)
+
+    def run(self, link: socket.socket, run_member: Callable[[], bool]) -> int | None:
+        """Run a member process; return its exit code, or None after `Supervisor.end`.  Raises OSError."""
+        return _wait(_fork(link, run_member))
+
+
+StartSupervisor = Callable[[socket.socket, Iterable[int], WantedSlot, MemberMain], Supervisor]
+"""Function with the signature of `fork_supervisor`."""
+
+
+def fork_supervisor(link: socket.socket, keep: Iterable[int], wanted: WantedSlot, run_member: MemberMain) -> Supervisor:
+    """Start a process that runs `supervise`.  Raises ScoutfsError.
+
+    link: the child's end of the socket pair; it is closed in this process
+    keep: descriptors that the child needs besides `link` and the standard ones; any other would outlive the mount
     """
-    _close_others({0, 1, 2, link.fileno(), *keep})
+    parent = os.getpid()
+    # The child never frees the existing objects, so keep their pages shared.
+    gc.collect()
+    gc.freeze()
+    with link:
+        try:
+            pid = os.fork()
+        except OSError as error:
+            text = f"cannot start the member process: {error.strerror}"
+            raise ScoutfsError(text, error.errno or errno.EAGAIN) from error
+        if pid == 0:
+            try:
+                _become_supervisor(parent, {link.fileno(), *keep})
+                supervise(link, wanted, run_member, MemberLauncher())
+            finally:
+                os._exit(0)
+    gc.unfreeze()
+    return Supervisor(pid)
+
+
+def supervise(link: socket.socket, wanted: WantedSlot, run_member: MemberMain, launcher: MemberLauncher) -> None:
+    """Run the member of each slot that is wanted, until `Supervisor.end`.  Raises OSError if the link is broken."""
+    while True:
+        while (slot := wanted.get()) is None:
+            if not launcher.await_start():
+                return
+        _drop_requests(link)
+        if not _run_until_left(link, partial(run_member, slot), launcher):
+            return
+        wanted.set(None)
+        _send(link, encode("idle"))
+
+
+def _become_supervisor(parent: int, keep: set[int]) -> None:
+    _close_others({0, 1, 2, *keep})
     for number in (*_IGNORED_SIGNALS, signal.SIGPIPE):
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -87,15 +176,6 @@ def supervise(
     _become(NAME, parent)
     with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, NICE)
-    while True:
-        while (slot := wanted.get()) is None:
-            if signal.sigwait({START_SIGNAL, END_SIGNAL}) == END_SIGNAL:
-                return
-        _drop_requests(link)
-        if not _run_until_left(link, partial(run_member, slot)):
-            return
-        wanted.set(None)
-        _send(link, encode("idle"))
 
 
 def _drop_requests(link: socket.socket) -> None:
@@ -106,13 +186,14 @@ def _drop_requests(link: socket.socket) -> None:
             pass
 
 
-def _run_until_left(link: socket.socket, run_member: Callable[[bool], bool]) -> bool:
-    """Run member processes until one has left; return False after END_SIGNAL."""
-    pause, is_restart = 0.0, False
-    while not linux.await_signal(END_SIGNAL, pause):
+def _run_until_left(link: socket.socket, run_member: Callable[[bool], bool], launcher: MemberLauncher) -> bool:
+    """Run member processes until one has left; return False after `Supervisor.end`."""
+    pause = 0.0
+    is_restart = False
+    while launcher.pause(pause):
         began = time.monotonic()
         try:
-            code = _wait(_fork(link, run_member, is_restart))
+            code = launcher.run(link, partial(run_member, is_restart))
         except OSError as error:
             _send(link, encode("failed", [error.errno, f"cannot start the member process: {error.strerror}"]))
         else:
@@ -129,14 +210,14 @@ def traceback_lines(defect: BaseException | None) -> list[str]:
     return "".join(traceback.format_exception(defect)).splitlines()[-_TRACEBACK_LINES:]
 
 
-def _fork(link: socket.socket, run_member: Callable[[bool], bool], is_restart: bool) -> int:
+def _fork(link: socket.socket, run_member: Callable[[], bool]) -> int:
     parent = os.getpid()
     if pid := os.fork():
         return pid
     has_left = False
     try:
         _become(MEMBER_NAME, parent)
-        has_left = run_member(is_restart)
+        has_left = run_member()
     except BaseException as defect:  # noqa: BLE001 - the child must never return into the frames of its parent
         _report_defect(link, defect)
     finally:

@@ -130,7 +130,7 @@ class SimulatedCluster(World[SimulatedMember]):
             self.paths[slot] = DiskPath()
             self.fencing[slot] = Fencing.WORKS
         for mount in self.rejoins.waiting.values():
-            mount.life.paused_until = 0.0
+            mount.node.paused_until = 0.0
         for member in list(self.alive.values()):
             member.actions_to_crash = -1
             member.resume()

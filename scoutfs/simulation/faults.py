@@ -391,7 +391,7 @@ def _mount_fault(cluster: SimulatedCluster, fault: Fault) -> None:
 def _fault_between_lives(cluster: SimulatedCluster, fault: Fault) -> None:
     if (mount := cluster.rejoins.of(fault.slot)) is None or fault.kind is FaultKind.SERVER_FAILURE:
         return
-    life = mount.life
+    life = mount.node
     if fault.kind is FaultKind.PAUSE:
         life.paused_until = max(life.paused_until, cluster.now + fault.seconds)
         return

@@ -1,20 +1,19 @@
-"""Fenced members that rejoin by themselves, with the times of real mounts (docs/design.md#rejoining).
+"""Fenced members that rejoin by themselves, driven by the real `Lifecycle` (docs/design.md#rejoining).
 
-* J1: no write of a life reaches the disk after its fence.
-* J2: a fenced member has its slot again, without an administrator, after all faults have ended: `Cluster.settle`
-  asserts I17, and mounts no host that is rejoining.
+* J1: no write of a node reaches the disk after its fence.
+* J2: once all faults have ended, a fenced member gets its slot back without an administrator.  `Cluster.settle`
+  asserts I17, and does not mount a host that is rejoining.
 
-The model takes the worst case.  Each fenced life leaves a write on its way, which the devices accept if the host has a
-new key by then: they know hosts, not lives.
+The model assumes the worst case: each fenced node leaves a write in flight.  Devices identify hosts and not nodes, so
+they accept that write if the host has registered a new key by then.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
-from enum import StrEnum
 
-from scoutfs.client.node_lifecycle import PAUSE_MAX, VOTE_TIMEOUT, next_pause
+from scoutfs.client.node_lifecycle import PAUSE_MAX, VOTE_TIMEOUT, Lifecycle, Step
 from scoutfs.format.quorum import SlotAddress
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.member import SimulatedMember
@@ -29,99 +28,118 @@ REJOIN_LIMIT = PAUSE_MAX + VOTE_TIMEOUT + LATE_WRITE
 
 _POLL = 0.2
 
-
-class RejoinStep(StrEnum):
-    """Thing that a mount between two lives waits for."""
-
-    IO = "the end of its I/O"
-    RECLAIM = "the leader to reclaim it"
-    PAUSE = "the end of its pause"
-    DEVICES = "its devices"
-    SLOT = "its slot"
+_WAITS = {
+    Step.AWAIT_IO: "the end of its I/O",
+    Step.AWAIT_RECLAIM: "the leader to reclaim it",
+    Step.PAUSE: "the end of its pause",
+    Step.REGISTER: "its devices",
+    Step.REPLACED: "its slot",
+}
+"""Steps that take time here, with their descriptions.  The others concern Linux, which this simulator lacks."""
 
 
 @dataclass(slots=True, eq=False)
 class RejoiningMount:
-    """Mount from its first fence on.
+    """Mount that has been fenced at least once."""
 
-    life: its latest life, whose `paused_until` also applies after its end
-    began: start of that life
-    fences, pause: see `next_pause`
-    """
-
-    life: MemberView
-    began: float = 0.0
+    node: MemberView
+    """Its latest node, whose `paused_until` also applies after the fence."""
+    lifecycle: Lifecycle
+    """Lifecycle of that node."""
     fences: int = 0
-    pause: float = 0.0
-    step: RejoinStep = RejoinStep.IO
+    """Number of its nodes that were fenced."""
     is_writing: bool = False
+    """True while a write of the fenced node is in flight."""
     has_key: bool = False
+    """True once the successor has registered its key."""
 
 
 class Rejoins:
     """Fenced mounts of one cluster.
 
     start: starts the member of a slot
-    waiting: mounts between two lives, by the address of their slot; one that is removed has ended
     """
 
     def __init__(self, cluster: World[SimulatedMember], start: Callable[[int], SimulatedMember]) -> None:
-        self._cluster, self._start = cluster, start
+        self._cluster = cluster
+        self._start = start
         self.waiting: dict[SlotAddress | None, RejoiningMount] = {}
+        """Mounts between two nodes, by the address of their slot.  Removing an entry ends that mount."""
         self.rejoined: dict[int, RejoiningMount] = {}
-        """By the rid of each later life."""
+        """Mounts by the rid of each node that has replaced a fenced one."""
 
     def of(self, slot: int) -> RejoiningMount | None:
-        """Return the mount between two lives on the host that has a slot."""
+        """Return the mount that is rejoining on the host of a slot."""
         return self.waiting.get(self._cluster.disk.config.slots.get(slot))
 
-    def begin(self, life: MemberView) -> None:
-        """Begin the steps after a fence has ended a life."""
+    def begin(self, node: MemberView) -> None:
+        """Start the rejoin after a node was fenced."""
         cluster = self._cluster
-        mount = self.waiting[life.address] = self.rejoined.get(life.rid) or RejoiningMount(life)
-        mount.fences, mount.is_writing, mount.has_key = mount.fences + 1, True, False
-        mount.step = RejoinStep.IO
-        arrival = cluster.update_time(life.slot) + LATE_WRITE * cluster.random.random() ** 4
-        cluster.schedule.at(arrival, self._write_arrives, mount, life)
-        self._go_on(mount, self._steps(mount))
+        mount = self.rejoined.get(node.rid)
+        if mount is None:
+            mount = RejoiningMount(node, Lifecycle(rejoins=True, earlier_fences=0, last_pause=0.0, now=0.0))
+        self.waiting[node.address] = mount
+        mount.fences += 1
+        mount.is_writing = True
+        mount.has_key = False
+        mount.lifecycle.fenced(cluster.now, wants_slot=True)
+        arrival = cluster.update_time(node.slot) + LATE_WRITE * cluster.random.random() ** 4
+        cluster.schedule.at(arrival, self._write_arrives, mount, node)
+        self._begin_step(mount)
 
-    def _write_arrives(self, mount: RejoiningMount, life: MemberView) -> None:
+    def _write_arrives(self, mount: RejoiningMount, node: MemberView) -> None:
         if mount.has_key:
-            raise Violation("J1", self._cluster.now, life.slot, f"a write of the fenced node {life.rid:x} lands")
+            raise Violation("J1", self._cluster.now, node.slot, f"a write of the fenced node {node.rid:x} lands")
         mount.is_writing = False
 
-    def _go_on(self, mount: RejoiningMount, steps: Iterator[float]) -> None:
-        cluster, life = self._cluster, mount.life
-        if self.waiting.get(life.address) is not mount:
+    def _begin_step(self, mount: RejoiningMount) -> None:
+        """Schedule the first check of the next step that takes time.  Each one needs at least one disk access."""
+        cluster = self._cluster
+        lifecycle = mount.lifecycle
+        while lifecycle.step not in _WAITS:
+            lifecycle.step_ended(cluster.now)
+        if lifecycle.step is Step.REGISTER:
+            cluster.proofs[mount.node.slot].add(mount.node.rid)
+            mount.has_key = True
+        cluster.tell(mount.node, "mount", f"waits for {_WAITS[lifecycle.step]}")
+        cluster.schedule.at(cluster.read_time(mount.node.slot), self._check_step, mount, None)
+
+    def _check_step(self, mount: RejoiningMount, _: None) -> None:
+        cluster = self._cluster
+        if self.waiting.get(mount.node.address) is not mount:
             return
-        if (time := cluster.now + _POLL if cluster.now < life.paused_until else next(steps, None)) is None:
-            del self.waiting[life.address]
+        if cluster.now < mount.node.paused_until or not self._is_done(mount):
+            cluster.schedule.at(cluster.now + _POLL, self._check_step, mount, None)
+        elif mount.lifecycle.step is Step.REPLACED:
+            self._take_slot(mount)
         else:
-            cluster.schedule.at(time, self._go_on, mount, steps)
+            mount.lifecycle.step_ended(cluster.now)
+            self._begin_step(mount)
 
-    def _steps(self, mount: RejoiningMount) -> Iterator[float]:
-        """Yield the times at which the steps of `scoutfs.mount.session.rejoining` go on."""
-        cluster, life, slot = self._cluster, mount.life, mount.life.slot
-        mount.pause = next_pause(mount.pause, mount.fences, cluster.now - mount.began)
-        not_before = cluster.now + mount.pause
-        yield from self._wait(mount, RejoinStep.IO, lambda: not mount.is_writing)
-        deadline = cluster.now + VOTE_TIMEOUT
-        yield from self._wait(
-            mount, RejoinStep.RECLAIM, lambda: life.rid not in cluster.recorded_mounts or cluster.now >= deadline
-        )
-        yield from self._wait(mount, RejoinStep.PAUSE, lambda: cluster.now >= not_before)
-        cluster.proofs[slot].add(life.rid)
-        mount.has_key = True
-        yield from self._wait(mount, RejoinStep.DEVICES, lambda: not cluster.paths[slot].unwritable)
-        yield from self._wait(mount, RejoinStep.SLOT, lambda: True)
-        if cluster.disk.config.slots.get(slot) == life.address and slot not in cluster.members:
-            mount.life, mount.began = self._start(slot), cluster.now
-            self.rejoined[mount.life.rid] = mount
+    def _is_done(self, mount: RejoiningMount) -> bool:
+        cluster = self._cluster
+        if cluster.now >= mount.lifecycle.deadline:
+            return True
+        match mount.lifecycle.step:
+            case Step.AWAIT_IO:
+                return not mount.is_writing
+            case Step.AWAIT_RECLAIM:
+                return mount.node.rid not in cluster.recorded_mounts
+            case Step.PAUSE:
+                return False
+            case Step.REGISTER:
+                return not cluster.paths[mount.node.slot].unwritable
+        return True
 
-    def _wait(self, mount: RejoiningMount, step: RejoinStep, is_done: Callable[[], bool]) -> Iterator[float]:
-        """Yield until a step is done; each takes at least one access to the disk."""
-        cluster, mount.step = self._cluster, step
-        cluster.tell(mount.life, "mount", f"waits for {step}")
-        yield cluster.read_time(mount.life.slot)
-        while not is_done():
-            yield cluster.now + _POLL
+    def _take_slot(self, mount: RejoiningMount) -> None:
+        """Start the member of the successor, unless the slot was removed or given to another host meanwhile."""
+        cluster = self._cluster
+        slot = mount.node.slot
+        address = mount.node.address
+        if cluster.disk.config.slots.get(slot) == address and slot not in cluster.members:
+            mount.node = self._start(slot)
+            mount.lifecycle = Lifecycle(
+                rejoins=True, earlier_fences=mount.fences, last_pause=mount.lifecycle.pause, now=cluster.now
+            )
+            self.rejoined[mount.node.rid] = mount
+        del self.waiting[address]

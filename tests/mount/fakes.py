@@ -48,6 +48,7 @@ class FakeMount:
         self.metadata_path = "/dev/mapper/m0"
         self.volume_options = FakeVolumeOptions()
         self.leaving = False
+        self.blocked_requests: list[str] = []
         self.time = 1000.0
         self.values: dict[str, int] = {}
 
@@ -76,13 +77,16 @@ class FakeMount:
         return ""
 
     def requests_text(self):
-        return ""
+        return "".join(self.blocked_requests)
 
     def metrics_text(self):
         return "{}\n"
 
     async def refresh_metrics(self):
         pass
+
+    async def list_locks(self):
+        return None
 
     def control_text(self):
         return "/run/scoutfs/x.socket\n"

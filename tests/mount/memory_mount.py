@@ -70,6 +70,8 @@ async def serve(fuse: int) -> None:
         print(text, file=sys.stderr, flush=True)
 
     errors = RequestErrors(log)
+    view.errors_text = errors.text
+    view.requests_text = lambda: operations.inflight.text(trio.current_time())
     operations = Operations(
         fuse,
         ReadWriteFiles(client, cache, root, errors.damaged, log, acl=True),
@@ -80,8 +82,6 @@ async def serve(fuse: int) -> None:
         root_ctime=root.inode.ctime,
         notifications=notifications,
     )
-    view.errors_text = errors.text
-    view.requests_text = lambda: operations.inflight.text(trio.current_time())
     pyfuse3.init(operations, f"/dev/fd/{fuse}", set())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cache.run)

@@ -15,12 +15,12 @@ import signal
 import sys
 import tempfile
 import time
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from scoutfs.mount.options import parse_options
 from scoutfs.mount.session import preflight, setup
+from scoutfs.mount.session.host import Host
 from tests.budget import SOAK
 from tests.faults import NthFails
 
@@ -68,9 +68,10 @@ class Readiness:
 
 def mount_once(io: Noted, device: str, directory: str, options: str) -> dict[str, Any]:
     request = preflight.MountRequest(device, directory, parse_options(f"{options},foreground"), record=False)
-    setup.prepare = partial(preflight.prepare, io=io)  # type: ignore[assignment]
+    host = Host()
+    host.io = io
     readiness = Readiness()
-    code = setup.run_mount(request, readiness)
+    code = setup.run_mount(request, readiness, host)
     return {"code": int(code), "ready": readiness.was_ready, "said": readiness.said}
 
 

@@ -425,7 +425,7 @@ def test_state_and_free_space_can_be_read_while_a_create_waits_for_a_server(clus
 
 
 def test_a_forced_umount_with_pending_requests(cluster: Cluster):
-    cluster.constants["scoutfs.mount.session.node.ABORT_TIMEOUT"] = 0.5
+    cluster.constants["scoutfs.mount.session.leaving.ABORT_TIMEOUT"] = 0.5
     volume = cluster.volume(1)
     leader, mount = cluster.mount(volume, 0, "wait=20"), cluster.mount(volume, None, "wait=20")
     leader.kill(signal.SIGSTOP, "member")

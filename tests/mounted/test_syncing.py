@@ -110,7 +110,7 @@ def test_an_unmount_with_mnt_force_drops_no_changes(cluster: Cluster, which: str
 
 
 def test_a_member_that_others_need_outlives_the_abort_of_its_connection(cluster: Cluster):
-    cluster.constants["scoutfs.mount.session.node.ABORT_TIMEOUT"] = 0.1
+    cluster.constants["scoutfs.mount.session.leaving.ABORT_TIMEOUT"] = 0.1
     cluster.constants["scoutfs.server.clients.LAST_MEMBER_TIMEOUT"] = 600
     volume = cluster.volume(1, loop=False)
     leader, client = cluster.mount(volume, 0, "wait=20"), cluster.mount(volume, None, "wait=20")

@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import pytest
 
-from scoutfs.client.node_lifecycle import next_pause
+from scoutfs.client import node_lifecycle
+from scoutfs.client.node_lifecycle import Step, next_pause
 from scoutfs.simulation import rejoining
 from scoutfs.simulation.faults import FaultKind
 from scoutfs.simulation.invariants import Violation
 from scoutfs.simulation.member import SimulatedMember
-from scoutfs.simulation.rejoining import RejoiningMount, Rejoins, RejoinStep
+from scoutfs.simulation.rejoining import RejoiningMount
 from tests.budget import SEED, budget, soak
 from tests.simulation.scene import Scene
 
 SEEDS = range(SEED, SEED + budget(1, 10))
 LIMIT = 90.0
+STEPS = Step.AWAIT_IO, Step.AWAIT_RECLAIM, Step.PAUSE, Step.REGISTER, Step.REPLACED
 
 
 def cluster_of(seed: int) -> Scene:
@@ -80,8 +82,8 @@ MOUNTED_AGAIN = ("crash", "reboot", "write error")
 
 @soak
 @pytest.mark.parametrize("fault", SECOND_FAULTS)
-@pytest.mark.parametrize("step", [*RejoinStep, None], ids=lambda step: step.name if step else "new life")
-def test_the_cluster_gets_its_full_strength_back_after_a_second_fault(step: RejoinStep | None, fault: str) -> None:
+@pytest.mark.parametrize("step", [*STEPS, None], ids=lambda step: step.name if step else "new life")
+def test_the_cluster_gets_its_full_strength_back_after_a_second_fault(step: Step | None, fault: str) -> None:
     for seed, leads in ((seed, leads) for seed in SEEDS for leads in (False, True)):
         scene = cluster_of(seed)
         slot = scene.followers()[0].slot
@@ -93,18 +95,18 @@ def test_the_cluster_gets_its_full_strength_back_after_a_second_fault(step: Rejo
             await_service(scene, 3)
         assert (scene.members[slot] is scene.serving_leader) == leads
         mount = fence(scene, slot)
-        scene.until(lambda: mount.step is step or slot in scene.members, LIMIT)  # noqa: B023
+        scene.until(lambda: mount.lifecycle.step is step or slot in scene.members, LIMIT)  # noqa: B023
         assert (slot in scene.members) == (step is None)
         SECOND_FAULTS[fault](scene, slot)
         await_service(scene, 3)
-        assert scene.members[slot] is mount.life or fault in MOUNTED_AGAIN, f"seed {seed}"
+        assert scene.members[slot] is mount.node or fault in MOUNTED_AGAIN, f"seed {seed}"
 
 
 def test_a_member_that_is_fenced_again_and_again_waits_longer_each_time() -> None:
     scene = cluster_of(0)
     slot = scene.followers()[0].slot
     for pause in (0, 2, 4, 8, 16, 32, 64, 120, 120):
-        assert fence(scene, slot).pause == pause
+        assert fence(scene, slot).lifecycle.pause == pause
         assert scene.until(lambda: slot in scene.members, 200.0) >= pause
     assert [next_pause(120.0, 10, lifetime) for lifetime in (599.0, 600.0)] == [120.0, 0.0]
 
@@ -121,26 +123,21 @@ def test_a_mount_does_not_take_a_slot_that_was_removed_meanwhile() -> None:
 
 
 def test_without_the_wait_for_its_io_a_write_of_the_old_life_lands(monkeypatch: pytest.MonkeyPatch) -> None:
-    wait = Rejoins._wait
-
-    def skip_io(self: Rejoins, mount: RejoiningMount, step: RejoinStep, is_done: Callable[[], bool]) -> Iterator[float]:
-        return wait(self, mount, step, lambda: step is RejoinStep.IO or is_done())
-
     def fence_often() -> None:
         for seed in range(20):
             scene = cluster_of(seed)
             fence(scene, scene.followers()[0].slot)
             scene.run(rejoining.LATE_WRITE)
 
-    monkeypatch.setattr(Rejoins, "_wait", skip_io)
+    monkeypatch.setitem(node_lifecycle._AFTER, Step.STOP_WRITERS, Step.AWAIT_LOCK_HOLDERS)
     with pytest.raises(Violation, match="J1"):
         fence_often()
 
 
 def test_without_a_limit_on_the_wait_for_the_reclaim_no_leader_is_elected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rejoining, "VOTE_TIMEOUT", math.inf)
+    monkeypatch.setattr(node_lifecycle, "VOTE_TIMEOUT", math.inf)
     scene = cluster_of(0)
     mount = fence(scene, scene.followers()[0].slot)
     scene.fault(FaultKind.CRASH, leader_of(scene).slot)
     scene.run(LIMIT)
-    assert (mount.step, scene.leaders) == (RejoinStep.RECLAIM, [])
+    assert (mount.lifecycle.step, scene.leaders) == (Step.AWAIT_RECLAIM, [])

@@ -6,7 +6,6 @@ import argparse
 import errno
 import os
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -104,22 +103,21 @@ def test_a_mount_rejoins_unless_a_tool_has_fenced_it(
     storage: Storage, is_tool: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SCOUTFS_STATE_DIR", str(tmp_path / "state"))
-    prepare = partial(prepare_volume, io=Initiator(storage.target, "b"))
-    monkeypatch.setattr(resources, "prepare_volume", prepare)
+    io = Initiator(storage.target, "b")
     request = MountRequest(storage.paths[1], "/mnt", parse_options(f"metadev_path={storage.paths[0]}"))
-    first = resources.NodeResources(prepare(request, "/mnt", print), 2)
+    first = resources.NodeResources(prepare_volume(request, "/mnt", print, io=io), 2)
     first.register(print)
     if is_tool:
         first.prepared.volume.close()  # its claim on the shared files would refuse the tool
         assert change(storage, "reservations") == 0
         keys = storage.target.registered()
         with pytest.raises(ScoutfsError, match=r"a tool .* has fenced this node"):
-            first.successor(request, print)
+            first.successor(request.options, io, print)
         assert storage.target.registered() == keys
     else:
         Mount(storage, 1, "a").key.fence(0, 2)
         monkeypatch.setattr(resources, "is_shut_down", lambda *_: False)  # that leader has only a key here
-        second = first.successor(request, print)
+        second = first.successor(request.options, io, print)
         assert storage.target.registered() == {1, second.rid}
         second.withdraw()
 

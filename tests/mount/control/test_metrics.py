@@ -43,7 +43,9 @@ async def test_a_mount_without_writing(autojump_clock: trio.testing.MockClock) -
     async def statfs() -> SpaceNow:
         return SPACE
 
-    metrics = MountMetrics(statfs, requests(), lambda: {"quorum_elected": 2, "statfs": 0}, None)
+    metrics = MountMetrics(
+        statfs, requests(), lambda: {"quorum_elected": 2, "statfs": 0}, trio.lowlevel.checkpoint, dict
+    )
     await metrics.refresh()
     found = json.loads(metrics.text())
     assert found["space"]["free_data_blocks"] == 3
@@ -58,7 +60,7 @@ async def test_a_device_that_hangs_does_not_block_the_reader(autojump_clock: tri
         await trio.sleep_forever()
         return SPACE
 
-    metrics = MountMetrics(statfs, requests(), dict, None)
+    metrics = MountMetrics(statfs, requests(), dict, trio.lowlevel.checkpoint, dict)
     begun = trio.current_time()
     await metrics.refresh()
     assert trio.current_time() - begun == pytest.approx(ANSWER_TIMEOUT)

@@ -142,8 +142,7 @@ async def test_the_size_of_a_control_file_is_that_of_its_contents():
 
 async def test_a_reader_at_the_end_of_a_control_file_gets_new_lines():
     mount, operations = make()
-    lines = ["one\n"]
-    mount.requests_text = lambda: "".join(lines)
+    lines = mount.blocked_requests = ["one\n"]
     ino = await control_ino(operations, b"requests")
     info = await operations.open(ino, os.O_RDONLY, CALLER)
     assert await operations.read(info.fh, 0, 100) == b"one\n"

@@ -1,0 +1,114 @@
+"""Interface between a node and its way of accessing files, which is chosen once: read-write or read-only."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Protocol
+
+import trio
+
+from scoutfs.files.quota_ledger import Account
+from scoutfs.mount.file_locks.handlers import LockHandlers
+from scoutfs.mount.file_locks.lost import LockedFiles
+from scoutfs.mount.fuse.buffers import ReplyBuffers
+from scoutfs.mount.fuse.free_space import OwnSpace
+from scoutfs.mount.fuse.handlers import Files
+from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.ioctl.caller import Callers
+from scoutfs.mount.kernel_cache.inodes import CachedInodes
+from scoutfs.mount.readwrite.lost_changes import LostChanges
+from scoutfs.mount.readwrite.runner import OperationRunner
+from scoutfs.mount.readwrite.staging_waiters import DataWaiters
+
+
+class KernelCaches(Protocol):
+    """Record of what Linux has cached, for the loss of a lease and for a fence.  See `KernelInodeCache`."""
+
+    def remember(self, ino: int, /) -> object: ...
+    def dentries_in(self, dir_ino: int, /) -> Iterable[tuple[int, bytes]]: ...
+    async def expire_dentries(self, names: Iterable[tuple[int, bytes]], /) -> None: ...
+    async def invalidate_inodes(self) -> None: ...
+    async def invalidate_all(self) -> None: ...
+    async def spare_closed_files(self) -> None: ...
+    def left_behind(self) -> CachedInodes: ...
+    def inherit(self, inodes: CachedInodes, /) -> None: ...
+
+
+class VolumeAccess(Protocol):
+    """File access of a node: `ReadWriteAccess` or `ReadOnlyAccess`."""
+
+    @property
+    def files(self) -> Files:
+        """Handlers of the requests for files."""
+
+    @property
+    def runner(self) -> OperationRunner | None:
+        """Runner of the operations that ioctls make; None if the node cannot change anything."""
+
+    @property
+    def cache(self) -> KernelCaches:
+        """Record of what Linux has cached."""
+
+    @property
+    def keeps_pages(self) -> bool:
+        """True if Linux may cache pages until the node invalidates them."""
+
+    @property
+    def mapped(self) -> object:
+        """Live object that is true while programs may have writable mappings, see `Dispatcher.mapped`."""
+
+    @property
+    def waiters(self) -> DataWaiters:
+        """Requests that are waiting for offline data."""
+
+    @property
+    def buffers(self) -> ReplyBuffers:
+        """Memory for the replies to reads."""
+
+    @property
+    def space(self) -> OwnSpace:
+        """Changes of the free space by this node."""
+
+    @property
+    def waiting_for(self) -> str:
+        """Reasons why requests are blocked; empty if none is known."""
+
+    @property
+    def failing(self) -> str:
+        """Reason why commits are failing; empty if they are not."""
+
+    def lock_handlers(self, callers: Callers, unanswered: Callable[[], list[Request]], /) -> LockHandlers | None:
+        """Return new handlers for file lock requests, or None if Linux keeps the locks itself."""
+
+    async def project_account(self, ino: int, /) -> Account | None:
+        """Return the quota that statfs(2) shows for an inode, if it has one."""
+
+    async def list_locks(self) -> dict[str, Any] | None:
+        """Return the file locks of all nodes, or None if those of this node are local."""
+
+    def metrics(self) -> dict[str, Any]:
+        """Return further groups for `.scoutfs/metrics`."""
+
+    def option_changed(self, name: str, value: int, /) -> None:
+        """Apply the new value of a mount option."""
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = ...) -> None:
+        """Run the background tasks.  They must have started before the client connects."""
+
+    async def refusal(self) -> str:
+        """Return the reason if the connected server has no room for this node, otherwise an empty string."""
+
+    async def leave(self, report_delay: Callable[[str], None], /) -> None:
+        """Commit the last changes and send the farewell, after the last request of the kernel.
+
+        report_delay: receives the reason for each delay
+        """
+
+    def record_losses(self, lost: LostChanges, /) -> int:
+        """Record the uncommitted changes as lost after a fence; return the number of inodes that have any."""
+
+    def count_file_locks(self) -> int:
+        """Return the number of cluster-wide file locks that programs on this node hold."""
+
+    def locked_files(self, open_files: Callable[[], Iterable[int]], /) -> Awaitable[LockedFiles]:
+        """Return the files on which programs may still rely on a lock that a fence has ended."""

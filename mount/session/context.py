@@ -1,0 +1,31 @@
+"""Parts of a mount that outlast its nodes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from scoutfs.mount.cluster.membership import WantedRole
+from scoutfs.mount.control.tree import RunningOptions
+from scoutfs.mount.host.daemonize import MountLog
+from scoutfs.mount.session.carried_state import CarriedState
+from scoutfs.mount.session.host import Host
+from scoutfs.mount.session.kernel_connection import KernelConnection
+from scoutfs.mount.session.publication import Publication
+
+
+@dataclass(frozen=True, slots=True)
+class MountContext:
+    """Surroundings that a fenced node and its successor share."""
+
+    host: Host
+    kernel: KernelConnection
+    options: RunningOptions
+    role: WantedRole
+    carried: CarriedState
+    publication: Publication
+    log: MountLog
+
+    def key_file_changed(self, path: str) -> None:
+        """Record the key file that a remount has switched to."""
+        self.options.given = replace(self.options.given, key_file=path)
+        self.publication.options_changed(self.options.current)

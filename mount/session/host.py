@@ -1,0 +1,142 @@
+"""Operations that tie a mount to a real Linux host, behind one object that a simulation can replace.
+
+Everything else that a node needs, it gets from the standard library: clocks, threads, sockets and files in /proc.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import logging
+import os
+import signal
+import socket
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from typing import NoReturn
+
+import trio
+
+from scoutfs.errors import ScoutfsError
+from scoutfs.host.mount_table import mounted_at
+from scoutfs.log import Log
+from scoutfs.member.supervisor import MemberMain, Supervisor, WantedSlot, fork_supervisor
+from scoutfs.mount.host import fuseblk, loop_devices, programs, syscalls
+from scoutfs.mount.host.daemonize import not_ignored
+from scoutfs.mount.host.malloc import reuse_freed_memory
+from scoutfs.mount.host.privileges import ask_for_protection
+from scoutfs.mount.session.guardian import Guardian
+from scoutfs.mount.session.kernel_connection import KernelConnection
+from scoutfs.mount.session.preflight import Prepared
+from scoutfs.mount.session.writable import COMMIT_INTERVAL
+from scoutfs.storage.system import SystemIO
+
+ENDING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+"""Signals that unmount; SIGHUP only in the foreground."""
+
+_GC_THRESHOLDS = 50_000, 10, 10
+"""Thresholds of the garbage collector.  With the defaults it takes a tenth of the time of a create, because new items
+are long-lived objects."""
+_SWITCH_INTERVAL = 0.0001
+"""Seconds after which a thread yields the interpreter.  With the default, each request would wait 5 ms for a merge."""
+
+
+class Host:
+    """Linux host of one mount process: its devices, processes, signals and FUSE connection."""
+
+    def __init__(self) -> None:
+        self.io = SystemIO()
+        """System calls on the devices."""
+        self._guardian: Guardian
+        """Guardian of this process, during `dedicated_process`."""
+        self._deferred_signals: list[int] = []
+        """Ending signals that the next event loop has to handle."""
+
+    @contextlib.contextmanager
+    def dedicated_process(self, *, writes: bool) -> Iterator[None]:
+        """Tune this process for serving requests, and start its guardian.  Raises ScoutfsError.
+
+        writes: the mount is read-write
+        """
+        if writes:
+            reuse_freed_memory()
+        sys.setswitchinterval(_SWITCH_INTERVAL)
+        gc.freeze()
+        gc.set_threshold(*_GC_THRESHOLDS)
+        # From here on there are steps to undo, so signals stay blocked until the event loop handles them.
+        signal.pthread_sigmask(signal.SIG_BLOCK, ENDING_SIGNALS)
+        ask_for_protection()
+        self._guardian = Guardian()
+        try:
+            yield
+        finally:
+            self._guardian.dismiss()
+            loop_devices.remove_unused()
+
+    def start_supervisor(
+        self, link: socket.socket, keep: Iterable[int], wanted: WantedSlot, run_member: MemberMain
+    ) -> Supervisor:
+        """Start the supervisor of the member process, see `fork_supervisor`."""
+        return fork_supervisor(link, keep, wanted, run_member)
+
+    @contextlib.contextmanager
+    def attached(self, prepared: Prepared, log: Log) -> Iterator[KernelConnection]:
+        """Mount the directory, and yield its FUSE connection.  Raises ScoutfsError.
+
+        The end of the context closes the connection, but does not unmount the directory.
+        """
+        kernel = _attach(prepared, log)
+        self._guardian.guard(kernel.device, kernel.fuse)
+        with contextlib.ExitStack() as stack:
+            stack.callback(os.close, kernel.fuse)
+            # These handlers catch the signals that arrive between the event loops of two nodes.
+            for number in not_ignored(*ENDING_SIGNALS):
+                old = signal.signal(number, lambda number, frame: self.defer_signal(number))
+                stack.callback(signal.signal, number, old)
+            yield kernel
+
+    def defer_signal(self, number: int) -> None:
+        """Keep an ending signal for the next node."""
+        self._deferred_signals.append(number)
+
+    async def watch_signals(
+        self, handle: Callable[[int], None], task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> NoReturn:
+        """Call `handle` with each signal that unmounts, until cancelled."""
+        in_background = os.getsid(0) == os.getpid()
+        with trio.open_signal_receiver(*not_ignored(*ENDING_SIGNALS)) as signals:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)
+            task_status.started()
+            while self._deferred_signals:
+                signal.raise_signal(self._deferred_signals.pop())
+            while True:
+                number = await anext(signals)
+                if not (number == signal.SIGHUP and in_background):
+                    handle(number)
+
+    def end_helper_programs(self) -> None:
+        """End the programs that a fenced node has started to block in its place."""
+        programs.end_all()
+
+    def free_memory(self) -> None:
+        """Free the caches of a fenced node, once nothing refers to them."""
+        gc.collect()
+
+
+def _attach(prepared: Prepared, log: Log) -> KernelConnection:
+    """Mount with the type fuseblk if possible, otherwise with the type fuse."""
+    directory = prepared.directory
+    options = prepared.request.options
+    source = prepared.volume.data_path
+    root_mode = prepared.root.inode.mode
+    try:
+        fuse = fuseblk.attach(source, directory, options, root_mode=root_mode, fsid=prepared.volume.fsid)
+        is_fuseblk = True
+    except ScoutfsError as error:
+        fuse = syscalls.attach(source, directory, options, root_mode=root_mode)
+        is_fuseblk = False
+        if not options.read_only:
+            text = f"sync(1) does not reach this mount, which commits changes every {COMMIT_INTERVAL:.0f} s instead"
+            log(logging.INFO, f"{text}: {error}")
+    mounted = mounted_at(directory)
+    return KernelConnection(directory, fuse, "" if mounted is None else mounted.device, is_fuseblk)

@@ -1,0 +1,112 @@
+"""File access of a read-only node.  It takes no cluster locks, and reads the committed trees."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+import trio
+
+from scoutfs.mount.file_locks.lost import LockedFiles, local_locks
+from scoutfs.mount.fuse.free_space import NoChanges
+from scoutfs.mount.fuse.protocol import Request
+from scoutfs.mount.ioctl.caller import Callers
+from scoutfs.mount.kernel_cache.directory_names import DirectoryNames
+from scoutfs.mount.kernel_cache.inodes import CachedInodes
+from scoutfs.mount.readonly.files import ReadOnlyFiles
+from scoutfs.mount.readwrite.lost_changes import LostChanges
+
+
+class ExpiringCaches:
+    """Kernel caches of a read-only node.  Attributes and dentries time out within a second, so none is tracked."""
+
+    def remember(self, ino: int) -> None:
+        pass
+
+    def dentries_in(self, dir_ino: int) -> list[tuple[int, bytes]]:
+        return []
+
+    async def expire_dentries(self, names: Iterable[tuple[int, bytes]]) -> None:
+        pass
+
+    async def invalidate_inodes(self) -> None:
+        pass
+
+    async def invalidate_all(self) -> None:
+        pass
+
+    async def spare_closed_files(self) -> None:
+        pass
+
+    def left_behind(self) -> CachedInodes:
+        return CachedInodes({}, {}, DirectoryNames())
+
+    def inherit(self, inodes: CachedInodes) -> None:
+        pass
+
+
+class ReadOnlyAccess:
+    """Read-only implementation of `VolumeAccess`, which documents the members.
+
+    device: MAJOR:MINOR of the mount
+    waiting_text: returns the reason why the cluster is not usable
+    farewell: signs the node off at the server
+    """
+
+    runner = None
+    keeps_pages = False
+    mapped = False
+    failing = ""
+
+    def __init__(
+        self,
+        files: ReadOnlyFiles,
+        device: str,
+        waiting_text: Callable[[], str],
+        farewell: Callable[[Callable[[str], None]], Awaitable[None]],
+    ) -> None:
+        self.files = files
+        self.waiters = files.waiters
+        self.buffers = files.buffers
+        self.cache = ExpiringCaches()
+        self.space = NoChanges()
+        self._device = device
+        self._waiting_text = waiting_text
+        self._farewell = farewell
+
+    @property
+    def waiting_for(self) -> str:
+        return self._waiting_text()
+
+    def lock_handlers(self, callers: Callers, unanswered: Callable[[], list[Request]]) -> None:
+        return None
+
+    async def project_account(self, ino: int) -> None:
+        return None
+
+    async def list_locks(self) -> None:
+        return None
+
+    def metrics(self) -> dict[str, Any]:
+        return {}
+
+    def option_changed(self, name: str, value: int) -> None:
+        pass
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        task_status.started()
+
+    async def refusal(self) -> str:
+        return ""
+
+    async def leave(self, report_delay: Callable[[str], None]) -> None:
+        await self._farewell(report_delay)
+
+    def record_losses(self, lost: LostChanges) -> int:
+        return 0
+
+    def count_file_locks(self) -> int:
+        return 0
+
+    def locked_files(self, open_files: Callable[[], Iterable[int]]) -> Awaitable[LockedFiles]:
+        return local_locks(self._device, open_files)

@@ -1,0 +1,141 @@
+"""Wait of a mount command for its first node to become usable, and the report of the result."""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import trio
+
+from scoutfs.client.node_lifecycle import Departure
+from scoutfs.log import Log
+from scoutfs.mount.control.control_dentry import ControlDentry
+from scoutfs.mount.host.daemonize import ExitCode
+from scoutfs.mount.session.access import VolumeAccess
+from scoutfs.mount.session.participation import Participation
+from scoutfs.mount.session.steps import StepRunner, cancel_on
+
+WAIT_TIMEOUT = 1.5
+"""Seconds after which a waiting mount command reports the reason, and the interval of its further checks."""
+CONTROL_TIMEOUT = 1.0
+"""Seconds by which a lookup of `.scoutfs` may delay the readiness of the mount."""
+ADMISSION_TIMEOUT = 5.0
+"""Seconds for which a mount command without `wait` waits for a connected server to admit the node."""
+
+
+@dataclass(frozen=True, slots=True)
+class MountCommand:
+    """Command that is waiting for the mount.
+
+    wait: value of the option `wait` in seconds; None reports readiness without waiting for a server
+    say: prints the reason for a delay
+    ready: lets the command return with success
+    """
+
+    wait: float | None
+    say: Callable[[str], None]
+    ready: Callable[[], None]
+
+
+@dataclass(frozen=True, slots=True)
+class MountFailure:
+    """Exit status and message of a mount that has failed."""
+
+    code: ExitCode
+    text: str
+
+
+class Startup:
+    """Start of one node.
+
+    waiting_text: returns the contents of `.scoutfs/waiting`
+    """
+
+    def __init__(
+        self,
+        steps: StepRunner,
+        participation: Participation,
+        access: VolumeAccess,
+        control: ControlDentry,
+        waiting_text: Callable[[], str],
+        log: Log,
+    ) -> None:
+        self._steps = steps
+        self._participation = participation
+        self._client = participation.client
+        self._access = access
+        self._control = control
+        self._waiting_text = waiting_text
+        self._log = log
+
+    async def run(self, command: MountCommand | None) -> MountFailure | None:
+        """Report readiness to a command; return a failure if the node is refused or not usable in time.
+
+        After a failure the node leaves.
+
+        command: None for a node that replaces a fenced one
+        """
+        with trio.move_on_after(CONTROL_TIMEOUT):
+            await self._control.cached.wait()
+        if command is None:
+            return None
+        if command.wait is not None and not await self._is_usable_within(command.wait, command.say):
+            return self._give_up(command.wait)
+        if refusal := await self._refusal_within(command.wait or ADMISSION_TIMEOUT):
+            self._steps.request_end(Departure.ASKED)
+            return MountFailure(ExitCode.FAILURE, refusal)
+        with trio.move_on_after(CONTROL_TIMEOUT):
+            await self._control.close_unneeded()
+        command.ready()
+        return None
+
+    def _give_up(self, seconds: float) -> MountFailure:
+        if self._steps.ending.is_set():
+            return MountFailure(ExitCode.INTERRUPTED, "interrupted while waiting for a server; unmounted again")
+        reason = self._waiting_text().strip() or "no server is responding"
+        text = f"not usable within {seconds:.0f} s: {reason}"
+        self._log(logging.ERROR, text)
+        self._steps.request_end(Departure.ASKED)
+        return MountFailure(ExitCode.FAILURE, f"{text}; unmounted again")
+
+    async def _refusal_within(self, seconds: float) -> str:
+        """Return the reason if a device is a copy, or if the server has no room for a node that is not a member."""
+        refusal = ""
+        async with trio.open_nursery() as nursery:
+            nursery.cancel_scope.deadline = trio.current_time() + seconds
+            nursery.start_soon(cancel_on, self._steps.ending, nursery.cancel_scope)
+            await self._client.tried.wait()
+            if self._client.refusal:
+                nursery.cancel_scope.deadline = math.inf
+                await self._client.ended.wait()
+            elif self._participation.member is None:
+                refusal = await self._access.refusal()
+            nursery.cancel_scope.cancel()
+        return self._client.refusal or refusal
+
+    async def _is_usable_within(self, seconds: float, say: Callable[[str], None]) -> bool:
+        """Return True if the node connects to a server within `seconds`, and before its end is requested."""
+        is_usable = False
+        with trio.move_on_after(seconds):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(cancel_on, self._steps.ending, nursery.cancel_scope)
+                nursery.start_soon(self._explain_wait, say)
+                await self._client.wait_usable()
+                is_usable = True
+                nursery.cancel_scope.cancel()
+        return is_usable
+
+    async def _explain_wait(self, say: Callable[[str], None]) -> None:
+        """Report what the node is waiting for, and again whenever more than the numbers in that text change."""
+        reported = ""
+        while True:
+            await trio.sleep(WAIT_TIMEOUT)
+            text = self._waiting_text().strip()
+            without_numbers = re.sub("[0-9]+", "", text)
+            if text and without_numbers != reported:
+                reported = without_numbers
+                self._log(logging.INFO, text)
+                say(text)

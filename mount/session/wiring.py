@@ -1,0 +1,173 @@
+"""Construction of a node.  This is the only place that chooses between read-write, read-only and offline."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from typing import cast
+
+import trio
+
+from scoutfs.client.node_lifecycle import Lifecycle
+from scoutfs.counters import Counters
+from scoutfs.errors import ScoutfsError
+from scoutfs.host.workers import run_in_thread
+from scoutfs.member.handle import MemberHandle
+from scoutfs.metadata.free_space import Statfs, read_statfs
+from scoutfs.mount.control.control_dentry import ControlDentry
+from scoutfs.mount.control.state import NodeView, ShownRequests
+from scoutfs.mount.control.tree import control_directory
+from scoutfs.mount.fuse.backlog import Backlog
+from scoutfs.mount.fuse.free_space import FreeSpace
+from scoutfs.mount.ioctl.call import Cluster, MountParts
+from scoutfs.mount.ioctl.caller import Callers
+from scoutfs.mount.ioctl.recalls import RecallRelay
+from scoutfs.mount.ioctl.requests import handlers
+from scoutfs.mount.readonly.files import ReadOnlyFiles
+from scoutfs.mount.readonly.volume_reader import VolumeReader
+from scoutfs.mount.session.access import VolumeAccess
+from scoutfs.mount.session.context import MountContext
+from scoutfs.mount.session.dispatch import Operations, RequestErrors, UnansweredRequests
+from scoutfs.mount.session.inflight import InflightRequests
+from scoutfs.mount.session.leaving import Leaving
+from scoutfs.mount.session.node import Node
+from scoutfs.mount.session.participation import ClusterParticipation, NoParticipation, Participation
+from scoutfs.mount.session.read_only import ReadOnlyAccess
+from scoutfs.mount.session.rejoining import Rejoining
+from scoutfs.mount.session.resources import NodeResources
+from scoutfs.mount.session.retirement import Retirement
+from scoutfs.mount.session.startup import Startup
+from scoutfs.mount.session.steps import StepRunner
+from scoutfs.mount.session.writable import ReadWriteAccess
+from scoutfs.storage.volume import Volume
+
+
+def build_node(mount: MountContext, resources: NodeResources, member: MemberHandle | None) -> Node:
+    """Return a complete node, and publish it on its host.  Call this in the node's event loop.
+
+    member: None for a mount without a cluster (`norecovery`)
+    """
+    kernel, carried, log = mount.kernel, mount.carried, mount.log
+    options = mount.options.given
+    prepared = resources.prepared
+    volume = prepared.volume
+    counters = Counters()
+    steps = StepRunner(
+        Lifecycle(
+            rejoins=options.rejoins, earlier_fences=carried.fences, last_pause=carried.pause, now=trio.current_time()
+        )
+    )
+
+    # The part in the cluster.
+    participation: Participation
+    if member is None:
+        participation = NoParticipation(volume)
+    else:
+        participation = ClusterParticipation(
+            resources, member, mount.options, mount.role, steps, counters, mount.key_file_changed, log
+        )
+    client = participation.client
+
+    # The access to files.  Only a mount without a cluster skips damage: a live volume must not hide it.
+    errors = RequestErrors(log, client.ended.is_set)
+    reader = VolumeReader(client.leased(volume), client, log, tolerant=options.norecovery)
+    access: VolumeAccess
+    if isinstance(participation, ClusterParticipation) and not options.read_only:
+        access = ReadWriteAccess(
+            prepared, participation.client, kernel, mount.options, errors.damaged, carried.lost_changes, log
+        )
+    else:
+        files = ReadOnlyFiles(reader, prepared.root, log, errors.damaged, kernel.notifications, acl=options.acl)
+        access = ReadOnlyAccess(files, kernel.device, participation.waiting_text, client.farewell)
+
+    # The handlers of FUSE requests.
+    inflight = InflightRequests(log, connection_lost=kernel.is_lost, waiting_for=lambda: access.waiting_for)
+    unanswered = UnansweredRequests(kernel.fuse, inflight)
+    callers = Callers(kernel.fuse, kernel.device, log)
+    cluster = cast(Cluster, client)  # a mount without a cluster asks its client only for the free space
+    relay = RecallRelay(access.waiters, cluster, unanswered.pending, log)
+    ioctl_parts = MountParts(access.runner, cluster, reader, resources.rid, kernel.is_fuseblk, options, relay)
+    read_space = partial(run_in_thread, _stored_space, volume)
+    free_space = FreeSpace(client.statfs, read_space, lambda: client.connected, access.space)
+    control = ControlDentry(kernel.open_control, kernel.is_mounted, client)
+    retirement = Retirement(kernel.probe_size, access.cache.remember)
+    session_over = trio.Event()
+    leaving = Leaving(
+        steps, kernel, participation, access, control, session_over, mount.publication.release_directory, log
+    )
+    operations = Operations(
+        kernel.fuse,
+        access.files,
+        carried.tree,
+        free_space.statfs,
+        errors,
+        log,
+        root_ctime=prepared.root.inode.ctime,
+        acl=options.acl,
+        keeps_pages=access.keeps_pages,
+        owner=(os.geteuid(), os.getegid()),
+        unanswered=unanswered,
+        before_unmount=leaving.before_unmount,
+        file_locks=access.lock_handlers(callers, unanswered.pending),
+        ioctls=handlers(ioctl_parts, callers),
+        notifications=kernel.notifications,
+        project_of=access.project_account,
+        backlog=Backlog(access.buffers),
+        mapped=access.mapped,
+        retiring=retirement.entry,
+        inherited=carried.requests,
+    )
+    carried.give_inodes_to(access.cache)
+
+    # The end after a fence.
+    rejoining = Rejoining(
+        mount, resources, steps, participation, access, operations, retirement, control, leaving.commands, session_over
+    )
+    client.on_end = rejoining.record_fence
+
+    # What the host sees of the node.
+    listening = mount.publication.publish(resources.rid, mount.options.current)
+    view = NodeView(
+        volume=volume,
+        rid=resources.rid,
+        options=mount.options,
+        keys=resources.shared_keys,
+        lifecycle=steps.lifecycle,
+        participation=participation,
+        access=access,
+        requests=ShownRequests(
+            operations, operations.raw_handler.count, errors.text, lambda: inflight.text(trio.current_time())
+        ),
+        own_counters=counters,
+        statfs=free_space.statfs,
+        fences=carried.fence_metrics,
+        control_path=str(mount.publication.socket_path or ""),
+        log=log,
+    )
+    carried.tree.root = control_directory(view)
+
+    return Node(
+        mount=mount,
+        resources=resources,
+        participation=participation,
+        access=access,
+        operations=operations,
+        free_space=free_space,
+        relay=relay,
+        control=control,
+        listening=listening,
+        steps=steps,
+        startup=Startup(steps, participation, access, control, view.waiting_text, log),
+        leaving=leaving,
+        rejoining=rejoining,
+        session_over=session_over,
+    )
+
+
+def _stored_space(volume: Volume) -> Statfs:
+    """Return the free space as it is on the devices.  A damaged volume counts as full until a server answers."""
+    try:
+        return read_statfs(volume)
+    except ScoutfsError:
+        found = volume.super
+        return Statfs(found.uuid, 0, found.total_meta_blocks, 0, found.total_data_blocks, found.raw.inode_count)
