@@ -119,8 +119,8 @@ class Initiator(SystemIO):
         self.target, self.paths = target, list(paths)
         self.before: Callable[[], None] = lambda: None
 
-    def logical_unit(self, fd: int, path: str) -> _Unit:
-        return _Unit(self, os.fstat(fd).st_ino, path)
+    def logical_unit(self, fd: int, path: str) -> ModelUnit:
+        return ModelUnit(self, os.fstat(fd).st_ino, path)
 
     def pread(self, fd: int, buffer: memoryview, offset: int) -> int:
         self.before()
@@ -136,7 +136,7 @@ class Initiator(SystemIO):
         return super().pwritev(fd, parts, offset)
 
 
-class _Unit(LogicalUnit):
+class ModelUnit(LogicalUnit):
     """The real unit, with the paths of an `Initiator` in place of those in sysfs."""
 
     def __init__(self, host: Initiator, number: int, name: str) -> None:

@@ -18,7 +18,8 @@ from scoutfs.mount.kernel_cache.inode_state import MAPS, Locked, Pages
 from scoutfs.mount.kernel_cache.pages import LONGEST_RESERVE
 from tests import from_thread
 from tests.deadlines import until
-from tests.mount.kernel_cache.linux_model import PAGE, Page, Thread, running
+from tests.mount.file_inode import Page
+from tests.mount.kernel_cache.linux_model import PAGE, Thread, running
 from tests.mount.kernel_world import INO, World
 
 
