@@ -1,0 +1,14 @@
+"""Real nodes on simulated hosts, in virtual time and from one seed.  CONTRIBUTING.md explains how to use them.
+
+| module | simulates |
+|---|---|
+| `scheduler` | time, processes, threads and locks |
+| `descriptors`, `network` | descriptors, sockets and the switch between the hosts |
+| `storage` | shared devices with a volatile cache and persistent reservations |
+| `linux`, `system_calls` | the FUSE connection, Linux's caches, and the calls of programs |
+| `machine`, `host` | one host with its /proc, and the `Host` that its mount process gets |
+| `stdlib` | the standard library's clocks, threads, sockets and random numbers, in terms of the above |
+| `world` | the cluster, with the faults and the commands of an administrator |
+
+`search` runs random programs, faults and commands, and `model` judges them by docs/guarantees.md.
+"""

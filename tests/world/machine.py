@@ -1,0 +1,328 @@
+"""One simulated host: its mount, its programs, its /proc, and the faults of `scoutfs cluster`."""
+
+from __future__ import annotations
+
+import errno
+import json
+import signal
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+from scoutfs.mount.options import parse_options
+from scoutfs.mount.session.preflight import MountRequest
+from scoutfs.mount.session.setup import run_mount
+from tests.mount.requests import Failed
+from tests.world.descriptors import error
+from tests.world.host import DEVICE, SimulatedHost
+from tests.world.linux import Mount
+from tests.world.scheduler import Process, Thread, WaitQueue
+from tests.world.storage import DATA, META, Adapter
+from tests.world.system_calls import SystemCalls
+
+PATIENCE = 300.0
+"""Virtual seconds after which a wait of the scenario counts as a hang."""
+
+_Result = TypeVar("_Result")
+
+
+class Job(Generic[_Result]):
+    """Function that runs in a process of its own."""
+
+    def __init__(self, process: Process, function: Callable[[], _Result]) -> None:
+        self.process = process
+        self._results: list[_Result] = []
+        self._failure: Failed | None = None
+
+        def main() -> None:
+            try:
+                self._results.append(function())
+            except Failed as failed:
+                self._failure = failed
+
+        process.start(main)
+
+    @property
+    def has_ended(self) -> bool:
+        return self.process.has_exited
+
+    def result(self, timeout: float = PATIENCE) -> _Result:
+        """Wait for the end, and return the result or raise the error of a system call."""
+        assert self.process.exited.wait_for(lambda: self.has_ended, timeout), f"{self.process.name} hangs"
+        if self._failure is not None:
+            raise self._failure
+        assert self._results, f"{self.process.name} was killed"
+        return self._results[0]
+
+
+class MountCommand:
+    """Run of mount.scoutfs, as the `Readiness` of its process."""
+
+    def __init__(self, machine: Machine, request: MountRequest) -> None:
+        self.process = machine.new_process("mount.scoutfs")
+        self.host = SimulatedHost(machine)
+        self.is_ready = False
+        self.refusal = ""
+        self._machine = machine
+        self._returned = WaitQueue(machine.scheduler)
+        self.process.at_exit["command"] = self._returned.wake_all
+        self.process.start(lambda: run_mount(request, self, self.host))
+
+    def say(self, text: str) -> None:
+        self._machine.note(f"mount.scoutfs: {text}")
+
+    def ready(self, code: int = 0, text: str = "") -> None:
+        self.is_ready = True
+        self._returned.wake_all()
+
+    def failed(self, code: int, text: str) -> None:
+        self.refusal = text
+        self.say(text)
+
+    def wait(self) -> bool:
+        """Wait until the command returns; return True if the volume is mounted."""
+        has_returned = self._returned.wait_for(lambda: self.is_ready or self.process.has_exited, PATIENCE)
+        assert has_returned, "mount.scoutfs hangs"
+        return self.is_ready
+
+
+class Machine:
+    """Host with at most one mount.
+
+    directory: real directory for its run and state directories
+    """
+
+    def __init__(self, world: Any, nr: int, directory: Path) -> None:
+        self.world = world
+        self.nr = nr
+        self.scheduler = world.scheduler
+        self.table = world.table
+        self.address = f"10.0.0.{nr + 1}"
+        self.adapter = Adapter(world.storage, f"host-{nr}")
+        self.environment = {"SCOUTFS_RUN_DIR": str(directory / "run"), "SCOUTFS_STATE_DIR": str(directory / "state")}
+        self.mount_point = directory / "mnt"
+        self.mount_point.mkdir(parents=True)
+        self.log: list[str] = []
+        self.boots = 0
+        self.is_on = False
+        self.kernel: Process
+        self.linux: Mount | None = None
+        """Latest mount in its kernel."""
+        self.command: MountCommand | None = None
+        """Latest run of mount.scoutfs."""
+        self._processes: dict[int, Process] = {}
+        self._programs: dict[int, SystemCalls] = {}
+        self._is_paused = False
+        self._booted_at = 0.0
+        self._clock_rate = self.scheduler.random.uniform(0.995, 1.005)
+        self.power_on()
+
+    def __repr__(self) -> str:
+        return f"host {self.nr}"
+
+    def note(self, text: str) -> None:
+        """Add a line to the history of the world."""
+        self.world.note(f"{self}: {text}")
+
+    # -- the mount -----------------------------------------------------------------------------------------------------
+
+    def start_mount(self, options: str = "", *, data: str = DATA, meta: str = META) -> MountCommand:
+        """Start mount.scoutfs, after unmounting a mount whose process has died."""
+        assert not self.has_mount
+        if self.linux is not None:
+            self.linux.is_attached = False
+        text = ",".join(filter(None, (f"metadev_path={meta}", self.world.options, options)))
+        self.command = MountCommand(self, MountRequest(data, str(self.mount_point), parse_options(text), record=False))
+        return self.command
+
+    def mount(self, options: str = "") -> None:
+        """Mount the volume, and wait until it is usable."""
+        command = self.start_mount(f"wait=120,{options}")
+        assert command.wait(), command.refusal
+
+    @property
+    def has_mount(self) -> bool:
+        """True while its mount process exists."""
+        return self.command is not None and not self.command.process.has_exited
+
+    def start_unmount(self, *, force: bool = False) -> None:
+        """Ask the mount process to leave; with `force`, as by Ctrl-C twice."""
+        self.note("forced unmount" if force else "unmount")
+        for number in (signal.SIGINT, signal.SIGINT) if force else (signal.SIGTERM,):
+            self.command.host.defer_signal(number)
+
+    def unmount(self, *, force: bool = False) -> None:
+        self.start_unmount(force=force)
+        self.world.wait_until(lambda: not self.has_mount, f"the unmount on {self}")
+
+    def control(self, name: str) -> str:
+        """Return a file of `.scoutfs`."""
+        return self.run(SystemCalls.read_file, f".scoutfs/{name}").decode().strip()
+
+    @property
+    def rid(self) -> str:
+        return self.control("rid")
+
+    @property
+    def metrics(self) -> dict[str, Any]:
+        return json.loads(self.control("metrics"))
+
+    @property
+    def is_usable(self) -> bool:
+        return self.has_mount and self.command.is_ready and not self.control("waiting")
+
+    @property
+    def is_leader(self) -> bool:
+        if not self.has_mount or self._is_paused or not self.command.is_ready:
+            return False
+        try:
+            return self.control("quorum/is_leader") == "1"
+        except Failed:
+            return False
+
+    # -- programs ------------------------------------------------------------------------------------------------------
+
+    def new_process(self, name: str, parent: Process | None = None) -> Process:
+        process = Process(self.scheduler, name, self, parent)
+        self._processes[process.pid] = process
+        process.at_exit["pid"] = lambda: self._processes.pop(process.pid)
+        if self._is_paused:
+            process.stop()
+        return process
+
+    def start(self, program: Callable[..., _Result], *arguments: Any, **keywords: Any) -> Job[_Result]:
+        """Run `program(calls, *arguments, **keywords)` in a new process, with its `SystemCalls`."""
+        process = self.new_process(getattr(program, "__name__", "program"))
+        calls = self._programs[process.pid] = SystemCalls(self.linux)
+        process.at_exit["files"] = lambda: self._programs.pop(process.pid)
+        return Job(process, lambda: program(calls, *arguments, **keywords))
+
+    def run(self, program: Callable[..., _Result], *arguments: Any, **keywords: Any) -> _Result:
+        """Run a program to its end, see `start`."""
+        return self.start(program, *arguments, **keywords).result()
+
+    # -- faults --------------------------------------------------------------------------------------------------------
+
+    def cut(self) -> None:
+        """Disconnect its network."""
+        self.note("cut")
+        self.world.network.cards_up.discard(self.address)
+
+    def pause(self) -> None:
+        """Stop all processes.  Its kernel still answers TCP."""
+        self.note("pause")
+        self._is_paused = True
+        for process in self._processes.values():
+            process.stop()
+
+    def freeze(self) -> None:
+        """Stop all processes and the network card, as in a paused virtual machine."""
+        self.pause()
+        self.cut()
+
+    def hang_storage(self) -> None:
+        self.note("storage hangs")
+        self.adapter.is_hung = True
+
+    def fail_storage(self) -> None:
+        self.note("storage fails")
+        self.adapter.is_failing = True
+
+    def kill(self, name: str = "mount.scoutfs") -> None:
+        """Send SIGKILL to the mount process, to `scoutfs-member` or to `scoutfs-restart`."""
+        self.note(f"kill {name}")
+        for process in list(self._processes.values()):
+            if process.name == name:
+                process.kill()
+
+    def power_off(self) -> None:
+        self.note("power off")
+        self.is_on = False
+        self.world.network.cards_up.discard(self.address)
+        for process in list(self._processes.values()):
+            process.kill()
+        self.linux = None
+
+    def power_on(self) -> None:
+        self.adapter.reset()
+        self.world.wait_until(lambda: not self._processes, f"the reset of {self}")
+        self.boots += 1
+        self.is_on = True
+        self._is_paused = False
+        self._booted_at = self.scheduler.now - self.scheduler.random.uniform(10, 100)
+        self.kernel = self.new_process("kernel")
+        self.world.network.cards_up.add(self.address)
+
+    def heal(self) -> None:
+        """End all faults of this host, and switch it on."""
+        self.note("heal")
+        self.adapter.is_hung = False
+        self.adapter.is_failing = False
+        if not self.is_on:
+            self.power_on()
+        self.world.network.cards_up.add(self.address)
+        self._is_paused = False
+        for process in self._processes.values():
+            process.resume()
+
+    # -- what its processes see of it ----------------------------------------------------------------------------------
+
+    def uptime(self, now: float) -> float:
+        return (now - self._booted_at) * self._clock_rate
+
+    def syslog(self, data: bytes) -> None:
+        line = data.decode().partition("]: scoutfs ")[2]
+        self.log.append(line)
+        self.note(line.partition(".r.")[2])
+
+    def send_signal(self, tid: int, number: int) -> None:
+        """Implement kill(2) for the signals 0 and SIGKILL."""
+        thread = self._thread(str(tid))
+        if thread is None:
+            raise error(errno.ESRCH)
+        if number:
+            thread.process.kill()
+
+    def list_proc(self, path: str) -> list[str]:
+        match path.strip("/").split("/"):
+            case ["proc"]:
+                return [str(pid) for pid in self._processes]
+            case ["proc", pid, "task"] if thread := self._thread(pid):
+                return [str(tid) for tid in thread.process.threads]
+        raise error(errno.EACCES)
+
+    def read_proc(self, path: str) -> str:
+        match path.strip("/").split("/"):
+            case ["etc", "machine-id"]:
+                return f"machine {self.nr}"
+            case [*_, "boot_id"]:
+                return f"boot {self.boots} of machine {self.nr}"
+            case ["proc", _, "mountinfo"] | ["proc", "locks"] | ["proc", _, "net", _]:
+                return ""
+            case ["proc", tid, *_, name] if thread := self._thread(tid):
+                return self._thread_file(thread, name)
+        raise error(errno.ENOENT)
+
+    def _thread(self, tid: str) -> Thread | None:
+        for process in self._processes.values() if tid.isdigit() else ():
+            if int(tid) in process.threads and process.exit_code is None:
+                return process.threads[int(tid)]
+        return None
+
+    def _thread_file(self, thread: Thread, name: str) -> str:
+        process = thread.process
+        match name:
+            case "status":
+                fields = {"State": thread.state.decode(), "Tgid": process.pid, "PPid": 0, "Uid": "0\t0\t0\t0"}
+                return "Name:\tx\n" + "".join(f"{key}:\t{value}\n" for key, value in fields.items()) + "VmSize:\t1\n"
+            case "schedstat":
+                return "0 0 0\n"
+            case "syscall":
+                return thread.system_call.decode()
+            case "comm":
+                return process.name
+            case "maps":
+                files = self._programs[process.pid].files if process.pid in self._programs else []
+                device = ":".join(f"{int(number):02x}" for number in DEVICE.split(":"))
+                return "".join(f"1000-2000 rw-s 0 {device} {file.inode.ino} \n" for file in files if file.is_mapped)
+        raise error(errno.ENOENT)

@@ -1,0 +1,183 @@
+"""Shared devices with a volatile write cache and persistent reservations, and the path of each host to them.
+
+The storage also checks two guarantees where they take effect: no write of a fenced node lands, and no two servers
+write superblocks.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+import outcome
+
+from scoutfs.format.superblock import SuperBlock
+from scoutfs.storage.volume import SUPER_OFFSET
+from tests import reservation_model
+from tests.memory import PAGE, Image, MemoryIO
+from tests.world.descriptors import error
+from tests.world.scheduler import Scheduler, WaitQueue
+
+META, DATA = "/dev/meta", "/dev/data"
+LATENCY = 300e-6
+"""Usual maximum of the seconds that a command takes in each direction."""
+
+_Result = TypeVar("_Result")
+
+
+class Storage:
+    """Storage array."""
+
+    def __init__(self, scheduler: Scheduler, images: dict[str, Image]) -> None:
+        self.scheduler = scheduler
+        self.images = images
+        """Contents as reads return them, by path.  Further paths are snapshots."""
+        self.target = reservation_model.Target()
+        self.latency = LATENCY
+        self._unflushed: dict[str, dict[int, bytes]] = {}
+        """By path and page number, the durable contents of the pages that are only in the cache."""
+
+    def snapshot(self, path: str) -> str:
+        """Copy a device as it is now; return the path of the copy."""
+        copy = f"{path}-snapshot-{len(self.images)}"
+        self.images[copy] = self.images[path].copy()
+        return copy
+
+    def lose_cache(self) -> None:
+        """Lose power: each page that was not flushed either survives or not."""
+        for path, pages in self._unflushed.items():
+            for page, durable in pages.items():
+                if self.scheduler.random.random() < 0.5:
+                    self.images[path].write(page * PAGE, durable)
+        self._unflushed.clear()
+
+    def write(self, path: str, offset: int, data: bytes, is_durable: bool) -> None:
+        """Store data in the cache, or on the medium."""
+        image = self.images[path]
+        if (path, offset) == (META, SUPER_OFFSET):
+            old, new = (SuperBlock.parse(block[:PAGE]).raw.hdr.seq for block in (image.read(offset, PAGE), data))
+            assert new >= old, f"split brain: superblock {new} overwrites superblock {old}"
+        unflushed = self._unflushed.setdefault(path, {})
+        for page in range(offset // PAGE, (offset + len(data)) // PAGE):
+            if is_durable:
+                unflushed.pop(page, None)
+            elif page not in unflushed:
+                unflushed[page] = image.read(page * PAGE, PAGE)
+        image.write(offset, data)
+
+    def flush(self, path: str) -> None:
+        """Write the cache of a device to the medium."""
+        self._unflushed.pop(path, None)
+
+
+class Adapter(MemoryIO):
+    """Storage adapter of one host, as the `SystemIO` of its processes.  Each command blocks its thread."""
+
+    def __init__(self, storage: Storage, name: str) -> None:
+        super().__init__(storage.images)
+        self.storage = storage
+        self.target = storage.target
+        self.paths = [name]
+        """Name of the initiator, for `reservation_model`."""
+        self.is_hung = False
+        """True while commands neither fail nor reach the storage."""
+        self.is_failing = False
+        """True while commands fail with EIO."""
+        self.write_delays: dict[str, float] = {}
+        """By device, the seconds that the next write spends on its way."""
+        self._scheduler = storage.scheduler
+        self._resets = 0
+        self._last_keys: dict[str, int] = {}
+        """By device, the last reservation key that this host has had."""
+
+    def reset(self) -> None:
+        """Discard the commands that are on their way, as a new login after a reboot does."""
+        self._resets += 1
+
+    def before(self) -> None:
+        """Spend the time of a reservation command, which `reservation_model` then executes."""
+        self._command(lambda: None)
+
+    def logical_unit(self, fd: int, path: str) -> Any:
+        return reservation_model.ModelUnit(self, self._opened[fd], path)
+
+    def stat(self, fd: int) -> Any:
+        status = super().stat(fd)
+        number = list(self.images).index(self._opened[fd]) + 1
+        return type(status)((status.st_mode, number, *status[2:]))
+
+    def pread(self, fd: int, buffer: memoryview, offset: int) -> int:
+        image = self.images[self._opened[fd]]
+        size = len(buffer)
+        data = self._command(lambda: image.read(offset, size))
+        buffer[: len(data)] = data
+        return len(data)
+
+    def pwritev(self, fd: int, parts: Sequence[Any], offset: int, *, durable: bool = False) -> int:
+        return self.pwrite(fd, b"".join(parts), offset, durable=durable)
+
+    def pwrite(self, fd: int, buffer: Any, offset: int, *, durable: bool = False) -> int:
+        path = self._opened[fd]
+        data = bytes(buffer)
+        self._change(path, lambda: self.storage.write(path, offset, data, durable), self.write_delays.pop(path, 0.0))
+        return len(data)
+
+    def discard(self, fd: int, offset: int, length: int) -> None:
+        pages = self.images[self._opened[fd]].pages
+        wanted = range(offset // PAGE, (offset + length) // PAGE)
+        self._change(self._opened[fd], lambda: [pages.pop(page) for page in list(pages) if page in wanted])
+
+    def flush(self, fd: int) -> None:
+        path = self._opened[fd]
+        self._change(path, lambda: self.storage.flush(path))
+
+    def _change(self, path: str, execute: Callable[[], object], delay: float = 0.0) -> None:
+        """Run a command that a reservation can refuse."""
+        [initiator] = self.paths
+        disk = self.target.disks[path]
+        key = self._last_keys[path] = disk.keys.get(initiator) or self._last_keys.get(path, 0)
+
+        def execute_if_admitted() -> None:
+            if not disk.admits(initiator):
+                raise error(errno.EBADE)
+            admitted_by = disk.keys.get(initiator, key)
+            assert admitted_by == key, f"a write of node {key:016x} has landed under the key of {admitted_by:016x}"
+            execute()
+
+        self._command(execute_if_admitted, delay)
+
+    def _command(self, execute: Callable[[], _Result], delay: float = 0.0) -> _Result:
+        """Send a command, and return its result.  It takes effect even if its process dies meanwhile."""
+        scheduler = self._scheduler
+        process = scheduler.current.process
+        resets = self._resets
+        results: list[Any] = []
+        completed = WaitQueue(scheduler)
+
+        def arrive() -> None:
+            if self.is_hung and self._resets == resets:
+                scheduler.after(scheduler.random.uniform(0.05, 0.5), arrive)
+                return
+            if self.is_failing or self._resets != resets:
+                result = outcome.Error(error(errno.EIO))
+            else:
+                try:
+                    result = outcome.Value(execute())
+                except OSError as refusal:
+                    result = outcome.Error(refusal)
+            scheduler.after(self._transit_time(), lambda: complete(result))
+
+        def complete(result: Any) -> None:
+            results.append(result)
+            completed.wake_all()
+            process.io_in_flight -= 1
+            process.finish_exit()
+
+        process.io_in_flight += 1
+        scheduler.after(delay + self._transit_time(), arrive)
+        completed.wait_for(lambda: results, state=b"D")
+        return results[0].unwrap()
+
+    def _transit_time(self) -> float:
+        return self._scheduler.random.random() * self.storage.latency
