@@ -13,14 +13,14 @@ ACCESS_NAME = b"system.posix_acl_access"
 DEFAULT_NAME = b"system.posix_acl_default"
 ACL_VERSION = 2
 NO_ID = 0xFFFFFFFF
-"""`id` of entries without a user or group."""
+"""The `id` of an entry that does not name a specific user or group."""
 
 _VERSION = _struct.Struct("<I")
 _ENTRY = _struct.Struct("<HHI")
 
 
 class AclTag(IntEnum):
-    """Subject of an entry."""
+    """The kind of principal to which an ACL entry applies."""
 
     USER_OBJ = 0x01
     USER = 0x02
@@ -33,8 +33,8 @@ class AclTag(IntEnum):
 class AclEntry(NamedTuple):
     """Entry of an access control list.
 
-    perm: sum of 4 to read, 2 to write, 1 to execute
-    id: user or group, for the tags USER and GROUP only
+    perm: permission bits: 4 for read, 2 for write, 1 for execute
+    id: user or group ID; used only with the tags USER and GROUP
     """
 
     tag: AclTag
@@ -43,9 +43,9 @@ class AclEntry(NamedTuple):
 
 
 def parse_acl(value: Buffer, what: str) -> tuple[AclEntry, ...]:
-    """Decode the value of the attribute: a 4-byte version and 8 bytes per entry, in canonical order.
+    """Decode an ACL from its xattr value: a 4-byte version, then 8 bytes per entry, in canonical order.
 
-    Raises BlockError naming `what` for an unknown version, and for unknown, missing or misordered entries.
+    Raises BlockError for an unknown version, and for unknown, missing or misordered entries.
     """
     if len(value) < _VERSION.size or (len(value) - _VERSION.size) % _ENTRY.size:
         raise BlockError(what, "length of access control list", len(value))
@@ -60,13 +60,15 @@ def parse_acl(value: Buffer, what: str) -> tuple[AclEntry, ...]:
     tags = [entry.tag for entry in entries]
     once = (AclTag.USER_OBJ, AclTag.GROUP_OBJ, AclTag.OTHER)
     named = AclTag.USER in tags or AclTag.GROUP in tags
-    if tags != sorted(tags) or any(tags.count(tag) != 1 for tag in once) or not named <= tags.count(AclTag.MASK) <= 1:
+    has_required = all(tags.count(tag) == 1 for tag in once)
+    masks_needed = 1 if named else 0
+    if tags != sorted(tags) or not has_required or not masks_needed <= tags.count(AclTag.MASK) <= 1:
         raise BlockError(what, "entries of access control list")
     return tuple(entries)
 
 
 def build_acl(entries: tuple[AclEntry, ...]) -> bytes:
-    """Encode the entries.  Raises FormatError for a field out of range."""
+    """Encode ACL entries as an xattr value.  Raises FormatError if a field is out of range."""
     try:
         return _VERSION.pack(ACL_VERSION) + b"".join(_ENTRY.pack(*entry) for entry in entries)
     except _struct.error as error:

@@ -32,19 +32,19 @@ LIST_MAX_BLOCKS = 8185
 
 
 class AllocFlag(IntEnum):  # IntFlag operations are eight times slower
-    """`flags` of a root or of a list head."""
+    """Flags of an allocator root or a free list head."""
 
     LOW = 1
 
 
 AllocRoot = Struct("total_len" / Int64ul, "flags" / Int32ul, "pad" / Padding(4), "root" / BtreeRoot)
-"""40 bytes: root of a btree of free extents, and their total length in blocks."""
+"""Root of a B-tree of free extents, with their total length in blocks (40 bytes)."""
 
 AllocListHead = Struct("ref" / BlockRef, "total_nr" / Int64ul, "first_nr" / Int32ul, "flags" / Int32ul)
-"""32 bytes: head of a chain of list blocks, and their total number of entries."""
+"""Head of a chain of list blocks, with their total number of entries (32 bytes)."""
 
 AllocListBlock = FixedStruct("hdr" / BlockHeader, "next" / BlockRef, "start" / Int32ul, "nr" / Int32ul)
-"""Header of a list block, 56 bytes; the entries after it are 64-bit block numbers."""
+"""Header of a list block (56 bytes).  It is followed by the entries, which are 64-bit block numbers."""
 
 _ENTRIES_OFFSET = 56
 _HEAD = _struct.Struct("<QQII")
@@ -53,7 +53,7 @@ _HEAD_OFFSET = 32
 
 @dataclass(frozen=True, slots=True)
 class ListBlock:
-    """Decoded list block: its valid entries in stored order; `start` is the index of the first one."""
+    """A decoded list block.  `blknos` holds its valid entries in stored order, the first of them at index `start`."""
 
     next: Ref
     blknos: tuple[int, ...]
@@ -61,7 +61,7 @@ class ListBlock:
 
 
 def read_list_block(data: Buffer, what: str) -> ListBlock:
-    """Decode a verified list block of 64 KiB.  Raises BlockError naming `what`."""
+    """Decode a verified 64 KiB list block.  Raises BlockError."""
     if len(data) != LARGE_BLOCK_SIZE:
         raise BlockError(what, "length", len(data), LARGE_BLOCK_SIZE)
     blkno, seq, start, nr = _HEAD.unpack_from(data, _HEAD_OFFSET)

@@ -13,18 +13,18 @@ from scoutfs.format.checksum import Buffer, checksum
 from scoutfs.format.fixed import FixedStruct
 
 SMALL_BLOCK_SIZE = 4096
-"""Size in bytes of super and quorum blocks, and of file data blocks; unit of block numbers 16 to 31."""
+"""Size in bytes of superblocks, quorum blocks and file data blocks.  Also the unit of block numbers 16 to 31."""
 
 LARGE_BLOCK_SIZE = 65536
-"""Size in bytes of all other metadata blocks; unit of the block numbers in references."""
+"""Size in bytes of all other metadata blocks.  Also the unit of the block numbers in references."""
 
 SUPER_BLKNO = 16
 QUORUM_BLKNO = 17
 QUORUM_MAX_SLOTS = 15
 META_START_BLKNO = 2
-"""First large block of the metadata device that the allocator may use."""
+"""Number of the first 64 KiB block on the metadata device that the allocator may use."""
 DATA_START_BLKNO = 64
-"""First small block of the data device that the allocator may use."""
+"""Number of the first 4 KiB block on the data device that the allocator may use."""
 
 
 class Magic(IntEnum):
@@ -49,18 +49,18 @@ BlockHeader = FixedStruct(
 """Header of every block, 32 bytes (spec 01 §2.1)."""
 
 BlockRef = Struct("blkno" / Int64ul, "seq" / Int64ul)
-"""Reference to a large block, 16 bytes; block number 0 means none (spec 01 §2.4)."""
+"""Reference to a 64 KiB block (16 bytes).  Block number 0 is the null reference (spec 01 §2.4)."""
 
 
 class Ref(NamedTuple):
-    """Decoded reference: number of a 64 KiB block of the metadata device, and the `seq` in its header."""
+    """A decoded reference: the number of a 64 KiB metadata block, and the `seq` expected in its header."""
 
     blkno: int = 0
     seq: int = 0
 
 
 NO_REF = Ref()
-"""Empty reference."""
+"""The null reference, which points to no block."""
 
 
 class FormatError(ValueError):
@@ -68,16 +68,19 @@ class FormatError(ValueError):
 
 
 class BlockError(FormatError):
-    """Block or structure that failed verification.
+    """A block or structure failed verification.
 
-    what: name of the block
-    field: `length`, `crc`, `magic`, `fsid`, `blkno`, `seq` or the name of a field of the structure
-    stored: value found in the block, None if the structure could not be parsed
-    expected: required value, None if there is no single one
+    what: description of the block
+    field: the check that failed: `length`, `crc`, `magic`, `fsid`, `blkno`, `seq` or another field of the structure
+    stored: the value found in the block, or None if the structure could not be parsed
+    expected: the correct value, or None if several values are valid
     """
 
     def __init__(self, what: str, field: str, stored: int | None = None, expected: int | None = None) -> None:
-        self.what, self.field, self.stored, self.expected = what, field, stored, expected
+        self.what = what
+        self.field = field
+        self.stored = stored
+        self.expected = expected
         if stored is None:
             text = f"{what}: bad {field}"
         elif field in ("length", "blkno"):
@@ -90,10 +93,11 @@ class BlockError(FormatError):
 
 
 def seal(block: Buffer, size: int) -> bytes:
-    """Return `block` padded with zeros to `size` bytes, with the checksum of the rest in its first four bytes."""
+    """Pad `block` with zeros to `size` bytes, and return it with the checksum stored in its first four bytes."""
     if len(block) > size:
         raise BlockError("block", "length", len(block), size)
-    body, padding = memoryview(block)[4:], bytes(size - max(len(block), 4))
+    body = memoryview(block)[4:]
+    padding = bytes(size - max(len(block), 4))
     return b"".join((checksum(body, padding).to_bytes(4, "little"), body, padding))
 
 
@@ -110,7 +114,7 @@ def verify_block(
     """Verify a block and return its parsed `BlockHeader`.
 
     Checks length, crc, magic, fsid, blkno and seq in this order; the last three only if an expected value is given.
-    Raises BlockError naming `what`.
+    Raises BlockError.
     """
     if len(data) != size:
         raise BlockError(what, "length", len(data), size)
@@ -127,7 +131,7 @@ def verify_block(
 
 
 def parse(declaration: Any, data: Buffer, what: str) -> Container[Any]:
-    """Parse `data` with a construct declaration.  Raises BlockError naming `what` for invalid data."""
+    """Parse `data` with a construct declaration.  Raises BlockError for invalid data."""
     try:
         return declaration.parse(bytes(data))
     except _ConstructError as error:
@@ -135,7 +139,7 @@ def parse(declaration: Any, data: Buffer, what: str) -> Container[Any]:
 
 
 def build(declaration: Any, fields: Mapping[str, Any], what: str) -> bytes:
-    """Encode `fields` with a construct declaration.  Raises FormatError naming `what` for missing or invalid fields."""
+    """Encode `fields` with a construct declaration.  Raises FormatError for missing or invalid fields."""
     try:
         return bytes(declaration.build(fields))
     except (_ConstructError, KeyError) as error:

@@ -1,5 +1,5 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, initializedcheck=False, cdivision=True
-"""Compiled codec for btree blocks, with the same results as `btree_build` and `btree_columns` (spec 04 §3)."""
+"""Compiled codec for B-tree blocks, which gives the same results as `btree_build` and `btree_columns` (spec 04 §3)."""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_CheckExact, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint16_t, uint32_t, uint64_t
@@ -46,7 +46,7 @@ if (sizeof(Item), sizeof(Header), FIRST_LINK) != (ITEM_SIZE, ITEMS_OFFSET, ITEMS
 cdef uint32_t BTREE = Magic.BTREE, PRIME = 0x01000193
 cdef Py_ssize_t VALUE_MAX = MAX_VALUE_SIZE
 cdef int HEIGHT_MAX = MAX_HEIGHT
-cdef uint32_t[9] POWERS  # powers of PRIME: a zero byte multiplies a hash by PRIME
+cdef uint32_t[9] POWERS  # Powers of PRIME.  Hashing a zero byte just multiplies the hash by PRIME.
 cdef int _exponent
 POWERS[0] = 1
 for _exponent in range(8):
@@ -59,7 +59,7 @@ cdef struct Ref:
 
 
 def encode_leaf(uint64_t fsid, uint64_t blkno, uint64_t block_seq, list keys, list seqs, list flags, list values):
-    """Return a sealed leaf of 64 KiB; None if an item is invalid or does not fit, which `btree_build` reports."""
+    """Encode a sealed 64 KiB leaf.  Return None if an item is invalid or does not fit; `btree_build` reports why."""
     cdef Py_ssize_t count = len(keys), index, size
     cdef bytes block, key, value
     cdef uint64_t seq
@@ -146,15 +146,15 @@ def encode_parent(uint64_t fsid, uint64_t blkno, uint64_t block_seq, int level, 
 cdef enum:
     SPARES = 16
 
-# memory of dropped leaves for the next ones: the kernel takes 40 us to clear it
+# Memory from discarded leaves, kept for reuse because Linux takes 40 us to zero a new mapping.
 cdef char* _spare[SPARES]
 cdef int _spare_count = 0
 
 
 cdef class Memory:
-    """Copy of a leaf in memory of its own.  Many blocks on the heap would leave gaps between other objects.
+    """A copy of a leaf in a memory mapping of its own, because many 64 KiB blocks would fragment the heap.
 
-    Pages of free space take no memory.
+    The free space in the middle of the leaf is not copied, so in a new mapping it uses no physical memory.
     """
 
     def __cinit__(self):
@@ -179,7 +179,7 @@ cdef class Memory:
 
 
 cdef class Column:
-    """Keys, seqs, flags or values of a leaf, read from the encoded block whenever they are used."""
+    """The keys, seqs, flags or values of a leaf, as a sequence that decodes each element on access."""
 
     def __len__(self):
         return self._count
@@ -224,9 +224,9 @@ cdef Column _column(Memory memory, Py_ssize_t count, Kind kind):
 
 
 def decode_leaf(bytes data):
-    """Return the columns keys, seqs, flags and values of a leaf of 64 KiB, and the size of its items in bytes.
+    """Return the key, seq, flag and value columns of a 64 KiB leaf, and the total size of its items in bytes.
 
-    Returns None if an item is invalid, or if the items are not in key order: `btree_columns` handles that.
+    Returns None if an item is invalid or the items are not in key order; `btree_columns` then decodes the block.
     """
     cdef const char* block = PyBytes_AS_STRING(data)
     cdef Header* header = <Header*>block
@@ -258,7 +258,7 @@ def decode_leaf(bytes data):
 
 
 cdef void _complete(char* data, Py_ssize_t count, Py_ssize_t values, Py_ssize_t values_end) noexcept:
-    """Link the items, clear the space up to the first value, at offset `values`, and set the counts in the header."""
+    """Build the AVL links, zero the free space (which ends at offset `values`), and set the counts in the header."""
     cdef Header* header = <Header*>data
     cdef Py_ssize_t items_end = sizeof(Header) + count * sizeof(Item)
     memset(data + items_end, 0, values - items_end)
@@ -268,7 +268,7 @@ cdef void _complete(char* data, Py_ssize_t count, Py_ssize_t values, Py_ssize_t 
 
 
 cdef uint16_t _link(Item* items, Py_ssize_t start, Py_ssize_t end, uint16_t parent) noexcept:
-    """Link items as a perfectly balanced AVL tree below `parent`; return the link to its top, 0 without items."""
+    """Link items into a perfectly balanced AVL subtree of `parent`; return the link to its root, or 0 if empty."""
     cdef Py_ssize_t middle = start + (end - start) // 2
     cdef Item* top = &items[middle]
     cdef uint16_t own = <uint16_t>(FIRST_LINK + middle * sizeof(Item))
@@ -297,7 +297,7 @@ cdef uint32_t _hash(Key* key) noexcept:
 
 
 cdef inline uint32_t _hash_number(uint32_t value, uint64_t number) noexcept:
-    """Continue a hash with the 8 bytes of a number; the high ones, which are mostly zero, take one multiplication."""
+    """Add the 8 bytes of a number to a hash.  The high bytes, usually zero, are handled in a single multiplication."""
     cdef int left = 8
     while number:
         value = (value ^ <uint8_t>number) * PRIME

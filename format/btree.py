@@ -1,4 +1,4 @@
-"""Btree roots, blocks and items, and a decoder for the items of a block (spec 01 §3.5, spec 04 §3)."""
+"""B-tree roots, blocks and items, and a decoder for the items in a block (spec 01 §3.5, spec 04 §3)."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ MAX_VALUE_SIZE = 896
 VALUE_ALIGN = 8
 """Alignment and size granularity of values in bytes."""
 LEAF_HASH_OFFSET = LARGE_BLOCK_SIZE - 2 * LEAF_BUCKETS
-"""62512: end of the values and start of the hash buckets in a leaf.  In a parent, the values end with the block."""
+"""Offset (62512) at which a leaf's values end and its hash buckets begin.  A parent block has no hash buckets."""
 NODE_BASE = 32
-"""Base of AVL links and `item_root`; `val_off` and hash buckets are offsets from the start of the block."""
+"""Offset to which AVL links and `item_root` are relative.  `val_off` and hash buckets are relative to the block."""
 
 BtreeRoot = Struct("ref" / BlockRef, "height" / Int8ul, "pad" / Padding(7))
-"""24 bytes, all zero for an empty tree."""
+"""Root of a B-tree (24 bytes).  It is all zeros for an empty tree."""
 
 AvlRoot = Struct("node" / Int16ul)
-"""2 bytes at `NODE_BASE`: root item of the block's AVL tree, 0 without items."""
+"""Link to the root item of a block's AVL tree, or 0 if the block is empty (2 bytes, at `NODE_BASE`)."""
 
 AvlNode = Struct("parent" / Int16ul, "left" / Int16ul, "right" / Int16ul, "height" / Int8ul, "pad" / Padding(1))
-"""First 8 bytes of an item: links to other items, 0 for none."""
+"""AVL node at the start of each item (8 bytes).  It links to other items; 0 means no link."""
 
 BtreeItem = Struct(
     "node" / AvlNode,
@@ -42,7 +42,7 @@ BtreeItem = Struct(
     "flags" / Int8ul,
     "pad" / Padding(3),
 )
-"""56 bytes."""
+"""Item in a B-tree block (56 bytes).  Its value is stored separately, at `val_off`."""
 
 BtreeBlock = Struct(
     "hdr" / BlockHeader,
@@ -53,7 +53,7 @@ BtreeBlock = Struct(
     "level" / Int8ul,
     "pad" / Padding(7),
 )
-"""Header of a btree block, 48 bytes; the array of items follows."""
+"""Header of a B-tree block (48 bytes), which is followed by the array of items."""
 
 ITEM_SIZE = 56
 ITEMS_OFFSET = 48
@@ -67,7 +67,7 @@ _BUCKETS = _struct.Struct(f"<{LEAF_BUCKETS}H")
 
 
 class ItemFlag(IntEnum):  # IntFlag operations are eight times slower
-    """`flags` of an item."""
+    """Flags of a B-tree item."""
 
     DELETION = 1
 
@@ -99,13 +99,13 @@ class BlockItem(NamedTuple):
 
     @property
     def ref(self) -> Ref:
-        """Reference to the child, for an item of a parent."""
+        """The reference to the child block.  Valid only for an item in a parent block."""
         return Ref(*_REF.unpack(self.value))
 
 
 @dataclass(frozen=True, slots=True)
 class ItemBlock:
-    """Decoded btree block; `items` are sorted by key."""
+    """Decoded B-tree block; `items` are sorted by key."""
 
     level: int
     items: tuple[BlockItem, ...]
@@ -115,10 +115,10 @@ class ItemBlock:
 
 
 def read_items(data: Buffer, what: str) -> ItemBlock:
-    """Decode the items of a verified btree block of 64 KiB.
+    """Decode the items of a verified 64 KiB B-tree block.
 
-    Checks that items and values lie inside the block, and that parent items hold a reference.  Ignores AVL links, hash
-    buckets and free space.  Raises BlockError naming `what`.
+    Checks that items and values lie inside the block, and that each item of a parent block holds a reference.  Ignores
+    AVL links, hash buckets and free space.  Raises BlockError.
     """
     if len(data) != LARGE_BLOCK_SIZE:
         raise BlockError(what, "length", len(data), LARGE_BLOCK_SIZE)
@@ -130,7 +130,8 @@ def read_items(data: Buffer, what: str) -> ItemBlock:
     values_end = LARGE_BLOCK_SIZE if level else LEAF_HASH_OFFSET
     if items_end > values_end:
         raise BlockError(what, "nr_items", nr_items)
-    items, order = [], []
+    items = []
+    order = []
     for index, fields in enumerate(_ITEM.iter_unpack(data[ITEMS_OFFSET:items_end])):
         parent, left, right, height, first, second, third, fourth, zone, type_, seq, val_off, val_len, flags = fields
         if val_len > MAX_VALUE_SIZE or (level and val_len != REF_SIZE):
@@ -147,11 +148,12 @@ def read_items(data: Buffer, what: str) -> ItemBlock:
 
 
 def read_buckets(data: Buffer) -> tuple[int, ...]:
-    """Return the 1512 hash buckets of a leaf of 64 KiB: offsets of items from the start of the block, or 0."""
+    """Return the 1512 hash buckets of a 64 KiB leaf.  Each holds an item's offset in the block, or 0 if it is empty."""
     buckets: tuple[int, ...] = _BUCKETS.unpack_from(data, LEAF_HASH_OFFSET)
     return buckets
 
 
 def item_bytes(value_size: int) -> int:
-    """Return the contribution to `total_item_bytes` of an item with a value of `value_size` bytes."""
-    return ITEM_SIZE + -(-value_size // VALUE_ALIGN) * VALUE_ALIGN
+    """Return the space that an item with a `value_size`-byte value takes, as counted in `total_item_bytes`."""
+    padded_size = -(-value_size // VALUE_ALIGN) * VALUE_ALIGN
+    return ITEM_SIZE + padded_size

@@ -1,7 +1,7 @@
-"""Encoder for btree blocks (spec 04 §3).
+"""Encoder for B-tree blocks (spec 04 §3).
 
-Items are stored in key order, the AVL tree is perfectly balanced, and values are packed at the end of their area in
-item order.  The format allows other layouts too.  The compiled `block_codec` does the same ten times faster.
+Items are stored in key order, the AVL tree is perfectly balanced, and values are packed downwards from the end of the
+value area.  The format also allows other layouts.  The compiled `block_codec` does the same job ten times faster.
 """
 
 from __future__ import annotations
@@ -34,31 +34,33 @@ except ImportError:
     _compiled = None  # type: ignore[assignment]
 
 LEAF_SPACE = LEAF_HASH_OFFSET - ITEMS_OFFSET
-"""62464: bytes available for the items of a leaf, as counted by `btree.item_bytes`."""
+"""Space for items in a leaf (62464 bytes), as counted by `btree.item_bytes`."""
 PARENT_SPACE = LARGE_BLOCK_SIZE - ITEMS_OFFSET
-"""65488: bytes available for the items of a parent."""
+"""Space for items in a parent block (65488 bytes)."""
 PARENT_ITEM_SIZE = item_bytes(REF_SIZE)
-"""72: size in bytes of a parent item with its value."""
+"""Size of an item in a parent block, including its value (72 bytes)."""
 
 _PADDED = tuple(-(-size // VALUE_ALIGN) * VALUE_ALIGN for size in range(MAX_VALUE_SIZE + 1))
-"""Space that a value takes, by its size."""
+"""Padded size of a value, indexed by its actual size."""
 _HEAD = _struct.Struct("<IIQQQHHHHB7x")
 _NODE = _struct.Struct("<HHHBx")
 _REF = _struct.Struct("<QQ")
 _BUCKETS = _struct.Struct(f"<{LEAF_BUCKETS}H")
-_KEY_OFFSET, _SEQ_OFFSET, _VAL_OFF_OFFSET = 8, 40, 48
+_KEY_OFFSET = 8
+_SEQ_OFFSET = 40
+_VAL_OFF_OFFSET = 48
 _KEY_BYTES = (33, *range(15, 7, -1), 34, *range(23, 15, -1), *range(31, 23, -1), 32)
-"""Offset in an item of each byte of the key's sort form: zone, first, type, second, third, fourth."""
+"""Offset within an item for each byte of the key's sort form: zone, first, type, second, third, fourth."""
 _FIRST_NODE = ITEMS_OFFSET - NODE_BASE
 
 
 def build_leaf(
     fsid: int, ref: Ref, keys: Sequence[bytes], seqs: Sequence[int], flags: Sequence[int], values: Sequence[bytes]
 ) -> bytes:
-    """Encode and seal the leaf for `ref`, 64 KiB.
+    """Encode and seal the 64 KiB leaf that `ref` will point to.
 
-    keys: sort forms of 27 bytes, strictly ascending; may be empty
-    seqs, flags, values: columns in the order of `keys`
+    keys: 27-byte sort forms in strictly ascending order; may be empty
+    seqs, flags, values: one element per key, in the same order
 
     Raises FormatError if the items do not fit, or for a field out of range.
     """
@@ -73,7 +75,7 @@ def build_leaf(
 def build_leaf_in_python(
     fsid: int, ref: Ref, keys: Sequence[bytes], seqs: Sequence[int], flags: Sequence[int], values: Sequence[bytes]
 ) -> bytes:
-    """Do the same as `build_leaf`, without the compiled encoder."""
+    """Encode a leaf like `build_leaf`, but without the compiled encoder."""
     count = len(keys)
     sizes = list(map(len, values))
     most = max(sizes, default=0)
@@ -92,12 +94,12 @@ def build_leaf_in_python(
 
 
 def build_parent(fsid: int, ref: Ref, level: int, keys: Sequence[bytes], refs: Sequence[Ref]) -> bytes:
-    """Encode and seal the parent block for `ref`, 64 KiB.
+    """Encode and seal the 64 KiB parent block that `ref` will point to.
 
-    keys: sort forms of 27 bytes, strictly ascending
-    refs: children; `refs[i]` contains the keys up to and including `keys[i]`
+    keys: 27-byte sort forms in strictly ascending order
+    refs: the children; `refs[i]` contains the keys up to and including `keys[i]`
 
-    Raises FormatError without children, for too many of them, or for a field out of range.
+    Raises FormatError if there are no children or too many, or if a field is out of range.
     """
     if _compiled is not None:
         block = _compiled.encode_parent(fsid, ref.blkno, ref.seq, level, list(keys), list(refs))
@@ -107,7 +109,7 @@ def build_parent(fsid: int, ref: Ref, level: int, keys: Sequence[bytes], refs: S
 
 
 def build_parent_in_python(fsid: int, ref: Ref, level: int, keys: Sequence[bytes], refs: Sequence[Ref]) -> bytes:
-    """Do the same as `build_parent`, without the compiled encoder."""
+    """Encode a parent block like `build_parent`, but without the compiled encoder."""
     count = len(keys)
     free = PARENT_SPACE - PARENT_ITEM_SIZE * count
     if not count or free < 0 or not 0 < level < MAX_HEIGHT:
@@ -150,9 +152,9 @@ def _items(
     return bytes(items)
 
 
-@lru_cache(maxsize=4)  # repeated fsync writes parents with unchanged keys again
+@lru_cache(maxsize=4)  # Repeated fsync calls rewrite parent blocks whose keys have not changed.
 def _keyed_items(keys: bytes, count: int) -> bytes:
-    """Encode AVL links and keys of the items; `keys` are the concatenated sort forms."""
+    """Encode an item array with only the AVL links and keys filled in.  `keys` is the concatenated sort forms."""
     if len(keys) != SORT_SIZE * count:
         raise FormatError(f"sort forms of {count} keys take {len(keys)} bytes")
     items = bytearray(ITEM_SIZE * count)
@@ -165,7 +167,7 @@ def _keyed_items(keys: bytes, count: int) -> bytes:
 
 
 def _hash_table(items: bytes, count: int) -> bytes:
-    """Encode the hash buckets of a leaf with these encoded items."""
+    """Build the hash table of a leaf from its encoded items."""
     table = [0] * LEAF_BUCKETS
     hashes = hash32_of_columns((items[_KEY_OFFSET + i :: ITEM_SIZE] for i in range(KEY_SIZE)), count)
     for offset, value in zip(range(ITEMS_OFFSET, ITEMS_OFFSET + len(items), ITEM_SIZE), hashes):
@@ -178,7 +180,7 @@ def _hash_table(items: bytes, count: int) -> bytes:
 
 @lru_cache(maxsize=256)
 def _shape(count: int) -> tuple[int, bytes]:
-    """Return the root link of the balanced tree of `count` sorted items, and the 8-byte AVL nodes of all items."""
+    """Return the root link and the encoded 8-byte AVL nodes of a balanced tree over `count` sorted items."""
     if not count:
         return 0, b""
     subtree = _subtree(count)
@@ -186,10 +188,11 @@ def _shape(count: int) -> tuple[int, bytes]:
 
 
 class _Subtree(NamedTuple):
-    """AVL nodes of consecutive items, the first at `_FIRST_NODE`, as one large integer.
+    """The encoded AVL nodes of consecutive items, packed into one large integer so that they are cheap to relocate.
 
-    `links` has a 1 at the position of each link, so that adding a multiple of it relocates all links.  The top node has
-    no parent.
+    middle: index of the subtree's root item, which has no parent link
+    nodes: the AVL nodes, encoded as if the first item were at `_FIRST_NODE`
+    links: has a 1 in each nonzero link field, so adding a multiple of it to `nodes` relocates all links at once
     """
 
     middle: int
@@ -198,16 +201,19 @@ class _Subtree(NamedTuple):
     links: int
 
     def placed(self, index: int) -> int:
-        """Return the nodes relocated to start at item `index`."""
-        return self.nodes + ITEM_SIZE * index * self.links << 8 * _NODE.size * index
+        """Return the encoded AVL nodes, relocated so that the subtree starts at item `index`."""
+        relocated = self.nodes + ITEM_SIZE * index * self.links
+        return relocated << 8 * _NODE.size * index
 
 
 @lru_cache(maxsize=256)
 def _subtree(count: int) -> _Subtree:
-    """Return the balanced tree of `count` sorted items.  Cached: each level has at most two sizes of subtrees."""
+    """Return the balanced tree for `count` sorted items.  Caching pays because a level has at most two sizes."""
     middle = count // 2
     top = _FIRST_NODE + ITEM_SIZE * middle
-    children, nodes, links = [0, 0], 0, 0
+    children = [0, 0]
+    nodes = 0
+    links = 0
     height = 0
     for side, (start, size) in enumerate(((0, middle), (middle + 1, count - middle - 1))):
         if size:

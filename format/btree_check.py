@@ -1,4 +1,4 @@
-"""Complete consistency check of a btree block (spec 04 §3), for fsck and tests of writers.
+"""Full consistency check of a B-tree block (spec 04 §3), for fsck and for testing encoders.
 
 Readers use `btree.read_items`, which only checks that the data it uses lies inside the block.
 """
@@ -36,12 +36,12 @@ _FLAGS_MAX = int(ItemFlag.DELETION)
 def check_items(
     data: Buffer, what: str, *, start: Key = Key.ZEROS, end: Key = Key.ONES, heights: bool = True
 ) -> ItemBlock:
-    """Check a btree block of 64 KiB with a verified header, and return its items.
+    """Check a 64 KiB B-tree block whose header has already been verified, and return its items.
 
     start, end: first and last key allowed in the block
-    heights: False to ignore wrong heights in the AVL tree, which mkfs writes and no reader uses
+    heights: pass False to ignore wrong AVL heights, which mkfs writes and no reader uses
 
-    Raises BlockError naming `what` and the problem.
+    Raises BlockError and the problem.
     """
     block = read_items(data, what)
     _check_keys(block, what, start, end)
@@ -54,7 +54,7 @@ def check_items(
 
 
 def _check_keys(block: ItemBlock, what: str, start: Key, end: Key) -> None:
-    # items are sorted: checking both ends covers all
+    # The items are sorted, so it is enough to check the first and the last.
     for item in block.items[:1] + block.items[-1:]:
         if not start <= item.key <= end:
             raise BlockError(f"{what} item {item.key}", "range")
@@ -83,13 +83,15 @@ def _check_tree(block: ItemBlock, what: str, heights: bool) -> None:
     nodes = {item.offset - NODE_BASE: item for item in block.items}
     order: list[BlockItem] = []
     path: list[BlockItem] = []
-    offset, parent = block.item_root, 0
-    # the parent check also stops cycles: an ancestor has a different parent
+    offset = block.item_root
+    parent = 0
+    # Checking the parent link also detects cycles: a link back to an ancestor finds a different parent there.
     while offset or path:
         if not offset:
             item = path.pop()
             order.append(item)
-            offset, parent = item.right, item.offset - NODE_BASE
+            offset = item.right
+            parent = item.offset - NODE_BASE
             continue
         if offset not in nodes:
             raise BlockError(what, "avl link", offset)
@@ -99,7 +101,8 @@ def _check_tree(block: ItemBlock, what: str, heights: bool) -> None:
         if item.left and item.left == item.right:
             raise BlockError(f"{what} item {item.key}", "avl link", item.left)
         path.append(item)
-        offset, parent = item.left, offset
+        parent = offset
+        offset = item.left
     if tuple(order) != block.items:
         raise BlockError(what, "avl order")
     if heights and not _heights_match_children(nodes, block.items):
@@ -107,7 +110,7 @@ def _check_tree(block: ItemBlock, what: str, heights: bool) -> None:
 
 
 def _heights_match_children(nodes: dict[int, BlockItem], items: Iterable[BlockItem]) -> bool:
-    """Return True if every stored height matches the stored heights of its two children."""
+    """Return True if each AVL node is balanced and has a height consistent with the heights stored in its children."""
     stored = {0: 0} | {offset: item.height for offset, item in nodes.items()}
     for item in items:
         left, right = stored[item.left], stored[item.right]
@@ -117,7 +120,7 @@ def _heights_match_children(nodes: dict[int, BlockItem], items: Iterable[BlockIt
 
 
 def _check_heights(nodes: dict[int, BlockItem], block: ItemBlock, what: str) -> None:
-    """Raise BlockError for the lowest item with a wrong height."""
+    """Raise BlockError for the first item, working up from the bottom, that is unbalanced or has a wrong height."""
     height = {0: 0}
     pending = [block.item_root] if block.item_root else []
     while pending:
@@ -157,7 +160,7 @@ def _check_values(block: ItemBlock, what: str) -> None:
 
 
 def _check_buckets(data: Buffer, block: ItemBlock, what: str) -> None:
-    """Check that each item is in exactly one bucket, reachable from its hash without passing an empty one."""
+    """Check that each item is in exactly one hash bucket, which linear probing reaches before an empty bucket."""
     buckets = read_buckets(data)
     count = len(block.items)
     end = ITEMS_OFFSET + ITEM_SIZE * count

@@ -1,7 +1,7 @@
-"""Fast decoder for btree blocks: items as columns sorted by key (spec 04 §3.1, §3.6).
+"""Fast decoder for B-tree blocks, which returns the items as columns sorted by key (spec 04 §3.1, §3.6).
 
-Decodes the structures declared in `scoutfs.format.btree` a hundred times faster.  The compiled `block_codec` checks a
-leaf whose items are stored in key order, and decodes single items when they are used.
+It is a hundred times faster than parsing the declarations in `scoutfs.format.btree`.  If a leaf's items are stored in
+key order, the compiled `block_codec` merely validates the leaf, and decodes each item on access.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ _REF = _struct.Struct("<QQ")
 
 @dataclass(frozen=True, slots=True)
 class Leaf:
-    """Items of a leaf as columns, sorted by unique key; index i of each column belongs to the same item.
+    """The items of a leaf as parallel columns, sorted by key.  Keys are unique.
 
-    keys: sort forms of 27 bytes
-    seqs: versions of the items
-    flags: as stored, see `btree.ItemFlag`
-    total: size of the items in a block in bytes, None if it was not computed
-    is_encoded: the columns read the block of 64 KiB whenever they are used, and need no memory of their own
+    keys: 27-byte sort forms
+    seqs: the version of each item
+    flags: the stored flags; see `btree.ItemFlag`
+    total: space that the items take in a block, in bytes; None if it was not computed
+    is_encoded: True if the columns decode from the 64 KiB block on each access, and so need no memory of their own
     """
 
     keys: Sequence[bytes]
@@ -74,15 +74,15 @@ NO_ITEMS = Leaf((), (), (), ())
 
 
 def as_list(column: Sequence[_T]) -> list[_T]:
-    """Return a column as a list, without a copy if it is one: a copy writes to the reference count of each element."""
+    """Return a column as a list.  An existing list is not copied, because that would touch every reference count."""
     return column if isinstance(column, list) else list(column)
 
 
 def decode_block(data: Buffer, what: str) -> Leaf | Parent:
-    """Decode a btree block of 64 KiB with a verified header.  A parent has at least one item.
+    """Decode a 64 KiB B-tree block whose header has been verified.  A returned `Parent` has at least one item.
 
     Checks that items and values lie inside the block and that keys are unique.  Ignores AVL links, hash buckets and
-    free space.  Raises BlockError naming `what`.
+    free space.  Raises BlockError.
     """
     if _compiled is not None:
         found = _compiled.decode_leaf(bytes(data))
@@ -93,7 +93,7 @@ def decode_block(data: Buffer, what: str) -> Leaf | Parent:
 
 
 def decode_block_in_python(data: Buffer, what: str) -> Leaf | Parent:
-    """Do the same as `decode_block`, without the compiled codec."""
+    """Decode a block like `decode_block`, but without the compiled codec."""
     if len(data) != LARGE_BLOCK_SIZE:
         raise BlockError(what, "length", len(data), LARGE_BLOCK_SIZE)
     data = bytes(data)
@@ -125,7 +125,7 @@ def decode_block_in_python(data: Buffer, what: str) -> Leaf | Parent:
 
 
 def _check_values(offsets: Sequence[int], sizes: Sequence[int], start: int, end: int, level: int, what: str) -> None:
-    """Raise BlockError for the first value of invalid size or outside the block; empty values may have any offset."""
+    """Raise BlockError if a value has an invalid size or lies outside the block.  Empty values may have any offset."""
     for index, (offset, size) in enumerate(zip(offsets, sizes)):
         if size > MAX_VALUE_SIZE or (level and size != REF_SIZE):
             raise BlockError(f"{what} item {index}", "val_len", size)

@@ -1,4 +1,4 @@
-"""Checksum of the format: CRC-32C without the final inversion (spec 01 §2.2)."""
+"""The checksum used on disk and on the wire: CRC-32C without the final inversion (spec 01 §2.2)."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ _ALL_ONES = 0xFFFFFFFF
 def checksum(*parts: Buffer) -> int:
     """Return the 32-bit checksum of the concatenated `parts`.
 
-    Castagnoli polynomial, reflected, initial value all ones, **no** final inversion: the complement of the result of
-    common CRC-32C libraries.  It covers all but the first four bytes of a block, the first 28 bytes of a UDP message,
-    and the name of an attribute for its key.
+    This is the reflected Castagnoli CRC with an initial value of all ones and **no** final inversion, so it is the
+    complement of what common CRC-32C libraries return.  It is used for blocks (all but the first four bytes), for UDP
+    messages (the first 28 bytes), and to hash xattr names for their keys.
     """
     value = 0
     for part in parts:

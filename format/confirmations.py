@@ -1,4 +1,4 @@
-"""Confirmations that mounts are dead, an extension in the quorum block of an unused slot (spec 07 §2.4)."""
+"""Confirmations that nodes are dead.  This extension is stored in the quorum block of an unused slot (spec 07 §2.4)."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from scoutfs.format.checksum import Buffer
 from scoutfs.format.quorum import QuorumBlock, QuorumConfig
 
 Confirmations = Struct("magic" / Const(b"DEAD"), "rids" / PrefixedArray(Int8ul, Int64ul))
-"""Rids, the oldest first, at `OFFSET` of the block."""
+"""List of confirmed rids, oldest first, stored at `OFFSET` in the block."""
 
 OFFSET = 2048
 RIDS_MAX = 255
 
 
 def spare_slot(config: QuorumConfig) -> int | None:
-    """Return the slot whose block has the confirmations: the highest unused one, None if all are used."""
+    """Return the highest unused slot, whose quorum block holds the confirmations; None if all slots are in use."""
     return max(set(range(QUORUM_MAX_SLOTS)) - set(config.slots), default=None)
 
 
 def parse_confirmations(block: Buffer) -> tuple[int, ...]:
-    """Return the rids in a verified block of 4096 bytes; none if it has no confirmations."""
+    """Return the confirmed rids in a verified 4096-byte quorum block; empty if it has none."""
     try:
         return tuple(Confirmations.parse(bytes(block)[OFFSET:]).rids)
     except ConstructError:
@@ -31,5 +31,5 @@ def parse_confirmations(block: Buffer) -> tuple[int, ...]:
 
 
 def build_confirmations(block: QuorumBlock, rids: Sequence[int]) -> bytes:
-    """Encode a block with the last `RIDS_MAX` of `rids`."""
+    """Encode a quorum block that holds confirmations.  Only the last `RIDS_MAX` of `rids` are kept."""
     return seal(block.build()[:OFFSET] + Confirmations.build({"rids": rids[-RIDS_MAX:]}), SMALL_BLOCK_SIZE)

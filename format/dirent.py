@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Directory entries (spec 01 §3.13).  Each has three equal items, keyed by name hash, position and inode."""
+"""Directory entries (spec 01 §3.13).  Each is stored in three identical items: by name hash, position and inode."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from scoutfs.format.checksum import Buffer
 
 NAME_MAX = 255
 FIRST_POS = 2
-"""First position of stored entries; 0 and 1 are `.` and `..`, which are not stored."""
+"""The lowest position of a stored entry.  Positions 0 and 1 belong to `.` and `..`, which are not stored."""
 LAST_POS = 2**64 - 2
 LINK_MAX = 2147483647
 
 
 class DirentType(IntEnum):
-    """Type of an entry; the numbers differ from those of readdir(3)."""
+    """The file type in a directory entry.  The values differ from those of readdir(3)."""
 
     FIFO = 0
     CHR = 1
@@ -44,7 +44,7 @@ _TYPE_OF_FORMAT = {
 }
 
 Dirent = Struct("ino" / Int64ul, "hash" / Int64ul, "pos" / Int64ul, "type" / Int8ul, "pad" / Padding(7))
-"""Header of an entry, 32 bytes; the name fills the rest of the value."""
+"""Header of a directory entry (32 bytes).  The name takes up the rest of the item's value."""
 
 _SLASH = ord("/")
 _HEADER = _struct.Struct("<QQQB7x")
@@ -54,7 +54,7 @@ HEADER_SIZE = _HEADER.size
 
 
 class DirEntry(NamedTuple):
-    """Decoded entry; `type` is a stored number that may be unknown to `DirentType`."""
+    """A decoded directory entry.  `type` is the stored number, which is not necessarily a valid `DirentType`."""
 
     ino: int
     hash: int
@@ -64,7 +64,7 @@ class DirEntry(NamedTuple):
 
     @classmethod
     def parse(cls, value: Buffer, what: str) -> DirEntry:
-        """Decode the value of an item.  Raises BlockError naming `what` unless the name has 1 to 255 bytes."""
+        """Decode a directory entry from an item value.  Raises BlockError unless the name is 1 to 255 bytes long."""
         name = bytes(value[HEADER_SIZE:])
         if not 1 <= len(name) <= NAME_MAX:
             raise BlockError(what, "name length", len(name))
@@ -86,7 +86,7 @@ def build_entry(ino: int, hash: int, pos: int, type: int, name: bytes) -> bytes:
 
 
 def type_of_mode(mode: int) -> DirentType:
-    """Return the type of an entry for the mode of an inode.  Raises FormatError for an unknown file type."""
+    """Return the directory entry type for an inode's mode.  Raises FormatError for an unknown file type."""
     try:
         return _TYPE_OF_FORMAT[stat.S_IFMT(mode)]
     except KeyError:
@@ -94,11 +94,11 @@ def type_of_mode(mode: int) -> DirentType:
 
 
 def is_possible_name(name: bytes) -> bool:
-    """Return True if the name is valid for a file.  Damaged or malicious volumes may contain other names."""
+    """Return True if `name` is a legal file name.  A corrupt or malicious volume may contain illegal ones."""
     return _SLASH not in name and 0 not in name and name not in (b".", b"..")
 
 
 def entry_header(value: Buffer) -> tuple[int, int]:
-    """Return inode number and type of an entry; `value` must have at least `HEADER_SIZE` bytes."""
+    """Return the inode number and type from an encoded entry, which must have at least `HEADER_SIZE` bytes."""
     ino, type = _INO_TYPE.unpack_from(value)
     return ino, type

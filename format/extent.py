@@ -14,18 +14,18 @@ _MAX = 2**64 - 1
 
 
 class ExtentFlag(IntEnum):  # IntFlag operations are eight times slower
-    """`flags` of a data extent."""
+    """Flags of a data extent."""
 
     OFFLINE = 1
     UNWRITTEN = 2
 
 
 DataExtent = Struct("blkno" / Int64ul, "flags" / Int8ul, "pad" / Padding(7))
-"""16 bytes: first 4 KiB block on the data device, 0 for an extent without blocks."""
+"""Value of a data extent item (16 bytes).  `blkno` is its first 4 KiB device block, or 0 if it has no storage."""
 
 
 class Extent(NamedTuple):
-    """Range of blocks: 64 KiB blocks of the metadata device, or 4 KiB blocks of the data device or of a file."""
+    """A range of blocks.  The unit is 64 KiB on the metadata device, and 4 KiB on the data device or in a file."""
 
     start: int
     length: int
@@ -42,7 +42,7 @@ def extent_order(length: int) -> int:
 
 
 def free_extent_keys(extent: Extent) -> tuple[Key, Key]:
-    """Return the keys of the two items of a free extent, by location and by size class; their values are empty.
+    """Return the keys of the two items that index a free extent: by location, and by size class.  Both have no value.
 
     Raises FormatError for an empty extent or one that exceeds the highest block number.
     """
@@ -53,19 +53,22 @@ def free_extent_keys(extent: Extent) -> tuple[Key, Key]:
 
 
 def free_extent(key: Key) -> Extent:
-    """Return the extent for the key of a free extent item; numbers wrap at 64 bits as in the original."""
-    last, length = (key.first, key.second) if key.zone == Zone.FREE_EXTENT_BLKNO else (key.second, key.third)
+    """Decode a free extent from either of its keys.  Arithmetic wraps at 64 bits, as in the kernel module."""
+    if key.zone == Zone.FREE_EXTENT_BLKNO:
+        last, length = key.first, key.second
+    else:
+        last, length = key.second, key.third
     return Extent((last - length + 1) & _MAX, length)
 
 
 def data_extent_key(ino: int, extent: Extent) -> Key:
-    """Return the key of an extent of a file, in blocks of the file.  Raises FormatError for an invalid extent."""
+    """Return the item key for a range of logical blocks in file `ino`.  Raises FormatError for an invalid extent."""
     _check(extent)
     return Key(Zone.FS, ino, FsType.DATA_EXTENT, extent.last, extent.length)
 
 
 def data_extent(key: Key) -> Extent:
-    """Return the range of file blocks for the key of a data extent item; numbers wrap at 64 bits."""
+    """Decode the range of logical file blocks from the key of a data extent item.  Arithmetic wraps at 64 bits."""
     return Extent((key.second - key.third + 1) & _MAX, key.third)
 
 

@@ -1,4 +1,4 @@
-"""Payloads of the extension FAULTS: stalls that nodes report, and the last fences (spec 07 §3.6)."""
+"""Payloads of the FAULTS extension: I/O stalls reported by nodes, and recent fences (spec 07 §3.6)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from scoutfs.format.payloads import parse_payload
 from scoutfs.format.quorum import InetAddr4, SlotAddress, address_from_struct, address_to_struct
 
 NetRenewal = FixedStruct("hanging_ms" / Int64ul, "failing_ms" / Int64ul)
-"""16 bytes: payload of RENEW."""
+"""Payload of a RENEW request (16 bytes)."""
 
 NetFault = FixedStruct(
     "kind" / Int8ul,
@@ -26,13 +26,17 @@ NetFault = FixedStruct(
     "milliseconds" / Int64ul,
     "addr" / InetAddr4,
 )
-"""56 bytes: one entry of the response to GET_FAULTS."""
+"""One entry in the response to GET_FAULTS (56 bytes)."""
 
 FAULTS_MAX = MAX_DATA_LEN // NetFault.sizeof()
 
 
 class Stall(NamedTuple):
-    """Seconds since the start of the oldest I/O of a node, and for which its changes have been failing."""
+    """A node's report on the state of its I/O.
+
+    hanging: age in seconds of its oldest I/O in flight
+    failing: number of seconds for which it has been failing to write its changes
+    """
 
     hanging: float = 0.0
     failing: float = 0.0
@@ -49,22 +53,25 @@ class Stall(NamedTuple):
 
 
 class NodeFaultKind(IntEnum):
-    """Part of a `Stall`, or the cause for which a server has reclaimed a node that did not say farewell."""
+    """The kind of a fault: a stall, or the reason why the server reclaimed a node that left without a farewell."""
 
     HANGING = 0
     FAILING = 1
     DEAD = 2
-    """No fence was needed: the death of the node was proved or confirmed."""
+    """The node was proved or confirmed dead, so no fence was needed."""
     LEADER = 3
+    """The node was the leader, and did not record that it had stopped."""
     ABSENT = 4
+    """The node did not connect in time."""
     EVICTED = 5
+    """The node was blocking other nodes."""
 
 
 class NodeFault(NamedTuple):
-    """Fault of the node `rid` at an IP address.
+    """A stall or fence of the node `rid`, whose IP address is `address`.
 
-    seconds: duration of a stall, or the time since a fence
-    is_back: True if a node of that address is connected
+    seconds: the duration of a stall, or the time since a fence
+    is_back: True if a node with the same address is connected now
     """
 
     kind: NodeFaultKind
@@ -75,31 +82,29 @@ class NodeFault(NamedTuple):
     is_back: bool = False
 
     def fields(self) -> dict[str, object]:
-        """Return the fields for JSON."""
+        """Return the fault as a dictionary for JSON output."""
         names = {"kind": self.kind.name.lower(), "rid": f"{self.rid:016x}", "address": self.address}
         return {**names, "secs": self.seconds, "is_member": self.is_member, "is_back": self.is_back}
 
 
 def build_faults(faults: Iterable[NodeFault]) -> bytes:
-    """Encode the response to GET_FAULTS, with the first `FAULTS_MAX` faults."""
-    return b"".join(
-        NetFault.build(
-            fault._asdict()
-            | {
-                "milliseconds": min(int(fault.seconds * 1000), 2**64 - 1),
-                "addr": address_to_struct(SlotAddress(fault.address, 0)),
-            }
-        )
-        for fault in list(faults)[:FAULTS_MAX]
-    )
+    """Encode the response to GET_FAULTS.  Only the first `FAULTS_MAX` faults are included."""
+    entries = []
+    for fault in list(faults)[:FAULTS_MAX]:
+        milliseconds = min(int(fault.seconds * 1000), 2**64 - 1)
+        address = address_to_struct(SlotAddress(fault.address, 0))
+        entries.append(NetFault.build(fault._asdict() | {"milliseconds": milliseconds, "addr": address}))
+    return b"".join(entries)
 
 
 def parse_faults(data: bytes) -> list[NodeFault]:
-    """Decode the response to GET_FAULTS, without the entries of unknown kinds.  Raises FormatError."""
-    size, faults = NetFault.sizeof(), []
+    """Decode the response to GET_FAULTS, skipping entries of an unknown kind.  Raises FormatError."""
+    size = NetFault.sizeof()
+    faults = []
     for start in range(0, len(data), size):
         raw = parse_payload(NetFault, data[start : start + size], "GET_FAULTS")
-        if (address := address_from_struct(raw.addr)) is None:
+        address = address_from_struct(raw.addr)
+        if address is None:
             raise FormatError(f"GET_FAULTS: the address of node {raw.rid:016x} has the family {raw.addr.family}")
         if raw.kind <= max(NodeFaultKind):
             flags = bool(raw.is_member), bool(raw.is_back)

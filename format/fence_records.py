@@ -1,7 +1,7 @@
 """Fence records on the data device of a volume that uses persistent reservations (spec 07 §2.2).
 
-They are an extension, in blocks that the original never reads or writes.  A block has no checksum, and an update moves
-no entry: so a torn write loses at most the update itself.
+The records are an extension, stored in blocks that the kernel module never reads or writes.  The blocks have no
+checksum, and an update never moves an entry, so a torn write loses at most that update.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from scoutfs.format.block import QUORUM_MAX_SLOTS, SMALL_BLOCK_SIZE, SUPER_BLKNO
 from scoutfs.format.fixed import FixedStruct
 
 RECORDS_BLKNO = SUPER_BLKNO + 1
-"""Number of the first 4 KiB block.  Block n after it has the keys that leaders in slot n have fenced."""
+"""Number of the first 4 KiB record block.  The block at index n holds the keys fenced by leaders in quorum slot n."""
 
 TOOLS_INDEX = QUORUM_MAX_SLOTS
-"""Index of the block with the keys that tools have fenced."""
+"""Index of the block that holds the keys fenced by offline tools."""
 
 EPOCH_INDEX = TOOLS_INDEX + 1
-"""Index of the block whose `count` is the epoch: a random number that changes with each reservation or sweep."""
+"""Index of the block that holds the epoch in `count`: a random number that changes with each reservation or sweep."""
 
 DEAD_INDEX = EPOCH_INDEX + 1
-"""Index of the last block, with the keys of dead mounts.  All hosts write it, so an update may be lost."""
+"""Index of the last block, which holds the keys of dead nodes.  Any host may write it, so updates can be lost."""
 
 KEYS_PER_BLOCK = (SMALL_BLOCK_SIZE - 24) // 8
 
@@ -32,7 +32,7 @@ _MAGIC = b"SCFENCED"
 RecordBlockStruct = FixedStruct(
     "magic" / Bytes(8), "fsid" / Int64ul, "count" / Int64ul, "keys" / Array(KEYS_PER_BLOCK, Int64ul)
 )
-"""4096 bytes: `keys` is a ring, in which the next key replaces the entry `count` modulo its length; 0 is unused."""
+"""A record block (4096 bytes).  `keys` is a ring buffer whose next index is `count` modulo its length; 0 is unused."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,20 +45,20 @@ class RecordBlock:
 
     @classmethod
     def parse(cls, data: bytes, fsid: int) -> RecordBlock:
-        """Decode 4096 bytes; a block that the volume `fsid` has not written is empty."""
+        """Decode 4096 bytes.  Return an empty block unless they were written by the volume `fsid`."""
         if not data.startswith(_MAGIC):
             return cls(fsid)
         raw = RecordBlockStruct.parse(data)
         return cls(fsid, raw["count"], tuple(raw["keys"])) if raw["fsid"] == fsid else cls(fsid)
 
     def with_key(self, key: int) -> RecordBlock:
-        """Return the block with `key`, in place of the oldest key if it is full."""
+        """Return a copy of the block with `key` added.  If the block is full, the oldest key is dropped."""
         if key in self.keys:
             return self
         at = self.count % KEYS_PER_BLOCK
         return RecordBlock(self.fsid, at + 1, (*self.keys[:at], key, *self.keys[at + 1 :]))
 
     def build(self) -> bytes:
-        """Encode the block to 4096 bytes."""
+        """Encode the block as 4096 bytes."""
         fields = {"magic": _MAGIC, "fsid": self.fsid, "count": self.count, "keys": list(self.keys)}
         return bytes(RecordBlockStruct.build(fields))

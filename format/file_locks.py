@@ -1,4 +1,4 @@
-"""Messages about the locks of flock(2) and fcntl(2), the payload of FILE_LOCKS (spec 07 §8.1)."""
+"""Messages about flock(2) and fcntl(2) locks, carried in the payload of FILE_LOCKS (spec 07 §8.1)."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.net import MAX_DATA_LEN
 
 OFFSET_MAX = (1 << 63) - 1
-"""Last byte of a lock that has no end."""
+"""The `end` of a lock that extends to EOF and beyond."""
 
 SHARED, EXCLUSIVE, UNLOCKED = range(3)
-"""Modes of a lock: the numbers of F_RDLCK, F_WRLCK and F_UNLCK."""
+"""Lock modes, with the same values as F_RDLCK, F_WRLCK and F_UNLCK."""
 
 
 class Op(IntEnum):
-    """Kind of a message."""
+    """The operation that a file lock message requests or reports."""
 
     TRY = 0
     WAIT = 1
@@ -43,7 +43,7 @@ class Op(IntEnum):
 
 
 class Result(IntEnum):
-    """Result of a request; the names are those of the error numbers."""
+    """The result of a file lock request, named after the corresponding errno."""
 
     OK = 0
     EAGAIN = 1
@@ -53,7 +53,10 @@ class Result(IntEnum):
 
 
 class Owner(NamedTuple):
-    """Process or open file of a mount, by a number of that mount.  flock(2) has owners of its own."""
+    """The owner of a file lock: a process or open file on node `rid`, identified by a number that the node assigns.
+
+    Owners of flock(2) locks are distinct from owners of fcntl(2) locks.
+    """
 
     rid: int
     id: int = 0
@@ -61,9 +64,9 @@ class Owner(NamedTuple):
 
 
 class Lock(NamedTuple):
-    """Lock on the bytes from `start` to `end` of a file, both included; `pid` and `uid` are those of its caller.
+    """A lock on bytes `start` to `end` (inclusive) of a file.  `pid` and `uid` identify the requesting process.
 
-    is_ofd: it was requested with F_OFD_SETLKW; known only for a request that may have to wait
+    is_ofd: True if the lock was requested with F_OFD_SETLKW; known only for blocking requests
     """
 
     ino: int
@@ -77,7 +80,7 @@ class Lock(NamedTuple):
 
 
 class FileLockMessage(NamedTuple):
-    """Message of a mount or of the server; an answer has the `id` of its request."""
+    """A file lock message from a node or from the server.  A response has the same `id` as its request."""
 
     op: Op
     lock: Lock
@@ -101,25 +104,26 @@ NetFileLock = FixedStruct(
     "pid" / Int32ul,
     "uid" / Int32ul,
 )
-"""64 bytes: one message."""
+"""One encoded file lock message (64 bytes)."""
 
 MESSAGES_MAX = MAX_DATA_LEN // NetFileLock.sizeof()
 """Maximum number of messages in a payload: 17."""
 
 
 def build_messages(messages: Iterable[FileLockMessage]) -> bytes:
-    """Encode a payload."""
-    return b"".join(
-        NetFileLock.build(
-            lock._asdict() | lock.owner._asdict() | {"op": op, "result": result, "id": id, "owner": lock.owner.id}
-        )
-        for op, lock, id, result in messages
-    )
+    """Encode messages as a FILE_LOCKS payload."""
+    encoded = []
+    for op, lock, id, result in messages:
+        fields = lock._asdict() | lock.owner._asdict()
+        fields |= {"op": op, "result": result, "id": id, "owner": lock.owner.id}
+        encoded.append(NetFileLock.build(fields))
+    return b"".join(encoded)
 
 
 def parse_messages(payload: bytes) -> list[FileLockMessage]:
-    """Decode a payload.  Raises FormatError."""
-    size, messages = NetFileLock.sizeof(), []
+    """Decode the messages in a FILE_LOCKS payload.  Raises FormatError."""
+    size = NetFileLock.sizeof()
+    messages = []
     if len(payload) % size:
         raise FormatError(f"FILE_LOCKS: payload of {len(payload)} bytes, expected a multiple of {size}")
     for at in range(0, len(payload), size):

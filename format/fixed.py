@@ -1,7 +1,7 @@
 """Fast codec for `construct` structures of fixed size.
 
-construct processes a declaration field by field through a stream.  A `FixedStruct` compiles it once to a single
-`struct.Struct`, which gives equal results ten times faster.
+`construct` interprets a declaration field by field on a stream.  A `FixedStruct` compiles the declaration once into a
+single `struct.Struct`, which gives the same results ten times faster.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ class _Codec(NamedTuple):
     """Codec for a part of a declaration.
 
     format: format string for `struct`
-    take: function that consumes numbers and returns the value
-    put: function that appends the numbers of a value, None for padding
+    take: function that builds the decoded value from an iterator of unpacked fields
+    put: function that flattens a value into a list of fields to pack; None for padding
     """
 
     format: str
@@ -32,7 +32,7 @@ class _Codec(NamedTuple):
 
 
 class FixedStruct(Struct):  # type: ignore[misc]
-    """Drop-in `construct.Struct` for little-endian numbers, bytes, arrays, padding, and structures of these."""
+    """Drop-in replacement for `construct.Struct`.  Supports little-endian numbers, bytes, arrays, padding, nesting."""
 
     def __init__(self, *fields: Any) -> None:
         super().__init__(*fields)
@@ -52,7 +52,7 @@ class FixedStruct(Struct):  # type: ignore[misc]
             self._put(obj, numbers)
             return self._packed.pack(*numbers)
         except (_struct.error, LookupError, TypeError):
-            return super().build(obj, **context)  # construct raises a precise error
+            return super().build(obj, **context)  # Let `construct` raise a precise error.
 
     def sizeof(self, **context: Any) -> int:
         """Return the size of the structure in bytes."""

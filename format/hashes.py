@@ -11,7 +11,7 @@ from scoutfs.format.checksum import Buffer, checksum
 LEAF_BUCKETS = 1512
 """Number of buckets in the hash table of a leaf."""
 BLOOM_BITS = 523968
-"""Number of used bits in a bloom block."""
+"""Number of usable bits in a bloom block."""
 BLOOM_HASHES = 3
 """Number of bits that each key sets in a bloom block."""
 
@@ -34,9 +34,9 @@ def hash32(data: bytes) -> int:
 
 def hash32_of_columns(columns: Iterable[bytes], count: int) -> tuple[int, ...]:
     """Return the `hash32` of `count` strings of equal length; byte i of `columns[n]` is byte n of string i."""
-    # All strings are hashed in parallel in one large integer with 64-bit lanes; 32-bit products cannot overflow a lane.
-    # Multiplications are deferred over bytes that are zero in all strings, and most other bytes are equal in all
-    # strings.
+    # All strings are hashed in parallel, each in a 64-bit lane of one large integer.  A product of two 32-bit numbers
+    # cannot overflow its lane.  There are two shortcuts: a column of zeros only defers a multiplication, and a column
+    # of equal bytes needs no conversion.  Most columns are of one of these kinds.
     ones = int.from_bytes((1).to_bytes(8, "little") * count, "little")
     mask, value = ones * _MASK_32, ones * _BASIS_32
     lanes = bytearray(8 * count)
@@ -56,7 +56,7 @@ def hash32_of_columns(columns: Iterable[bytes], count: int) -> tuple[int, ...]:
 
 
 def hash64(data: Buffer) -> int:
-    """Return the 64-bit FNV-1a hash of `data`.  Srch entries contain this hash of the full attribute name."""
+    """Return the 64-bit FNV-1a hash of `data`.  Search entries contain this hash of the full attribute name."""
     value = 0xCBF29CE484222325
     for byte in data:
         value = ((value ^ byte) * 0x100000001B3) & 0xFFFFFFFFFFFFFFFF
@@ -69,7 +69,7 @@ def leaf_bucket(key: Buffer) -> int:
 
 
 def dirent_name_hash(name: bytes) -> int:
-    """Return the 64-bit hash of a file name: 32 evenly spaced bits of the name, then its hash32 as the lower half."""
+    """Return the 64-bit hash of a file name: 32 evenly spaced bits of the name, followed by its `hash32`."""
     fingerprint, size = 0, 8 * len(name)
     step = max(size // _FINGERPRINT_BITS, 1)
     for number in range(_FINGERPRINT_BITS):
@@ -84,7 +84,7 @@ def xattr_name_hash(name: Buffer) -> int:
 
 
 def bloom_bits(key: Buffer) -> tuple[int, int, int]:
-    """Return the three bits, 0 to 523967 and possibly equal, that a 32-byte key sets in a bloom block."""
+    """Return the three bit indexes (0 to 523967, not always distinct) that a 32-byte key sets in a bloom block."""
     value = hash64(key)
     first, second, third = ((value >> _BLOOM_SHIFT * i & 0xFFFFFFFF) % BLOOM_BITS for i in range(BLOOM_HASHES))
     return first, second, third

@@ -12,11 +12,11 @@ from scoutfs.format.block import build
 from scoutfs.format.timespec import Timespec
 
 FIRST_READDIR_POS = 2
-"""`next_readdir_pos` of a new inode."""
+"""Initial value of `next_readdir_pos` in a new inode."""
 
 
 class InodeFlag(IntEnum):  # IntFlag operations are eight times slower
-    """`flags` of an inode; RETENTION requires format version 2."""
+    """Flags of an inode.  RETENTION requires format version 2."""
 
     TRUNCATE = 1
     RETENTION = 2
@@ -49,14 +49,14 @@ InodeV1 = Struct(
     "mtime" / Timespec,
     "crtime" / Timespec,
 )
-"""160 bytes, the format of version 1; `rdev` is major << 20 | minor."""
+"""An inode in format version 1 (160 bytes).  `rdev` is major << 20 | minor."""
 
 Inode = Struct(*InodeV1.subcons, "proj" / Int64ul)
-"""168 bytes, the format of version 2."""
+"""An inode in format version 2 (168 bytes), which adds the project ID."""
 
 
 def build_inode(fields: Mapping[str, Any], fmt_vers: int) -> bytes:
-    """Encode an inode in the size of the volume's format version.  Raises FormatError for a field out of range."""
+    """Encode an inode for the given format version.  Raises FormatError if a field is out of range."""
     return build(Inode if fmt_vers >= 2 else InodeV1, fields, "inode")
 
 

@@ -1,6 +1,7 @@
-"""Request numbers and structures of ioctl(2), on little-endian hosts (spec 06 §6).
+"""Request numbers and argument structures for ioctl(2) on little-endian hosts (spec 06 §6).
 
-`rows` is the address of the buffer for results, and `room` its size: in entries, or in bytes where a request says so.
+In an argument, `rows` is the address of the result buffer and `room` is its capacity.  The capacity is a number of
+entries unless the request says otherwise.
 """
 
 from __future__ import annotations
@@ -17,23 +18,25 @@ from scoutfs.format.block import FormatError
 from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.quota import QuotaRule
 
-IN, OUT = 1 << 30, 1 << 31
+IN = 1 << 30
+OUT = 1 << 31
 """Direction bits of a request number."""
 
 RESERVED_META_BLOCKS = 16370 + 18311
-"""Metadata blocks that are reserved for the server and for one client."""
+"""Number of metadata blocks reserved for the server and one client."""
 
-_NANOSECONDS, _U64_MAX = 1_000_000_000, (1 << 64) - 1
+_NANOSECONDS = 1_000_000_000
+_U64_MAX = (1 << 64) - 1
 
 
 class Ioctl(NamedTuple):
-    """Request: its whole number, and the structure of its argument."""
+    """An ioctl: its full request number, and the structure of its argument."""
 
     number: int
     argument: FixedStruct
 
     def build(self, fields: Mapping[str, Any]) -> bytes:
-        """Encode an argument; missing fields are 0, unknown ones are ignored.  Raises ConstructError."""
+        """Encode the argument.  Missing fields default to 0, and unknown ones are ignored.  Raises ConstructError."""
         return self.argument.build({**_zeros(self.argument), **fields})
 
 
@@ -57,7 +60,7 @@ def _pad(size: int) -> Any:
 
 WalkEntry = FixedStruct(*_u64("seq ino"), _pad(8))
 PathHead = FixedStruct(*_u64("dir_ino pos"), "path_bytes" / Int16ul, _pad(6))
-"""Start of the result of INO_PATH; the path and a zero byte follow, and `path_bytes` counts both."""
+"""Header of an INO_PATH result.  The null-terminated path follows; `path_bytes` includes the null."""
 WaitingEntry = FixedStruct(*_u64("ino block"), "ops" / Int8ul, _pad(7))
 InoEntry = FixedStruct("ino" / Int64ul)
 AllocEntry = FixedStruct(*_u64("id blocks"), _pad(1), "flags" / Int8ul, _pad(6))
@@ -65,12 +68,13 @@ TotalEntry = FixedStruct("name" / Array(3, Int64ul), "total" / Int64sl, "count" 
 LinkHead = FixedStruct(
     *_u64("dir_ino pos ino"), "entry_bytes" / Int16ul, "is_last" / Int8ul, "type" / Int8ul, "name_bytes" / Int8ul
 )
-"""Start of an entry of GET_REFERRING_ENTRIES; the name and a zero byte follow, padded to `LINK_ALIGNMENT`."""
+"""Header of a GET_REFERRING_ENTRIES entry.  The null-terminated name follows, padded to `LINK_ALIGNMENT`."""
 IndexEntry = FixedStruct(*_u64("minor ino"), "major" / Int8ul, _pad(7))
 
 LINK_ALIGNMENT = 16
-ALLOC_META, ALLOC_AVAIL = 1, 2
-"""`flags` of an `AllocEntry`."""
+ALLOC_META = 1
+ALLOC_AVAIL = 2
+"""Flags of an `AllocEntry`."""
 
 _SEQS = "meta_seq data_seq data_version online_blocks offline_blocks"
 _TIMES = ("ctime_sec" / Int64ul, "ctime_nsec" / Int32ul, "crtime_nsec" / Int32ul, "crtime_sec" / Int64ul)
@@ -79,20 +83,20 @@ _ATTR_X = (*_u64(f"mask flags {_SEQS}"), *_TIMES, *_u64("size retention project_
 ATTRIBUTE_ENDS: Mapping[str, int] = MappingProxyType(
     dict(zip(f"{_SEQS} ctime crtime size retention project_id".split(), (24, 32, 40, 48, 56, 68, 80, 88, 96, 104)))
 )
-"""Attributes in the order of their bits in `mask`, with the offset at which each ends in the argument."""
+"""The inode attributes in the order of their bits in `mask`, each with its end offset in the argument."""
 
 WALK_INODES = _request(
     1, IN, "first" / WalkEntry, "last" / WalkEntry, "rows" / Int64ul, "room" / Int32ul, "index" / Int8ul, _pad(11)
 )
 INO_PATH = _request(2, IN, *_u64("ino dir_ino pos rows"), "room" / Int16ul, _pad(6))
-"""`room` is in bytes."""
+"""Request for a path of an inode.  `room` is in bytes."""
 RELEASE = _request(3, IN, *_u64("offset length data_version"))
 STAGE = _request(4, IN, *_u64("data_version data offset"), "length" / Int32sl, _pad(4))
 STAT_MORE = _request(5, OUT, *_u64(f"{_SEQS} crtime_sec"), "crtime_nsec" / Int32ul, _pad(4))
 DATA_WAITING = _request(6, IN, *_u64("flags ino block rows"), "room" / Int16ul, _pad(6))
 SETATTR_MORE = _request(7, IN, *_u64("data_version size flags"), *_TIMES)
 LISTXATTR_HIDDEN = _request(8, IN | OUT, *_u64("id rows"), "room" / Int32ul, "hash" / Int32ul)
-"""`room` is in bytes."""
+"""Request for the names of hidden xattrs.  `room` is in bytes."""
 SEARCH_XATTRS = _request(9, IN, *_u64("first last name rows is_end room"), "name_bytes" / Int16ul, _pad(6))
 IS_END_OFFSET = 32
 STATFS_MORE = _request(10, OUT, *_u64("fsid rid committed_seq total_meta_blocks total_data_blocks reserved"))
@@ -101,11 +105,11 @@ ALLOC_DETAIL = _request(12, IN, *_u64("rows room"))
 MOVE_BLOCKS = _request(13, IN, "from_fd" / Int32ul, _pad(4), *_u64("from_offset length offset data_version flags"))
 RESIZE_DEVICES = _request(14, IN, *_u64("meta_blocks data_blocks"))
 READ_XATTR_TOTALS = _request(15, IN, "first" / Array(3, Int64ul), *_u64("rows room"))
-"""`room` is in bytes."""
+"""Request for xattr totals, starting at the name `first`.  `room` is in bytes."""
 GET_ALLOCATED_INOS = _request(16, IN, *_u64("ino rows room"))
-"""`room` is in bytes."""
+"""Request for the numbers of existing inodes, starting at `ino`.  `room` is in bytes."""
 GET_REFERRING_ENTRIES = _request(17, IN, *_u64("ino dir_ino pos rows room"))
-"""`room` is in bytes."""
+"""Request for the directory entries that refer to an inode.  `room` is in bytes."""
 GET_ATTR_X = _request(18, IN, *_ATTR_X)
 SET_ATTR_X = _request(19, IN, *_ATTR_X)
 GET_QUOTA_RULES = _request(20, OUT, *_u64("hash number rows room"))
@@ -118,10 +122,14 @@ INJECT_TOTL_DELTA = _request(25, IN, *TotalEntry.subcons)
 # -- requests that the kernel module lacks (spec 06 §11.3) -------------------------------------------------------------
 
 EnvelopeHead = FixedStruct("number" / Int32ul, "result" / Int32sl)
-ARGUMENT_AT, BUFFER_AT, ENVELOPE_SIZE = 8, 112, 16376
-"""Offsets in an envelope, and its size: as large as a request number can tell."""
+ARGUMENT_AT = 8
+"""Offset of the wrapped request's argument in an envelope."""
+BUFFER_AT = 112
+"""Offset of the wrapped request's buffer in an envelope."""
+ENVELOPE_SIZE = 16376
+"""Size of an envelope in bytes, limited by the size field of a request number."""
 ENVELOPE = IN | OUT | ENVELOPE_SIZE << 16 | 0xE8 << 8 | 128
-"""Number of the request that holds another one with its buffer, so that FUSE copies everything."""
+"""The request that wraps another request together with its buffer, so that FUSE copies both."""
 
 ExtentEntry = FixedStruct(*_u64("logical physical length flags"))
 
@@ -134,19 +142,22 @@ GROW = _request(132, 0, _pad(8))
 SYNC = _request(133, 0, _pad(8))
 
 POLICY_XATTR = b"scoutfs.hide.archive.policy"
-"""Attribute of the root directory that says that the volume has an archiver."""
+"""The xattr of the root directory that holds the archive policy.  It exists if the volume has an archiver."""
 PAIR_HEAD = struct.Struct("<Ii")
-"""Lengths of a name or key and of its value, which follow; the second is -1 if there is no value."""
+"""Header of a pair: the lengths of the name (or key) and the value that follow.  Length -1 means no value."""
 ListenEntry = FixedStruct(*_u64("ino block"), "uid" / Int32ul, "op" / Int32ul)
-WAITS_FOR_SPACE, WAITS_REMOTELY = 8, 16
-"""`op` of a `ListenEntry`, besides those of a `WaitingEntry`."""
-ITEMS_COMMITTED, ITEMS_LASTING = 1, 2
-"""`flags` of GET_ITEMS."""
+WAITS_FOR_SPACE = 8
+WAITS_REMOTELY = 16
+"""Values for `op` in a `ListenEntry`, in addition to the operations of a `WaitingEntry`."""
+ITEMS_COMMITTED = 1
+"""Flag for GET_ITEMS: read the committed items, without taking a lock."""
+ITEMS_LASTING = 2
+"""Flag for GET_ITEMS: close the file's data version."""
 
 GET_ITEMS = _request(134, IN, *_u64("ino flags rows room"), "after" / Bytes(27), "last_type" / Int8ul, _pad(4))
-"""`room` is in bytes."""
+"""Request for the items of an inode, except directory entries.  `room` is in bytes."""
 SET_HIDDEN = _request(135, IN, *_u64("ino data_version rows room"))
-"""`room` is in bytes."""
+"""Request to change the hidden xattrs of an inode.  `room` is in bytes."""
 RELEASE_INODE = _request(136, IN, "ino" / Int64ul, *RELEASE.argument.subcons)
 STAGE_INODE = _request(137, IN, "ino" / Int64ul, *STAGE.argument.subcons)
 PUNCH_INODE = _request(138, IN, "ino" / Int64ul, *PUNCH_OFFLINE.argument.subcons)
@@ -154,20 +165,20 @@ WALK_CHANGES = _request(139, IN | OUT, *_u64("seq ino rows room"))
 LISTEN = _request(140, IN | OUT, *_u64("serial rows room"))
 FAIL_WAITERS = _request(141, IN, *_u64("ino ops"), "error" / Int8ul, _pad(7))
 SET_INODE_ATTR_X = _request(142, IN, *_ATTR_X[:2], "ino" / Int64ul, *_ATTR_X[3:])
-"""`ino` takes the place of `meta_seq`, which cannot be set."""
+"""Variant of SET_ATTR_X that takes an inode number.  `ino` replaces `meta_seq`, which cannot be set."""
 COMMIT = _request(143, 0, _pad(8))
-"""SYNC without the report of lost changes."""
+"""Variant of SYNC that does not report lost changes."""
 GET_MANY_ITEMS = _request(144, IN, *_u64("count rows room"))
-"""`rows` has `count` inode numbers before the call; `room` is in bytes."""
+"""Request for the items of several inodes.  On input, `rows` holds `count` inode numbers.  `room` is in bytes."""
 MANY_INODES_MAX = 128
-"""Largest `count` of GET_MANY_ITEMS."""
+"""Maximum number of inodes in one GET_MANY_ITEMS request."""
 
 FITRIM = Ioctl(0xC0185879, FixedStruct(*_u64("start length minimum")))
-"""Request of Linux for fstrim(8), in bytes."""
+"""The standard Linux ioctl that fstrim(8) uses.  All fields are in bytes."""
 
 
 def build_pairs(pairs: Iterable[tuple[bytes, bytes | None]]) -> bytes:
-    """Encode names or keys with their values."""
+    """Encode (name, value) pairs, each with a `PAIR_HEAD`.  The name may be an item key, and the value may be None."""
     parts = []
     for name, value in pairs:
         parts += [PAIR_HEAD.pack(len(name), -1 if value is None else len(value)), name, value or b""]
@@ -175,12 +186,15 @@ def build_pairs(pairs: Iterable[tuple[bytes, bytes | None]]) -> bytes:
 
 
 def parse_pairs(data: bytes) -> list[tuple[bytes, bytes | None]]:
-    """Decode the result of `build_pairs`.  Raises FormatError."""
+    """Decode the (name, value) pairs that `build_pairs` encoded.  Raises FormatError if the data is truncated."""
     pairs: list[tuple[bytes, bytes | None]] = []
-    at, size = 0, len(data)
-    while (name_at := at + PAIR_HEAD.size) <= size:
+    at = 0
+    size = len(data)
+    while at + PAIR_HEAD.size <= size:
         name_bytes, value_bytes = PAIR_HEAD.unpack_from(data, at)
-        at = value_at = name_at + name_bytes
+        name_at = at + PAIR_HEAD.size
+        value_at = name_at + name_bytes
+        at = value_at
         if value_bytes < 0:
             pairs.append((data[name_at:value_at], None))
         else:
@@ -192,12 +206,12 @@ def parse_pairs(data: bytes) -> list[tuple[bytes, bytes | None]]:
 
 
 def attribute_mask(names: Collection[str]) -> int:
-    """Return the `mask` that selects attributes."""
+    """Return the bit mask that selects the named inode attributes."""
     return sum(1 << bit for bit, name in enumerate(ATTRIBUTE_ENDS) if name in names)
 
 
 def attribute_fields(attributes: Mapping[str, int]) -> dict[str, int]:
-    """Return `mask` and the fields of an argument for attributes, whose times are nanoseconds since the epoch."""
+    """Convert inode attributes to the fields of an ATTR_X argument, including `mask`.  Times are in nanoseconds."""
     fields = {**attributes, "mask": attribute_mask(attributes)}
     for name in attributes.keys() & {"ctime", "crtime"}:
         seconds, fields[f"{name}_nsec"] = divmod(attributes[name], _NANOSECONDS)

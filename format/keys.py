@@ -19,7 +19,7 @@ SORT_SIZE = 27
 
 
 class Zone(IntEnum):
-    """Zone of a key: selects the tree, and the kind of item in it (spec 01 §4.3)."""
+    """The most significant field of a key, which determines the tree and the kind of item (spec 01 §4.3)."""
 
     INODE_INDEX = 4
     ORPHAN = 8
@@ -41,14 +41,14 @@ class Zone(IntEnum):
 
 
 class InodeIndexType(IntEnum):
-    """Types in zone INODE_INDEX."""
+    """Key types in the INODE_INDEX zone."""
 
     META_SEQ = 4
     DATA_SEQ = 8
 
 
 class FsType(IntEnum):
-    """Types in zone FS."""
+    """Key types in the FS zone."""
 
     INODE = 4
     XATTR = 8
@@ -60,7 +60,7 @@ class FsType(IntEnum):
 
 
 class SrchType(IntEnum):
-    """Types in zone SRCH."""
+    """Key types in the SRCH zone."""
 
     LOG = 4
     BLOCKS = 8
@@ -69,11 +69,11 @@ class SrchType(IntEnum):
 
 
 ORPHAN_TYPE = 4
-"""Only type in zone ORPHAN."""
+"""The only key type in the ORPHAN zone."""
 QUOTA_RULE_TYPE = 4
-"""Only type in zone QUOTA."""
+"""The only key type in the QUOTA zone."""
 RENAME_TYPE = 4
-"""Only type in zone LOCK."""
+"""The only key type in the LOCK zone."""
 
 KeyStruct = Struct(
     "first" / Int64ul,
@@ -84,7 +84,7 @@ KeyStruct = Struct(
     "type" / Int8ul,
     "pad" / Padding(5),
 )
-"""Key on disk, 32 bytes; the order of its fields is not the sort order."""
+"""A key as stored on disk (32 bytes).  The fields are not in sort order."""
 
 _DISK = _struct.Struct("<QQQBBB5x")
 _SORT = _struct.Struct(">BQBQQB")
@@ -94,7 +94,7 @@ _MAXIMA = (0xFF, 2**64 - 1, 0xFF, 2**64 - 1, 2**64 - 1, 0xFF)
 
 @dataclass(frozen=True, order=True, slots=True)
 class Key:
-    """Item key.  Keys are compared field by field in the order of declaration, which is the order in the trees."""
+    """An item key.  Keys compare field by field in declaration order, which is how the trees are sorted."""
 
     zone: int = 0
     first: int = 0
@@ -113,14 +113,14 @@ class Key:
 
     @classmethod
     def parse(cls, data: Buffer) -> Key:
-        """Decode the 32-byte disk form; padding is ignored.  Raises FormatError for another length."""
+        """Decode the 32-byte disk form, ignoring the padding.  Raises FormatError if the length is wrong."""
         if len(data) != KEY_SIZE:
             raise FormatError(f"key of {len(data)} bytes, expected {KEY_SIZE}")
         first, second, third, fourth, zone, type_ = _DISK.unpack(data)
         return cls(zone, first, type_, second, third, fourth)
 
     def build(self) -> bytes:
-        """Encode to the 32-byte disk form with zero padding.  Raises FormatError for a field out of range."""
+        """Encode to the 32-byte disk form with zero padding.  Raises FormatError if a field is out of range."""
         try:
             return _DISK.pack(self.first, self.second, self.third, self.fourth, self.zone, self.type)
         except _struct.error as error:
@@ -128,14 +128,14 @@ class Key:
 
     @classmethod
     def from_sort_bytes(cls, data: Buffer) -> Key:
-        """Decode the 27-byte sort form.  Raises FormatError for another length."""
+        """Decode the 27-byte sort form.  Raises FormatError if the length is wrong."""
         if len(data) != SORT_SIZE:
             raise FormatError(f"sort form of a key of {len(data)} bytes, expected {SORT_SIZE}")
         return cls(*_SORT.unpack(data))
 
     @property
     def sort_bytes(self) -> bytes:
-        """Sort form: the fields in sort order, big-endian, so that comparing the 27 bytes compares the keys."""
+        """The key's sort form: 27 bytes that compare like the key, made of its fields in big-endian sort order."""
         try:
             return _SORT.pack(self.zone, self.first, self.type, self.second, self.third, self.fourth)
         except _struct.error as error:

@@ -10,7 +10,7 @@ cdef extern from "<endian.h>" nogil:
 
 
 cdef struct Key:
-    # as on the device; 5 bytes of padding follow
+    # The on-disk layout.  Five bytes of padding follow.
     uint64_t first
     uint64_t second
     uint64_t third

@@ -1,4 +1,4 @@
-"""Log trees of mounts, their bloom blocks, and log merges (spec 01 §3.7, §3.8, §3.10)."""
+"""Per-node log trees, their bloom blocks, and log merges (spec 01 §3.7, §3.8, §3.10)."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ _TOTAL_SET = slice(32, BLOOM_BITS_OFFSET)
 
 
 class LogTreesFlag(IntFlag):
-    """`flags` of log trees."""
+    """Flags of a log tree."""
 
     FINALIZED = 1
 
 
 class MergeRequestFlag(IntFlag):
-    """`flags` of a merge request."""
+    """Flags of a merge request."""
 
     SUBTREE = 1
 
 
 class MergeCompleteFlag(IntFlag):
-    """`flags` of a completed merge request."""
+    """Flags in the result of a merge request."""
 
     ERROR = 1
     REMAIN = 2
@@ -59,19 +59,18 @@ LogTrees = FixedStruct(
     "nr" / Int64ul,
     "flags" / Int64ul,
 )
-"""472 bytes: log tree and allocators of a mount; `inode_count_delta` is signed, `data_alloc_zones` a bitmap of zones.
-"""
+"""A node's log tree and allocators (472 bytes).  `inode_count_delta` is signed; `data_alloc_zones` is a bitmap."""
 
 BloomBlock = FixedStruct("hdr" / BlockHeader, "total_set" / Int64ul)
-"""Header of a bloom block, 40 bytes; bit n is bit n % 8 of byte n // 8 after it."""
+"""Header of a bloom block (40 bytes).  In the filter that follows, bit n is bit n % 8 of byte n // 8."""
 
 LogMergeStatus = FixedStruct(
     "next_range_key" / KeyStruct, "nr_requests" / Int64ul, "nr_complete" / Int64ul, "seq" / Int64ul
 )
-"""56 bytes: state of the running merge."""
+"""State of the merge in progress (56 bytes)."""
 
 LogMergeRange = FixedStruct("start" / KeyStruct, "end" / KeyStruct)
-"""64 bytes: range of keys still to be merged; `end` is inclusive."""
+"""A key range that has yet to be merged (64 bytes).  `end` is inclusive."""
 
 LogMergeRequest = FixedStruct(
     "meta_avail" / AllocListHead,
@@ -85,7 +84,7 @@ LogMergeRequest = FixedStruct(
     "seq" / Int64ul,
     "flags" / Int64ul,
 )
-"""208 bytes: part of a merge, assigned to a client."""
+"""A piece of merge work that is assigned to a client (208 bytes)."""
 
 LogMergeComplete = FixedStruct(
     "meta_avail" / AllocListHead,
@@ -98,23 +97,25 @@ LogMergeComplete = FixedStruct(
     "seq" / Int64ul,
     "flags" / Int64ul,
 )
-"""208 bytes: result of a merge request."""
+"""The result of a merge request (208 bytes)."""
 
 LogMergeFreeing = FixedStruct("root" / BtreeRoot, "key" / KeyStruct, "seq" / Int64ul)
-"""64 bytes: merged log tree whose blocks are being freed."""
+"""A merged log tree whose blocks are being freed (64 bytes)."""
 
 
 def bloom_has(data: Buffer, bits: Iterable[int]) -> bool:
-    """Return True if a bloom block of 64 KiB has all of `bits` set; see `hashes.bloom_bits`."""
+    """Return True if a 64 KiB bloom block has all of `bits` set; see `hashes.bloom_bits`."""
     return all(data[BLOOM_BITS_OFFSET + bit // 8] >> bit % 8 & 1 for bit in bits)
 
 
 def bloom_set(data: bytearray, bits: Iterable[int]) -> None:
-    """Set `bits` in a bloom block of 64 KiB, see `hashes.bloom_bits`, and add the newly set ones to `total_set`."""
+    """Set `bits` (from `hashes.bloom_bits`) in a 64 KiB bloom block, and update its `total_set` count."""
     added = 0
     for bit in bits:
-        index, mask = BLOOM_BITS_OFFSET + bit // 8, 1 << bit % 8
-        added += not data[index] & mask
+        index = BLOOM_BITS_OFFSET + bit // 8
+        mask = 1 << bit % 8
+        if not data[index] & mask:
+            added += 1
         data[index] |= mask
     total = int.from_bytes(data[_TOTAL_SET], "little") + added
     data[_TOTAL_SET] = total.to_bytes(8, "little")

@@ -22,11 +22,11 @@ NetMembers = FixedStruct(
     "pad" / Padding(4),
     "config" / QuorumConfigStruct,
 )
-"""496 bytes."""
+"""Payload of a MEMBERS request (496 bytes)."""
 
 
 class Wish(IntEnum):
-    """Subject of a request."""
+    """The kind of change that a MEMBERS request asks for."""
 
     SLOTS = 0
     LEAD = 1
@@ -35,12 +35,12 @@ class Wish(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class MembersRequest:
-    """Request for other slots, for another leader, or for the permission to go on as a client.
+    """A request to change the quorum slots, to change the leader, or to resign as a member and continue as a client.
 
-    config: for SLOTS, the version that the sender has read, and the slots that it wants
-    force: for SLOTS, True if too few running members are accepted
-    slot: for LEAD, the next leader
-    stays: True if the leader must not hand over, because earlier attempts have failed
+    config: for SLOTS, the configuration version that the sender read, and the desired slots
+    force: for SLOTS, True to proceed even if too few members are running
+    slot: for LEAD, the slot of the next leader
+    stays: True if the leader must not hand over, because earlier attempts failed
     """
 
     wish: Wish
@@ -50,13 +50,13 @@ class MembersRequest:
     stays: bool = False
 
     def build(self) -> bytes:
-        """Encode the request.  Raises FormatError for a field out of range."""
+        """Encode the MEMBERS request.  Raises FormatError if a field is out of range."""
         fields = {"wish": self.wish, "force": self.force, "slot": self.slot, "stays": self.stays}
         return build(NetMembers, fields | {"config": config_to_struct(self.config)}, "MEMBERS")
 
     @classmethod
     def parse(cls, data: bytes) -> MembersRequest:
-        """Decode a request.  Raises FormatError."""
+        """Decode a MEMBERS request.  Raises FormatError."""
         raw = parse_payload(NetMembers, data, "MEMBERS")
         if raw.wish > max(Wish):
             raise FormatError(f"MEMBERS: unknown subject {raw.wish}")
@@ -64,7 +64,7 @@ class MembersRequest:
 
 
 class MembersOutcome(IntEnum):
-    """Result of a request; after AGAIN and HANDING_OVER the sender repeats it, maybe to another server."""
+    """The result of a MEMBERS request.  After AGAIN or HANDING_OVER, the sender retries, possibly with a new server."""
 
     DONE = 0
     AGAIN = 1
@@ -73,18 +73,19 @@ class MembersOutcome(IntEnum):
 
 
 class MembersReply(NamedTuple):
-    """Response: one byte of outcome, then its reason in ASCII."""
+    """The response to MEMBERS: one byte for the outcome, followed by the reason in ASCII."""
 
     outcome: MembersOutcome
     text: str = ""
 
     def build(self) -> bytes:
-        """Encode the response; a long text is cut."""
+        """Encode the response, truncating the text if it is too long."""
         return (bytes([self.outcome]) + self.text.encode("ascii", "replace"))[:MAX_DATA_LEN]
 
     @classmethod
     def parse(cls, data: bytes) -> MembersReply:
-        """Decode a response.  Raises FormatError."""
+        """Decode the response to MEMBERS.  Raises FormatError."""
         if not data or data[0] > max(MembersOutcome):
             raise FormatError(f"response to MEMBERS: unknown outcome {data[:1].hex()}")
-        return cls(MembersOutcome(data[0]), "".join(chr(code) if 32 <= code < 127 else "?" for code in data[1:]))
+        printable = "".join(chr(code) if 32 <= code < 127 else "?" for code in data[1:])
+        return cls(MembersOutcome(data[0]), printable)

@@ -1,4 +1,4 @@
-"""Messages of the election, 32-byte UDP datagrams (spec 02 §3.1)."""
+"""Election messages, which are 32-byte UDP datagrams (spec 02 §3.1)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _CRC_OFFSET = 28
 
 
 class MessageError(FormatError):
-    """Datagram that is not a valid message for this volume; `field` names the failed check."""
+    """A datagram is not a valid election message for this volume.  `field` names the check that failed."""
 
     def __init__(self, field: str, text: str) -> None:
         self.field = field
@@ -45,9 +45,9 @@ class MessageError(FormatError):
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """Message between the quorum agents of two mounts; `sender` is a slot number.
+    """An election message between the agents of two quorum members.  `sender` is a slot number.
 
-    changes: field `version`, the number of changes of the slots that the sender knows of (spec 07 §4)
+    changes: the number of slot changes that the sender knows about, sent in the `version` field (spec 07 §4)
     """
 
     term: int
@@ -56,7 +56,7 @@ class Message:
     changes: int = 0
 
     def build(self, fsid: int) -> bytes:
-        """Encode the message to 32 bytes.  Raises FormatError for a number out of range."""
+        """Encode the message as 32 bytes.  Raises FormatError if a field is out of range."""
         fields = {"fsid": fsid, "version": self.changes, "term": self.term, "type": self.type, "from": self.sender}
         body = build(QuorumMessage, fields | {"crc": 0}, "message")[:_CRC_OFFSET]
         return body + checksum(body).to_bytes(4, "little")

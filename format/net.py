@@ -15,11 +15,11 @@ from scoutfs.format.fixed import FixedStruct
 HEADER_SIZE = 32
 MAX_DATA_LEN = 1100
 RESPONSE = 0x01
-"""Only flag of a header."""
+"""The header flag that marks a response.  No other flags are defined."""
 
 
 class Command(IntEnum):
-    """`cmd` of a header (spec 03 §1.2)."""
+    """Values of the `cmd` field in a message header (spec 03 §1.2)."""
 
     GREETING = 0
     ALLOC_INODES = 1
@@ -58,7 +58,7 @@ _COMMANDS = frozenset(Command)
 
 
 class NetError(IntEnum):
-    """`error` of a header (spec 03 §1.3); an errno without a code is sent as EINVAL."""
+    """Values of the `error` field in a message header (spec 03 §1.3).  Any other errno is sent as EINVAL."""
 
     NONE = 0
     ENOENT = 1
@@ -77,12 +77,12 @@ class NetError(IntEnum):
 
     @property
     def errno(self) -> int:
-        """Positive errno, 0 for `NONE`."""
+        """The corresponding positive errno, or 0 for `NONE`."""
         return 0 if self is NetError.NONE else int(getattr(errno, self.name))
 
 
 class GreetingFlag(IntFlag):
-    """`flags` of a greeting."""
+    """Flags of a greeting.  The high bits announce protocol extensions."""
 
     NONE = 0
     FAREWELL = 1
@@ -100,9 +100,18 @@ class GreetingFlag(IntFlag):
 
 
 EXTENSIONS = (
-    GreetingFlag.PROOFS | GreetingFlag.LEASES | GreetingFlag.PROGRESS | GreetingFlag.HAND_OVER | GreetingFlag.MEMBERS
-) | (GreetingFlag.FILE_LOCKS | GreetingFlag.GROWTH | GreetingFlag.FAULTS | GreetingFlag.TRIM | GreetingFlag.RECALLS)
-"""Extensions that a client offers in its greeting; a server answers with those that it shares (spec 07 §3)."""
+    GreetingFlag.PROOFS
+    | GreetingFlag.LEASES
+    | GreetingFlag.PROGRESS
+    | GreetingFlag.HAND_OVER
+    | GreetingFlag.MEMBERS
+    | GreetingFlag.FILE_LOCKS
+    | GreetingFlag.GROWTH
+    | GreetingFlag.FAULTS
+    | GreetingFlag.TRIM
+    | GreetingFlag.RECALLS
+)
+"""The extensions that a client offers in its greeting.  The server replies with the subset it supports (spec 07 §3)."""
 
 
 NetHeader = FixedStruct(
@@ -118,7 +127,7 @@ NetHeader = FixedStruct(
 """Header of every message, 32 bytes (spec 03 §1.1)."""
 
 _HEADER = _struct.Struct("<QQQHBBB3x")
-"""Same structure as `NetHeader`; decodes ten times faster."""
+"""Equivalent of `NetHeader` that decodes ten times faster."""
 
 NetGreeting = Struct(
     "fsid" / Int64ul,
@@ -141,12 +150,12 @@ NetStatfs = FixedStruct(
 
 
 class NetHeaderError(FormatError):
-    """Invalid header; the connection must be closed (spec 03 §1.4)."""
+    """A message header is invalid, so the connection must be closed (spec 03 §1.4)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """Decoded valid header, followed by `data_len` bytes of payload."""
+    """A decoded and validated message header.  On the wire, it is followed by `data_len` bytes of payload."""
 
     seq: int
     recv_seq: int
@@ -157,7 +166,7 @@ class Header:
     error: NetError = NetError.NONE
 
     def build(self) -> bytes:
-        """Encode the header to 32 bytes.  Raises FormatError for a number out of range."""
+        """Encode the header as 32 bytes.  Raises FormatError if a field is out of range."""
         fields = {
             "seq": self.seq,
             "recv_seq": self.recv_seq,
@@ -171,7 +180,7 @@ class Header:
 
     @classmethod
     def parse(cls, data: bytes | bytearray | memoryview) -> Header:
-        """Decode 32 bytes.  Raises NetHeaderError for violations of spec 03 §1.4, items 1 to 4."""
+        """Decode a 32-byte header.  Raises NetHeaderError if it is invalid (spec 03 §1.4, items 1 to 4)."""
         if len(data) != HEADER_SIZE:
             raise NetHeaderError(f"header of {len(data)} bytes, expected {HEADER_SIZE}")
         seq, recv_seq, id, data_len, cmd, flags, error = _HEADER.unpack(data)
@@ -202,7 +211,7 @@ class Greeting:
     flags: GreetingFlag = GreetingFlag.NONE
 
     def build(self) -> bytes:
-        """Encode the greeting to 40 bytes.  Raises FormatError for a number out of range."""
+        """Encode the greeting as 40 bytes.  Raises FormatError if a field is out of range."""
         fields = {
             "fsid": self.fsid,
             "fmt_vers": self.fmt_vers,
@@ -214,7 +223,7 @@ class Greeting:
 
     @classmethod
     def parse(cls, data: bytes | bytearray | memoryview) -> Greeting:
-        """Decode 40 bytes; unknown flags are ignored.  Raises FormatError for another length."""
+        """Decode a 40-byte greeting, ignoring unknown flags.  Raises FormatError if the length is wrong."""
         if len(data) != NetGreeting.sizeof():
             raise FormatError(f"greeting of {len(data)} bytes, expected {NetGreeting.sizeof()}")
         raw = NetGreeting.parse(bytes(data))

@@ -1,4 +1,4 @@
-"""Values longer than one item, split into parts of 896 bytes (spec 01 §3.14, §3.17)."""
+"""Values that are too long for one item, and are split into parts of 896 bytes (spec 01 §3.14, §3.17)."""
 
 from __future__ import annotations
 
@@ -8,16 +8,17 @@ from scoutfs.format.checksum import Buffer
 
 
 def split_parts(data: Buffer) -> list[bytes]:
-    """Return the parts of `data`: all but the last have 896 bytes; empty data has none."""
+    """Split `data` into 896-byte parts, of which the last may be shorter.  Empty data has no parts."""
     return [bytes(data[start : start + MAX_VALUE_SIZE]) for start in range(0, len(data), MAX_VALUE_SIZE)]
 
 
 def join_parts(parts: list[bytes], size: int, what: str) -> bytes:
     """Return the value of `size` bytes that was split into `parts`.
 
-    Raises BlockError naming `what` for a wrong number of parts or a part of wrong length.
+    Raises BlockError for a wrong number of parts or a part of wrong length.
     """
-    if len(parts) == 1 and 0 < len(parts[0]) == size <= MAX_VALUE_SIZE:  # most attributes; scans decode millions
+    # Fast path: most attributes have a single part, and a scan decodes millions of them.
+    if len(parts) == 1 and 0 < len(parts[0]) == size <= MAX_VALUE_SIZE:
         return parts[0]
     sizes = [len(part) for part in split_parts(bytes(size))]
     if len(parts) != len(sizes):
@@ -29,7 +30,7 @@ def join_parts(parts: list[bytes], size: int, what: str) -> bytes:
 
 
 SYMLINK_MAX_SIZE = 4096
-"""Maximum size of a target in bytes, including the terminating null."""
+"""Maximum size of a symlink target in bytes, including the terminating null."""
 
 
 def split_target(target: bytes) -> list[bytes]:
@@ -46,7 +47,7 @@ def split_target(target: bytes) -> list[bytes]:
 
 
 def join_target(parts: list[bytes], size: int, what: str) -> bytes:
-    """Return the target, without null, of a symbolic link with this inode `size`.  Raises BlockError naming `what`."""
+    """Reassemble a symlink target, without its null.  `size` is the inode's size.  Raises BlockError."""
     if not 1 <= size <= SYMLINK_MAX_SIZE:
         raise BlockError(what, "size", size)
     target = join_parts(parts, size, what)

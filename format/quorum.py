@@ -1,4 +1,4 @@
-"""Quorum slots in the super block, and the quorum block of each slot (spec 02 §2, §5)."""
+"""Quorum slots in the superblock, and the quorum block of each slot (spec 02 §2, §5)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from scoutfs.format.timespec import Timespec
 
 
 class AddressFamily(IntEnum):
-    """Address family; slots with any other number than IPV4 and IPV6 are unused (spec 01 §3.2)."""
+    """The address family of a quorum slot.  Any value but IPV4 or IPV6 means that it is unused (spec 01 §3.2)."""
 
     NONE = 0
     IPV4 = 1
@@ -35,7 +35,7 @@ class AddressFamily(IntEnum):
 
 
 InetAddr4 = Struct("family" / Int16ul, "port" / Int16ul, "addr" / Int32ul, "garbage" / Bytes(24))
-"""IPv4 form of the 32-byte address union (spec 01 §3.2).  It keeps all bytes, so structures use it for both forms."""
+"""IPv4 variant of the 32-byte address union (spec 01 §3.2).  It preserves all bytes, so it can also carry IPv6."""
 
 InetAddr6 = Struct(
     "family" / Int16ul,
@@ -45,10 +45,10 @@ InetAddr6 = Struct(
     "scope_id" / Int32ul,
     "pad" / Padding(4),
 )
-"""IPv6 form of the union, with the address in network order; flow and scope are ignored (spec 07 §6)."""
+"""IPv6 variant of the address union, in network byte order.  Flow and scope are ignored (spec 07 §6)."""
 
 QuorumConfigStruct = FixedStruct("version" / Int64ul, "slots" / Array(QUORUM_MAX_SLOTS, InetAddr4))
-"""488 bytes at offset 112 of the super block (spec 01 §3.3)."""
+"""The quorum configuration, at offset 112 of the superblock (488 bytes; spec 01 §3.3)."""
 
 QuorumBlockEvent = Struct("write_nr" / Int64ul, "rid" / Int64ul, "term" / Int64ul, "ts" / Timespec)
 
@@ -62,16 +62,16 @@ MarkStruct = FixedStruct(
     "state" / Int32ul,
     "fenced" / Array(QUORUM_MAX_SLOTS, Int64ul),
 )
-"""144 bytes at offset 280 of a quorum block.  The original ignores them, and writes zeros (spec 07 §2.3)."""
+"""The mark, at offset 280 of a quorum block (144 bytes).  The kernel module ignores and zeroes it (spec 07 §2.3)."""
 
 MARK_MAGIC = b"usermark"
 _MARK_OFFSET = QuorumBlockStruct.sizeof()
 
 KEYS_MAX = 2
-"""Number of shared keys that a mount can have."""
+"""Maximum number of shared keys that a node can have."""
 
 KeyIdsStruct = FixedStruct("ids" / Array(KEYS_MAX, Int64ul))
-"""16 bytes behind a mark with `MemberFeature.KEYS`; 0 stands for no key (spec 07 §7.2)."""
+"""IDs of shared keys, following a mark that has `MemberFeature.KEYS` (16 bytes).  0 means no key (spec 07 §7.2)."""
 
 LeasesStruct = FixedStruct(
     "term" / Int64ul,
@@ -81,32 +81,39 @@ LeasesStruct = FixedStruct(
     "doubted_term" / Int64ul,
     "doubted_answers" / Int64ul,
 )
-"""40 bytes behind the key IDs, if the state of a mark says so; term 0 stands for no record (spec 07 §2.3)."""
+"""Lease terms and doubt, following the key IDs if the mark's `state` announces them (40 bytes; spec 07 §2.3).
+
+A term of 0 means that the corresponding record is absent.
+"""
 
 _LEASES_OFFSET = MarkStruct.sizeof() + KeyIdsStruct.sizeof()
 
 
 class MemberFeature(IntFlag):
-    """`features` of a mark; unknown bits are ignored."""
+    """Features that a member announces in its mark.  Unknown bits are ignored."""
 
     NONE = 0
     HAND_OVER = 1
-    """The member needs no votes of slots whose mounts have left or were fenced."""
+    """The member can win an election without the votes of members that have left or been fenced."""
     CHANGES = 2
-    """The member follows live changes of the slots, and lets a named successor campaign first."""
+    """The member supports live changes of the slots, and lets a designated successor campaign first."""
     KEYS = 4
-    """The member has shared keys.  Only on the device: a decoded mark has `key_ids` instead."""
+    """The member has shared keys.  This bit exists only on disk; a decoded mark has `key_ids` instead."""
 
 
-_UNLED, _LEADS, _HAS_LEASES, _SUCCESSOR_SHIFT = 1, 2, 4, 8
+# Layout of the `state` field of a mark.
+_UNLED = 1
+_LEADS = 2
+_HAS_LEASES = 4
+_SUCCESSOR_SHIFT = 8  # The byte at this position holds the successor's slot plus one, or 0 if there is no successor.
 
 
 class LeaseTerms(NamedTuple):
-    """Promise of the leader of `term` that its server extends no lease while it finds an unanswered `Doubt`.
+    """A promise by the leader of `term` that its server extends no lease while it sees an unanswered `Doubt`.
 
-    length_ms: longest lease of its server
-    longest_ms: longest lease that may still run, of earlier servers too
-    answers: number of times that it has answered doubts
+    length_ms: the longest lease that its server grants
+    longest_ms: the longest lease that may still be valid, including those granted by earlier servers
+    answers: the number of times that the leader has answered doubts
     """
 
     term: int
@@ -116,7 +123,10 @@ class LeaseTerms(NamedTuple):
 
 
 class Doubt(NamedTuple):
-    """Doubt of a member that the leader of `term` lives; the leader answers it by counting beyond `answers`."""
+    """A member's record that it suspects the leader of `term` to be dead.
+
+    The leader answers by raising its own `LeaseTerms.answers` above the `answers` recorded here.
+    """
 
     term: int
     answers: int
@@ -124,15 +134,15 @@ class Doubt(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """Extension that the member `rid` adds to its quorum block.
+    """The extension record that the member `rid` appends to its quorum block (spec 07 §2.3).
 
-    fenced: rids of at most 15 members that were fenced; their own blocks still show them running
-    is_unled: True if the member received no heartbeats when it wrote the block
-    leads: True if it was the leader then; it writes the block again whenever an unled member has written its own
-    successor: slot to which it hands the leadership over
-    key_ids: shared keys of the member, the newest first
-    leases: terms of its last leadership
-    doubt: its doubt of the present leader
+    fenced: rids of up to 15 members that were fenced, although their own blocks still show them as running
+    is_unled: True if the member was receiving no heartbeats when it wrote the block
+    leads: True if it was the leader at the time.  A leader rewrites its block whenever it finds a new `is_unled` mark.
+    successor: the slot to which it is handing over the leadership
+    key_ids: IDs of the member's shared keys, newest first
+    leases: the lease terms from its most recent time as leader
+    doubt: its doubt about the current leader
     """
 
     rid: int
@@ -147,18 +157,20 @@ class Mark:
 
     @classmethod
     def parse(cls, data: bytes) -> Mark | None:
-        """Decode the bytes behind the events of a verified block; None if they are no mark."""
+        """Decode the bytes that follow the events in a verified quorum block.  Return None if there is no mark."""
         parsed = MarkStruct.parse(data)
         if parsed.magic != MARK_MAGIC:
             return None
-        fenced, state = frozenset(parsed.fenced) - {0}, parsed.state
-        successor = named - 1 if (named := state >> _SUCCESSOR_SHIFT & 0xFF) else None
+        fenced = frozenset(parsed.fenced) - {0}
+        state = parsed.state
+        named = state >> _SUCCESSOR_SHIFT & 0xFF
+        successor = named - 1 if named else None
         mark = cls(parsed.rid, MemberFeature(parsed.features), fenced, bool(state & _UNLED), bool(state & _LEADS))
         mark = replace(mark, successor=successor)._with_key_ids(data)
         return mark._with_leases(data) if state & _HAS_LEASES else mark
 
     def build(self) -> bytes:
-        """Encode the mark.  Raises FormatError for a number out of range, or too many rids."""
+        """Encode the mark.  Raises FormatError if a field is out of range or there are too many fenced rids."""
         fenced = sorted(self.fenced) + [0] * (QUORUM_MAX_SLOTS - len(self.fenced))
         named = 0 if self.successor is None else self.successor + 1
         has_leases = self.leases is not None or self.doubt is not None
@@ -170,7 +182,8 @@ class Mark:
             ids = [*self.key_ids, *[0] * (KEYS_MAX - len(self.key_ids))]
             data += build(KeyIdsStruct, {"ids": ids}, "key IDs of a quorum block")
         if has_leases:
-            terms, doubt = self.leases or LeaseTerms(0, 0, 0), self.doubt or Doubt(0, 0)
+            terms = self.leases or LeaseTerms(0, 0, 0)
+            doubt = self.doubt or Doubt(0, 0)
             fields = {**terms._asdict(), "doubted_term": doubt.term, "doubted_answers": doubt.answers}
             data += build(LeasesStruct, fields, "leases of a quorum block")
         return data
@@ -203,7 +216,7 @@ class Event(IntEnum):
 class SlotAddress:
     """IP address and port of a slot, for its agent (UDP) and its server (TCP).
 
-    address: dotted quad, or IPv6 address in the form of RFC 5952 without brackets; so equal addresses are equal strings
+    address: a dotted quad, or an IPv6 address in RFC 5952 form without brackets, so that equal addresses compare equal
     """
 
     address: str
@@ -225,12 +238,12 @@ class QuorumConfig:
 
     @property
     def votes_needed(self) -> int:
-        """Number of votes needed to win an election, including the own vote (spec 02 §2.3)."""
+        """Number of votes needed to win an election, including the candidate's own (spec 02 §2.3)."""
         return 1 if len(self.slots) < 3 else len(self.slots) // 2 + 1
 
 
 def address_from_struct(parsed: Container[Any]) -> SlotAddress | None:
-    """Return the address in a parsed `InetAddr4`, None unless its family is IPv4 or IPv6."""
+    """Convert a parsed `InetAddr4` to a slot address.  Return None if its family is neither IPv4 nor IPv6."""
     if parsed.family == AddressFamily.IPV6:
         return SlotAddress(str(ipaddress.IPv6Address(InetAddr6.parse(InetAddr4.build(parsed)).addr)), parsed.port)
     if parsed.family != AddressFamily.IPV4:
@@ -255,13 +268,14 @@ def address_to_struct(address: SlotAddress | None) -> dict[str, Any]:
 
 
 def config_from_struct(parsed: Container[Any]) -> QuorumConfig:
-    """Return the configuration in a parsed `QuorumConfigStruct`."""
-    slots = {nr: address for nr, slot in enumerate(parsed.slots) if (address := address_from_struct(slot))}
+    """Convert a parsed `QuorumConfigStruct` to a quorum configuration."""
+    addresses = {nr: address_from_struct(slot) for nr, slot in enumerate(parsed.slots)}
+    slots = {nr: address for nr, address in addresses.items() if address is not None}
     return QuorumConfig(parsed.version, slots)
 
 
 def config_to_struct(config: QuorumConfig) -> dict[str, Any]:
-    """Return the fields of a `QuorumConfigStruct`."""
+    """Convert a quorum configuration to the fields of a `QuorumConfigStruct`."""
     return {
         "version": config.version,
         "slots": [address_to_struct(config.slots.get(nr)) for nr in range(QUORUM_MAX_SLOTS)],
@@ -301,42 +315,42 @@ class QuorumBlock:
 
     @property
     def greatest_term(self) -> int:
-        """Highest term in the records written by mounts, 0 if there are none (spec 02 §4.2)."""
+        """The highest term in any event that a node has recorded, or 0 if there is none (spec 02 §4.2)."""
         return max((record.term for record in self.events.values() if record.rid), default=0)
 
     @property
     def leader(self) -> EventRecord | None:
-        """ELECT record if its server may still be running: ELECT.term > STOP.term (spec 02 §5.3)."""
+        """The ELECT record if that server may still be running (ELECT.term > STOP.term), else None (spec 02 §5.3)."""
         elect = self.event(Event.ELECT)
         return elect if elect.term > self.event(Event.STOP).term else None
 
     @property
     def agent_may_run(self) -> bool:
-        """True if BEGIN.write_nr > END.write_nr; offline tools check this."""
+        """True if the slot's member may still be running: it recorded BEGIN more recently than END."""
         return self.event(Event.BEGIN).write_nr > self.event(Event.END).write_nr
 
     @property
     def own_mark(self) -> Mark:
-        """Mark of the mount that recorded BEGIN; an empty one if it writes none."""
+        """The mark of the member that recorded BEGIN, or an empty mark if that member has not written one."""
         rid = self.event(Event.BEGIN).rid
         return self.mark if self.mark is not None and self.mark.rid == rid else Mark(rid)
 
     @property
     def is_of_module(self) -> bool:
-        """True if the last mount of the slot is one of the kernel module, which writes no mark."""
+        """True if the slot was last used by the kernel module, which writes no mark."""
         return self.mark is None and self.event(Event.BEGIN).rid != 0
 
     @property
     def key_ids(self) -> tuple[int, ...]:
-        """Shared keys of the member that has written the block last."""
+        """IDs of the shared keys of the member that last wrote the block."""
         return () if self.mark is None else self.mark.key_ids
 
     def has(self, feature: MemberFeature) -> bool:
-        """Return True if the mount that recorded BEGIN has announced `feature`."""
+        """Return True if the member that recorded BEGIN announces `feature`."""
         return feature in self.own_mark.features
 
     def updated(self, event: Event, rid: int, term: int, ts: int, mark: Mark | None = None) -> QuorumBlock:
-        """Return the block with a new record of `event`, and with `mark` if one is given (spec 02 §5.2)."""
+        """Return a copy of the block with `event` recorded, and with `mark` if one is given (spec 02 §5.2)."""
         write_nr = self.write_nr + 1
         record = EventRecord(write_nr, rid, term, ts)
         return replace(self, write_nr=write_nr, events={**self.events, event: record}, mark=mark or self.mark)
@@ -355,7 +369,7 @@ class QuorumBlock:
         return cls(fsid, slot, parsed.write_nr, recorded, parsed.hdr.seq, Mark.parse(bytes(data[_MARK_OFFSET:])))
 
     def build(self) -> bytes:
-        """Encode the block to 4096 bytes with a valid checksum.  Raises FormatError for a number out of range."""
+        """Encode the block as 4096 bytes with a valid checksum.  Raises FormatError if a field is out of range."""
         events = []
         for event in Event:
             record = self.event(event)
@@ -375,12 +389,12 @@ class QuorumBlock:
 
 
 class MountedClientFlag(IntFlag):
-    """`flags` of a mounted client's record."""
+    """Flags in the record of a mounted client."""
 
     QUORUM = 1
     PROGRESS = 0x80
-    """Extension: the mount has offered `GreetingFlag.PROGRESS`."""
+    """Extension flag: the node offered `GreetingFlag.PROGRESS` in its greeting."""
 
 
 MountedClient = FixedStruct("addr" / InetAddr4, "flags" / Int8ul, "garbage" / Bytes(7))
-"""40 bytes: address of the mount at its first connection; the last 7 bytes are ignored, write zeros."""
+"""Record of a mounted client (40 bytes), with the address from which it first connected.  `garbage` is ignored."""

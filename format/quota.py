@@ -16,7 +16,7 @@ QuotaRule = Struct(
     "name_flags" / Array(3, Int8ul),
     "pad" / Padding(7),
 )
-"""48 bytes; the item key contains their hash64."""
+"""A quota rule (48 bytes).  The key of its item contains the `hash64` of these bytes."""
 
 
 class QuotaOp(IntEnum):
@@ -27,13 +27,13 @@ class QuotaOp(IntEnum):
 
 
 class QuotaRuleFlag(IntFlag):
-    """`rule_flags` of a rule."""
+    """Flags of a quota rule as a whole (`rule_flags`)."""
 
     TOTL_COUNT = 1
 
 
 class QuotaSource(IntEnum):
-    """Source of a name value."""
+    """The source of one of the three numbers in a rule's name: a constant, or an attribute of the inode."""
 
     LITERAL = 0
     PROJ = 1
@@ -42,6 +42,6 @@ class QuotaSource(IntEnum):
 
 
 class QuotaNameFlag(IntFlag):
-    """`name_flags` of a rule."""
+    """Flags for each of the three numbers in a rule's name (`name_flags`)."""
 
     SELECT = 1

@@ -1,4 +1,4 @@
-"""Payloads of the extension RECALLS: offline files that a node without an archiver waits for (spec 07 §3.8)."""
+"""Payloads of the RECALLS extension, with which a node that has no archiver asks for offline files (spec 07 §3.8)."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from scoutfs.format.fixed import FixedStruct
 from scoutfs.format.net import MAX_DATA_LEN
 
 NetRecall = FixedStruct("ino" / Int64ul, "block" / Int64ul, "uid" / Int32ul, "error" / Int8ul, "pad" / Padding(3))
-"""24 bytes: one entry of a request or a response."""
+"""One entry in a recall request or response (24 bytes)."""
 RECALLS_MAX = MAX_DATA_LEN // NetRecall.sizeof()
 
 
 class WantedBlock(NamedTuple):
-    """Block of 4 KiB that a user waits for; `error` is the errno that ends the wait, or 0."""
+    """An offline 4 KiB block that a user is waiting for.  `error` is the errno with which to fail the wait, or 0."""
 
     ino: int
     block: int = 0
@@ -27,12 +27,12 @@ class WantedBlock(NamedTuple):
 
 
 def build_recalls(entries: Iterable[WantedBlock]) -> bytes:
-    """Encode the first `RECALLS_MAX` entries."""
+    """Encode a list of recalls.  Only the first `RECALLS_MAX` entries are included."""
     return b"".join(NetRecall.build(entry._asdict()) for entry in islice(entries, RECALLS_MAX))
 
 
 def parse_recalls(data: bytes) -> list[WantedBlock]:
-    """Decode a payload.  Raises FormatError."""
+    """Decode a list of recalls.  Raises FormatError."""
     if len(data) % NetRecall.sizeof():
         raise FormatError(f"a list of recalls cannot have {len(data)} bytes")
     entries = (NetRecall.parse(data[at:]) for at in range(0, len(data), NetRecall.sizeof()))

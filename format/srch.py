@@ -19,15 +19,15 @@ PARENT_REFS = 4094
 ENTRY_MAX_SIZE = 26
 """Maximum size of an encoded entry in bytes."""
 BLOCK_SAFE_SIZE = 65398
-"""Highest offset, in the entries of a block, at which an entry may start."""
+"""Highest offset within a block's entry area at which an entry may start."""
 LOG_BLOCK_LIMIT = 16
-"""Number of blocks at which a mount's search log is passed to compaction."""
+"""Size in blocks at which a node's search log is handed over for compaction."""
 COMPACT_FILES = 4
 """Maximum number of input files of a compaction."""
 ENTRIES_OFFSET = 112
 
 SrchEntry = Struct("hash" / Int64ul, "ino" / Int64ul, "id" / Int64ul)
-"""24 bytes: sort key of an entry."""
+"""A search entry in uncompressed form, which is also its sort key (24 bytes)."""
 
 SrchFile = FixedStruct(
     "first" / SrchEntry,
@@ -38,10 +38,10 @@ SrchFile = FixedStruct(
     "height" / Int8ul,
     "pad" / Padding(7),
 )
-"""88 bytes: root of a search file, with its first and last entry."""
+"""Root of a search file, with its first and last entries (88 bytes)."""
 
 SrchParent = Struct("hdr" / BlockHeader, "refs" / Array(PARENT_REFS, BlockRef))
-"""Parent block; any of its references may be empty."""
+"""A parent block of a search file.  Any of its references may be null."""
 
 SrchBlock = Struct(
     "hdr" / BlockHeader,
@@ -51,10 +51,10 @@ SrchBlock = Struct(
     "entry_nr" / Int32ul,
     "entry_bytes" / Int32ul,
 )
-"""Header of an entry block, 112 bytes; the encoded entries follow."""
+"""Header of a leaf block of a search file (112 bytes), which is followed by the encoded entries."""
 
 SrchCompactInput = Struct("sfl" / SrchFile, "blk" / Int64ul, "pos" / Int64ul)
-"""104 bytes: input file of a compaction, with the position at which to continue."""
+"""An input file of a compaction, with the position at which to resume (104 bytes)."""
 
 SrchCompact = FixedStruct(
     "meta_avail" / AllocListHead,
@@ -66,11 +66,11 @@ SrchCompact = FixedStruct(
     "out" / SrchFile,
     "in" / Array(COMPACT_FILES, SrchCompactInput),
 )
-"""584 bytes: compaction request, pending or running; also the payload of the request and its response."""
+"""A pending or running compaction (584 bytes).  Also the payload of compaction requests and responses."""
 
 
 class SrchCompactFlag(IntFlag):
-    """`flags` of a compaction: operation and result."""
+    """Flags of a compaction, which give its operation and its result."""
 
     LOG = 0x01
     SORTED = 0x02
@@ -80,7 +80,7 @@ class SrchCompactFlag(IntFlag):
 
 
 class SearchEntry(NamedTuple):
-    """Entry of a search file; entries compare in file order."""
+    """An entry in a search file.  Entries compare in the order in which a sorted file stores them."""
 
     hash: int = 0
     ino: int = 0
@@ -88,19 +88,19 @@ class SearchEntry(NamedTuple):
 
 
 FIRST_BASE = SearchEntry()
-"""Base for encoding the first entry of a block."""
+"""The base for delta-encoding the first entry in a block."""
 
 _MASK = 2**64 - 1
 _LENGTHS = _struct.Struct("<H")
 _BLOCK_COUNTS = _struct.Struct("<II")
 _COUNTS_OFFSET = 104
 _SIZES = (*range(8), *(8,) * 8)
-"""Sizes in bytes by the stored length of a field."""
+"""Size of a field in bytes, indexed by its stored 4-bit length."""
 _PARENT = _struct.Struct("<QQ")
 
 
 def encode_entry(entry: SearchEntry, base: SearchEntry = FIRST_BASE) -> bytes:
-    """Return `entry` encoded relative to `base`, 2 to 26 bytes.  Raises FormatError for a field out of range."""
+    """Encode `entry` as a delta from `base`, in 2 to 26 bytes.  Raises FormatError if a field is out of range."""
     lengths = 0
     coded = b""
     for index, (number, previous) in enumerate(zip(entry, base, strict=True)):
@@ -117,13 +117,13 @@ def encode_entry(entry: SearchEntry, base: SearchEntry = FIRST_BASE) -> bytes:
 def decode_entry(data: Buffer, offset: int, base: SearchEntry, what: str = "srch entry") -> tuple[SearchEntry, int]:
     """Decode the entry at `offset`, encoded relative to `base`; return it and its encoded size.
 
-    Raises BlockError naming `what` if the entry exceeds `data`.
+    Raises BlockError if the entry exceeds `data`.
     """
     if offset + 2 > len(data):
         raise BlockError(what, "lengths")
     (lengths,) = _LENGTHS.unpack_from(data, offset)
     position = offset + 2
-    # search files have millions of entries, so this is one conversion instead of a loop over the fields
+    # Search files have millions of entries, so convert all three fields at once instead of looping over them.
     first, second, third = _SIZES[lengths & 0xF], _SIZES[lengths >> 4 & 0xF], _SIZES[lengths >> 8 & 0xF]
     end = position + first + second + third
     if end > len(data):
@@ -131,7 +131,9 @@ def decode_entry(data: Buffer, offset: int, base: SearchEntry, what: str = "srch
     coded = int.from_bytes(data[position:end], "little")
     hash_ = coded & (1 << 8 * first) - 1
     coded >>= 8 * first
-    ino, id_ = coded & (1 << 8 * second) - 1, coded >> 8 * second
+    ino = coded & (1 << 8 * second) - 1
+    id_ = coded >> 8 * second
+    # Each field is a zigzag-encoded difference from the base.
     entry = SearchEntry(
         base[0] + (hash_ >> 1 ^ -(hash_ & 1)) & _MASK,
         base[1] + (ino >> 1 ^ -(ino & 1)) & _MASK,
@@ -141,9 +143,9 @@ def decode_entry(data: Buffer, offset: int, base: SearchEntry, what: str = "srch
 
 
 def read_entries(data: Buffer, what: str) -> Iterator[tuple[SearchEntry, int]]:
-    """Yield the entries of a verified search block of 64 KiB, each with its encoded size.
+    """Yield the entries of a verified 64 KiB search block, each with its encoded size.
 
-    Raises BlockError naming `what` at the first invalid entry, after yielding those before it.
+    Raises BlockError at the first invalid entry, after yielding those before it.
     """
     if len(data) != LARGE_BLOCK_SIZE:
         raise BlockError(what, "length", len(data), LARGE_BLOCK_SIZE)
@@ -151,7 +153,8 @@ def read_entries(data: Buffer, what: str) -> Iterator[tuple[SearchEntry, int]]:
     if entry_bytes > LARGE_BLOCK_SIZE - ENTRIES_OFFSET:
         raise BlockError(what, "entry_bytes", entry_bytes)
     coded = bytes(data[ENTRIES_OFFSET : ENTRIES_OFFSET + entry_bytes])
-    entry, offset = FIRST_BASE, 0
+    entry = FIRST_BASE
+    offset = 0
     for index in range(entry_nr):
         if offset > BLOCK_SAFE_SIZE:
             raise BlockError(what, "entry_nr", entry_nr)
@@ -164,9 +167,9 @@ def read_entries(data: Buffer, what: str) -> Iterator[tuple[SearchEntry, int]]:
 
 
 def read_parent(data: Buffer, what: str) -> dict[int, Ref]:
-    """Return the children of a verified parent block of 64 KiB by their index.
+    """Return the children of a verified 64 KiB parent block by their index.
 
-    Empty references are omitted.  Raises BlockError naming `what`.
+    Empty references are omitted.  Raises BlockError.
     """
     if len(data) != LARGE_BLOCK_SIZE:
         raise BlockError(what, "length", len(data), LARGE_BLOCK_SIZE)

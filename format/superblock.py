@@ -1,4 +1,4 @@
-"""Super block, one on each device (spec 01 §3.3)."""
+"""The superblock, of which each device has one (spec 01 §3.3)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from scoutfs.format.quorum import QuorumConfig, QuorumConfigStruct, config_from_
 FORMAT_VERSION_MIN = 1
 FORMAT_VERSION_MAX = 2
 EXCLUDES_MODULE = 1 << 63
-"""Extension: bit of `fmt_vers` on the metadata device.  The kernel module refuses it as an unknown format version."""
+"""Extension bit in the metadata device's `fmt_vers`.  The kernel module sees an unknown version, and will not mount."""
 
 ROOT_INO = 1
 GENERATION_TAG_BITS = 20
@@ -37,9 +37,11 @@ _NUMBERS = 1 << _NUMBER_BITS
 
 @dataclass(frozen=True)
 class Generation:
-    """Point in the history of a volume, by which its two devices recognise each other (spec 07 §2.1).
+    """A point in a volume's history, stored on both devices so that an outdated copy is detected (spec 07 §2.1).
 
-    The number tells which device is earlier.  Random tags tell apart copies that have counted equally far.
+    The number shows which device is older.  Random tags distinguish copies that diverged but reached the same number.
+
+    id: from the most significant bits down: the tag of the last step, the tag of the step before it, and the number
     """
 
     id: int
@@ -49,35 +51,37 @@ class Generation:
 
     @property
     def number(self) -> int:
-        """Count of the steps, which wraps around."""
+        """The number of times that the generation has been advanced, modulo 2**24."""
         return self.id % _NUMBERS
 
     @property
     def tag(self) -> int:
-        """Tag of the process that made the last step."""
+        """The random tag of the process that last advanced the generation."""
         return self.id >> 64 - GENERATION_TAG_BITS
 
     def next(self, tag: int) -> Generation:
-        """Return the generation after a step by the process with `tag`."""
-        return Generation((tag << GENERATION_TAG_BITS | self.tag) << _NUMBER_BITS | (self.number + 1) % _NUMBERS)
+        """Return the next generation, as advanced by the process with `tag`."""
+        tags = tag << GENERATION_TAG_BITS | self.tag
+        number = (self.number + 1) % _NUMBERS
+        return Generation(tags << _NUMBER_BITS | number)
 
     def follows(self, other: Generation) -> bool:
-        """Return True if one step leads from `other` to this generation."""
+        """Return True if this generation is the immediate successor of `other`."""
         return self == other.next(self.tag)
 
     def lead(self, other: Generation) -> int:
-        """Return by how many steps the number is ahead of that of `other`; negative if it is behind."""
+        """Return how many steps this generation is ahead of `other`, ignoring tags; negative if it is behind."""
         return (self.number - other.number + _NUMBERS // 2) % _NUMBERS - _NUMBERS // 2
 
 
 class SuperFlag(IntFlag):
-    """`flags` of a super block."""
+    """Flags of a superblock."""
 
     IS_META_BDEV = 1
     RESERVATIONS = 1 << 63
-    """Extension: all mounts that write are fenced by persistent reservations.  The metadata device decides."""
+    """Extension flag: writable nodes are fenced with persistent reservations.  Read from the metadata device."""
     KERNEL_HOSTS = 1 << 62
-    """Extension: hosts with the kernel module belong to the volume.  The metadata device decides."""
+    """Extension flag: some hosts use this volume with the kernel module.  Read from the metadata device."""
 
 
 EXTENSION_FLAGS = int(SuperFlag.RESERVATIONS | SuperFlag.KERNEL_HOSTS)
@@ -88,7 +92,7 @@ VolumeOptions = FixedStruct(
     "data_alloc_zone_blocks" / Int64ul,
     "future_expansion" / Array(63, Int64ul),
 )
-"""520 bytes: bit n of `set_bits` is set if option n is set; the options follow as 64-bit numbers."""
+"""Volume options (520 bytes).  Each is a 64-bit number; bit n of `set_bits` shows whether option n is set."""
 
 SuperBlockStruct = FixedStruct(
     "hdr" / BlockHeader,
@@ -113,28 +117,28 @@ SuperBlockStruct = FixedStruct(
     "srch_root" / BtreeRoot,
     "volopt" / VolumeOptions,
 )
-"""First 1488 bytes of the super block; the rest of the 4096 bytes is zero."""
+"""First 1488 bytes of the superblock; the rest of the 4096 bytes is zero."""
 
 
 @dataclass(frozen=True, slots=True)
 class SuperBlock:
-    """Verified super block: the parsed structure in `raw`, and typed properties for frequently used fields."""
+    """Verified superblock: the parsed structure in `raw`, and typed properties for frequently used fields."""
 
     raw: Container[Any]
 
     @property
     def fsid(self) -> int:
-        """Random 64-bit ID in every block header of the volume."""
+        """The volume's random 64-bit ID, which appears in every block header."""
         return int(self.raw.hdr.fsid)
 
     @property
     def uuid(self) -> bytes:
-        """UUID, 16 bytes in printed order."""
+        """The volume's UUID, as 16 bytes in the order in which they are printed."""
         return bytes(self.raw.uuid)
 
     @property
     def generation(self) -> Generation:
-        """Field `id`."""
+        """The generation of this device, which is stored in the `id` field."""
         return Generation(self.raw.id)
 
     @property
@@ -144,22 +148,22 @@ class SuperBlock:
 
     @property
     def excludes_module(self) -> bool:
-        """True if the kernel module cannot mount the volume, because the administrator has said so (spec 07 §9.3)."""
+        """True if the administrator has barred the kernel module from mounting the volume (spec 07 §9.3)."""
         return bool(self.raw.fmt_vers & EXCLUDES_MODULE)
 
     @property
     def is_meta(self) -> bool:
-        """True on the metadata device."""
+        """True if this is the superblock of the metadata device."""
         return bool(self.raw.flags & SuperFlag.IS_META_BDEV)
 
     @property
     def uses_reservations(self) -> bool:
-        """True if every mount that writes must register its rid on the devices (spec 07 §2.1)."""
+        """True if every writable node must register its rid as a reservation key on the devices (spec 07 §2.1)."""
         return bool(self.raw.flags & SuperFlag.RESERVATIONS)
 
     @property
     def has_kernel_hosts(self) -> bool:
-        """True if the next leader may be a mount of the kernel module, even if none is mounted (spec 07 §9)."""
+        """True if the kernel module could become the next leader, even if no such node is mounted now (spec 07 §9)."""
         return bool(self.raw.flags & SuperFlag.KERNEL_HOSTS)
 
     @property
@@ -174,12 +178,12 @@ class SuperBlock:
 
     @property
     def quorum_config(self) -> QuorumConfig:
-        """Quorum configuration."""
+        """The quorum slots and the version of their configuration."""
         return config_from_struct(self.raw.qconf)
 
     @classmethod
     def parse(cls, data: Buffer, what: str = "superblock") -> SuperBlock:
-        """Decode 4096 bytes.  Raises BlockError.
+        """Decode and verify a 4096-byte superblock.  Raises BlockError.
 
         Checks length, crc, magic, blkno and format version.  The caller checks the totals against the device sizes, and
         the flag against the role of the device (spec 01 §9).
@@ -191,5 +195,5 @@ class SuperBlock:
         return parsed
 
     def build(self) -> bytes:
-        """Encode the block to 4096 bytes with a valid checksum.  Raises FormatError for a field out of range."""
+        """Encode the block as 4096 bytes with a valid checksum.  Raises FormatError if a field is out of range."""
         return seal(build(SuperBlockStruct, self.raw, "superblock"), SMALL_BLOCK_SIZE)

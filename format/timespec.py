@@ -5,8 +5,8 @@ from __future__ import annotations
 from construct import Int32ul, Int64ul, Padding, Struct
 
 Timespec = Struct("sec" / Int64ul, "nsec" / Int32ul, "pad" / Padding(4))
-"""16 bytes: seconds and nanoseconds.
+"""A timestamp in seconds and nanoseconds (16 bytes).
 
-In inodes, seconds count from the epoch; values from 2^63 on are negative.  In quorum blocks the value
-is the monotonic clock of the writing host.
+In inodes, the seconds count from the epoch, and values of 2^63 or more are negative.  In quorum blocks, the value comes
+from the monotonic clock of the host that wrote it.
 """

@@ -1,4 +1,4 @@
-"""Extended attributes, and the items of their indexes (spec 01 §3.14, §3.15, §4.4)."""
+"""Extended attributes, and the items that index them (spec 01 §3.14, §3.15, §4.4)."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ TOTL_MAX_NUMBERS = 23
 HEADER_SIZE = 8
 
 XattrHeader = Struct("val_len" / Int16ul, "name_len" / Int8ul, "pad" / Padding(5))
-"""Header of part 0, 8 bytes, followed by the name and the value, which may continue in further parts."""
+"""Header of an attribute's first part (8 bytes).  The name and the value follow; the value may span more parts."""
 
 XattrTotl = Struct("total" / Int64sl, "count" / Int64sl)
-"""16 bytes: total and number of values, both signed."""
+"""Value of a total (16 bytes): the sum and the number of the contributing attributes, both signed."""
 
 
 _HEADER = _struct.Struct("<HB5x")
@@ -36,7 +36,7 @@ class Xattr(NamedTuple):
 
 
 def split_xattr(xattr: Xattr) -> list[bytes]:
-    """Return the item values of an attribute by part number.  Raises FormatError for an invalid length."""
+    """Encode an attribute as item values, one per part.  Raises FormatError if the name or value has a bad length."""
     name, value = xattr
     if not 1 <= len(name) <= NAME_MAX:
         raise FormatError(f"attribute name of {len(name)} bytes, 1 to {NAME_MAX} are allowed")
@@ -46,7 +46,7 @@ def split_xattr(xattr: Xattr) -> list[bytes]:
 
 
 def xattr_size(first: Buffer, what: str) -> int:
-    """Return the total size in bytes of all parts of an attribute, from part 0.  Raises BlockError naming `what`."""
+    """Return the total size in bytes of all parts of an attribute, given its first part.  Raises BlockError."""
     if len(first) < HEADER_SIZE:
         raise BlockError(what, "length", len(first), HEADER_SIZE)
     val_len, name_len = _HEADER.unpack_from(first)
@@ -56,7 +56,7 @@ def xattr_size(first: Buffer, what: str) -> int:
 
 
 def xattr_name(first: Buffer, what: str) -> bytes:
-    """Return the name of an attribute, from part 0.  Raises BlockError naming `what`."""
+    """Return the name of an attribute, given its first part.  Raises BlockError."""
     xattr_size(first, what)
     name_end = HEADER_SIZE + first[2]
     if len(first) < name_end:
@@ -65,7 +65,7 @@ def xattr_name(first: Buffer, what: str) -> bytes:
 
 
 def join_xattr(parts: list[bytes], what: str) -> Xattr:
-    """Return the attribute that was split into `parts`.  Raises BlockError naming `what`."""
+    """Reassemble an attribute from the values of its items.  Raises BlockError."""
     if not parts:
         raise BlockError(what, "number of parts", 0)
     name = xattr_name(parts[0], what)
@@ -74,7 +74,7 @@ def join_xattr(parts: list[bytes], what: str) -> Xattr:
 
 
 class IndxEntry(NamedTuple):
-    """Fields in the key of an indx item: 8, 64, 64 and 64 bits."""
+    """An entry in the attribute index, which is encoded in an item key.  `major` has 8 bits; the others have 64."""
 
     major: int
     minor: int
@@ -83,7 +83,7 @@ class IndxEntry(NamedTuple):
 
 
 def indx_key(entry: IndxEntry) -> Key:
-    """Return the key of an indx item.  Raises FormatError for a field out of range."""
+    """Encode an entry of the attribute index as an item key.  Raises FormatError if a field is out of range."""
     try:
         packed = entry.major.to_bytes(1, "big") + b"".join(number.to_bytes(8, "big") for number in entry[1:])
     except OverflowError as error:
@@ -93,7 +93,7 @@ def indx_key(entry: IndxEntry) -> Key:
 
 
 def indx_entry(key: Key) -> IndxEntry:
-    """Return the fields in the key of an indx item."""
+    """Decode an entry of the attribute index from its item key."""
     packed = b"".join(number.to_bytes(8, "big") for number in (key.first, key.second, key.third)) + bytes([key.fourth])
     minor, ino, xid = (int.from_bytes(packed[start : start + 8], "big") for start in (1, 9, 17))
     return IndxEntry(packed[0], minor, ino, xid)
