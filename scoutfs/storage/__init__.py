@@ -1,4 +1,4 @@
-"""Block devices and volumes: open and check them, verified reads, durable writes."""
+"""Access to block devices and volumes: opening and validating them, verified reads, and durable writes."""
 
 from scoutfs.storage.claims import Sharing
 from scoutfs.storage.device import Device, DeviceError

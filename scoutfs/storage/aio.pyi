@@ -1,4 +1,4 @@
-"""Binding of libaio: direct reads and writes that the kernel either starts at once or refuses, see io_submit(2)."""
+"""Binding for libaio: direct I/O that Linux either starts immediately or rejects; see io_submit(2)."""
 
 from collections.abc import Iterable, Sequence
 from typing import Generic, Protocol, TypeVar

@@ -1,6 +1,6 @@
 # cython: language_level=3, auto_pickle=False
 # distutils: libraries = aio
-"""Binding of libaio: direct reads and writes that the kernel either starts at once or refuses, see io_submit(2)."""
+"""Binding for libaio: direct I/O that Linux either starts immediately or rejects; see io_submit(2)."""
 
 cimport cython
 from cpython.buffer cimport PyBuffer_Release, PyBUF_SIMPLE, PyBUF_WRITABLE, PyObject_GetBuffer
@@ -37,15 +37,15 @@ cdef extern from "<errno.h>":
 
 cdef enum:
     RWF_NOWAIT = 8
-    EVENTS = 256  # requests in flight
-    BATCH = 128  # requests of one system call
-    # With RWF_NOWAIT the kernel refuses a request that it would have to split.  Most devices take 64 single pages.
+    EVENTS = 256  # maximum number of requests in flight
+    BATCH = 128  # maximum number of requests per system call
+    # With RWF_NOWAIT, Linux rejects a request that it would have to split.  Most devices accept 64 separate pages.
     REQUEST_MAX = 256 * 1024
 
 
 @cython.final
 cdef class _Submission:
-    """Requests of one transfer.  The kernel has a reference for each of them, which keeps the memory."""
+    """The AIO requests of one transfer.  Each request in flight holds a reference, which keeps the buffers alive."""
 
     cdef object transfer
     cdef list memory
@@ -53,7 +53,7 @@ cdef class _Submission:
     cdef int error
 
     cdef int prepare(self, int fd, long long start, iocb* requests, int room) except -1:
-        """Fill in the requests; return their number, or 0 if that exceeds `room`."""
+        """Fill in the AIO requests for the transfer.  Return their number, or 0 if more than `room` are needed."""
         cdef bint writes = self.transfer.writes
         cdef Py_buffer view
         cdef Py_ssize_t at, size
@@ -81,9 +81,9 @@ cdef class _Submission:
 
 @cython.final
 cdef class Context:
-    """Queue of requests.  Not thread-safe.  Raises OSError if the host has no AIO, or too many requests of it.
+    """Queue of AIO requests.  Not thread-safe.  Raises OSError if the host lacks AIO or has reached its AIO limit.
 
-    fd: is readable when `completed` may have results
+    fd: descriptor that becomes readable when `completed` may have results
     """
 
     cdef readonly int fd
@@ -102,10 +102,11 @@ cdef class Context:
             close(self.fd)
 
     def submit(self, int fd, long long start, transfers):
-        """Start transfers with one system call; their offsets count from byte `start` of a device with O_DIRECT.
+        """Start transfers with one system call.  `fd` must have O_DIRECT; offsets are relative to its byte `start`.
 
-        Returns how many of them, from the first on, `completed` will report: the last of these with EIO if the kernel
-        has taken only a part of it.  Raises OSError if the first one is refused; nothing is in flight then.
+        Returns the number of leading transfers that were started, all of which `completed` will report.  If Linux
+        accepted only part of the last one, it is reported with EIO.  Raises OSError if the first transfer is rejected,
+        in which case nothing was started.
         """
         cdef _Submission submission
         cdef iocb[BATCH] requests
@@ -132,7 +133,7 @@ cdef class Context:
         return prepared.index(submission) + 1
 
     def completed(self):
-        """Return `(transfer, error)` for each transfer that has ended; `error` is 0 if all bytes were transferred."""
+        """Return `(transfer, error)` for each finished transfer; `error` is 0 if all bytes were transferred."""
         cdef io_event[EVENTS] events
         cdef timespec no_wait = timespec(0, 0)
         cdef uint64_t signals

@@ -1,10 +1,11 @@
-"""Claims on devices, which keep mounts, tools and the kernel of one host from using the same device.
+"""Claims on devices, which prevent conflicting use of a device by the nodes, tools and kernel of one host.
 
-A claim is a lock on the device node; it ends with the processes that hold it.  An image file is also accessible through
-loop devices, which have nodes of their own.  So a claim also locks the byte range of the file.
+A claim is a lock on the device file, so it is released when the processes that hold it exit.  An image file can also be
+reached through loop devices, which have device files of their own.  A claim therefore also locks the corresponding byte
+range of the image.
 
-Tools of other filesystems, such as mkfs.ext4 and wipefs, respect only an exclusive open (O_EXCL).  All mounts of a host
-share one, because the kernel permits only one: each new mount copies the descriptor from a mount that has it.
+The tools of other filesystems, such as mkfs.ext4 and wipefs, respect only an exclusive open (O_EXCL).  Linux allows
+just one of these per device, so all nodes on a host share it: a new node copies the descriptor from a running one.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ _RETRY_DELAY = 0.03
 """Seconds between two retries."""
 
 _PROBE_TIMEOUT = 10.0
-"""Seconds for udev to probe a device, which it does after each tool that has written to it."""
+"""Seconds to wait for udev, which probes a device whenever a tool has written to it."""
 
 _HOLDER_MARK = 1 << 62
-"""Offset of a byte beyond any device.  A lock on it marks the exclusive open of our mounts."""
+"""Offset of a byte past the end of any device.  A lock on it shows that the exclusive open belongs to our nodes."""
 
 _BY_THE_KERNEL = "in use by the kernel of this host: mounted, swap, or part of another device"
 
@@ -36,7 +37,7 @@ _Result = TypeVar("_Result")
 
 
 class Sharing(Enum):
-    """Use of an open device by other processes of this host."""
+    """The extent to which other processes on this host may use a device while we have it open."""
 
     NONE = "no claim: for read-only access"
     SHARED = "shared with other user-space mounts only"
@@ -45,7 +46,7 @@ class Sharing(Enum):
 
 
 class ClaimRefused(Exception):
-    """The device is in use; the text names the user."""
+    """The device is already in use; the message says by what."""
 
 
 def claim(
@@ -53,9 +54,9 @@ def claim(
 ) -> bool:
     """Claim the block device or file that is open as `fd`; raises ClaimRefused or OSError.
 
-    Returns False if a mount has to call `hold` until that succeeds.
+    Returns False if the claim is incomplete; a node must then call `hold` until it succeeds.
 
-    keep: called with each further descriptor that carries the claim, which lasts until all of them are closed
+    keep: called with each additional descriptor that carries the claim, which lasts until all of them are closed
     """
     if sharing is Sharing.NONE:
         return True
@@ -85,10 +86,10 @@ def claim(
 
 
 def hold(io: SystemIO, path: str, fd: int, keep: Callable[[int], None]) -> bool:
-    """Share the exclusive open of a block device with the other mounts of this host, or be the first to have it.
+    """Open a block device exclusively, or share the exclusive open that another node on this host already has.
 
-    Returns False if another mount has it and this process cannot copy it, for example from another container.  Raises
-    OSError, with EBUSY if the kernel or another program uses the device.
+    Returns False if another node has it but this process cannot copy the descriptor, for example because that node runs
+    in another container.  Raises OSError, with EBUSY if the kernel or another program is using the device.
     """
     try:
         own = io.open(path, os.O_RDONLY | os.O_EXCL)
@@ -102,7 +103,8 @@ def hold(io: SystemIO, path: str, fd: int, keep: Callable[[int], None]) -> bool:
     for mount in live_mounts(mounts_directory(), Host.current().boot_id):
         for process in mount.processes:
             for copy in io.copies(fd, process.pid):
-                # a description does not conflict with its own lock
+                # An open file description does not conflict with its own lock.  So if `fd` sees the lock and the copy
+                # does not, the copy is the holder.
                 if io.is_locked(fd, _HOLDER_MARK) and not io.is_locked(copy, _HOLDER_MARK):
                     keep(copy)
                     return True
@@ -111,7 +113,11 @@ def hold(io: SystemIO, path: str, fd: int, keep: Callable[[int], None]) -> bool:
 
 
 def _wait_for_udev(io: SystemIO, path: str, fd: int) -> None:
-    """Wait while a block device is locked without an exclusive open, which our mounts and tools would have."""
+    """Wait for udev to release its lock on a block device, and take the lock.
+
+    Unlike our nodes and tools, udev locks a device without opening it exclusively.  So stop waiting if the device turns
+    out to be open exclusively.
+    """
     deadline = time.monotonic() + _PROBE_TIMEOUT
     while time.monotonic() < deadline:
         try:
@@ -126,7 +132,7 @@ def _wait_for_udev(io: SystemIO, path: str, fd: int) -> None:
 
 
 def _claim_block_device(io: SystemIO, path: str, fd: int, exclusive: bool, keep: Callable[[int], None]) -> bool:
-    """Claim a block device against other programs, and the file behind a loop device; returns the result of `hold`."""
+    """Open a block device exclusively, and lock its backing file if it is a loop device.  Returns as `hold` does."""
     held = True
     try:
         if exclusive:
@@ -145,7 +151,7 @@ def _claim_block_device(io: SystemIO, path: str, fd: int, exclusive: bool, keep:
 
 
 def _is_busy(io: SystemIO, device: str) -> bool:
-    """Return True if the kernel uses a block device, False also if it cannot be opened."""
+    """Return True if a block device is mounted or otherwise open exclusively; False if that cannot be checked."""
     try:
         io.close(_retry(lambda: io.open(device, os.O_RDONLY | os.O_EXCL)))
     except OSError as error:
@@ -154,7 +160,7 @@ def _is_busy(io: SystemIO, device: str) -> bool:
 
 
 def _retry(operation: Callable[[], _Result]) -> _Result:
-    """Retry an operation that a short probe of the device, by udev or another mount, may make fail."""
+    """Retry an operation that can fail transiently while udev or another node is probing the device."""
     for _ in range(_RETRIES):
         try:
             return operation()

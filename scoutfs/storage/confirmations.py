@@ -1,7 +1,7 @@
-"""Confirmations on the metadata device that mounts are dead (spec 07 §2.4).  Blocks.
+"""Reading and writing the confirmations that nodes are dead (spec 07 §2.4).  All functions block.
 
-Every host can write them, and every server reads them, also before it listens.  Of two concurrent writes one may be
-lost; that only leaves a mount unconfirmed.
+Confirmations are stored on the metadata device.  Any host can write them, and a server can read them even before it
+accepts connections.  If two hosts write concurrently, one write may be lost, which merely leaves a node unconfirmed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from scoutfs.storage.volume import QUORUM_OFFSET
 
 
 def confirmed(device: Device, fsid: int, config: QuorumConfig) -> tuple[int, ...]:
-    """Return the mounts whose death is confirmed; none if the device cannot be read."""
+    """Return the rids of the nodes that are confirmed dead; empty if the device cannot be read."""
     slot = spare_slot(config)
     try:
         return () if slot is None else _read(device, fsid, slot)[1]
@@ -27,12 +27,12 @@ def confirmed(device: Device, fsid: int, config: QuorumConfig) -> tuple[int, ...
 
 
 def is_confirmed(device: Device, fsid: int, config: QuorumConfig, rid: int) -> bool:
-    """Return True if a mount is among the `confirmed` ones."""
+    """Return True if the node `rid` is confirmed dead."""
     return rid in confirmed(device, fsid, config)
 
 
 def confirm(device: Device, fsid: int, config: QuorumConfig, rids: Iterable[int]) -> None:
-    """Record durably that mounts are dead.  Raises ScoutfsError."""
+    """Durably record that the given nodes are dead.  Raises ScoutfsError."""
     slot = spare_slot(config)
     if slot is None:
         remedy = "on the host of the leader, run: echo 1 > /run/scoutfs/*/fence/RID/fenced"
@@ -40,7 +40,8 @@ def confirm(device: Device, fsid: int, config: QuorumConfig, rids: Iterable[int]
             f"confirmations need an unused quorum slot, and this volume has none: {remedy}", errno.ENOSPC
         )
     block, known = _read(device, fsid, slot)
-    if new := [rid for rid in rids if rid not in known]:
+    new = [rid for rid in rids if rid not in known]
+    if new:
         device.write(QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE, build_confirmations(block, [*known, *new]), durable=True)
 
 

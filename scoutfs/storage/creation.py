@@ -1,4 +1,4 @@
-"""Creation of a volume: its first blocks, and the order of their writes (spec 01 §6.3, §6.4)."""
+"""Creation of a volume: its initial blocks, and the order in which they are written (spec 01 §6.3, §6.4)."""
 
 from __future__ import annotations
 
@@ -38,16 +38,18 @@ from scoutfs.storage.device import Device
 from scoutfs.storage.volume import QUORUM_OFFSET, SUPER_OFFSET
 
 FIRST_FREE_INO = 1024
-"""First inode number for new files; smaller numbers share a lock with the root directory."""
+"""First inode number for new files.  Lower numbers would share a cluster lock with the root directory."""
 
 META_BLOCKS_MIN = 1033
-"""Minimum number of 64 KiB metadata blocks: one free block for each of the two allocators."""
+"""Minimum number of 64 KiB metadata blocks, which leaves one free block for each of the two allocators."""
 DATA_BLOCKS_MIN = DATA_START_BLKNO + 1
-"""Minimum number of 4 KiB data blocks: one free block."""
+"""Minimum number of 4 KiB data blocks, which leaves one free block."""
 
+# Layout of a new metadata device, in 64 KiB blocks.
 _FS_ROOT = 2
 _SERVER_LIST = 3
-_LIST_START, _LIST_LENGTH = 4, 1024
+_LIST_START = 4
+_LIST_LENGTH = 1024
 _DATA_ALLOC = _LIST_START + _LIST_LENGTH
 _META_ALLOCS = (_DATA_ALLOC + 1, _DATA_ALLOC + 2)
 _FREE_START = _DATA_ALLOC + 3
@@ -68,7 +70,7 @@ _NODE_OF_ITEM = (ITEMS_OFFSET - NODE_BASE, ITEMS_OFFSET + ITEM_SIZE - NODE_BASE)
 
 @dataclass(frozen=True, slots=True)
 class NewVolume:
-    """Parameters of a new volume, which determine all its blocks.
+    """Parameters of a new volume, which fully determine its initial blocks.
 
     uuid: 16 bytes
     created: nanoseconds since the epoch
@@ -94,11 +96,11 @@ class NewVolume:
 
     @property
     def quorum_config(self) -> QuorumConfig:
-        """Quorum configuration for the super blocks."""
+        """Quorum configuration for the superblocks."""
         return QuorumConfig(1, self.slots)
 
     def super_block(self, *, is_meta: bool) -> bytes:
-        """Return the super block of the metadata or the data device, 4096 bytes; they differ only in flags."""
+        """Return the 4096-byte superblock for the metadata or the data device.  The two differ only in their flags."""
         first, second = self._free_meta()
         header = {"crc": 0, "magic": Magic.SUPER, "fsid": self.fsid, "seq": _SEQ, "blkno": SUPER_BLKNO}
         no_list = {"ref": NO_REF._asdict(), "total_nr": 0, "first_nr": 0, "flags": 0}
@@ -144,7 +146,7 @@ class NewVolume:
         return seal(build(SuperBlockStruct, fields, "superblock"), SMALL_BLOCK_SIZE)
 
     def metadata_blocks(self) -> list[tuple[int, bytes]]:
-        """Return (byte offset, contents) of all blocks of the metadata device except the super block."""
+        """Return (byte offset, contents) of all blocks of the metadata device except the superblock."""
         first, second = self._free_meta()
         blknos = range(_LIST_START, _LIST_START + _LIST_LENGTH)
         large = {
@@ -176,10 +178,10 @@ class NewVolume:
         return (index, b""), (Key(Zone.FS, ROOT_INO, FsType.INODE), build_inode(fields, self.fmt_vers))
 
     def _leaf(self, blkno: int, items: Sequence[tuple[Key, bytes]]) -> bytes:
-        """Build a leaf with two items, sorted by key.
+        """Build a B-tree leaf from exactly two items, which must be sorted by key.
 
-        The second item is the root of the AVL tree.  The two heights are swapped, like in all volumes so far; no reader
-        uses them.
+        The second item is the root of the leaf's AVL tree.  The heights of the two AVL nodes are swapped, as in all
+        existing volumes; no reader uses them.
         """
         first_node, second_node = _NODE_OF_ITEM
         nodes = (
@@ -221,7 +223,7 @@ class NewVolume:
 
 
 def single_device_split(size: int) -> int:
-    """Return the default size of the metadata in bytes on a single device of `size` bytes."""
+    """Return the default size in bytes of the metadata part of a single device that has `size` bytes."""
     wanted = max(_SINGLE_META_SIZE, size // _SINGLE_META_SHARE)
     return min(wanted, size // 2) // _SINGLE_ROUNDING * _SINGLE_ROUNDING
 
@@ -229,8 +231,8 @@ def single_device_split(size: int) -> int:
 def write_volume(meta: Device, data: Device, new: NewVolume) -> None:
     """Write a new volume over the old contents of the devices; raises DeviceError.
 
-    An interruption at any point leaves a volume that cannot be opened: old super blocks are overwritten first, and the
-    new ones are written last, that of the metadata device after everything else.
+    An interruption never leaves a half-written volume that can be opened: the old superblocks are erased first, and the
+    new ones are written last, ending with the one on the metadata device.
     """
     invalidate(meta)
     invalidate(data)
@@ -244,7 +246,7 @@ def write_volume(meta: Device, data: Device, new: NewVolume) -> None:
 
 
 def invalidate(device: Device) -> None:
-    """Erase the super block of a device durably; raises DeviceError."""
+    """Erase the superblock of a device durably; raises DeviceError."""
     device.write(SUPER_OFFSET, bytes(SMALL_BLOCK_SIZE), durable=True)
 
 

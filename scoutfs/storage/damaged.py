@@ -1,4 +1,4 @@
-"""Volumes whose devices are missing, cut short, or overwritten at their start."""
+"""Read-only access to volumes whose devices are missing, truncated, or overwritten at the start."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ def open_readable(
     sharing: Sharing = Sharing.NONE,
     io: SystemIO | None = None,
 ) -> Volume:
-    """Open a volume for reading like `Volume.open`, also if only a part of its metadata device can be used.
+    """Open a volume for reading like `Volume.open`, even if only part of its metadata device is usable.
 
-    Both devices may lack their super block or their end, and may be swapped.  Without the data device, `data_path` is
-    the metadata device.  Raises VolumeError or DeviceError.
+    Either device may be truncated or lack its superblock, and the two paths may be swapped.  If the data device is
+    missing, pass the metadata device as `data_path`.  Raises VolumeError or DeviceError.
 
-    report: receives a line of text about what is damaged or missing, and True if contents are lost
+    report: called with a one-line description of each problem, and with True if the problem means data loss
     """
     try:
         return Volume.open(data_path, metadata_path, writable=False, sharing=sharing, io=io)
@@ -53,7 +53,8 @@ def open_readable(
         refusal = error
     with ExitStack() as opened:
         paths = [path for path in (metadata_path, data_path) if path is not None]
-        found = identify([opened.enter_context(Device.open(path, sharing=sharing, io=io)) for path in paths], _readable)
+        devices = [opened.enter_context(Device.open(path, sharing=sharing, io=io)) for path in paths]
+        found = identify(devices, _readable)
         super_block = found.meta_super or rootless_super_block(found)
         meta = _metadata(found, super_block, report)
         data = _data(found, super_block, report, refusal)
@@ -63,14 +64,15 @@ def open_readable(
         volume: Volume = RootlessVolume(meta, data, super_block, single_device=metadata_path is None)
     else:
         volume = Volume(meta, data, super_block, single_device=metadata_path is None, is_whole=False)
-    volume.is_doubtful, volume.is_unproven = is_doubtful, found.is_unproven
+    volume.is_doubtful = is_doubtful
+    volume.is_unproven = found.is_unproven
     return volume
 
 
 def doubtful_blocks(found: Identity) -> Callable[[int], bool] | None:
-    """Return a test for blocks of the data device that may have lost their contents, None if all are right.
+    """Return a predicate that is True for data blocks that may have lost their contents; None if there are none.
 
-    If it is False for a block, it is False for all later ones.  It raises DeviceError.
+    The doubtful blocks are always a prefix of the device.  The predicate raises DeviceError.
     """
     if found.outdated:
         return lambda blkno: True
@@ -80,10 +82,11 @@ def doubtful_blocks(found: Identity) -> Callable[[int], bool] | None:
 
 
 def rootless_super_block(found: Identity) -> SuperBlock:
-    """Return a replacement for the lost super block of a metadata device, with empty trees.
+    """Return a substitute, with empty trees, for the lost superblock of a metadata device.
 
-    Its fields are those of the data device, which are from the time of mkfs.  The volume may have grown since, so it
-    gets the whole devices.  If that block is lost too, there are no quorum slots, and the uuid is zero.
+    The fields come from the data device's superblock, which dates from mkfs.  The volume may have grown since then, so
+    the substitute covers the whole of both devices.  If both superblocks are lost, it has no quorum slots and a zero
+    UUID.
     """
     if found.data_super is not None:
         raw = found.data_super.raw.copy()
@@ -94,7 +97,7 @@ def rootless_super_block(found: Identity) -> SuperBlock:
         raw.fmt_vers = FORMAT_VERSION_MAX
     raw.flags = int(raw.flags & EXTENSION_FLAGS | SuperFlag.IS_META_BDEV)
     end = raw.total_meta_blocks * LARGE_BLOCK_SIZE
-    # The device may be the whole of a single device, whose data part is given through a mapping.
+    # Do not grow into a data part: `meta` may be a single-device volume whose data part was passed as a mapped device.
     if found.meta.reaches(end) and _readable(found.meta.part(end)) is None:
         raw.total_meta_blocks = found.meta.size // LARGE_BLOCK_SIZE
     if found.data is not None:
@@ -103,9 +106,9 @@ def rootless_super_block(found: Identity) -> SuperBlock:
 
 
 class RootlessVolume(Volume):
-    """Volume whose super block is lost, and with it the roots of all trees.
+    """A volume that has lost its superblock, and with it the roots of all trees.
 
-    damage: device, block and damage
+    damage: message that names the device and the block, and describes the damage
     """
 
     def __init__(self, meta: Device, data: Device, super_block: SuperBlock, *, single_device: bool) -> None:
@@ -113,48 +116,54 @@ class RootlessVolume(Volume):
         self.damage = _damage_of(meta, "superblock")
 
     def read_super(self) -> SuperBlock:
-        """Return a super block without roots."""
+        """Return the substitute superblock, whose trees are all empty."""
         return self.super
 
 
 class ErasedStart:
-    """Zeros at the start of a data device that has lost its super block.
+    """The run of zeros at the start of a data device that has lost its superblock.
 
-    File data has no checksums.  So all zeros before the first other byte count as erased.
+    File data has no checksums, so erased blocks cannot be told from zeros that a file contains.  All blocks before the
+    first nonzero one are therefore treated as erased.
 
-    is_overwritten: True if there is something else than zeros before the file data: then any block may be wrong
+    is_overwritten: True if the area before the file data is not all zeros, in which case any block may be wrong
     """
 
     def __init__(self, data: Device) -> None:
         self._data = data
         self._blocks = data.blocks_with_data(SMALL_BLOCK_SIZE, DATA_START_BLKNO)
-        self._end, self._is_known = 0, False
+        self._end = 0  # All blocks before this one are known to be zero.
+        self._is_known = False  # True once `_end` is the exact end of the zeros.
         try:
             self.is_overwritten = any(data.read(0, _DATA_START))
         except DeviceError:
             self.is_overwritten = False
 
     def __contains__(self, blkno: int) -> bool:
-        """Return True if there are only zeros up to and in the block of 4 KiB.  Reads them once; raises DeviceError."""
+        """Return True if this 4 KiB block and all before it are zero.  Reads each at most once; raises DeviceError."""
         while not self._is_known and self._end <= blkno:
             self._end = next(self._blocks, self._data.size // SMALL_BLOCK_SIZE)
             self._is_known = not self._is_zero(self._end)
-            self._end += not self._is_known
+            if not self._is_known:
+                self._end += 1
         return blkno < self._end
 
     def is_doubtful(self, blkno: int) -> bool:
-        """Return True if the block of 4 KiB is erased, or if other contents may have overwritten it."""
+        """Return True if the 4 KiB block was erased, or may have been overwritten with foreign data."""
         return self.is_overwritten or blkno in self or self._is_followed_by_signature
 
     @cached_property
     def _is_followed_by_signature(self) -> bool:
-        """True if other contents begin where the zeros end or where a partition would; needs the end of the zeros."""
+        """True if blkid finds a signature where the zeros end, or where a partition would start.
+
+        The end of the zeros must already be known.
+        """
         end = self._end * SMALL_BLOCK_SIZE
         offsets = {end, end - end % _PARTITION_ALIGNMENT, _PARTITION_ALIGNMENT}
         try:
             return any(probe(self._data, self._data.start + at) for at in offsets if at < self._data.size)
         except ScoutfsError:
-            # There are several signatures, or none can be ruled out.
+            # Either blkid found several signatures, or it failed and we cannot rule one out.
             return True
 
     def _is_zero(self, blkno: int) -> bool:
@@ -163,16 +172,18 @@ class ErasedStart:
 
 
 class _Incomplete(Device):
-    """View of a device with the size that it should have: reads of what it lacks fail with EIO.
+    """A view that gives a damaged device its proper size.  Reads of the missing ranges fail with EIO.
 
-    present: number of bytes that are there
-    reason: why the others are not
-    erased: its erased start
+    present: number of bytes that actually exist
+    reason: explanation for the missing bytes, used in error messages
+    erased: the erased blocks at the start of the device, which also count as missing
     """
 
     def __init__(self, device: Device, size: int, present: int, reason: str, erased: ErasedStart | None = None) -> None:
         super().__init__(device._file, device.start, size)
-        self._present, self._reason, self._erased = present, reason, erased
+        self._present = present
+        self._reason = reason
+        self._erased = erased
         self._lock = threading.Lock()
 
     def _check(self, doing: str, offset: int, length: int) -> None:
@@ -187,7 +198,8 @@ class _Incomplete(Device):
 
 
 def _metadata(found: Identity, super_block: SuperBlock, report: Callable[[str, bool], None]) -> Device:
-    meta, size = found.meta, super_block.total_meta_blocks * LARGE_BLOCK_SIZE
+    meta = found.meta
+    size = super_block.total_meta_blocks * LARGE_BLOCK_SIZE
     if meta.reaches(size):
         return meta
     text = f"it has only {meta.size} of {size} bytes of metadata: blocks beyond its end are lost"
@@ -196,7 +208,8 @@ def _metadata(found: Identity, super_block: SuperBlock, report: Callable[[str, b
 
 
 def _data(found: Identity, super_block: SuperBlock, report: Callable[[str, bool], None], refusal: Exception) -> Device:
-    data, size = found.data, super_block.total_data_blocks * SMALL_BLOCK_SIZE
+    data = found.data
+    size = super_block.total_data_blocks * SMALL_BLOCK_SIZE
     if data is None:
         report(f"{found.meta.path}: there is no data device: names and attributes can be read, but no contents", False)
         return _Incomplete(found.meta, size or 1 << 63, 0, "the data device of this volume is missing")
@@ -219,7 +232,7 @@ def _data(found: Identity, super_block: SuperBlock, report: Callable[[str, bool]
 
 
 def _readable(device: Device) -> SuperBlock | None:
-    """Return the result of `intact_super_block`, None also if the block cannot be read."""
+    """Return the superblock like `intact_super_block`, but return None instead of raising DeviceError."""
     with suppress(DeviceError):
         return intact_super_block(device)
     return None
@@ -233,7 +246,7 @@ def _zeroed(value: Any) -> Any:
 
 
 def _damage_of(device: Device, what: str) -> str:
-    """Return the damage of a super block, empty if it is intact."""
+    """Describe the damage to the superblock of a device; return an empty string if it is intact."""
     try:
         block = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
         SuperBlock.parse(block, f"{device.path}: {what}")

@@ -27,15 +27,15 @@ from scoutfs.storage.system import SystemIO
 HUGE_PAGE = 2 << 20
 """Size in bytes of a transparent huge page, on hosts with pages of 4 KiB."""
 SCATTERED_MAX = 64 << 10
-"""Size in bytes of the largest buffers in ordinary pages: reading single metadata blocks needs no huge page."""
+"""Maximum size in bytes of a buffer in ordinary pages.  Reading a single metadata block needs no huge page."""
 ALIGNMENT = 4096
-"""Alignment of the offset and length of every read and write, enough for O_DIRECT on any device."""
+"""Required alignment in bytes for the offset and length of all I/O.  It satisfies O_DIRECT on any device."""
 
 _Result = TypeVar("_Result")
 
 
 class DeviceError(ScoutfsError):
-    """Failed operation on a device; the text names the device, the operation, the position and the reason."""
+    """An operation on a device failed.  The message names the device, the operation, the offset and the reason."""
 
     def __init__(self, path: str, text: str, errno: int) -> None:
         self.path = path
@@ -47,41 +47,43 @@ RESCAN = "if the device has grown, make this host see its new size: rescan it, o
 
 
 class DeviceTooSmall(DeviceError):
-    """The volume has grown, and this host still sees the old size of a device.  Nothing is damaged."""
+    """The volume has grown, but this host still sees the old size of a device.  This is not corruption."""
 
     def __init__(self, device: Device, needed: int) -> None:
         super().__init__(device.path, f"has {device.size} bytes, the volume needs {needed}: {RESCAN}", errno.EIO)
 
 
 class VolumeSizes:
-    """Sizes of the volume on a device, for a block number that seems too great: the volume may have grown.
+    """Source of a volume's current size, consulted when a block number seems too large because the volume has grown.
 
-    This class is for a device without a volume.  The methods of a `Volume` read its super block, and raise VolumeError,
-    DeviceError, and DeviceTooSmall if this host sees fewer blocks.
+    This base class serves a device that is not part of a volume, and returns 0.  `Volume` overrides the methods to
+    reread the superblock.  They then raise VolumeError, DeviceError, or DeviceTooSmall if this host sees fewer blocks.
     """
 
     def read_meta_blocks(self) -> int:
-        """Return the present number of 64 KiB metadata blocks."""
+        """Return the current number of 64 KiB metadata blocks."""
         return 0
 
     def read_data_blocks(self) -> int:
-        """Return the present number of 4 KiB data blocks."""
+        """Return the current number of 4 KiB data blocks."""
         return 0
 
 
 class Device:
-    """Open block device or regular file, or a part of one.  Thread-safe.
+    """An open block device or regular file, or a byte range (a "part") of one.  Thread-safe.
 
     Reads and writes bypass the page cache (O_DIRECT), because other hosts write to the same device.  They are buffered
-    only if the filesystem of an image file does not support that.  Offsets count from the start of the part.
+    only for an image file on a filesystem without O_DIRECT.  Offsets are relative to the start of the part.
     """
 
     sizes = VolumeSizes()
-    """The volume, if this is its metadata device."""
+    """Source of the volume's current size.  A `Volume` sets this on its metadata device."""
 
     def __init__(self, file: _OpenFile, start: int, size: int | None, lease: Lease | None = None) -> None:
-        self._file, self.lease = file, lease
-        self.path, self.health = file.path, file.health
+        self._file = file
+        self.lease = lease
+        self.path = file.path
+        self.health = file.health
         self.start = start
         self._size = size
 
@@ -100,7 +102,7 @@ class Device:
 
         start: first byte of the part
         size: size of the part in bytes, None for everything up to the end
-        sharing: claim on the device
+        sharing: the kind of claim to place on the device
         """
         file = _OpenFile(os.fspath(path), writable, sharing, io or SystemIO())
         try:
@@ -116,7 +118,7 @@ class Device:
 
     @property
     def is_block_device(self) -> bool:
-        """False for a regular file."""
+        """True for a block device, False for a regular file."""
         return stat.S_ISBLK(self._file.status.st_mode)
 
     @property
@@ -142,18 +144,22 @@ class Device:
 
     @property
     def descriptors(self) -> tuple[int, ...]:
-        """Open file descriptors, which a forked child has to keep when it closes all others."""
+        """Open file descriptors, which a forked child must keep open when it closes all others."""
         return tuple(self._file.descriptors)
 
     @property
     def place(self) -> str:
-        """Name of the storage, unique on this host: the same for a file and its loop devices.  Raises DeviceError."""
+        """Host-wide unique name of the underlying storage, shared by a file and its loop devices.
+
+        Raises DeviceError.
+        """
         name, offset = self._file.place()
         return f"{name} at {offset + self.start}"
 
     def is_same_as(self, other: Device) -> bool:
         """Return True if both are the same block device or file, even under different paths."""
-        mine, others = self._file.status, other._file.status
+        mine = self._file.status
+        others = other._file.status
         if self.is_block_device != other.is_block_device:
             return False
         if self.is_block_device:
@@ -161,9 +167,9 @@ class Device:
         return (mine.st_dev, mine.st_ino) == (others.st_dev, others.st_ino)
 
     def part(self, start: int, size: int | None = None) -> Device:
-        """Return `size` bytes from `start` on, or all up to the end, as a device.  Raises DeviceError if it has fewer.
+        """Return a view of `size` bytes at `start`, by default up to the end.  Raises DeviceError if out of range.
 
-        Both share the open file: closing one closes the other too.
+        The view shares this device's open file, so closing either one closes both.
         """
         if start < 0 or (size or 0) < 0 or not self.reaches(start + (size or 0)):
             raise DeviceError(
@@ -174,102 +180,110 @@ class Device:
         return Device(self._file, self.start + start, size, self.lease)
 
     def under(self, lease: Lease) -> Device:
-        """Return the same device with all I/O under a lease; both share the open file.
+        """Return a view of this device that does I/O only under `lease`.  The view shares the open file.
 
-        Reads, writes, discards and flushes block while the lease is not valid.  They raise DeviceError if it ends for
-        good (EIO), or if the task that waits for the thread is cancelled meanwhile (EINTR).
+        Reads, writes, discards and flushes block while the lease is not valid.  They raise DeviceError if the lease is
+        terminated (EIO), or if the task that is waiting for the calling thread is cancelled (EINTR).
         """
         return Device(self._file, self.start, self._size, lease)
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return exactly `length` bytes from `offset`, both multiples of `ALIGNMENT`; raises DeviceError."""
+        """Read exactly `length` bytes at `offset`.  Both must be multiples of `ALIGNMENT`.  Raises DeviceError."""
         self._check("reading", offset, length)
         return self._file.read(self.start + offset, length, self.lease)
 
     def read_into(self, offset: int, buffer: memoryview) -> None:
-        """Fill `buffer` with the bytes from `offset` on; raises DeviceError.
+        """Read into `buffer` from `offset` until it is full; raises DeviceError.
 
-        Its length and `offset` are multiples of `ALIGNMENT`.  Memory of `AlignedBuffers`, or of another mmap with this
-        alignment, avoids a copy.
+        The length and `offset` must be multiples of `ALIGNMENT`.  The read needs no copy if the buffer comes from
+        `AlignedBuffers` or from another mmap, in which case its address must be aligned too.
         """
         self._check("reading", offset, len(buffer))
         if isinstance(buffer.obj, mmap.mmap):
             self._file.read_into(self.start + offset, buffer, self.lease)
         else:
-            # O_DIRECT fails with EINVAL for unaligned memory, which looks like a file without support for O_DIRECT.
+            # O_DIRECT fails with EINVAL on unaligned memory, which we would mistake for a lack of O_DIRECT support.
             buffer[:] = self._file.read(self.start + offset, len(buffer), self.lease)
 
     def blocks_with_data(self, block_size: int, first: int = 0, end: int | None = None) -> Iterator[int]:
-        """Yield the numbers of the blocks from `first` to before `end`, without those in holes of an image file."""
+        """Yield the block numbers in the range [first, end), skipping the holes of an image file."""
         blocks = self.size // block_size
         end = blocks if end is None else min(end, blocks)
-        while first < end and (found := self._file.next_data(self.start + first * block_size)) is not None:
-            start = max(first, (found[0] - self.start) // block_size)
-            first = max(start + 1, -((self.start - found[1]) // block_size))
+        while first < end:
+            found = self._file.next_data(self.start + first * block_size)
+            if found is None:
+                break
+            data_start, data_end = found
+            start = max(first, (data_start - self.start) // block_size)
+            end_rounded_up = -((self.start - data_end) // block_size)
+            first = max(start + 1, end_rounded_up)
             yield from range(start, min(first, end))
 
     def write(self, offset: int, *parts: Buffer, durable: bool = False) -> None:
         """Write the concatenated `parts` at `offset`; raises DeviceError.
 
-        `offset` and the total length are multiples of `ALIGNMENT`.  Read-only views of memory with this alignment are
-        not copied.
+        `offset` and the total length must be multiples of `ALIGNMENT`.  If all parts are read-only views of aligned
+        memory, they are written without a copy.
 
-        durable: the data is on stable storage on return, otherwise after the next `flush`
+        durable: return only when the data is on stable storage; otherwise that takes a `flush`
         """
         length = sum(map(len, parts))
         self._check("writing", offset, length)
         self._file.write(self.start + offset, parts, length, durable, self.lease)
 
     def discard(self, offset: int, length: int) -> None:
-        """Release the storage of bytes, whose contents are undefined afterwards; see `read` for the arguments.
+        """Discard a byte range, leaving its contents undefined.  The range must be aligned as for `read`.
 
-        Raises DeviceError, with EOPNOTSUPP if the device or the filesystem of an image cannot do that.
+        Raises DeviceError, with EOPNOTSUPP if the device, or the filesystem that holds the image, cannot discard.
         """
         self._check("discarding", offset, length)
         self._file.discard(self.start + offset, length, self.lease)
 
     def flush(self, *, since: int | None = None) -> None:
-        """Flush all writes so far to stable storage.  After a DeviceError any of them may be lost.
+        """Flush all earlier writes to stable storage.  If this raises DeviceError, any of them may be lost.
 
-        since: see `check_flushes`; needed if other threads flush the device too
+        since: passed to `check_flushes`; required if other threads also flush the device
         """
         self._file.flush(self.lease)
         if since is not None:
             self.check_flushes(since=since)
 
     def check_flushes(self, *, since: int) -> None:
-        """Raise DeviceError if a flush has failed since `health.failed_flushes` had this value."""
+        """Raise DeviceError if any flush has failed since the caller read `since` from `health.failed_flushes`."""
         if self.health.failed_flushes != since:
             raise DeviceError(self.path, "flushing: an earlier flush has failed, and may have lost writes", errno.EIO)
 
     def drop_cache(self) -> None:
-        """Invalidate the page cache of the device, so that other programs of this host read the current data.
+        """Invalidate the device's page cache, so that other programs on this host read current data.
 
-        Does nothing without the permission for it.  Raises DeviceError.
+        Does nothing if the process lacks the privilege.  Raises DeviceError.
         """
         self._file.drop_cache()
 
     @property
     def is_held(self) -> bool:
-        """False if a mount has to call `hold`, because tools of other filesystems may overwrite the device."""
+        """True if the device is protected from the tools of other filesystems.  If not, a node must call `hold`."""
         return self._file.is_held
 
     def hold(self) -> None:
-        """Try to hold the device exclusively, together with the other mounts of this host, see `is_held`."""
+        """Try to obtain the exclusive open that the nodes on this host share; `is_held` shows the result."""
         self._file.hold()
 
     def logical_unit(self) -> Unit:
-        """Return the persistent reservations of the whole device; raises NoReservations."""
+        """Return the interface to the persistent reservations of the whole device; raises NoReservations."""
         return self._file.logical_unit()
 
     @property
     def visitor(self) -> Visitor | None:
-        """Key of a tool that has claimed a SCSI or NVMe device exclusively; it is removed when the device is closed."""
+        """The temporary reservation key of a tool with an exclusive claim on a SCSI or NVMe device, or None.
+
+        The key is unregistered when the device is closed.
+        """
         return self._file.visitor
 
     @property
     def io(self) -> SystemIO:
-        """System calls of the open file, which all of its parts share."""
+        """The system call interface of the open file, shared by all views of the device."""
         return self._file._io
 
     @io.setter
@@ -302,7 +316,7 @@ class Device:
 
 
 class _OpenFile:
-    """Open descriptor with its buffers and claims; offsets count from the start of the device."""
+    """An open descriptor with its buffers and claims.  Offsets are relative to the start of the whole device."""
 
     def __init__(self, path: str, writable: bool, sharing: Sharing, io: SystemIO) -> None:
         self.path = path
@@ -327,7 +341,7 @@ class _OpenFile:
             self.is_held = claimed or not is_block_device
             self.known_size = io.size(self._fd)
             if sharing is Sharing.EXCLUSIVE:
-                # if this fails and a key is needed, the first write says so
+                # A failure can be ignored here: if the device requires a key, the first write reports it.
                 with contextlib.suppress(NoReservations, ReservationError):
                     self.visitor = Visitor(int.from_bytes(os.urandom(8)) or 1, self.logical_unit())
                     self.visitor.enter()
@@ -363,7 +377,7 @@ class _OpenFile:
         try:
             return self._io.next_data(self._fd, offset)
         except OSError:
-            # Block devices do not tell their holes.
+            # Block devices do not report holes.
             return offset, self.size
 
     def place(self) -> tuple[str, int]:
@@ -380,7 +394,7 @@ class _OpenFile:
     def _open_direct(self) -> int:
         """Open with O_DIRECT if the file supports it.
 
-        O_NONBLOCK keeps the open of a pipe from blocking.
+        O_NONBLOCK prevents the open from blocking if the path is a FIFO.
         """
         flags = self._flags | os.O_NONBLOCK
         try:
@@ -398,14 +412,16 @@ class _OpenFile:
             return bytes(buffer)
 
     def read_into(self, offset: int, buffer: memoryview, lease: Lease | None) -> None:
-        length, done = len(buffer), 0
+        length = len(buffer)
+        done = 0
         while done < length:
             try:
                 count = self._transfer(buffer[done:], offset + done, self._io.pread, lease)
             except OSError as error:
                 raise self._failed("reading", length, offset, error) from error
             if lease is not None and not lease.is_valid():
-                continue  # the blocks may have belonged to another file by the time of the read
+                # The lease expired during the read, so the blocks may have been reused for another file.  Read again.
+                continue
             if count <= 0:
                 text = f"reading {length} bytes at {offset}: it ended after {done} bytes"
                 raise DeviceError(self.path, text, errno.EIO)
@@ -416,7 +432,7 @@ class _OpenFile:
             with contextlib.suppress(OSError):
                 if self._call(lease, partial(self._io.pwritev, self._fd, parts, offset, durable=durable)) == length:
                     return
-            # the attempt with a copy reports the error, or writes the rest
+            # Fall back to a copy.  That attempt either completes the write or reports the error.
         pwrite = partial(self._io.pwrite, durable=durable)
         with self._borrow("writing", length, offset) as buffer:
             at = 0
@@ -437,21 +453,23 @@ class _OpenFile:
                 done += count
 
     def _borrow(self, doing: str, length: int, offset: int) -> _Borrowed:
-        """Return a buffer; a lack of memory is a DeviceError, after which commits and write-back are retried."""
+        """Borrow a buffer.  Running out of memory raises DeviceError, so that commits and writeback are retried."""
         try:
             return _Borrowed(self._buffers, length)
         except OSError as error:
             raise self._failed(doing, length, offset, error) from error
 
     def _call(self, lease: Lease | None, system_call: Callable[[], _Result]) -> _Result:
-        """Make a system call that transfers, discards or flushes, as soon as the lease permits it."""
+        """Wait until the lease is valid, then make a system call that reads, writes, discards or flushes."""
         if lease is not None and not (lease.is_valid() or lease.wait()):
             reason = lease.ended or "interrupted while waiting for the lease"
             raise DeviceError(self.path, reason, errno.EIO if lease.ended else errno.EINTR)
-        pending, thread = self.health.pending, get_ident()
+        pending = self.health.pending
+        thread = get_ident()
         pending[thread] = time.monotonic()
         try:
-            # again: once the lease has ended, `pending` shows every call that may still reach the device
+            # Check again now that the call is registered.  Otherwise another thread could terminate the lease after the
+            # first check, find `pending` empty, and wrongly conclude that no more I/O can reach the device.
             if lease is not None and lease.ended:
                 raise DeviceError(self.path, lease.ended, errno.EIO)
             return system_call()
@@ -508,7 +526,7 @@ class _OpenFile:
     def close(self) -> None:
         if self.visitor is not None:
             self.visitor.leave()
-        self._fd = -1  # a thread that was left behind must not use the next file with this number
+        self._fd = -1  # An abandoned thread must not use the descriptor number, which another file may reuse.
         while self.descriptors:
             try:
                 self._io.close(self.descriptors.pop())
@@ -529,24 +547,27 @@ class _OpenFile:
         reason = self._reason(error)
         if error.errno == errno.EPERM:
             with contextlib.suppress(DeviceError):
-                reason = "the device is read-only" if self.is_read_only() else reason
+                if self.is_read_only():
+                    reason = "the device is read-only"
         return DeviceError(self.path, f"{doing} {length} bytes at {offset}: {reason}", error.errno or errno.EIO)
 
 
 class AlignedBuffers:
-    """Pool of page-aligned buffers for O_DIRECT, in sizes of powers of two.  Thread-safe.
+    """Pool of page-aligned buffers for O_DIRECT, in power-of-two sizes.  Thread-safe.
 
-    Buffers for more than `SCATTERED_MAX` bytes are at least half a huge page.  If the kernel has huge pages, a transfer
-    then has one segment instead of one for each page, which is up to six times as fast on a virtual disk.
+    A request for more than `SCATTERED_MAX` bytes gets at least half a huge page.  If Linux provides huge pages, the
+    transfer then has a single segment instead of one per page, which is up to six times as fast on a virtual disk.
     """
 
     def __init__(self, *, kept_size_max: int = 1 << 22, kept_per_size: int = 8) -> None:
-        self._kept_size_max, self._kept_per_size = kept_size_max, kept_per_size
+        self._kept_size_max = kept_size_max
+        self._kept_per_size = kept_per_size
         self._free: dict[int, deque[memoryview]] = {}
 
     def take(self, length: int) -> memoryview:
-        """Return memory of at least `length` bytes."""
-        size = max(ALIGNMENT if length <= SCATTERED_MAX else HUGE_PAGE // 2, 1 << (length - 1).bit_length())
+        """Return an aligned buffer of at least `length` bytes."""
+        smallest = ALIGNMENT if length <= SCATTERED_MAX else HUGE_PAGE // 2
+        size = max(smallest, 1 << (length - 1).bit_length())
         try:
             return self._free[size].pop()
         except (KeyError, IndexError):
@@ -557,7 +578,7 @@ class AlignedBuffers:
         return page[:size]
 
     def give(self, buffer: memoryview) -> None:
-        """Return memory to the pool; the caller must not use it any more."""
+        """Put a buffer back into the pool.  The caller must not use it afterwards."""
         if len(buffer) <= self._kept_size_max:
             self._free.setdefault(len(buffer), deque(maxlen=self._kept_per_size)).append(buffer)
 
@@ -572,7 +593,7 @@ def _new_memory(size: int) -> memoryview:
 
 
 class _Borrowed:
-    """Context with a buffer of exactly `length` bytes from a pool."""
+    """Context manager that borrows a buffer of exactly `length` bytes from a pool."""
 
     def __init__(self, buffers: AlignedBuffers, length: int) -> None:
         self._buffers = buffers
@@ -587,13 +608,13 @@ class _Borrowed:
 
 
 class _BufferView(ctypes.Structure):
-    """Py_buffer of the C API, as far as it is used here."""
+    """The C API's Py_buffer structure, of which only the address is needed."""
 
     _fields_ = (("address", ctypes.c_void_p), ("others", ctypes.c_char * 128))
 
 
 def is_aligned(part: Buffer) -> bool:
-    """Return True if O_DIRECT can write a part from where it is in memory, and the part does not change meanwhile."""
+    """Return True if a buffer is aligned and read-only, so that O_DIRECT can write it without a copy."""
     if len(part) % ALIGNMENT or not isinstance(part, memoryview) or not part.readonly:
         return False
     view = _BufferView()

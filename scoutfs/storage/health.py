@@ -1,4 +1,4 @@
-"""Health of an open device: system calls that do not return, and flushes that have failed."""
+"""Health of an open device: hung system calls and failed flushes."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ import time
 class Health:
     """State of the I/O on one open device.  Thread-safe.
 
-    pending: monotonic start of each system call and asynchronous transfer in progress, by thread or transfer
+    pending: monotonic start time of each system call or asynchronous transfer in flight, by thread or transfer ID
     """
 
     def __init__(self) -> None:
         self.pending: dict[int, float] = {}
-        # shared with a forked child: the server flushes for its mount
+        # The counter is in shared memory because the server, a forked child, flushes on behalf of its node.
         self._failures = memoryview(mmap.mmap(-1, 8)).cast("Q")
 
     @property
     def blocked_for(self) -> float:
-        """Seconds since the start of the oldest system call that has not returned, 0 without one."""
+        """Age in seconds of the oldest I/O still in flight, or 0 if there is none."""
         starts = self.pending.copy().values()
         return time.monotonic() - min(starts) if starts else 0.0
 
     @property
     def failed_flushes(self) -> int:
-        """Number that grows when a flush fails: writes of all threads may be lost, but only one gets the error."""
+        """Count of failed flushes.  A failure may lose the writes of any thread, but only one thread sees the error."""
         return self._failures[0]
 
     def flush_failed(self) -> None:
-        """Note a failed flush or durable write."""
+        """Record that a flush or a durable write has failed."""
         self._failures[0] += 1

@@ -1,7 +1,7 @@
-"""Identity of devices: the volume that they belong to, and their roles, also if super blocks are lost.
+"""Identification of devices: their volume and their role (metadata or data), even if superblocks are lost.
 
-An intact super block names volume and role.  Without one, a metadata device is known by its other blocks, each of which
-has the fsid and its own position.  A data device has nothing else that names the volume.
+An intact superblock states both.  Without it, a metadata device can still be recognized by its other blocks, each of
+which contains the fsid and its own block number.  On a data device, only the superblock identifies the volume.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from scoutfs.storage.volume import (
 )
 
 _SEARCHED_BLOCKS = 1 << 14
-"""Number of 64 KiB blocks that are searched for metadata before a device counts as something else."""
+"""Number of 64 KiB blocks to search for metadata before concluding that a device is not a metadata device."""
 _MAGICS = frozenset(Magic)
 _ReadSuper = Callable[[Device], SuperBlock | None]
 
@@ -44,22 +44,23 @@ class Proof(Enum):
     """Evidence that a device is the data device of a volume."""
 
     SUPER_BLOCK = auto()
-    """Its super block names the volume, even if it is damaged."""
+    """The superblock, though possibly damaged, identifies the volume."""
     SIZE = auto()
-    """It has zeros instead of a super block, exactly the size of the volume, and no metadata."""
+    """The superblock is zeroed, but the device has exactly the expected size and contains no metadata."""
     NONE = auto()
 
 
 class DataDeviceOnly(VolumeError):
-    """The only given device is the data device of a volume on two devices."""
+    """Only one device was given, and it is the data device of a two-device volume."""
 
 
 @dataclass(frozen=True)
 class Identity:
-    """Devices of one volume in their roles; `meta` is proven to belong to it.
+    """The devices of one volume, sorted by role.  `meta` is known to belong to the volume.
 
-    data: None if only the metadata device of two was given
-    meta_super, data_super: None unless the block is intact
+    data: None if only the metadata device of a two-device volume was given
+    meta_super, data_super: the superblock of each device, or None unless it is intact
+    proof: the evidence that `data` belongs to the volume
     """
 
     fsid: int
@@ -71,31 +72,32 @@ class Identity:
 
     @property
     def is_single(self) -> bool:
-        """True if the data is a part of the device that has the metadata."""
+        """True if data and metadata share a single device."""
         return self.data is not None and self.data.start > 0
 
     @property
     def is_unproven(self) -> bool:
-        """True if `data` may be the device of another volume: its size is no proof."""
+        """True if `data` might belong to another volume.  A matching size alone is not proof."""
         return self.data is not None and not self.is_single and self.proof is not Proof.SUPER_BLOCK
 
     @property
     def outdated(self) -> str:
-        """Message if one of the devices is an earlier copy, otherwise empty."""
+        """Error message if one device is an outdated copy, otherwise an empty string."""
         if self.meta_super is None or self.data is None or self.data_super is None:
             return ""
         return outdated_text(self.meta, self.meta_super, self.data, self.data_super)
 
     def check_generations(self) -> None:
-        """Raise VolumeError if one of the devices may be an earlier copy."""
+        """Raise VolumeError if either device might be an outdated copy."""
         if self.meta_super is None or self.data is None or self.data_super is None:
             return
-        if text := unproven_text(self.meta, self.meta_super, self.data, self.data_super):
+        text = unproven_text(self.meta, self.meta_super, self.data, self.data_super)
+        if text:
             raise VolumeError(text)
 
 
 def intact_super_block(device: Device) -> SuperBlock | None:
-    """Return the super block of a device, None if it is damaged or missing.
+    """Return the superblock of a device, None if it is damaged or missing.
 
     Raises DeviceError, and VolumeError for an unknown format version.
     """
@@ -112,10 +114,10 @@ def intact_super_block(device: Device) -> SuperBlock | None:
 
 
 def identify(devices: Sequence[Device], read_super: _ReadSuper = intact_super_block) -> Identity:
-    """Return the roles of one device, or of two in any order.  Writes nothing.
+    """Determine the volume and the roles of one or two devices, given in any order.  Writes nothing.
 
-    Raises VolumeError if there is no metadata device, or if anything shows that the devices do not belong together.
-    Raises the errors of `read_super`.
+    Raises VolumeError if there is no metadata device, or if there is any sign that the devices do not belong together.
+    Errors from `read_super` propagate.
     """
     if len(devices) == 1:
         return _of_one(devices[0], read_super)
@@ -124,7 +126,9 @@ def identify(devices: Sequence[Device], read_super: _ReadSuper = intact_super_bl
         text = f"this is the same device as {first.path}: give a volume on one device only once"
         raise VolumeError(f"{second.path}: {text}")
     found = [(device, read_super(device)) for device in devices]
-    (meta, meta_super), (data, data_super) = sorted(found, key=lambda each: _rank(*each))
+    by_rank = sorted(found, key=lambda each: _rank(*each))
+    meta, meta_super = by_rank[0]
+    data, data_super = by_rank[1]
     if meta_super is not None and data_super is not None:
         check_same_volume(meta, meta_super, data, data_super)
         if meta_super.is_meta == data_super.is_meta:
@@ -141,9 +145,9 @@ def identify(devices: Sequence[Device], read_super: _ReadSuper = intact_super_bl
 
 
 def metadata_fsid(device: Device) -> int | None:
-    """Return the fsid in the metadata blocks that mkfs writes, None if none of them is left.
+    """Return the most common fsid among the metadata blocks that mkfs writes, or None if none of them is intact.
 
-    Other blocks may be left from an earlier volume on this device.
+    Other blocks are ignored, because they may be left over from an earlier volume on the device.
     """
     places = [(QUORUM_BLKNO + slot, SMALL_BLOCK_SIZE) for slot in range(QUORUM_MAX_SLOTS)]
     places += [(blkno, LARGE_BLOCK_SIZE) for blkno in WRITTEN_BLOCKS]
@@ -152,7 +156,7 @@ def metadata_fsid(device: Device) -> int | None:
 
 
 def _rank(device: Device, super_block: SuperBlock | None) -> int:
-    """Return a number that is the lower, the more a device looks like a metadata device."""
+    """Rank a device from 0 (certainly a metadata device) to 3 (certainly a data device)."""
     if super_block is not None:
         return 0 if super_block.is_meta else 3
     return 1 if metadata_fsid(device) is not None else 2
@@ -181,7 +185,7 @@ def _of_one(device: Device, read_super: _ReadSuper) -> Identity:
 
 
 def _splits(device: Device, meta_super: SuperBlock | None) -> Iterator[int]:
-    """Yield the possible numbers of metadata blocks before the data of a volume on one device, likely ones first."""
+    """Yield candidates for the size of a single device's metadata part, in 64 KiB blocks, the most likely first."""
     if meta_super is not None:
         yield meta_super.total_meta_blocks
         return
@@ -215,7 +219,8 @@ def _first_fsid(device: Device, blknos: Iterable[int]) -> int | None:
 def _proof(data: Device, data_super: SuperBlock | None, fsid: int, meta_super: SuperBlock | None) -> Proof:
     if data_super is not None:
         return Proof.SUPER_BLOCK if data_super.fsid == fsid and not data_super.is_meta else Proof.NONE
-    block, of_metadata = _read(data, SUPER_OFFSET, SMALL_BLOCK_SIZE), metadata_fsid(data)
+    block = _read(data, SUPER_OFFSET, SMALL_BLOCK_SIZE)
+    of_metadata = metadata_fsid(data)
     raw = SuperBlockStruct.parse(block)
     is_named = raw.hdr.fsid == fsid or (meta_super is not None and raw.uuid == meta_super.uuid)
     if is_named and of_metadata != fsid:
@@ -229,7 +234,7 @@ def _has_size_of_data(data: Device, super_block: SuperBlock) -> bool:
 
 
 def _verified_fsid(device: Device, blkno: int, size: int) -> int | None:
-    """Return the fsid of the block `blkno` of `size` bytes, None unless it is an intact block for this position."""
+    """Return the fsid in block `blkno` of `size` bytes, or None if the block is corrupt or misplaced."""
     block = _read(device, blkno * size, SMALL_BLOCK_SIZE)
     if _magic(block) not in _MAGICS:
         return None
@@ -246,7 +251,7 @@ def _magic(block: bytes) -> int:
 
 
 def _read(device: Device, offset: int, length: int) -> bytes:
-    """Return bytes of a device; those that cannot be read are 0xff, which is neither a block nor erased."""
+    """Read from a device.  On error return 0xff bytes, which look neither like a valid block nor like an erased one."""
     try:
         return device.read(offset, length)
     except DeviceError:

@@ -1,5 +1,5 @@
 # cython: annotation_typing=False, auto_pickle=False
-"""Lease: the time for which a mount or a server may use the devices (docs/design.md#leases)."""
+"""Leases, which limit the time for which a node or a server may use the devices (docs/design.md#leases)."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from scoutfs.host.workers import is_cancelled
 Clock = Callable[[], float]
 
 boot_time: Clock = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
-"""Clock of leases in seconds.  Unlike the monotonic clock, it goes on while the host is suspended."""
+"""The clock for leases, in seconds.  Unlike the monotonic clock, it keeps running while the host is suspended."""
 
 _CANCEL_INTERVAL = 0.1
-"""Seconds between two checks if the task of a waiting thread is cancelled."""
+"""Interval in seconds at which a waiting thread checks whether its task has been cancelled."""
 
 
 class Lease:
-    """Permission for I/O up to a time; there is none at first.  Thread-safe.
+    """Permission to do I/O until a deadline.  A new lease is invalid until it is extended.  Thread-safe.
 
-    now: the clock
-    until: end of the permission in seconds of that clock
-    ended: the reason once the lease cannot be renewed any more, otherwise empty
-    on_conflict: called with the message, in the thread of the I/O, if a device reports a reservation conflict
+    now: function that reads the clock
+    until: the deadline, in seconds on that clock
+    ended: the reason if the lease has been terminated and can no longer be extended, otherwise empty
+    on_conflict: called with a message when a device reports a reservation conflict; runs in the thread doing the I/O
     """
 
     def __init__(self, clock: Clock = boot_time) -> None:
@@ -41,14 +41,14 @@ class Lease:
         return self.now() < self.until
 
     def extend(self, until: float) -> None:
-        """Permit I/O up to a time, unless the lease has ended for good."""
+        """Extend the lease to the deadline `until`.  Never shortens it, and does nothing after `end`."""
         with self._changed:
             if not self.ended:
                 self.until = max(self.until, until)
                 self._changed.notify_all()
 
     def end(self, reason: str) -> None:
-        """End the lease for good; the first reason counts."""
+        """Terminate the lease permanently.  If this is called more than once, the first reason is kept."""
         with self._changed:
             self.until, self.ended = -math.inf, self.ended or reason
             self._changed.notify_all()
@@ -56,7 +56,7 @@ class Lease:
     def wait(self) -> bool:
         """Block until the lease is valid; never call this in an event loop.
 
-        Returns False if the lease has ended for good, or the task that waits for this thread is cancelled.
+        Returns False if the lease is terminated, or if the task that is waiting for this thread is cancelled.
         """
         with self._changed:
             while not self.is_valid():

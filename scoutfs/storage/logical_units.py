@@ -1,8 +1,8 @@
 """Persistent reservations of SCSI and NVMe block devices.
 
-The commands go straight to the device.  The ioctls of linux/pr.h would hide its reason for a refusal, always ask for
-persistence, and on Linux 6.1 cannot read keys.  On a multipath device, each path gets its own commands: the device
-mapper fails a registration, and removes all others, if one path is down.
+Commands are sent directly to the device.  The ioctls in linux/pr.h would hide the device's reason for a refusal, always
+request persistence, and cannot read keys on Linux 6.1.  On a multipath device, commands are sent to each path
+separately: if one path is down, the device mapper would fail the registration and undo it on all other paths.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from scoutfs.storage.scsi import ScsiPort
 _UNUSED_OFFSET = (SUPER_BLKNO - 1) * SMALL_BLOCK_SIZE
 
 _ATTEMPTS = 5
-"""A device fails one command for each unit attention that it has to report."""
+"""Number of attempts per command.  A device fails one command for each pending unit attention."""
 
 _FINAL_ERRORS = {Failure.CONFLICT: ReservationConflict, Failure.UNSUPPORTED: NotSupported}
-"""Errors for the answers that another attempt would not change."""
+"""The exception class for each kind of failure that a retry cannot fix."""
 
 _NAME_FILES = (
-    # the directory of a disk is below its logical unit, target and session
+    # In sysfs, a SCSI disk is nested under its logical unit, its target and its session.
     "../../../../iscsi_session/*/initiatorname",
-    # the device of a namespace is its controller, or with native multipath the subsystem of its controllers
+    # The parent device of an NVMe namespace is its controller or, with native multipath, the subsystem.
     "device/hostid",
     "device/nvme*/hostid",
 )
@@ -45,14 +45,14 @@ _Result = TypeVar("_Result")
 
 
 class NoReservations(ScoutfsError):
-    """A device is of a kind that has no persistent reservations of its own (EOPNOTSUPP)."""
+    """This kind of device does not support persistent reservations (EOPNOTSUPP)."""
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(f"{path} {reason}", errno.EOPNOTSUPP)
 
 
 def logical_unit(fd: int, path: str) -> LogicalUnit:
-    """Return the unit behind the open device `path`, without a command to it.  Raises NoReservations."""
+    """Return the logical unit for the device `path`, open as `fd`.  Sends no command.  Raises NoReservations."""
     status = os.fstat(fd)
     if not stat.S_ISBLK(status.st_mode):
         raise NoReservations(path, "is a file")
@@ -60,11 +60,11 @@ def logical_unit(fd: int, path: str) -> LogicalUnit:
 
 
 def unit_in(directory: Path, fd: int, path: str) -> LogicalUnit:
-    """Return the unit of the block device with this directory in sysfs.  Raises NoReservations."""
+    """Return the logical unit for the block device with the given sysfs directory.  Raises NoReservations."""
     whole = "and a reservation covers the whole device"
     if (directory / "partition").exists():
         raise NoReservations(path, f"is a partition, {whole}")
-    # of the targets of the device mapper, only multipath has queues
+    # Multipath is the only device-mapper target that has request queues.
     is_multipath = (directory / "dm").exists() and (directory / "mq").exists()
     if not is_multipath and any((directory / "slaves").glob("*")):
         raise NoReservations(path, f"is a logical volume or another mapping, {whole}")
@@ -74,14 +74,16 @@ def unit_in(directory: Path, fd: int, path: str) -> LogicalUnit:
 
 
 class LogicalUnit:
-    """SCSI logical unit or NVMe namespace; see `reservation_rules.Unit` for the methods.  Thread-safe."""
+    """A SCSI logical unit or NVMe namespace.  Implements `reservation_rules.Unit`.  Thread-safe."""
 
     def __init__(self, name: str, fd: int, directory: Path, *, is_multipath: bool) -> None:
         self.name = name
-        self._fd, self._directory, self._is_multipath = fd, directory, is_multipath
+        self._fd = fd
+        self._directory = directory
+        self._is_multipath = is_multipath
 
     def paths(self) -> frozenset[str]:
-        """Return the names in /dev of the paths that work.  A command to any other would block."""
+        """Return the names in /dev of the working paths.  A command sent to a failed path would block."""
         if not self._is_multipath:
             return frozenset({self._directory.resolve().name})
         found = set()
@@ -92,11 +94,11 @@ class LogicalUnit:
         return frozenset(found)
 
     def vocabulary(self) -> Vocabulary:
-        """Return the words of the protocol of the device."""
+        """Return the terms that messages should use for this device: those of SCSI or of NVMe."""
         return NVME if any(map(_is_nvme, self._disks())) else SCSI
 
     def initiators(self) -> frozenset[str]:
-        """Return the iSCSI initiator names or NVMe host IDs of all paths, even of those that are down."""
+        """Return the iSCSI initiator names or NVMe host IDs of all paths, including paths that are down."""
         found = set()
         for disk in self._disks():
             for name in (file for pattern in _NAME_FILES for file in disk.resolve().glob(pattern)):
@@ -105,7 +107,7 @@ class LogicalUnit:
         return frozenset(found - _NO_NAMES)
 
     def read(self) -> UnitState:
-        """Return the present state."""
+        """Read the current reservation and the registered keys."""
         return self._on_any_path("reading its reservation", lambda port: port.read())
 
     def register(self, path: str, key: int, *, replace: bool) -> None:
@@ -115,7 +117,7 @@ class LogicalUnit:
         )
 
     def change(self, path: str, key: int, new: int) -> None:
-        """Give another key to a path."""
+        """Replace the key of a path with `new`."""
         self._set_key(path, "changing a key", lambda port, keep: port.change(key, new, persistent=keep))
 
     def unregister(self, path: str, key: int) -> None:
@@ -127,11 +129,11 @@ class LogicalUnit:
         self._on_any_path("reserving it", lambda port: port.reserve(key))
 
     def preempt(self, key: int, victim: int) -> None:
-        """Remove `victim` from all paths of all hosts, and abort their commands."""
+        """Remove the key `victim` from all paths of all hosts, and abort the commands in flight under it."""
         self._on_any_path("preempting a key", lambda port: port.preempt(key, victim))
 
     def takes_write(self, path: str) -> bool:
-        """Write an unused block with its own contents through a path; return False for a reservation conflict."""
+        """Test whether a path accepts writes by rewriting an unused block; return False on a reservation conflict."""
         try:
             fd = os.open(f"/dev/{path}", os.O_RDWR | os.O_DIRECT | os.O_CLOEXEC)
             try:
@@ -147,7 +149,7 @@ class LogicalUnit:
         return True
 
     def promises_to_keep_keys(self) -> bool:
-        """Return True if the device says that its present keys survive a loss of power."""
+        """Return True if the device reports that its current keys will survive a power loss."""
         with contextlib.suppress(ReservationError):
             return self._on_any_path("reading its capabilities", lambda port: port.is_persistent())
         return False
@@ -157,11 +159,11 @@ class LogicalUnit:
         return list((self._directory / "slaves").glob("*")) if self._is_multipath else [self._directory]
 
     def _set_key(self, path: str, doing: str, command: Callable[[Port, bool], None]) -> None:
-        """Run a command that asks the device to keep all keys through a loss of power, if the device can do that."""
+        """Run a registration command, requesting persistence through power loss if the device supports it."""
         try:
             self._on_path(path, doing, lambda port: command(port, True))
         except NotSupported:
-            # Never after another error: the command would turn persistence off for the keys of all hosts.
+            # Fall back only for this error, because the command turns persistence off for the keys of all hosts.
             self._on_path(path, doing, lambda port: command(port, False))
 
     def _on_any_path(self, doing: str, command: Callable[[Port], _Result]) -> _Result:
@@ -173,7 +175,7 @@ class LogicalUnit:
                 errors.append(error)
         if not errors:
             raise ReservationError(f"{self.name}: {doing}: no path works")
-        # a conflict says the least: it is also the answer on a path that has no key
+        # Prefer any other error to a conflict, which a path also reports when it simply has no key.
         raise min(errors, key=lambda error: isinstance(error, ReservationConflict))
 
     def _on_path(self, path: str, doing: str, command: Callable[[Port], _Result]) -> _Result:
@@ -186,7 +188,8 @@ class LogicalUnit:
                 errors.append(error)
                 if _failure_of(error) in _FINAL_ERRORS or path not in self.paths():
                     break
-        # The first real error is the cause.  If that attempt took effect all the same, the next one met a conflict.
+        # Report the first error that is not a unit attention.  If that attempt took effect despite the error, the retry
+        # failed with a misleading conflict.
         cause = min(errors, key=lambda error: _failure_of(error) is Failure.ATTENTION)
         where = f" through {path}" if self._is_multipath else ""
         kind = _FINAL_ERRORS.get(_failure_of(cause), ReservationError)
@@ -198,7 +201,7 @@ class LogicalUnit:
         if not self._is_multipath:
             yield kind(self._fd)
             return
-        # not for writing: udev probes a device after each close of a writer
+        # Open read-only, because udev probes a device whenever a writer closes it.
         fd = os.open(f"/dev/{path}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             yield kind(fd)

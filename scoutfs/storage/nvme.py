@@ -1,6 +1,6 @@
 """Reservation commands of NVMe (NVMe 2.0 §7.2 to §7.5), sent with the ioctl NVME_IOCTL_IO_CMD.
 
-A key belongs to a host ID, and so to all paths of that host at once.
+A key belongs to a host ID, so it applies to all paths of that host.
 """
 
 from __future__ import annotations
@@ -17,17 +17,29 @@ _IOCTL_ID = 0x4E40
 _IOCTL_IO_CMD = 0xC0484E43
 _COMMAND = struct.Struct("=BBH3I2Q10I")
 
-_RESERVATION_REGISTER, _REGISTER, _UNREGISTER, _REPLACE = 0x0D, 0, 1, 2
+# Opcodes, each followed by its actions and flags.
+_RESERVATION_REGISTER = 0x0D
+_REGISTER = 0
+_UNREGISTER = 1
+_REPLACE = 2
 _IGNORE_KEY = 1 << 3
 _PERSIST = 3 << 30
-_RESERVATION_REPORT, _EXTENDED = 0x0E, 1
-_RESERVATION_ACQUIRE, _ACQUIRE, _PREEMPT_AND_ABORT = 0x11, 0, 2
+
+_RESERVATION_REPORT = 0x0E
+_EXTENDED = 1
+
+_RESERVATION_ACQUIRE = 0x11
+_ACQUIRE = 0
+_PREEMPT_AND_ABORT = 2
+
 _ALL_REGISTRANTS = 5
+"""The reservation type "write exclusive, all registrants"."""
 
 _STATUS_MASK = 0x7FF
-"""Bits of the type and the code of a status.  The others are flags, such as Do Not Retry."""
+"""Mask for the type and code of a status.  The remaining bits are flags, such as Do Not Retry."""
 
-_HOST_ID_INCONSISTENT, _RESERVATION_CONFLICT = 0x18, 0x83
+_HOST_ID_INCONSISTENT = 0x18
+_RESERVATION_CONFLICT = 0x83
 _UNSUPPORTED_STATUSES = {0x01: "invalid command opcode", 0x02: "invalid field in command"}
 _STATUSES = _UNSUPPORTED_STATUSES | {
     0x04: "data transfer error",
@@ -53,22 +65,26 @@ _STATUSES = _UNSUPPORTED_STATUSES | {
 
 
 class NvmePort:
-    """Open path to an NVMe namespace; see `ports.Port` for the methods."""
+    """An open path to an NVMe namespace.  Implements `ports.Port`."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
 
     def read(self) -> UnitState:
-        """Send Reservation Report."""
+        """Read the reservation and the keys with the Reservation Report command."""
         report, is_extended = self._report()
         return parse_nvme_state(report, is_extended=is_extended)
 
     def is_persistent(self) -> bool:
-        """Return the field PTPLS (NVMe 2.0 §7.5)."""
-        return self._report()[0][9] == 1
+        """Return True if the keys persist through power loss, according to the PTPLS field (NVMe 2.0 §7.5)."""
+        report, _ = self._report()
+        return report[9] == 1
 
     def register(self, key: int, *, replace: bool, persistent: bool) -> None:
-        """Send Register, and then Replace if necessary: not every device lets a host without a key replace one."""
+        """Register `key`.  With `replace`, fall back to the Replace action if the host already has another key.
+
+        Register is tried first because some devices reject Replace from a host that has no key.
+        """
         try:
             self._register(_REGISTER, 0, key, persistent=persistent)
         except CommandFailed as error:
@@ -77,19 +93,19 @@ class NvmePort:
             self._register(_REPLACE | _IGNORE_KEY, key, key, persistent=persistent)
 
     def change(self, key: int, new: int, *, persistent: bool) -> None:
-        """Send Replace."""
+        """Replace `key` with `new`, using the Replace action of Reservation Register."""
         self._register(_REPLACE, key, new, persistent=persistent)
 
     def unregister(self, key: int, *, persistent: bool) -> None:
-        """Send Unregister."""
+        """Remove `key`, using the Unregister action of Reservation Register."""
         self._register(_UNREGISTER, key, 0, persistent=persistent)
 
     def reserve(self, key: int) -> None:
-        """Send Acquire."""
+        """Reserve the namespace for all registrants with the Reservation Acquire command."""
         self._change(_RESERVATION_ACQUIRE, _ALL_REGISTRANTS << 8 | _ACQUIRE, key, 0)
 
     def preempt(self, key: int, victim: int) -> None:
-        """Send Preempt and Abort."""
+        """Remove the key `victim`, using the Preempt and Abort action of Reservation Acquire."""
         self._change(_RESERVATION_ACQUIRE, _ALL_REGISTRANTS << 8 | _PREEMPT_AND_ABORT, key, victim)
 
     def _register(self, action: int, key: int, new: int, *, persistent: bool) -> None:
@@ -100,7 +116,7 @@ class NvmePort:
         _check(status)
 
     def _report(self) -> tuple[bytes, bool]:
-        """Return the report, and True if it has the extended form.  The size of the host ID decides about that."""
+        """Return the reservation report, and True if it is in the extended format, which 128-bit host IDs require."""
         request = (_RESERVATION_REPORT, bytes(ANSWER_SIZE), ANSWER_SIZE // 4 - 1)
         status, report = self._send(*request, _EXTENDED, READ_TIMEOUT_MS)
         is_extended = status & _STATUS_MASK != _HOST_ID_INCONSISTENT
@@ -110,9 +126,10 @@ class NvmePort:
         return report, is_extended
 
     def _send(self, opcode: int, data: bytes, dword10: int, dword11: int, timeout_ms: int) -> tuple[int, bytes]:
-        """Run a command, and return its status and its data afterwards."""
+        """Send a command, and return its status and the resulting contents of the data buffer."""
         buffer = ctypes.create_string_buffer(data, len(data))
-        head = (opcode, 0, 0, fcntl.ioctl(self._fd, _IOCTL_ID), 0, 0, 0, ctypes.addressof(buffer), 0, len(data))
+        namespace_id = fcntl.ioctl(self._fd, _IOCTL_ID)
+        head = (opcode, 0, 0, namespace_id, 0, 0, 0, ctypes.addressof(buffer), 0, len(data))
         command = bytearray(_COMMAND.pack(*head, dword10, dword11, 0, 0, 0, 0, timeout_ms, 0))
         status = fcntl.ioctl(self._fd, _IOCTL_IO_CMD, command)
         return status, buffer.raw
@@ -121,17 +138,18 @@ class NvmePort:
 def parse_nvme_state(report: bytes, *, is_extended: bool) -> UnitState:
     """Decode the data of Reservation Report (NVMe 2.0 §7.5).  Raises OSError if it is incomplete.
 
-    A report may list a host once for each of its controllers.  The result has its key once, because it is one
-    registration: any of these controllers can remove it, and with the last one the reservation ends.
+    A report may list a host once per controller.  The result contains its key only once, because it is a single
+    registration: any of the controllers can remove it, and the reservation ends when the last registration is removed.
     """
     kind, count = struct.unpack_from("<BH", report, 4)
     entry = struct.Struct("<8x24s32x" if is_extended else "<8x16s")
     if (count + 1) * entry.size > len(report):
         raise OSError(errno.EOVERFLOW, "the list of keys is incomplete")
-    # each has the key and the host ID, in an order that depends on the form
+    # An entry holds the key and the host ID.  The key comes first only in the extended format.
     registrations = dict.fromkeys(entry.unpack_from(report, (index + 1) * entry.size)[0] for index in range(count))
     keys = tuple(int.from_bytes(each[:8] if is_extended else each[8:], "little") for each in registrations)
-    return UnitState({0: Reserved.NOT, _ALL_REGISTRANTS: Reserved.FOR_REGISTRANTS}.get(kind, Reserved.OTHERWISE), keys)
+    reserved = {0: Reserved.NOT, _ALL_REGISTRANTS: Reserved.FOR_REGISTRANTS}.get(kind, Reserved.OTHERWISE)
+    return UnitState(reserved, keys)
 
 
 def _check(status: int) -> None:

@@ -1,4 +1,4 @@
-"""Device with changes that are not written yet."""
+"""A view of a device that shows changes before they are written."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from scoutfs.storage.device import Device, DeviceError
 
 
 class Overlay(Device):
-    """Read-only view of `device` in which other contents replace some ranges.
+    """Read-only view of `device` with some byte ranges replaced by new contents.
 
     changes: new contents by byte offset
     """
@@ -18,16 +18,17 @@ class Overlay(Device):
         self._changes = changes
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return exactly `length` bytes from `offset`, both multiples of `ALIGNMENT`; raises DeviceError."""
+        """Read like `Device.read`, with the changes applied to the result."""
         found = super().read(offset, length)
         for start, data in self._changes.items():
             if start < offset + length and offset < start + len(data):
                 merged = bytearray(found)
-                first, end = max(start, offset), min(start + len(data), offset + length)
+                first = max(start, offset)
+                end = min(start + len(data), offset + length)
                 merged[first - offset : end - offset] = data[first - start : end - start]
                 found = bytes(merged)
         return found
 
     def write(self, offset: int, *parts: object, durable: bool = False) -> None:
-        """Refuse to write."""
+        """Raise DeviceError, because the view is read-only."""
         raise DeviceError(self.path, "is a view that cannot be written", 30)

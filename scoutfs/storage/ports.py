@@ -1,4 +1,4 @@
-"""Interface of one path to a SCSI or NVMe device, and the ways in which its commands fail."""
+"""The interface to a single path of a SCSI or NVMe device, and the ways in which its commands can fail."""
 
 from __future__ import annotations
 
@@ -9,32 +9,32 @@ from typing import Protocol
 from scoutfs.fencing.reservation_rules import UnitState
 
 ANSWER_SIZE = 8192
-"""Bytes for the answer of a device."""
+"""Size in bytes of the buffer for a device's response."""
 
 READ_TIMEOUT_MS = 10_000
 
 CHANGE_TIMEOUT_MS = 30_000
-"""Timeout of a command that changes keys, as in Linux's own drivers: an abort waits for the commands of its victim."""
+"""Timeout for commands that change keys, as in Linux's drivers.  It is long because an abort waits for pending I/O."""
 
 
 class Failure(Enum):
-    """Reason for which a command has failed."""
+    """The reason why a reservation command failed."""
 
     CONFLICT = auto()
-    """The keys or the reservation forbid the command.  It has changed nothing."""
+    """The registered keys or the reservation do not allow the command.  Nothing was changed."""
 
     UNSUPPORTED = auto()
-    """The device lacks the command, or one of its options.  It has changed nothing."""
+    """The device does not support the command or one of its options.  Nothing was changed."""
 
     ATTENTION = auto()
-    """The device has reported an earlier event instead of running the command."""
+    """The device reported an earlier event (a unit attention) instead of running the command."""
 
     OTHER = auto()
     """Any other reason.  The command may have taken effect."""
 
 
 class CommandFailed(OSError):
-    """A device has answered a command with an error (EIO); `text` is its reason in words."""
+    """A device responded to a command with an error (EIO); `text` describes the reason."""
 
     def __init__(self, failure: Failure, text: str) -> None:
         super().__init__(errno.EIO, text)
@@ -42,22 +42,22 @@ class CommandFailed(OSError):
 
 
 class Port(Protocol):
-    """Open path to a device.  The methods block, and raise CommandFailed, or another OSError if there is no answer.
+    """An open path to a device.  The methods block; they raise CommandFailed, or OSError if there is no response.
 
-    persistent: ask the device to keep all keys through a loss of power
+    persistent: ask the device to preserve all keys through a power loss
     """
 
     def read(self) -> UnitState:
-        """Return the present state."""
+        """Read the current reservation and the registered keys."""
 
     def is_persistent(self) -> bool:
-        """Return True if the device says that its present keys survive a loss of power."""
+        """Return True if the device reports that its current keys will survive a power loss."""
 
     def register(self, key: int, *, replace: bool, persistent: bool) -> None:
-        """Register `key`; if the path has another one, that is a conflict without `replace`."""
+        """Register `key`.  Unless `replace` is set, this fails with a conflict if the path already has another key."""
 
     def change(self, key: int, new: int, *, persistent: bool) -> None:
-        """Replace `key` with another one."""
+        """Replace `key` with `new`."""
 
     def unregister(self, key: int, *, persistent: bool) -> None:
         """Remove `key` from this path."""
@@ -66,4 +66,4 @@ class Port(Protocol):
         """Reserve the device as "write exclusive, all registrants"."""
 
     def preempt(self, key: int, victim: int) -> None:
-        """Remove `victim` from all paths of all hosts, and abort their commands."""
+        """Remove the key `victim` from all paths of all hosts, and abort the commands in flight under it."""

@@ -1,4 +1,4 @@
-"""Persistent reservations of a mounted volume: the shell around `scoutfs.fencing.reservation_rules`."""
+"""Persistent reservations on a mounted volume: the I/O shell around `scoutfs.fencing.reservation_rules`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from scoutfs.storage.logical_units import NoReservations
 from scoutfs.storage.system import SystemIO
 
 _WRITER_MARK = (1 << 62) + 2
-"""Offset of a byte beyond any device.  The mount whose key this host registers holds a lock on it."""
+"""Offset of a byte past the end of any device.  It is locked by the one node whose key this host registers."""
 
 _WRITES = frozenset({"pwrite", "pwritev", "discard", "flush"})
 
@@ -33,17 +33,20 @@ _Result = TypeVar("_Result")
 
 
 def is_image(device: Device) -> bool:
-    """Return True for a regular file, and for a loop device of one."""
+    """Return True if the device is a regular file, or a loop device backed by one."""
     return device.place.startswith("file ")
 
 
 def distinct(meta: Device, data: Device) -> list[Device]:
-    """Return the devices of a volume: one, or two."""
+    """Return the distinct devices of a volume: both, or only `meta` if they are parts of a single device."""
     return [meta] if meta.is_same_as(data) else [meta, data]
 
 
 def require_reservations(devices: Sequence[Device], remedy: str) -> list[Unit]:
-    """Return the units of the devices.  Raises ScoutfsError (EOPNOTSUPP) with `remedy` if one has no reservations."""
+    """Return the logical unit of each device.
+
+    Raises ScoutfsError (EOPNOTSUPP), with `remedy` in the message, if a device does not support reservations.
+    """
     try:
         return [device.logical_unit() for device in devices]
     except NoReservations as error:
@@ -52,9 +55,9 @@ def require_reservations(devices: Sequence[Device], remedy: str) -> list[Unit]:
 
 
 def exclude_mounts(meta: Device, data: Device, fsid: int, *, release: bool = False) -> None:
-    """Fence all mounts that have keys on the devices of a tool, if there are any.  Raises ScoutfsError.
+    """Fence every node that has a key on the devices, which a tool has claimed exclusively.  Raises ScoutfsError.
 
-    release: end the reservation when the devices are closed, even if a fenced mount may still write
+    release: release the reservation when the devices are closed, even if a fenced node might still try to write
     """
     records = FenceRecords(data, fsid)
     visitors = [device.visitor for device in distinct(meta, data) if device.visitor is not None]
@@ -66,14 +69,15 @@ def exclude_mounts(meta: Device, data: Device, fsid: int, *, release: bool = Fal
 
 
 class FenceRecords:
-    """Fence records on a data device, see `scoutfs.format.fence_records`.  The methods raise DeviceError."""
+    """Access to the fence records on a data device; see `format.fence_records`.  The methods raise DeviceError."""
 
     def __init__(self, data: Device, fsid: int) -> None:
-        self._data, self._fsid = data, fsid
+        self._data = data
+        self._fsid = fsid
         self._adding = threading.Lock()
 
     def read(self) -> Recorded:
-        """Return the contents; raises KeyRemoved if the device has another volume now."""
+        """Read all records.  Raises KeyRemoved if the device has been reformatted with another volume."""
         raw = self._data.read(SUPER_BLKNO * SMALL_BLOCK_SIZE, (DEAD_INDEX + 2) * SMALL_BLOCK_SIZE)
         first, *others = (raw[at : at + SMALL_BLOCK_SIZE] for at in range(0, len(raw), SMALL_BLOCK_SIZE))
         with contextlib.suppress(BlockError):
@@ -84,28 +88,30 @@ class FenceRecords:
         return Recorded(fenced, epoch.count, frozenset(dead.keys))
 
     def fenced_by_tools(self) -> frozenset[int]:
-        """Return the keys that `exclude_mounts` has removed."""
+        """Return the keys of the nodes that offline tools have fenced."""
         return frozenset(self._read(TOOLS_INDEX).keys) - {0}
 
     def add(self, index: int, key: int) -> None:
-        """Record `key` durably in the block of a quorum slot, or in that with another index."""
+        """Durably add `key` to a record block.  `index` is a quorum slot, `TOOLS_INDEX` or `DEAD_INDEX`."""
         with self._adding:
             self._write(index, self._read(index).with_key(key))
 
     def add_dead(self, key: int) -> None:
-        """Record that the mount of a key is dead."""
+        """Record that the node with this key is dead."""
         self.add(DEAD_INDEX, key)
 
     def begin_epoch(self, epoch: int | None = None) -> None:
-        """Write this epoch durably, or a new one."""
-        self._write(EPOCH_INDEX, RecordBlock(self._fsid, int.from_bytes(os.urandom(8)) if epoch is None else epoch))
+        """Durably write the given epoch number, or a new random one."""
+        if epoch is None:
+            epoch = int.from_bytes(os.urandom(8))
+        self._write(EPOCH_INDEX, RecordBlock(self._fsid, epoch))
 
     def initiator_use(self, name: str) -> InitiatorUse | None:
-        """Return the last mount that has registered with an initiator name."""
+        """Return the last node that registered under an initiator name, or None if none is recorded."""
         return self._uses_beside(initiator_id(name)).get(initiator_id(name))
 
     def set_initiator_use(self, name: str, use: InitiatorUse) -> None:
-        """Record that durably.  Another host that does so at the same time may undo it."""
+        """Durably record the node that uses an initiator name.  A concurrent update by another host may undo this."""
         initiator = initiator_id(name)
         uses = self._uses_beside(initiator)
         uses.pop(initiator, None)
@@ -124,21 +130,23 @@ class FenceRecords:
 
 
 class MountKey:
-    """Key of a mount on its devices, shared with the processes that the mount forks later.  Thread-safe.
+    """A node's reservation key on its devices, shared with any processes that the node forks later.  Thread-safe.
 
-    The methods block, and raise ScoutfsError: KeyRemoved if the mount was fenced.
+    The methods block.  They raise ScoutfsError, specifically KeyRemoved if the node has been fenced.
 
-    units: those of the devices, see `require_reservations`
+    units: the logical units of the devices, from `require_reservations`
     address: IP address of the host, which is recorded with its initiator names
-    initiators: iSCSI initiator names and NVMe host IDs of the host, each with the words of its protocol
+    initiators: the host's iSCSI initiator names and NVMe host IDs, each with the terms that its protocol uses
     """
 
     def __init__(
         self, meta: Device, data: Device, units: Sequence[Unit], *, fsid: int, rid: int, address: str = ""
     ) -> None:
-        self._devices, self._rid, self._address = distinct(meta, data), rid, address
+        self._devices = distinct(meta, data)
+        self._rid = rid
+        self._address = address
         self.initiators = {name: unit.vocabulary() for unit in units for name in sorted(unit.initiators())}
-        # not the open file of the mount, whose writes wait for a mended key and for a lease
+        # Open the device again, because writes through the node's open file wait for the lease and for a valid key.
         self._own_data = Device.open(data.path, writable=True, start=data.start, io=data.io)
         self._records = FenceRecords(self._own_data, fsid)
         shared = cast("MutableSequence[int]", memoryview(mmap.mmap(-1, 16)).cast("Q"))
@@ -148,38 +156,42 @@ class MountKey:
 
     @staticmethod
     def claim_host(meta: Device, data: Device) -> bool:
-        """Return True if no other mount of this host can write to the devices, from now until they are closed.
+        """Try to become the only node on this host that writes to the devices, until they are closed.
 
-        A key belongs to a host and not to a process, so a new key would admit the writes of an earlier mount too.
+        Returns True on success.  A key belongs to a host, not to a process, so registering a new key would also let an
+        earlier node on this host write again.
         """
         for device in distinct(meta, data):
             try:
                 device.io.lock_bytes(device.descriptors[0], _WRITER_MARK, 1, exclusive=True)
             except BlockingIOError:
                 return False
-            # a mount in another container has other device nodes, but then it holds the device
+            # A node in another container locks different device files, but its exclusive open makes `hold` fail.
             device.hold()
         return meta.is_held and data.is_held
 
     @property
     def descriptors(self) -> tuple[int, ...]:
-        """Open file descriptors, which a forked child has to keep when it closes all others."""
+        """Open file descriptors, which a forked child must keep open when it closes all others."""
         return (*self._own_data.descriptors, self._writes.fd)
 
     def initiator_uses(self) -> dict[str, InitiatorUse]:
-        """Return for the initiator names of this host the last mount that has registered with each."""
-        return {name: use for name in self.initiators if (use := self._records.initiator_use(name))}
+        """Return the last node that registered under each of this host's initiator names."""
+        uses = {name: self._records.initiator_use(name) for name in self.initiators}
+        return {name: use for name, use in uses.items() if use is not None}
 
     def may_have_writes(self, rid: int) -> bool:
-        """Return True if another mount has a key or was fenced, and its host has not proved it dead."""
+        """Return True if the node `rid` has a key or was fenced, and its host has not yet proved that it is dead."""
         recorded = self._records.read()
         keys = {key for device in self._devices for key in device.logical_unit().read().keys}
         return rid in (keys | recorded.fenced) - recorded.dead
 
     def join(self, dead: frozenset[int], check: Callable[[set[int]], None] = lambda keys: None) -> None:
-        """Register after `claim_host`, see `Registrant.join`.  From now on, refused writes mend the registration.
+        """Register the key; see `Registrant.join`.  Call `claim_host` first.
 
-        check: gets the keys that the paths of this host have, before any is replaced.  It may write, and raise.
+        From then on, a write that hits a reservation conflict tries to restore the registration and is retried.
+
+        check: called with the keys on this host's paths before any of them is replaced; it may write, and may raise
         """
         try:
             check(self._registrant.take_free_paths())
@@ -192,7 +204,7 @@ class MountKey:
             device.io = cast("SystemIO", _KeyedIO(device.io, self._system_call))
 
     def keep(self) -> bool:
-        """Check the key and the reservation; return True if they had to be mended."""
+        """Verify the key and the reservation, and restore them if necessary.  Return True if they were restored."""
         if self._registrant.is_in_order():
             self._record_initiators()
             return False
@@ -200,9 +212,9 @@ class MountKey:
         return True
 
     def fence(self, slot: int, victim: int, spared: Collection[int] = ()) -> set[int]:
-        """Return when the mount `victim` can never write again; only the leader in `slot` may call this.
+        """Fence the node `victim`, and return once it can never write again.  Only the leader in `slot` may call this.
 
-        spared: rids of mounts that are known to be on other hosts.  All other keys are removed too, and returned.
+        spared: rids of nodes known to be on other hosts.  All other keys are removed as well, and are returned.
         """
         if victim == self._rid:
             raise ScoutfsError("it is this node itself")
@@ -212,18 +224,19 @@ class MountKey:
             return self._registrant.sweep(spared, lambda epoch: self._write(partial(self._records.begin_epoch, epoch)))
 
     def leave(self) -> None:
-        """Remove the key after the last write, as far as the devices answer; raises nothing."""
+        """Unregister the key once the writes in flight have finished.  Errors from the devices are ignored."""
         with contextlib.suppress(ScoutfsError), self._writes.held(fcntl.LOCK_EX):
             self._registrant.leave()
 
     def close(self) -> None:
-        """Close the descriptors; the key stays."""
+        """Close the descriptors, leaving the key registered."""
         self._own_data.close()
         self._writes.close()
 
     def _record_initiators(self) -> None:
         for name in self.initiators:
-            if (use := self._records.initiator_use(name)) is None or use.rid != self._rid:
+            use = self._records.initiator_use(name)
+            if use is None or use.rid != self._rid:
                 self._write(partial(self._records.set_initiator_use, name, InitiatorUse(self._rid, self._address)))
 
     def _mend(self, *, from_scratch: bool) -> None:
@@ -231,7 +244,11 @@ class MountKey:
             self._registrant.mend(from_scratch=from_scratch)
 
     def _write(self, write: Callable[[], _Result]) -> _Result:
-        """Run a write.  A reservation conflict may only mean that its path is new, or that the target was restarted."""
+        """Run `write`, restoring the registration and retrying if it hits a reservation conflict.
+
+        A conflict does not prove that the node was fenced: the path may be new, or the target may have restarted.
+        """
+        # There are three attempts.  The value says how to restore the registration if the attempt fails.
         for from_scratch in (False, True, None):
             try:
                 with self._writes.held(fcntl.LOCK_SH):
@@ -245,7 +262,7 @@ class MountKey:
         raise ScoutfsError("the device refuses writes although it has the key of this node", errno.EIO)
 
     def _system_call(self, write: Callable[[], _Result]) -> _Result:
-        """Run a system call that writes.  Raises OSError, with EBADE only if the mount was fenced."""
+        """Run a system call that writes.  Raises OSError, with EBADE only if the node has been fenced."""
         try:
             return self._write(write)
         except ScoutfsError as error:
@@ -253,10 +270,11 @@ class MountKey:
 
 
 class _KeyedIO:
-    """`SystemIO` whose writes pass through a function."""
+    """Proxy for `SystemIO` that routes every write, discard and flush through a wrapper function."""
 
     def __init__(self, io: SystemIO, through: Callable[[Callable[[], Any]], Any]) -> None:
-        self._io, self._through = io, through
+        self._io = io
+        self._through = through
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self._io, name)
@@ -266,14 +284,15 @@ class _KeyedIO:
 
 
 class _ProcessesLock:
-    """Readers-writer lock for all threads of a process and of its children; the kernel releases it for a dead one."""
+    """Reader-writer lock shared by the threads of a process and of its children.  Released if the holder dies."""
 
     def __init__(self) -> None:
         try:
             self.fd = linux.memfd_create("scoutfs-writes")
         except OSError as error:
             raise _no_lock(error) from error
-        # a lock belongs to an open file, so each holder needs its own, and none of another process
+        # An flock belongs to an open file, so each holder needs its own descriptor, and must not use an inherited one.
+        # These are the descriptors not currently in use, by pid.
         self._idle: defaultdict[int, list[int]] = defaultdict(list)
 
     @contextlib.contextmanager

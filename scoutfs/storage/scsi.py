@@ -12,13 +12,26 @@ from scoutfs.storage.ports import ANSWER_SIZE, CHANGE_TIMEOUT_MS, READ_TIMEOUT_M
 
 _SG_IO = 0x2285
 _SG_HEADER = struct.Struct("@iiBBHIPPPIIiPBBBBHHiII0P")
-_TO_DEVICE, _FROM_DEVICE = -2, -3
+_TO_DEVICE = -2
+_FROM_DEVICE = -3
 
-_PERSISTENT_RESERVE_IN, _READ_KEYS, _READ_RESERVATION, _REPORT_CAPABILITIES = 0x5E, 0, 1, 2
-_PERSISTENT_RESERVE_OUT, _REGISTER, _RESERVE, _PREEMPT_AND_ABORT, _REGISTER_AND_IGNORE = 0x5F, 0, 1, 5, 6
+# Opcodes, each followed by its service actions.
+_PERSISTENT_RESERVE_IN = 0x5E
+_READ_KEYS = 0
+_READ_RESERVATION = 1
+_REPORT_CAPABILITIES = 2
+
+_PERSISTENT_RESERVE_OUT = 0x5F
+_REGISTER = 0
+_RESERVE = 1
+_PREEMPT_AND_ABORT = 5
+_REGISTER_AND_IGNORE = 6
+
 _ALL_REGISTRANTS = 7
+"""The reservation type "write exclusive, all registrants"."""
 
-_CHECK_CONDITION, _RESERVATION_CONFLICT = 0x02, 0x18
+_CHECK_CONDITION = 0x02
+_RESERVATION_CONFLICT = 0x18
 _STATUSES = {0x08: "busy", 0x28: "task set full", 0x30: "ACA active", 0x40: "task aborted"}
 _HOST_STATUSES = {
     0x01: "there is no connection to the device",
@@ -28,7 +41,8 @@ _HOST_STATUSES = {
     0x0F: "the connection to the device has failed",
 }
 
-_ILLEGAL_REQUEST, _UNIT_ATTENTION = 0x5, 0x6
+_ILLEGAL_REQUEST = 0x5
+_UNIT_ATTENTION = 0x6
 _SENSE_KEYS = {
     0x1: "recovered error",
     0x2: "not ready",
@@ -73,41 +87,42 @@ _CANNOT_SAVE_KEYS = (
 
 
 class ScsiPort:
-    """Open path to a SCSI logical unit; see `ports.Port` for the methods."""
+    """An open path to a SCSI logical unit.  Implements `ports.Port`."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
 
     def read(self) -> UnitState:
-        """Send READ RESERVATION and READ KEYS, until both describe the same moment."""
+        """Send READ RESERVATION and READ KEYS, repeating both if the keys changed in between."""
         while True:
-            reservation, keys = self._reserve_in(_READ_RESERVATION), self._reserve_in(_READ_KEYS)
-            # the generation, which changes with the keys
+            reservation = self._reserve_in(_READ_RESERVATION)
+            keys = self._reserve_in(_READ_KEYS)
+            # The first four bytes are the generation, which changes whenever the keys do.
             if keys[:4] == reservation[:4]:
                 return parse_scsi_state(keys, reservation)
 
     def is_persistent(self) -> bool:
-        """Return the bit PTPL_A (SPC-4 §6.15.4)."""
+        """Return True if the keys persist through power loss, according to the PTPL_A bit (SPC-4 §6.15.4)."""
         return bool(self._reserve_in(_REPORT_CAPABILITIES)[3] & 1)
 
     def register(self, key: int, *, replace: bool, persistent: bool) -> None:
-        """Send REGISTER, or REGISTER AND IGNORE EXISTING KEY."""
+        """Register `key` with the REGISTER command or, if `replace` is set, REGISTER AND IGNORE EXISTING KEY."""
         self._reserve_out(_REGISTER_AND_IGNORE if replace else _REGISTER, 0, key, aptpl=persistent)
 
     def change(self, key: int, new: int, *, persistent: bool) -> None:
-        """Send REGISTER with both keys."""
+        """Replace `key` with `new`, using the REGISTER command."""
         self._reserve_out(_REGISTER, key, new, aptpl=persistent)
 
     def unregister(self, key: int, *, persistent: bool) -> None:
-        """Send REGISTER with the new key 0.  Its bit APTPL also decides about the keys that remain."""
+        """Remove `key` by registering the key 0.  `persistent` (the APTPL bit) also applies to the remaining keys."""
         self._reserve_out(_REGISTER, key, 0, aptpl=persistent)
 
     def reserve(self, key: int) -> None:
-        """Send RESERVE."""
+        """Reserve the logical unit for all registrants with the RESERVE command."""
         self._reserve_out(_RESERVE, key, 0, kind=_ALL_REGISTRANTS)
 
     def preempt(self, key: int, victim: int) -> None:
-        """Send PREEMPT AND ABORT."""
+        """Remove the key `victim` with the PREEMPT AND ABORT command."""
         self._reserve_out(_PREEMPT_AND_ABORT, key, victim, kind=_ALL_REGISTRANTS)
 
     def _reserve_in(self, action: int) -> bytes:
@@ -120,12 +135,13 @@ class ScsiPort:
         self._send(command, parameters, _TO_DEVICE, CHANGE_TIMEOUT_MS)
 
     def _send(self, command: bytes, data: bytes, direction: int, timeout_ms: int) -> bytes:
-        """Run a command, and return its data afterwards."""
+        """Send a command, and return the resulting contents of the data buffer.  Raises CommandFailed or OSError."""
         cdb = ctypes.create_string_buffer(command, len(command))
         buffer = ctypes.create_string_buffer(data, len(data))
         sense = ctypes.create_string_buffer(32)
         sizes = (ord("S"), direction, len(cdb), len(sense), 0, len(buffer))
-        header = bytearray(_SG_HEADER.pack(*sizes, *map(ctypes.addressof, (buffer, cdb, sense)), timeout_ms, *[0] * 12))
+        addresses = map(ctypes.addressof, (buffer, cdb, sense))
+        header = bytearray(_SG_HEADER.pack(*sizes, *addresses, timeout_ms, *[0] * 12))
         fcntl.ioctl(self._fd, _SG_IO, header)
         status, _, _, _, host_status, driver_status = _SG_HEADER.unpack(header)[13:19]
         if status or host_status or driver_status:
@@ -145,7 +161,7 @@ def parse_scsi_state(keys: bytes, reservation: bytes) -> UnitState:
 
 
 def _failure(command: bytes, status: int, host_status: int, sense: bytes) -> CommandFailed:
-    # The status of the device comes first: some kernels add a host status of their own to a conflict.
+    # Check the device's status first: some kernels also set a host status for a reservation conflict.
     if status == _RESERVATION_CONFLICT:
         return CommandFailed(Failure.CONFLICT, "the device reports a reservation conflict")
     if status == _CHECK_CONDITION:
@@ -158,11 +174,14 @@ def _failure(command: bytes, status: int, host_status: int, sense: bytes) -> Com
 
 
 def _sense_failure(command: bytes, sense: bytes) -> CommandFailed:
-    """Return the error for sense data in the descriptor format or in the fixed format (SPC-4 §4.5)."""
-    if sense[0] & 0x7F in (0x72, 0x73):
-        key, code = sense[1] & 0xF, int.from_bytes(sense[2:4])
+    """Convert sense data, in descriptor or fixed format, to an exception (SPC-4 §4.5)."""
+    is_descriptor_format = sense[0] & 0x7F in (0x72, 0x73)
+    if is_descriptor_format:
+        key = sense[1] & 0xF
+        code = int.from_bytes(sense[2:4])
     else:
-        key, code = sense[2] & 0xF, int.from_bytes(sense[12:14])
+        key = sense[2] & 0xF
+        code = int.from_bytes(sense[12:14])
     words = ", ".join(filter(None, (_SENSE_KEYS.get(key, "an error"), _SENSE_CODES.get(code))))
     text = f"the device reports {words} (sense {key:x}/{code >> 8:02x}/{code & 0xFF:02x})"
     if key == _UNIT_ATTENTION:

@@ -19,10 +19,10 @@ _AMBIVALENT = 8
 def probe(device: Device, offset: int = 0) -> dict[str, str]:
     """Return the tags that blkid reports for the device: TYPE is a filesystem, PTTYPE a partition table.
 
-    ScoutFS is excluded, because not every blkid detects it. Raises ScoutfsError with EPERM for several signatures, with
-    another errno if blkid fails.
+    ScoutFS itself is never reported, because not every version of blkid detects it.  Raises ScoutfsError: with EPERM if
+    there are several signatures, and with another errno if blkid fails.
 
-    offset: byte of the whole device or file at which the contents would begin
+    offset: byte offset at which to probe, relative to the whole device or file
     """
     path = find_program("blkid")
     if path is None:
@@ -50,5 +50,5 @@ def probe(device: Device, offset: int = 0) -> dict[str, str]:
 
 
 def find_program(program: str) -> str | None:
-    """Return the path of a program for administrators, None if it is not installed."""
+    """Look up a program in PATH and the sbin directories; return its path, or None if it is not installed."""
     return shutil.which(program, path=os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/sbin"]))

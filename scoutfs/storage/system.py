@@ -29,7 +29,7 @@ _BLOCK_DEVICES = Path("/sys/block")
 
 
 class BackingFile(NamedTuple):
-    """File behind a loop device: new descriptor, and the byte range of the device; size 0 means up to the end."""
+    """A loop device's backing file: a new descriptor, and the mapped byte range.  Size 0 means up to EOF."""
 
     fd: int
     offset: int
@@ -37,14 +37,14 @@ class BackingFile(NamedTuple):
 
 
 class SystemIO:
-    """Thin wrappers of system calls, which raise OSError.
+    """Thin wrappers around system calls, which raise OSError.
 
-    Code that works on devices uses only an instance of this class.  So a test can pass one whose n-th call fails, or
-    one that records all writes.
+    All device access goes through an instance of this class, so a test can substitute one that fails the n-th call or
+    records all writes.
     """
 
     def open(self, path: str, flags: int) -> int:
-        """Return a new descriptor, closed on exec."""
+        """Open a file with O_CLOEXEC and return its descriptor."""
         return os.open(path, flags | os.O_CLOEXEC)
 
     def close(self, fd: int) -> None:
@@ -64,7 +64,7 @@ class SystemIO:
         return status.st_size
 
     def next_data(self, fd: int, offset: int) -> tuple[int, int] | None:
-        """Return start and end of the first range from `offset` on that is not a hole, None if there is none."""
+        """Return the start and end of the first data range at or after `offset`, or None if only holes follow."""
         try:
             start = os.lseek(fd, offset, os.SEEK_DATA)
             return start, os.lseek(fd, start, os.SEEK_HOLE)
@@ -80,11 +80,11 @@ class SystemIO:
         return fcntl.ioctl(fd, _BLKROGET, bytes(4)) != bytes(4)
 
     def pread(self, fd: int, buffer: memoryview, offset: int) -> int:
-        """Read into `buffer`; return the number of bytes, 0 at the end."""
+        """Read into `buffer`; return the number of bytes read, which is 0 at EOF."""
         return os.preadv(fd, [buffer], offset)
 
     def pwrite(self, fd: int, buffer: memoryview, offset: int, *, durable: bool = False) -> int:
-        """Write `buffer`; return the number of bytes.  With `durable` they are on stable storage on return."""
+        """Write `buffer` and return the number of bytes written.  With `durable`, wait for stable storage."""
         return (linux.write_durably if durable else os.pwritev)(fd, [buffer], offset)
 
     def pwritev(self, fd: int, parts: Sequence[Buffer], offset: int, *, durable: bool = False) -> int:
@@ -92,14 +92,14 @@ class SystemIO:
         return (linux.write_durably if durable else os.pwritev)(fd, parts, offset)
 
     def discard(self, fd: int, offset: int, length: int) -> None:
-        """Discard bytes of a block device, or punch a hole into a regular file; the error may be EOPNOTSUPP."""
+        """Discard a range of a block device, or punch a hole in a regular file.  May fail with EOPNOTSUPP."""
         if stat.S_ISBLK(os.fstat(fd).st_mode):
             fcntl.ioctl(fd, _BLKDISCARD, struct.pack("=QQ", offset, length))
         else:
             linux.punch_hole(fd, offset, length)
 
     def flush(self, fd: int) -> None:
-        """Flush all writes so far to stable storage."""
+        """Flush all earlier writes to stable storage."""
         os.fdatasync(fd)
 
     def lock(self, fd: int, *, exclusive: bool) -> None:
@@ -132,7 +132,7 @@ class SystemIO:
         return int(_FLOCK.unpack(answer)[0]) != fcntl.F_UNLCK
 
     def copies(self, fd: int, pid: int) -> Iterator[int]:
-        """Yield a copy of each descriptor that the process `pid` has of the block device `fd`, as far as permitted.
+        """Yield a duplicate of each descriptor that process `pid` has for the block device `fd`, where permitted.
 
         A copy shares the open file description, with its locks and its exclusive access.  The caller closes it.
         """
@@ -149,7 +149,7 @@ class SystemIO:
                 os.close(process)
 
     def backing_file(self, fd: int, *, writable: bool) -> BackingFile | None:
-        """Open the file behind a loop device; None for other devices, and for files that cannot be opened."""
+        """Open a loop device's backing file.  Return None for other devices, or if the file cannot be opened."""
         number = os.fstat(fd).st_rdev
         if os.major(number) != _LOOP_MAJOR:
             return None
@@ -166,9 +166,12 @@ class SystemIO:
         return BackingFile(file, info[3], info[4])
 
     def place(self, fd: int) -> tuple[str, int]:
-        """Return a name of the device or file behind `fd`, unique on this host, and the offset of `fd` in it."""
+        """Return a host-wide unique name for the storage underlying `fd`, and the byte offset of `fd` within it."""
         status = self.stat(fd)
-        device, inode, number, offset = status.st_dev, status.st_ino, status.st_rdev, 0
+        device = status.st_dev
+        inode = status.st_ino
+        number = status.st_rdev
+        offset = 0
         if os.major(number) == _LOOP_MAJOR:
             device, inode, number, offset = _loop_info(fd)[:4]
         return (f"device {number}" if number else f"file {device} {inode}"), offset
@@ -194,7 +197,7 @@ class SystemIO:
         return found
 
     def logical_unit(self, fd: int, path: str) -> Unit:
-        """Return the persistent reservations of the open device `path`; raises NoReservations."""
+        """Return the interface to the persistent reservations of the open device `path`; raises NoReservations."""
         return logical_unit(fd, path)
 
     def drop_cache(self, fd: int) -> None:
@@ -206,6 +209,6 @@ class SystemIO:
 
 
 def _loop_info(fd: int) -> tuple[int, ...]:
-    """Return device, inode, (unused), offset and size limit of the file behind a loop device."""
+    """Return st_dev, st_ino and st_rdev of a loop device's backing file, followed by the offset and the size limit."""
     answer = fcntl.ioctl(fd, _LOOP_GET_STATUS64, bytes(_LOOP_INFO.size))
     return tuple(_LOOP_INFO.unpack(answer)[:5])

@@ -1,8 +1,8 @@
-"""Reads and writes of file data that the event loop starts, many at a time (docs/design.md#speed).
+"""Concurrent reads and writes of file data, started from the event loop (docs/design.md#speed).
 
-A transfer has two attempts.  The first one is Linux AIO that must not block.  It counts only if it has transferred all
-bytes under a valid lease.  In every other case the second one makes the blocking calls of `Device` in a thread, and so
-has their rules for errors and for the lease.
+A transfer gets up to two attempts.  The first uses non-blocking Linux AIO, and succeeds only if all bytes are
+transferred under a valid lease.  Otherwise the second attempt makes the blocking calls of `Device` in a thread, which
+handle errors and the lease in the usual way.
 """
 
 from __future__ import annotations
@@ -22,20 +22,26 @@ from scoutfs.storage.aio import Context
 from scoutfs.storage.device import SCATTERED_MAX, AlignedBuffers, Device, DeviceError, is_aligned
 
 READS_MAX = 80
-"""Maximum number of reads in flight, including those that nobody waits for any more: a device may hang."""
+"""Maximum number of reads in flight.  Abandoned reads count too, because they would pile up on a hung device."""
 
 
 class Transfer:
-    """Reads or writes that end together.  Their memory must not be used otherwise before `has_ended`.
+    """A group of reads or of writes that complete as a unit.  Do not touch its buffers until `has_ended` is True.
 
-    error: the reason if they have failed
-    queue: ends them in `collect`; None outside of the first attempt
+    spans: the (device offset, buffer) pairs for the AIO attempt
+    blocking: function that performs the transfer with blocking calls, as the second attempt
+    error: the exception, if the transfer failed
+    then: callback to run on success
+    cancelled: non-empty once the transfer is cancelled; a list, so that the worker thread can share it
+    queue: the `Transfers` whose `collect` will complete this transfer; None except during the AIO attempt
     """
 
     __slots__ = ("_waiter", "blocking", "cancelled", "error", "has_ended", "queue", "spans", "then", "writes")
 
     def __init__(self, spans: Sequence[tuple[int, Buffer]], blocking: Callable[[], None], *, writes: bool) -> None:
-        self.spans, self.blocking, self.writes = spans, blocking, writes
+        self.spans = spans
+        self.blocking = blocking
+        self.writes = writes
         self.has_ended = False
         self.queue: Transfers | None = None
         self.error: BaseException | None = None
@@ -44,13 +50,14 @@ class Transfer:
         self._waiter: trio.lowlevel.Task | None = None
 
     def cancel(self) -> None:
-        """Give up what has not reached the device yet."""
+        """Cancel any I/O that has not yet been submitted to the device."""
         self.cancelled.append(self)
 
     async def wait(self) -> None:
-        """Wait for the end; no checkpoint if it has ended.  Raises DeviceError.
+        """Wait for the transfer to complete; this is not a checkpoint if it already has.  Raises DeviceError.
 
-        A cancelled read is left behind.  A cancelled write is awaited: nothing must reach the device unnoticed.
+        On cancellation, a read is abandoned.  A write is still awaited, so that it cannot reach the device later
+        without the caller's knowledge.
         """
         while not self.has_ended:
             self._waiter = trio.lowlevel.current_task()
@@ -61,17 +68,20 @@ class Transfer:
             raise self.error
 
     def detach(self) -> None:
-        """Take over a `wait` that trio has not seen yet; the `custom_sleep_data` of its task is this transfer.
+        """Take control of a coroutine that is suspended in `wait`, before its suspension reaches trio's scheduler.
 
-        The caller resumes the coroutine, at any time and in any task (docs/design.md#speed).
+        The caller finds this transfer in the task's `custom_sleep_data`.  It becomes responsible for resuming the
+        coroutine, which it may do at any time and from any task (docs/design.md#speed).
         """
         assert self._waiter is not None
         self._waiter.custom_sleep_data = None
         self._waiter = None
 
     def end(self, error: BaseException | None) -> None:
-        """Record the result."""
-        self.has_ended, self.error, self.queue = True, error, None
+        """Record the result, run the `then` callback on success, and wake the waiting task."""
+        self.has_ended = True
+        self.error = error
+        self.queue = None
         if error is None and self.then is not None:
             self.then()
         if self._waiter is not None:
@@ -86,22 +96,24 @@ class Transfer:
 
 
 class Transfers:
-    """Transfers of one device.  To be used in one event loop.
+    """The queue of transfers for one device.  Must be used from a single event loop.
 
-    Offsets and lengths are those of `Device`; memory for reads is that of `Device.read_into`.
+    Offsets and lengths must be aligned as for `Device`, and read buffers as for `Device.read_into`.
     """
 
     def __init__(self, device: Device) -> None:
-        self._device, self._lease, self._pending = device, device.lease, device.health.pending
-        self._fd = device.aio_descriptor
-        self._context: Context[Transfer] | None = None
+        self._device = device
+        self._lease = device.lease
+        self._pending = device.health.pending
+        self._fd = device.aio_descriptor  # None if the device cannot do AIO
+        self._context: Context[Transfer] | None = None  # created on first use
         self._buffers = AlignedBuffers(kept_per_size=2)
-        self._reads = 0
-        self._queued: list[Transfer] = []
-        self._batch: list[Transfer] | None = None
+        self._reads = 0  # number of reads in flight
+        self._queued: list[Transfer] = []  # reads held back by READS_MAX
+        self._batch: list[Transfer] | None = None  # transfers held back by `plug`; None while unplugged
 
     def read(self, spans: Sequence[tuple[int, memoryview]], then: Callable[[], None] | None = None) -> Transfer:
-        """Start to fill each buffer with the bytes at its offset; `then` is called when that has succeeded."""
+        """Start reading into each (offset, buffer) pair.  `then` is called once all reads have succeeded."""
         transfer = Transfer(spans, partial(self._read, spans), writes=False)
         transfer.then = then
         if not spans:
@@ -114,7 +126,7 @@ class Transfers:
         return transfer
 
     async def write(self, extents: Sequence[tuple[int, Sequence[Buffer]]]) -> None:
-        """Write the concatenated parts at each offset; they must not change meanwhile.  Raises DeviceError."""
+        """Write the parts of each (offset, parts) pair, which must not change meanwhile.  Raises DeviceError."""
         await trio.lowlevel.checkpoint_if_cancelled()
         spans, copy = ([], None) if self._fd is None else self._aligned(extents)
         transfer = Transfer(spans, partial(self.write_blocking, extents), writes=True)
@@ -124,14 +136,14 @@ class Transfers:
             self._buffers.give(copy)
 
     def write_blocking(self, extents: Sequence[tuple[int, Sequence[Buffer]]]) -> None:
-        """Make only the second attempt of `write`, in a thread."""
+        """Write like `write`, but with blocking calls instead of AIO.  Call this from a worker thread."""
         for offset, parts in extents:
             self._device.write(offset, *parts)
 
     def _aligned(
         self, extents: Sequence[tuple[int, Sequence[Buffer]]]
     ) -> tuple[list[tuple[int, Buffer]], memoryview | None]:
-        """Return the spans of a write in aligned memory, and the buffer with those parts that had to be copied."""
+        """Convert a write to spans of aligned memory.  Return them with the bounce buffer, if one was needed."""
         spans: list[tuple[int, Buffer]] = []
         copied = []
         for offset, parts in extents:
@@ -143,10 +155,12 @@ class Transfers:
                 copied.append((offset, parts))
         if not copied:
             return spans, None
+        copied_size = sum(len(part) for _, parts in copied for part in parts)
         try:
-            copy, end = self._buffers.take(sum(len(part) for _, parts in copied for part in parts)), 0
+            copy = self._buffers.take(copied_size)
         except OSError:
             return [], None
+        end = 0
         for offset, parts in copied:
             start = end
             for part in parts:
@@ -158,25 +172,26 @@ class Transfers:
     # -- the first attempt ---------------------------------------------------------------------------------------------
 
     def plug(self) -> None:
-        """Hold new transfers back until `unplug`, which must follow without a checkpoint: the device is woken once."""
+        """Hold back new transfers so that `unplug` submits them as one batch.  No checkpoint may come in between."""
         self._batch = []
 
     def unplug(self) -> None:
         """Submit the transfers that were held back."""
-        batch, self._batch = self._batch, None
+        batch = self._batch
+        self._batch = None
         self._submit(batch or [])
 
     def fileno(self) -> int:
-        """Return the descriptor that is readable when `collect` has work.  Only for the `queue` of a transfer."""
+        """Return a descriptor that is readable when `collect` has work.  Call this only through `Transfer.queue`."""
         assert self._context is not None
         return self._context.fd
 
     def collect(self) -> None:
-        """End the transfers that the device has completed.  Only for the `queue` of a transfer."""
+        """Finish the transfers that the device has completed.  Call this only through `Transfer.queue`."""
         assert self._context is not None
         for transfer, error in self._context.completed():
             del self._pending[id(transfer)]
-            # without a lease, the blocks may have belonged to another file by the time of a read
+            # If the lease expired during a read, the blocks may have been reused for another file.  Read them again.
             if error or not (transfer.writes or self._is_leased()):
                 self._retry(transfer, error)
             else:
@@ -204,9 +219,10 @@ class Transfers:
         return True
 
     def _submit(self, transfers: list[Transfer]) -> None:
-        """Pass transfers to the kernel; each one that it refuses gets its second attempt."""
+        """Submit transfers with AIO.  Any that Linux rejects fall back to blocking calls."""
         while transfers:
-            count, error = 0, errno.EAGAIN
+            count = 0
+            error = errno.EAGAIN
             if self._fd is not None and self._context is not None and self._is_leased():
                 try:
                     count = self._context.submit(self._fd, self._device.start, transfers)
@@ -232,7 +248,7 @@ class Transfers:
     def _retry(self, transfer: Transfer, error: int) -> None:
         transfer.queue = None
         if error == errno.EOPNOTSUPP:
-            self._fd = None  # the driver may always block
+            self._fd = None  # The driver does not support non-blocking I/O, so stop trying AIO.
         if transfer.cancelled:
             self._end(transfer, DeviceError(self._device.path, "the transfer was cancelled", errno.EINTR))
             return
@@ -249,7 +265,8 @@ class Transfers:
     def _end(self, transfer: Transfer, error: BaseException | None) -> None:
         transfer.end(error)
         if not transfer.writes:
-            self._queued = self._queued and [other for other in self._queued if not other.cancelled]
+            if self._queued:
+                self._queued = [other for other in self._queued if not other.cancelled]
             if self._queued:
                 self._start(self._queued.pop(0))
             else:

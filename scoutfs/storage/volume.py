@@ -19,7 +19,7 @@ from scoutfs.storage.reservations import MountKey
 from scoutfs.storage.system import SystemIO
 
 SUPER_OFFSET = SUPER_BLKNO * SMALL_BLOCK_SIZE
-"""Byte offset of the super block on either device."""
+"""Byte offset of the superblock on either device."""
 
 QUORUM_OFFSET = QUORUM_BLKNO * SMALL_BLOCK_SIZE
 """Byte offset of the quorum block of slot 0 on the metadata device."""
@@ -30,24 +30,27 @@ _WHAT_TO_DO = (
     "do not write to it: 'scoutfs cp -r [-m META] DEVICE / TARGET' copies the files, and 'fsck.scoutfs DEVICES' finds"
     " and repairs damage"
 )
-"""Advice for a damaged volume.  Never advise to make a new one: that destroys what can be rescued."""
+"""Advice for a damaged volume.  Never suggest running mkfs, which would destroy data that can still be rescued."""
 
 
 class VolumeError(ScoutfsError):
-    """The devices have no volume, different ones, or an unsupported version; the text names device, block and field."""
+    """The devices hold no volume, different volumes, or an unsupported format version.
+
+    The message names the device, the block and the field.
+    """
 
 
 class Volume(VolumeSizes):
-    """Open volume whose super blocks have passed all checks of spec 01 §9.
+    """Open volume whose superblocks have passed all checks of spec 01 §9.
 
     In a single-device volume, `meta` and `data` are parts of one device, and both paths are equal.
 
-    super: super block of the metadata device at the time of the open
+    super: the metadata device's superblock as it was when the volume was opened
     uuid: 16 bytes
-    is_whole: False if the data device is missing, truncated, or not checked; see `damaged.open_readable`
-    is_doubtful: result of `damaged.doubtful_blocks`
-    is_unproven: see `Identity.is_unproven`
-    key: registration of a mount that writes to devices with persistent reservations; it is closed with the volume
+    is_whole: False if the data device is missing, truncated, or unverified; see `damaged.open_readable`
+    is_doubtful: predicate for data blocks that may have lost their contents; see `damaged.doubtful_blocks`
+    is_unproven: True if the data device might belong to another volume
+    key: the reservation key of a writable node on devices with persistent reservations; closed with the volume
     """
 
     def __init__(
@@ -58,7 +61,7 @@ class Volume(VolumeSizes):
         self.data = data
         self.super = super_block
         self._latest = [super_block]
-        """Last super block that was read, also through a result of `under`."""
+        """The most recently read superblock, kept in a list so that the copies made by `under` share it."""
         self.fsid = super_block.fsid
         self.fmt_vers = super_block.fmt_vers
         self.uuid = super_block.uuid
@@ -80,11 +83,11 @@ class Volume(VolumeSizes):
         sharing: Sharing | None = None,
         io: SystemIO | None = None,
     ) -> Volume:
-        """Open and check both devices, or one device without `metadata_path`.  Writes nothing.
+        """Open and validate both devices, or a single-device volume if `metadata_path` is None.  Writes nothing.
 
         Raises VolumeError or DeviceError.
 
-        sharing: claim on the devices; by default, only other user-space mounts of this host can use a writable volume
+        sharing: the claim on the devices; by default, a writable volume is shared only with other user-space nodes
         """
         if sharing is None:
             sharing = Sharing.SHARED if writable else Sharing.NONE
@@ -130,7 +133,8 @@ class Volume(VolumeSizes):
         split = meta_super.total_meta_blocks * LARGE_BLOCK_SIZE
         if split + SUPER_OFFSET + SMALL_BLOCK_SIZE > device.size:
             raise VolumeError(_only_metadata(device, "it holds only metadata"))
-        meta, data = device.part(0, split), device.part(split)
+        meta = device.part(0, split)
+        data = device.part(split)
         if _is_no_super(data):
             raise VolumeError(_only_metadata(device, f"no data superblock at byte {split + SUPER_OFFSET}"))
         _check_pair(meta, meta_super, data, read_super_block(data))
@@ -138,21 +142,23 @@ class Volume(VolumeSizes):
 
     @property
     def total_meta_blocks(self) -> int:
-        """Number of 64 KiB metadata blocks in the last super block that was read."""
+        """Number of 64 KiB metadata blocks, according to the most recently read superblock."""
         return self._latest[0].total_meta_blocks
 
     def under(self, lease: Lease) -> Volume:
-        """Return the same volume with all I/O under a lease, see `Device.under`."""
+        """Return a view of this volume that does I/O only under `lease`; see `Device.under`."""
         leased = copy.copy(self)
-        leased.meta, leased.data = self.meta.under(lease), self.data.under(lease)
-        leased.meta.sizes = self  # an event loop may ask for them, and it must not wait for the lease
+        leased.meta = self.meta.under(lease)
+        leased.data = self.data.under(lease)
+        # Read the sizes without the lease: an event loop may need them, and it must never block waiting for a lease.
+        leased.meta.sizes = self
         return leased
 
     def read_super(self) -> SuperBlock:
-        """Read the current super block of the metadata device.
+        """Read the current superblock of the metadata device.
 
-        Its fsid, uuid and version must not have changed.  It may have more blocks than this host sees of the devices.
-        Raises VolumeError or DeviceError.
+        The volume may have grown beyond the device sizes that this host sees.  Raises DeviceError, or VolumeError if
+        the block is invalid or its fsid, UUID or format version has changed.
         """
         fresh = read_super_block(self.meta)
         place = _place(self.meta)
@@ -167,11 +173,11 @@ class Volume(VolumeSizes):
 
     @property
     def quorum_config(self) -> QuorumConfig:
-        """Quorum configuration in the last super block that was read."""
+        """The quorum configuration in the most recently read superblock."""
         return self._latest[0].quorum_config
 
     def read_later_config(self, known: QuorumConfig) -> QuorumConfig:
-        """Read the quorum configuration; return `known` unless it is a later one, also if it cannot be read."""
+        """Return the quorum configuration on disk if it is readable and newer than `known`; otherwise `known`."""
         try:
             found = self.read_super()
         except ScoutfsError:
@@ -179,19 +185,19 @@ class Volume(VolumeSizes):
         return found.quorum_config if found.raw.qconf.version > known.version else known
 
     def read_meta_blocks(self) -> int:
-        """Return the present number of 64 KiB metadata blocks; see `VolumeSizes`."""
+        """Read the current number of 64 KiB metadata blocks from the superblock; see `VolumeSizes`."""
         return _present(self.meta, self.read_super().total_meta_blocks, LARGE_BLOCK_SIZE)
 
     def read_data_blocks(self) -> int:
-        """Return the present number of 4 KiB data blocks; see `VolumeSizes`."""
+        """Read the current number of 4 KiB data blocks from the superblock; see `VolumeSizes`."""
         return _present(self.data, self.read_super().total_data_blocks, SMALL_BLOCK_SIZE)
 
     def read_quorum_block(self, slot: int) -> QuorumBlock:
-        """Read the quorum block of `slot`; raises DeviceError, or BlockError naming device, block and field."""
+        """Read and verify the quorum block of `slot`.  Raises DeviceError or BlockError."""
         return read_quorum_block(self.meta, self.fsid, slot)
 
     def read_quorum_blocks(self, slots: Iterable[int]) -> dict[int, QuorumBlock | ScoutfsError | BlockError]:
-        """Read the quorum blocks of `slots`; a block that cannot be read is replaced by its error."""
+        """Read the quorum blocks of `slots`.  For a block that cannot be read, the result holds the exception."""
         blocks: dict[int, QuorumBlock | ScoutfsError | BlockError] = {}
         for slot in slots:
             try:
@@ -207,16 +213,16 @@ class Volume(VolumeSizes):
     def probe_writes(self) -> None:
         """Check that both devices can be read, written and flushed.  Raises DeviceError.
 
-        The block before each super block is written with the contents that it has.  The volume does not use it.
+        The test rewrites the unused block just before each superblock with its existing contents.
         """
         for device in (self.meta, self.data):
             probe_writes(device)
 
     def raise_generation(self, generation: Generation) -> bool:
-        """Write `SuperBlock.generation` to the data device durably; return False if that is not possible.
+        """Durably advance the generation in the data device's superblock; return False if that is not possible.
 
-        Only the first sector of the block changes, so a power failure cannot tear it.  A device that has missed a step
-        is an earlier copy, and must stay recognizable as one.
+        Only the first sector of the block changes, so a power failure cannot tear the write.  A device that is more
+        than one generation behind is left alone: it is an outdated copy, and must remain recognizable as one.
         """
         try:
             found = read_super_block(self.data)
@@ -231,16 +237,16 @@ class Volume(VolumeSizes):
 
     @property
     def descriptors(self) -> tuple[int, ...]:
-        """Open file descriptors, which a forked child has to keep when it closes all others."""
+        """Open file descriptors, which a forked child must keep open when it closes all others."""
         return (*self.meta.descriptors, *self.data.descriptors, *(self.key.descriptors if self.key else ()))
 
     @property
     def is_held(self) -> bool:
-        """False if a mount has to call `hold`, because tools of other filesystems may overwrite a device."""
+        """True if both devices are protected from the tools of other filesystems.  If not, a node must call `hold`."""
         return self.meta.is_held and self.data.is_held
 
     def hold(self) -> None:
-        """Try to hold both devices exclusively, together with the other mounts of this host, see `is_held`."""
+        """Try to obtain the exclusive open of both devices; see `Device.hold`."""
         self.meta.hold()
         self.data.hold()
 
@@ -260,9 +266,9 @@ class Volume(VolumeSizes):
 
 
 def read_super_block(device: Device) -> SuperBlock:
-    """Read and verify the super block of `device`; raises VolumeError or DeviceError.
+    """Read and verify the superblock of `device`; raises VolumeError or DeviceError.
 
-    Checks magic, crc, blkno and format version.  The caller checks the flag and the totals, which depend on the role of
+    Checks magic, crc, blkno and format version.  The caller checks the flags and sizes, which depend on the role of
     the device.
     """
     place = _place(device)
@@ -281,14 +287,14 @@ def read_super_block(device: Device) -> SuperBlock:
 
 
 def probe_writes(device: Device) -> None:
-    """Check one device as `Volume.probe_writes` does."""
+    """Check that a device can be read, written and flushed, by rewriting an unused block.  Raises DeviceError."""
     offset = SUPER_OFFSET - SMALL_BLOCK_SIZE
     device.write(offset, device.read(offset, SMALL_BLOCK_SIZE), durable=True)
     device.flush()
 
 
 def read_quorum_block(device: Device, fsid: int, slot: int) -> QuorumBlock:
-    """Read and verify the quorum block of `slot`; raises DeviceError, or BlockError naming device, block and field."""
+    """Read and verify the quorum block of `slot`.  Raises DeviceError or BlockError."""
     raw = device.read(QUORUM_OFFSET + slot * SMALL_BLOCK_SIZE, SMALL_BLOCK_SIZE)
     try:
         return QuorumBlock.parse(raw, fsid=fsid, slot=slot)
@@ -297,7 +303,7 @@ def read_quorum_block(device: Device, fsid: int, slot: int) -> QuorumBlock:
 
 
 def check_same_volume(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> None:
-    """Raise VolumeError unless two verified super blocks have the same uuid and fsid."""
+    """Raise VolumeError unless two verified superblocks have the same uuid and fsid."""
     data_place = _place(data)
     if meta_super.uuid != data_super.uuid:
         raise VolumeError(
@@ -312,19 +318,20 @@ def check_same_volume(meta: Device, meta_super: SuperBlock, data: Device, data_s
 
 
 def is_earlier_metadata(meta: Device, meta_super: SuperBlock, data_super: SuperBlock) -> bool:
-    """Return True if `meta` is a copy that lacks steps of the data device; raises VolumeError or DeviceError.
+    """Return True if `meta` is an outdated copy, behind the data device.  Raises VolumeError or DeviceError.
 
-    A crash between the two writes of a generation leaves the data device one step ahead.  Mounts may have joined or
-    left since `meta_super` was read, so any other difference counts only if a second read confirms it.
+    A crash between the two superblock writes leaves the data device one generation ahead, which is accepted.  Any other
+    lead counts only if a second read confirms it, because nodes may have joined or left since `meta_super` was read.
     """
-    ours, theirs = meta_super.generation, data_super.generation
+    ours = meta_super.generation
+    theirs = data_super.generation
     if theirs == ours or theirs.follows(ours) or theirs.lead(ours) < 0:
         return False
     return read_super_block(meta).generation == ours
 
 
 def outdated_text(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> str:
-    """Return the message for devices of which one is an earlier copy, otherwise an empty string."""
+    """Return an error message if one device is an outdated copy, otherwise an empty string."""
     advice = "use the current one; if it is lost, 'fsck.scoutfs -y --accept-data-device DEVICES' accepts this one"
     if data_super.generation.lead(meta_super.generation) < 0:
         text = f"this is an earlier copy of the data device of {meta.path}, such as a snapshot"
@@ -343,9 +350,10 @@ def outdated_text(meta: Device, meta_super: SuperBlock, data: Device, data_super
 
 
 def unproven_text(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> str:
-    """Return the message for devices with different generations, otherwise an empty string.
+    """Return an error message if one device is or might be an outdated copy, otherwise an empty string.
 
-    A mount accepts a difference of one step, which a crash may leave.  For a command that writes, that is no proof.
+    A node accepts a difference of one generation, which a crash can cause.  Offline commands that write are stricter,
+    because an outdated copy can look the same.
     """
     if not data_super.generation.follows(meta_super.generation):
         return outdated_text(meta, meta_super, data, data_super)
@@ -355,8 +363,9 @@ def unproven_text(meta: Device, meta_super: SuperBlock, data: Device, data_super
 
 
 def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: SuperBlock) -> None:
-    """Check two verified super blocks against each other and against their devices."""
-    meta_place, data_place = _place(meta), _place(data)
+    """Check two verified superblocks against each other and against their devices."""
+    meta_place = _place(meta)
+    data_place = _place(data)
     if not meta_super.is_meta:
         raise VolumeError(
             f"{meta_place}: flags: this is not a metadata device: metadev_path must name the metadata device"
@@ -369,14 +378,15 @@ def _check_pair(meta: Device, meta_super: SuperBlock, data: Device, data_super: 
             f"{data_place}: fmt_vers: {data_super.fmt_vers}, but {meta.path} has {meta_super.fmt_vers}: a change of"
             " the format version was interrupted: run 'scoutfs change-format-version --offline DEVICES' again"
         )
-    if text := outdated_text(meta, meta_super, data, data_super):
+    text = outdated_text(meta, meta_super, data, data_super)
+    if text:
         raise VolumeError(text)
     _check_totals(meta, meta_super, meta, data)
     _check_totals(data, data_super, meta, data)
 
 
 def _check_totals(device: Device, super_block: SuperBlock, meta: Device, data: Device) -> None:
-    """Check that both devices have at least as many blocks as the super block of `device` records."""
+    """Check that both devices have at least as many blocks as the superblock of `device` records."""
     for field, total, part, size in (
         ("total_meta_blocks", super_block.total_meta_blocks, meta, LARGE_BLOCK_SIZE),
         ("total_data_blocks", super_block.total_data_blocks, data, SMALL_BLOCK_SIZE),
@@ -389,7 +399,7 @@ def _check_totals(device: Device, super_block: SuperBlock, meta: Device, data: D
 
 
 def _present(device: Device, blocks: int, block_size: int) -> int:
-    """Return `blocks`.  Raises DeviceTooSmall if the device has fewer."""
+    """Return `blocks` after checking that the device has that many.  Raises DeviceTooSmall."""
     if not device.reaches(blocks * block_size):
         raise DeviceTooSmall(device, blocks * block_size)
     return blocks
@@ -406,7 +416,7 @@ def _only_metadata(device: Device, reason: str) -> str:
 
 
 def _place(device: Device) -> str:
-    """Return the name of the super block of a device for messages, with the offset of a part."""
+    """Describe the location of a device's superblock for messages, including the offset of a data part."""
     if device.start:
         return f"{device.path}: block {SUPER_BLKNO} of the data part at byte {device.start}"
     return f"{device.path}: block {SUPER_BLKNO}"
