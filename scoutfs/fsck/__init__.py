@@ -1,6 +1,7 @@
-"""Read-only check of a volume: every block, every tree, the owner of every block, every file.
+"""Read-only consistency check of a volume: every block, every tree, block ownership, and every file.
 
-The check never writes and never repairs. It skips damaged structures, reports them and continues.
+The check never writes or repairs anything. It reports a corrupt structure, skips it, and continues. A *walk* is one
+pass over all metadata. A structure *claims* the blocks that it refers to; a *soft* claim may overlap with other claims.
 
 kinds, messages_metadata, messages_files, text
                     kinds of findings and their texts
@@ -10,10 +11,10 @@ bitmap              sparse set of block numbers
 space               owners of blocks; each block has exactly one
 blocks, tree        verified blocks; tree traversal that survives damage
 superblock, quorum, allocators, logs, srch
-                    structures of the servers
-forest              items of files, merged from the volume's tree and all log trees
+                    structures that the server maintains
+forest              filesystem items, merged from the main tree and all log trees
 inodes, xattrs, quota
                     items of each inode, and quota rules
 links               references between inodes and indexes
-check               all checks in order
+check               the driver, which runs all checks in order
 """

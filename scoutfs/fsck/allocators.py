@@ -18,39 +18,43 @@ from scoutfs.fsck.text import extent_text
 from scoutfs.fsck.tree import TreeRules, Walker, of_sizes
 
 FREE_EXTENTS = of_sizes({Zone.FREE_EXTENT_BLKNO: 0, Zone.FREE_EXTENT_ORDER: 0})
-"""`TreeRules.problem_of` for trees of free extents."""
+"""The item validator (`TreeRules.problem_of`) for trees of free extents."""
 _MAX = 2**64 - 1
 
 
 class FreeSpaceChecker:
-    """Checker for free lists and free extents; it claims their blocks.
+    """Checker for free lists and free extent trees, which also claims the blocks that they contain.
 
-    A tree indexes each extent by position and by size; `halves` compares the two indexes.
+    A tree indexes each extent twice, by position and by size. `halves` compares these two indexes.
     """
 
     def __init__(self, blocks: Blocks, walker: Walker, data: DataOwners, data_total: int) -> None:
         self.halves = Reconciliation()
         self.knows_metadata = True
-        """False if a record of free metadata blocks is unreadable."""
-        self._blocks, self._walker = blocks, walker
+        """False if any list or tree of free metadata blocks is unreadable."""
+        self._blocks = blocks
+        self._walker = walker
         self._report: Report = blocks.report
         self._metadata: MetadataSpace = blocks.space
-        self._data, self._data_total = data, data_total
+        self._data = data
+        self._data_total = data_total
 
     def metadata_tree(self, root: Any, name: str) -> None:
-        """Check a parsed `AllocRoot` of metadata blocks."""
+        """Check a tree of free metadata blocks, given its parsed `AllocRoot`."""
         lost = self._blocks.lost
         self._tree(root, name, META_START_BLKNO, self._metadata.total, self._claim_metadata)
         self.knows_metadata &= lost == self._blocks.lost
 
     def data_tree(self, root: Any, name: str) -> None:
-        """Check a parsed `AllocRoot` of data blocks."""
+        """Check a tree of free data blocks, given its parsed `AllocRoot`."""
         self._tree(root, name, DATA_START_BLKNO, self._data_total, self._data.claim)
 
     def list(self, head: Any, name: str, *, softly: bool = False) -> None:
-        """Check a parsed `AllocListHead`; `softly` if its blocks may legitimately be in use as well."""
+        """Check a free list, given its parsed `AllocListHead`. Pass `softly` if its blocks may still be in use."""
         self._check_flags(head, name)
-        ref, found, is_first = Ref(head.ref.blkno, head.ref.seq), 0, True
+        ref = Ref(head.ref.blkno, head.ref.seq)
+        found = 0
+        is_first = True
         lost = self._blocks.lost
         while ref.blkno:
             data = self._blocks.read(ref, Magic.ALLOC_LIST, name)
@@ -68,7 +72,8 @@ class FreeSpaceChecker:
                 )
             self._claim_entries(block.blknos, name, softly)
             found += len(block.blknos)
-            ref, is_first = block.next, False
+            ref = block.next
+            is_first = False
         self.knows_metadata &= lost == self._blocks.lost
         if head.first_nr and not head.ref.blkno:
             self._report.add(Kind.LIST_COUNT, name, field="first_nr", stored=head.first_nr, expected=0)
@@ -76,7 +81,7 @@ class FreeSpaceChecker:
             self._report.add(Kind.LIST_COUNT, name, field="total_nr", stored=head.total_nr, expected=found)
 
     def report_halves(self) -> None:
-        """Report extents that only one index contains; valid after the walk for details."""
+        """Report free extents that appear in only one of the two indexes. Call this after the second walk."""
         half: Any
         for half, weight in self.halves.differences().items():
             name, last, length = half
@@ -132,15 +137,17 @@ class FreeSpaceChecker:
 
     def _order_item(self, key: Key, extent: Extent, name: str) -> None:
         self.halves.add((name, extent.last, extent.length), -1)
-        stored, expected = _MAX - key.first, extent_order(extent.length)
+        stored = _MAX - key.first
+        expected = extent_order(extent.length)
         if stored != expected:
             details = {"extent": extent_text(extent), "stored": stored, "expected": expected}
             self._report.add(Kind.FREE_EXTENT_ORDER, name, **details)
 
 
 def _runs(blknos: Iterable[int]) -> Iterator[tuple[int, int]]:
-    """Yield start and length of each run of consecutive block numbers, which are not 0."""
-    start = end = 0
+    """Yield the start and length of each run of consecutive block numbers. No block number may be 0."""
+    start = 0
+    end = 0
     for blkno in blknos:
         if blkno != end:
             if end:

@@ -1,4 +1,4 @@
-"""Set of block numbers whose memory depends on its contents, not on the size of the device.  Pure."""
+"""A set of block numbers whose memory use depends on its contents, not on the size of the device.  Pure."""
 
 from __future__ import annotations
 
@@ -9,29 +9,31 @@ from collections.abc import Iterable, Iterator
 from scoutfs.format.extent import Extent
 
 _CHUNK = 4096
-"""Blocks of one chunk of bits, and the least length of a run that is stored by its ends."""
+"""Number of blocks per bitmap chunk, and also the minimum length of a run that is stored as a range."""
 
 
 class Bitmap:
-    """Sparse bitmap of `size` blocks: long runs are stored by their ends, other blocks in chunks of bits."""
+    """Sparse bitmap of `size` blocks. Long runs are stored as ranges, and other blocks in fixed-size chunks of bits."""
 
     def __init__(self, size: int) -> None:
         self._size = size
         self._ends: list[int] = []
-        """First block and end of each long run, ascending."""
+        """The start and exclusive end of each long run, in ascending order. An odd bisection index is inside a run."""
         self._chunks: dict[int, int] = {}
         self._indexes: list[int] = []
-        """Keys of `_chunks`, ascending."""
+        """The keys of `_chunks` in ascending order."""
 
     def add(self, start: int, length: int = 1) -> list[Extent]:
-        """Set the bits of valid block numbers; return the runs whose bits were already set."""
+        """Set the bits for a range of valid block numbers. Return the runs within it that were already set."""
         end = start + length
         if length == 1:
             again = [Extent(start, 1)] if start in self else []
         else:
             again = list(self.runs(start, end))
         if length >= _CHUNK:
-            low, high = bisect_left(self._ends, start), bisect_right(self._ends, end)
+            # Replace the boundaries that the new run covers. Its own are needed only where no existing run continues.
+            low = bisect_left(self._ends, start)
+            high = bisect_right(self._ends, end)
             self._ends[low:high] = [block for block, index in ((start, low), (end, high)) if index % 2 == 0]
             return again
         while start < end:
@@ -48,13 +50,13 @@ class Bitmap:
         return bool(self._chunks.get(index, 0) >> bit & 1 or bisect_right(self._ends, block) % 2)
 
     def runs(self, first: int, end: int | None = None) -> Iterator[Extent]:
-        """Yield the runs of set bits from block `first` to before `end`, by default to the last block."""
+        """Yield the runs of set bits in the range [first, end). By default, the range extends to the last block."""
         end = self._size if end is None else end
         found = heapq.merge(self._long_runs(first, end), self._short_runs(first, end))
         return _joined((max(start, first), min(stop, end)) for start, stop in found)
 
     def gaps(self, first: int, end: int | None = None) -> Iterator[Extent]:
-        """Yield the runs of clear bits from block `first` to before `end`, by default to the last block."""
+        """Yield the runs of clear bits in the range [first, end). By default, the range extends to the last block."""
         end = self._size if end is None else end
         for run in self.runs(first, end):
             if run.start > first:
@@ -83,8 +85,9 @@ class Bitmap:
 
 
 def _joined(runs: Iterable[tuple[int, int]]) -> Iterator[Extent]:
-    """Yield the union of ascending runs, given by start and end; they may be empty."""
-    first = end = 0
+    """Merge sorted (start, end) ranges that overlap or touch, and yield the results. Empty ranges are skipped."""
+    first = 0
+    end = 0
     for start, stop in runs:
         if start >= stop:
             continue

@@ -31,7 +31,7 @@ _LEVEL_OFFSET = 40
 
 
 class VolumeChanged(Exception):
-    """Raised if the super block changed during the check: the block of `ref` may have been reused."""
+    """The superblock changed during the check, so the block that `ref` points to may have been reused."""
 
     def __init__(self, ref: Ref) -> None:
         self.ref = ref
@@ -39,12 +39,12 @@ class VolumeChanged(Exception):
 
 
 class Blocks:
-    """Reader for blocks by reference.
+    """Reader that fetches metadata blocks by reference, verifies them, and records their owners.
 
-    A block that does not match its reference is damage, unless the volume changed during the check.
+    A block that does not match its reference is corrupt, unless the volume changed during the check.
 
-    changed: returns True if the super block has changed since the check began
-    stale: references that failed in earlier attempts; if the new super block still has them, they are damage
+    changed: returns True if the superblock has changed since the check began
+    stale: references that failed in earlier attempts; if the new superblock still leads to them, they are corrupt
     progress: called with the number of blocks read
     """
 
@@ -61,14 +61,19 @@ class Blocks:
     ) -> None:
         self.space = space
         self.report = report
-        self._device, self._fsid = device, fsid
-        self._changed, self._stale, self._progress = changed, stale, progress
+        self._device = device
+        self._fsid = fsid
+        self._changed = changed
+        self._stale = stale
+        self._progress = progress
         self.visited = Bitmap(space.total)
-        """Blocks that a structure refers to, readable or not."""
+        """The blocks that some structure refers to, whether or not they are readable."""
         self.count = 0
+        """Number of blocks read in the current walk."""
         self.lost = 0
+        """Number of blocks that were unusable. Callers compare it before and after to see if a structure was intact."""
         self.gone: Ref | None = None
-        """Reference that `read_softly` could not follow; the blocks below it are unknown."""
+        """The last reference that `read_softly` could not follow. The blocks below it are unknown."""
 
     def begin_walk(self) -> None:
         """Begin another walk, which reads all blocks again."""
@@ -76,10 +81,10 @@ class Blocks:
         self.count = 0
 
     def read(self, ref: Ref, magic: Magic, owner: str) -> bytes | None:
-        """Return the block of `ref`, which must not be empty, and claim the block for `owner`.
+        """Read the block that the non-null `ref` points to, and claim it for `owner`.
 
-        Return None, and report the problem, if the block is damaged or was already read. Raises VolumeChanged if the
-        block does not match and the volume has changed.
+        Returns None if the block is corrupt, which is reported, or if it was already read in this walk. Raises
+        VolumeChanged if the block does not match the reference and the volume has changed.
         """
         if not self._exists(ref, owner):
             return None
@@ -98,9 +103,9 @@ class Blocks:
         return None
 
     def read_softly(self, ref: Ref, magic: Magic) -> bytes | None:
-        """Return a block that may already be freed; return None if it was reused or already read.
+        """Read a block that may already have been freed. Return None if it was reused, or already read in this walk.
 
-        The claim on the block does not conflict with other owners.
+        The block is claimed softly, so it may have another owner as well.
         """
         if not META_START_BLKNO <= ref.blkno < self.space.total or self.visited.add(ref.blkno):
             return None
@@ -115,7 +120,10 @@ class Blocks:
         return data
 
     def is_old_parent(self, blkno: int) -> bool:
-        """Return True if a block looks like one that the original leaks with each freed log tree (spec 04 §16.35)."""
+        """Return True if a block looks like a parent of a freed log tree, leaked by the kernel module.
+
+        See spec 04 §16.35.
+        """
         try:
             data = self._device.read(blkno * LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE)
         except DeviceError:

@@ -1,4 +1,4 @@
-"""Complete check of a volume: all checks in order."""
+"""The full check of a volume, which runs all individual checks in order."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ ATTEMPTS_MAX = 5
 _LOOKUP_CACHE_BYTES = 8 << 20
 
 _LEAKED_PARENTS_MAX = 4096
-"""Longest run of blocks without an owner that is read to find the parent blocks that the original leaks."""
+"""Maximum length of a run of unowned blocks that is searched for parent blocks leaked by the kernel module."""
 
 
 @dataclass(frozen=True)
 class Progress:
     """Progress of a check.
 
-    walk: number of the current pass, from 1 on
+    walk: number of the current pass, starting at 1
     blocks: metadata blocks read in this pass
     expected: upper bound of `blocks`
     """
@@ -64,14 +64,14 @@ class Progress:
 
 @dataclass(frozen=True)
 class Evidence:
-    """Use of the metadata blocks, as a check has seen it.
+    """The state of the metadata blocks as found by a check, which a repair relies on.
 
     total: number of blocks
-    used: blocks that a structure refers to, including the blocks of lists and trees of free space
+    used: blocks that some structure refers to, including the blocks that make up the free lists and free extent trees
     free: blocks that are recorded as free
-    lost: number of unreadable blocks, apart from those of free space; the blocks below them are in neither set
-    knows_free: True if all records of free metadata blocks, and of those that are being freed, were read
-    unfinished: inodes that are left from failed creates
+    lost: number of unreadable blocks outside the free space structures; their descendants are in neither set
+    knows_free: True if all records of free metadata blocks, and of blocks being freed, were readable
+    unfinished: inodes left over from failed creates
     """
 
     total: int
@@ -94,8 +94,8 @@ class Outcome:
     report: findings
     summary: counts of the inodes and blocks that were checked
     attempts: more than 1 if the volume changed during the check
-    super_block: super block that was checked, None if it is damaged
-    evidence: use of the metadata blocks, None without a super block
+    super_block: superblock that was checked, None if it is damaged
+    evidence: the state of the metadata blocks; None if there is no usable superblock
     """
 
     report: Report
@@ -117,8 +117,8 @@ def check_volume(
     data: data device, None if it is not available
     progress: called after each block
 
-    A mounted volume is checked as of one super block. If blocks of that version are reused meanwhile, the check starts
-    again. Raises ScoutfsError if there is no volume, or if the volume changes faster than it can be checked.
+    A mounted volume is checked as of a single superblock. If blocks of that version are reused in the meantime, the
+    check restarts. Raises ScoutfsError if there is no volume, or if the volume changes faster than it can be checked.
     """
     stale: set[Ref] = set()
     for attempt in range(1, ATTEMPTS_MAX + 1):
@@ -137,7 +137,7 @@ def check_volume(
 
 
 class _Check:
-    """Single attempt to check a volume as of one super block."""
+    """One attempt to check a volume, as of a single superblock."""
 
     def __init__(
         self,
@@ -148,10 +148,14 @@ class _Check:
         progress: Callable[[Progress], None],
         stale: Collection[Ref],
     ) -> None:
-        self._meta, self._data, self._super, self._report = meta, data, super_block, report
-        self._progress, self._walk_number = progress, 1
+        self._meta = meta
+        self._data = data
+        self._super = super_block
+        self._report = report
+        self._progress = progress
+        self._walk_number = 1
         self._raw = super_block.raw
-        # A damaged super block may count blocks that do not exist.
+        # A corrupt superblock may claim more blocks than the devices have.
         total = min(super_block.total_meta_blocks, max(meta.size // LARGE_BLOCK_SIZE, META_START_BLKNO))
         self._data_total = super_block.total_data_blocks
         if data is not None:
@@ -171,17 +175,18 @@ class _Check:
         )
         self._walker = Walker(self._blocks)
         self._free = FreeSpaceChecker(self._blocks, self._walker, self._space, self._data_total)
-        self._inode: InodeItems | None = None
-        self._files_lost = self._used_lost = 0
-        self._knows_merge = True
-        self._deltas = 0
+        self._inode: InodeItems | None = None  # the inode whose items the walk is currently visiting
+        self._files_lost = 0  # number of unusable blocks that may hide filesystem items
+        self._used_lost = 0  # number of unusable blocks outside the free space structures
+        self._knows_merge = True  # False if part of the log merge tree is unreadable
+        self._deltas = 0  # sum of `inode_count_delta` over all log trees
         self._unfinished: set[int] = set()
         roots = Roots(Root.of(self._raw.fs_root), Root.of(self._raw.logs_root))
         self._snapshot = Snapshot(BlockReader(meta, super_block.fsid, cache_bytes=_LOOKUP_CACHE_BYTES), roots)
         self._expected = self._metadata.total - sum(root.total_len for root in self._raw.meta_alloc)
 
     def run(self) -> Mapping[str, int]:
-        """Check everything; return the counts."""
+        """Run all checks, and return the counts for the summary."""
         self._check_small_blocks()
         self._walk()
         lost = self._blocks.lost
@@ -198,7 +203,7 @@ class _Check:
 
     @property
     def evidence(self) -> Evidence:
-        """Use of the metadata blocks."""
+        """The state of the metadata blocks as found by this check."""
         lost = self._used_lost + (self._blocks.gone is not None)
         knows_free = self._knows_merge and self._free.knows_metadata and self._blocks.gone is None
         return Evidence(
@@ -206,7 +211,8 @@ class _Check:
         )
 
     def _check_small_blocks(self) -> None:
-        report, where = self._report, f"superblock of {self._meta.path}"
+        report = self._report
+        where = f"superblock of {self._meta.path}"
         superblock.check(self._meta, self._super, is_meta=True, report=report)
         superblock.check_totals(self._super, where, self._meta, self._data, report)
         superblock.check_counters(self._super, report)
@@ -224,8 +230,10 @@ class _Check:
             superblock.check_totals(other, where, self._meta, self._data, report)
 
     def _walk(self) -> None:
-        """Follow every reference: used blocks first, then free ones, so that damaged free lists hide less."""
-        raw, walker, blocks = self._raw, self._walker, self._blocks
+        """Follow every reference. Used blocks come first, so that a corrupt free list cannot hide them."""
+        raw = self._raw
+        walker = self._walker
+        blocks = self._blocks
         mounted = logs.mounted_clients(walker, raw.mounted_clients, blocks)
         lost = blocks.lost
         merge = logs.merge(walker, raw.log_merge, mounted, raw.seq, blocks)
@@ -261,7 +269,8 @@ class _Check:
         self._walk_free_space(trees, merge, compactions)
 
     def _walk_free_space(self, trees: list[logs.CheckedLogTree], merge: logs.Merge, compactions: list[Any]) -> None:
-        raw, free = self._raw, self._free
+        raw = self._raw
+        free = self._free
         for name in ("server_meta_avail", "server_meta_freed"):
             for index, head in enumerate(raw[name]):
                 free.list(head, f"{name}[{index}]")
@@ -285,9 +294,9 @@ class _Check:
             logs.claim_freeing(freeing, self._blocks)
 
     def _completion(self, completion: Any) -> None:
-        """Claim the blocks of a merge completion.
+        """Claim the blocks of a completed merge request.
 
-        Until the completion is spliced, the volume's tree still refers to the blocks that the merge replaced and freed.
+        Until the result is spliced in, the main tree still refers to the blocks that the merge replaced and freed.
         """
         name = f"merge completion {completion.seq}"
         if completion.meta_avail.ref.blkno or completion.meta_freed.ref.blkno:
@@ -332,14 +341,17 @@ class _Check:
             return True
 
     def _note_lost(self, inode: InodeItems) -> None:
-        """Mark the inode as incomplete if items of it are unreadable; drop the lost ranges before the inode."""
-        first, following = Key(Zone.FS, inode.ino), Key(Zone.FS, inode.ino + 1)
+        """Mark the inode as incomplete if any of its items are unreadable, and forget the lost ranges before it."""
+        first = Key(Zone.FS, inode.ino)
+        following = Key(Zone.FS, inode.ino + 1)
         self._walker.lost = [(start, end) for start, end in self._walker.lost if end >= first]
         inode.is_incomplete |= any(start < following for start, _ in self._walker.lost)
 
     def _conclude(self) -> None:
-        """Compare the totals of the whole volume."""
-        links, report, raw = self._links, self._report, self._raw
+        """Run the volume-wide checks that need a complete walk, such as the inode count and directory cycles."""
+        links = self._links
+        report = self._report
+        raw = self._raw
         if self._files_lost:
             report.add(Kind.FILES_UNCHECKED, "files", what="entries, inodes, indexes, totals and search files")
             return
@@ -355,7 +367,7 @@ class _Check:
         links.report_directories(report)
 
     def _details(self, lost: int) -> None:
-        """Walk once or twice more to find the mismatches and their owners."""
+        """Report leaked blocks. If the first walk found mismatches, walk up to twice more to identify them."""
         files = not self._files_lost and not self._links.agree
         halves = not self._free.halves.agrees
         data = not self._space.agrees
@@ -422,13 +434,13 @@ class _Check:
                 else:
                     leaked.append(Extent(block, 1))
         if leaked and self._blocks.gone is not None and self._changed():
-            # The blocks were being freed, and have been reused since this check began.
+            # These blocks are probably not leaked: they were being freed, and were reused after this check began.
             raise VolumeChanged(self._blocks.gone)
         for extent in leaked:
             self._report.add(Kind.BLOCK_LEAKED, "metadata", what=blocks_text(extent))
 
     def _changed(self) -> bool:
-        """Return True if the super block on disk has changed since the check began."""
+        """Return True if the superblock on disk has changed since the check began."""
         fresh = self._meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)
         return int.from_bytes(fresh[16:24], "little") != self._raw.hdr.seq
 

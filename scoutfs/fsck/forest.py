@@ -1,4 +1,4 @@
-"""Merged items of files from the volume's tree and all log trees (spec 04 §7.2, §13)."""
+"""The current filesystem items, merged from the main tree and all log trees (spec 04 §7.2, §13)."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ _V2_ZONES = (Zone.QUOTA, Zone.XATTR_INDX)
 
 
 class StoredTotal(NamedTuple):
-    """Stored total of the .totl. attributes with one name: sum and count, modulo 2^64."""
+    """The stored sum and count of the .totl. attributes that share a name, both modulo 2^64."""
 
     total: int
     number: int
 
 
 class _Version(NamedTuple):
-    """Version of an item in one tree; `order` is 0 for the volume's tree, else the position of the log tree."""
+    """One tree's version of an item. `order` is 0 for the main tree, and the 1-based position for a log tree."""
 
     sort_bytes: bytes
     order: int
@@ -54,12 +54,12 @@ def check_items(
     take: Callable[[BlockItem], None],
     take_total: Callable[[Key, StoredTotal], None],
 ) -> None:
-    """Walk all trees with items of files in parallel, and pass on the valid version of each item.
+    """Walk the main tree and all log trees in parallel, and pass the current version of each item to a callback.
 
-    fs_root: root of the volume's tree
-    trees: log trees
-    seq: seq of the super block
-    merge_seq: seq of the running merge, 0 if none runs
+    fs_root: root of the main tree
+    trees: the log trees
+    seq: the superblock's seq
+    merge_seq: the seq of the merge in progress, or 0 if there is none
     take: called with each item
     take_total: called with each total instead of `take`
     """
@@ -79,7 +79,7 @@ def check_items(
         # An unreadable range may have held a newer version or a tombstone.
         if walker.lost and any(start <= versions[0].item.key <= end for start, end in walker.lost):
             continue
-        # Of versions with equal seq the first one is valid; max() returns it.
+        # If several versions have the same seq, the first one wins, which is the one that max() returns.
         winner = (versions[0] if len(versions) == 1 else max(versions, key=lambda version: version.item.seq)).item
         if not winner.flags & _DELETION:
             take(winner)
@@ -106,7 +106,7 @@ def _of_log(walker: Walker, report: Report, log: CheckedLogTree, tree: TreeRules
 
 
 def _check_newer(versions: list[_Version], trees: list[CheckedLogTree], merge_seq: int, report: Report) -> None:
-    """Check that unmerged items are newer than those of the volume's tree: a merge does not compare seqs."""
+    """Check that unmerged items are newer than the main tree's version, because a merge does not compare seqs."""
     volume = versions[0].item.seq
     for version in versions[1:]:
         tree = trees[version.order - 1]
@@ -116,13 +116,18 @@ def _check_newer(versions: list[_Version], trees: list[CheckedLogTree], merge_se
 
 
 def _sum(versions: list[_Version], trees: list[CheckedLogTree], merge_seq: int) -> StoredTotal:
-    volume, merging, other = StoredTotal(0, 0), StoredTotal(0, 0), StoredTotal(0, 0)
-    volume_seq = merging_seq = 0
+    """Compute a total from its value in the main tree and the deltas in the log trees."""
+    volume = StoredTotal(0, 0)  # from the main tree
+    merging = StoredTotal(0, 0)  # from the log trees that are being merged
+    other = StoredTotal(0, 0)  # from all other log trees
+    volume_seq = 0
+    merging_seq = 0
     for version in versions:
         item = version.item
         parsed = XattrTotl.parse(item.value) if item.value else XattrTotl.parse(bytes(XattrTotl.sizeof()))
         if version.order == 0:
-            volume, volume_seq = StoredTotal(parsed.total, parsed.count), item.seq
+            volume = StoredTotal(parsed.total, parsed.count)
+            volume_seq = item.seq
             continue
         tree = trees[version.order - 1]
         if tree.finalized and tree.parsed.finalize_seq < merge_seq:
@@ -130,8 +135,9 @@ def _sum(versions: list[_Version], trees: list[CheckedLogTree], merge_seq: int) 
             merging_seq = max(merging_seq, item.seq)
         else:
             other = StoredTotal(other.total + parsed.total, other.number + parsed.count)
-    # Items that are already merged count in the volume's tree too; the seqs show that (spec 04 §13).
-    if not (merging_seq > volume_seq if volume_seq else merging.number > 0):
+    # Deltas that the merge has already applied to the main tree must not be counted twice (spec 04 §13).
+    is_unmerged = merging_seq > volume_seq if volume_seq else merging.number > 0
+    if not is_unmerged:
         merging = StoredTotal(0, 0)
     return StoredTotal(
         (volume.total + merging.total + other.total) & _MASK, (volume.number + merging.number + other.number) & _MASK
@@ -139,7 +145,7 @@ def _sum(versions: list[_Version], trees: list[CheckedLogTree], merge_seq: int) 
 
 
 def problems(fmt_vers: int) -> Callable[[BlockItem], str | None]:
-    """Return the `TreeRules.problem_of` function for trees with items of files."""
+    """Return the item validator (`TreeRules.problem_of`) for the main tree and the log trees."""
     types: dict[tuple[int, int], tuple[int, int]] = {
         (Zone.INODE_INDEX, InodeIndexType.META_SEQ): (0, 0),
         (Zone.INODE_INDEX, InodeIndexType.DATA_SEQ): (0, 0),

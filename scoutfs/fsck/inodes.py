@@ -1,4 +1,4 @@
-"""Checks of the items of each inode (spec 06 §2 to §5, §12)."""
+"""Checks of each inode and the items that belong to it (spec 06 §2 to §5, §12)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _BLOCKS_MAX = 1 << 52
 _TYPE_MAX = max(DirentType)
 _FIRST_POS = 2
 _COUNTER_MAX = 1 << 63
-"""Limit of counters that begin near zero: a greater value is damage."""
+"""Limit for counters that start near zero. A value this large can only be corruption."""
 _MODE_MAX = 0o177777
 _NANOSECONDS_MAX = 999_999_999
 _NO_OWNER = 0xFFFFFFFF
@@ -40,7 +40,7 @@ _LEGAL_FLAGS = {
     True: (0, ExtentFlag.UNWRITTEN, ExtentFlag.UNWRITTEN | ExtentFlag.OFFLINE),
     False: (ExtentFlag.OFFLINE,),
 }
-"""Flags of extents with and without blocks (spec 06 §5.1)."""
+"""The valid extent flags, keyed by whether the extent has device blocks (spec 06 §5.1)."""
 _ITEM_NAMES: Mapping[int, str] = MappingProxyType(
     {
         FsType.XATTR: "attributes",
@@ -54,7 +54,7 @@ _ITEM_NAMES: Mapping[int, str] = MappingProxyType(
 
 
 class InodeItems:
-    """Checker for the items of inode `ino`; it takes them in key order, and `finish` checks them as a whole.
+    """Checker for the items of inode `ino`. Pass them to `take` in key order, and then call `finish`.
 
     links: receives the cross-references to other inodes and to indexes
     space: receives the data blocks of the extents
@@ -65,20 +65,28 @@ class InodeItems:
     ) -> None:
         self.ino = ino
         self.is_incomplete = False
-        """True if some items are unreadable; that was already reported, so missing items are no extra finding."""
+        """True if some items are unreadable. That was already reported, so missing items are not reported again."""
         self.is_unfinished = False
-        """True for the leftover of a create that has failed (spec 06 §2.3), after `finish`."""
+        """True if `finish` found that the inode is left over from a failed create (spec 06 §2.3)."""
         self._where = f"inode {ino}"
-        self._report, self._links, self._space = report, links, space
-        self._data_total, self._fmt_vers = data_total, fmt_vers
+        self._report = report
+        self._links = links
+        self._space = space
+        self._data_total = data_total
+        self._fmt_vers = fmt_vers
         self._inode: Inode | None = None
         self._nanoseconds: tuple[int, ...] = ()
-        self._seen: dict[int, None] = {}
+        self._seen: dict[int, None] = {}  # the item types seen so far, as an ordered set
         self._attributes: XattrChecker | None = None
-        self._hash, self._names = -1, set[bytes]()
-        # Number, length of names, and directories among the entries by name and by position.
-        self._by_name, self._by_position = [0, 0, 0], [0, 0, 0]
-        self._last_pos = self._backrefs = self._first_parent = 0
+        # The current name hash and the names seen with it, for detecting duplicate entries.
+        self._hash = -1
+        self._names: set[bytes] = set()
+        # For each of the two indexes of a directory: [number of entries, total name length, number of subdirectories].
+        self._by_name = [0, 0, 0]
+        self._by_position = [0, 0, 0]
+        self._last_pos = 0  # the highest position of any entry
+        self._backrefs = 0  # the number of links to this inode
+        self._first_parent = 0  # the directory that contains the first link
         self._symlink: list[bytes] = []
         self._symlink_gap = False
         self._extent: Extent | None = None
@@ -95,7 +103,7 @@ class InodeItems:
         }
 
     def take(self, item: BlockItem) -> None:
-        """Take the next item."""
+        """Check the inode's next item."""
         type_ = item.key.type
         self._seen[type_] = None
         self._take[type_](item.key, item.value)
@@ -136,7 +144,7 @@ class InodeItems:
             self._add(Kind.INODE_NEXT_XATTR, next_id=inode.next_xattr_id, id=greatest)
 
     def _is_bare(self, inode: Inode) -> bool:
-        """Return True if the inode has only what a create writes before it looks at the name."""
+        """Return True if the inode has only the items that a create writes before it checks whether the name exists."""
         is_new = inode.nlink == 1 + inode.is_directory and not inode.data_version and self.ino != _ROOT
         return is_new and self._seen.keys() <= {FsType.INODE, FsType.XATTR, FsType.SYMLINK}
 
@@ -182,7 +190,8 @@ class InodeItems:
         if type_ > _TYPE_MAX:
             self._add(Kind.ENTRY_KEY, name=name_text(name), problem=f"its type {type_} is unknown")
         if key.second != self._hash:
-            self._hash, self._names = key.second, set()
+            self._hash = key.second
+            self._names = set()
         if name in self._names:
             self._add(Kind.ENTRY_TWICE, name=name_text(name))
         self._names.add(name)
@@ -281,7 +290,8 @@ class InodeItems:
 
     def _check_blocks(self, inode: Inode) -> None:
         for field, found in self._blocks.items():
-            stored, expected = getattr(inode, field), found if inode.is_regular else 0
+            stored = getattr(inode, field)
+            expected = found if inode.is_regular else 0
             if stored != expected:
                 self._add(Kind.INODE_BLOCKS, field=field, stored=stored, expected=expected)
         blocks = -(-inode.size // SMALL_BLOCK_SIZE)
@@ -301,8 +311,9 @@ class InodeItems:
             self._add(Kind.INODE_WRONG_ITEMS, type=mode_text(inode.mode), what=", ".join(wrong))
 
     def _check_directory(self, inode: Inode) -> None:
-        by_name, by_position = self._by_name, self._by_position
-        # Entries that lack one of their items are reported elsewhere; the counts may match either index.
+        by_name = self._by_name
+        by_position = self._by_position
+        # An entry that lacks one of its items is reported elsewhere, so accept counts that match either index.
         if inode.size not in (by_name[1], by_position[1]):
             self._add(Kind.INODE_SIZE, stored=inode.size, expected=by_name[1])
         if not inode.nlink and not by_name[0] and not by_position[0]:

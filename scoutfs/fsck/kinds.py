@@ -13,19 +13,19 @@ _MESSAGES = {**messages_metadata.MESSAGES, **messages_files.MESSAGES}
 
 
 class Kind(Enum):
-    """Kind of a finding.
+    """The kind of a finding.
 
-    code: stable name for programs
-    severity: damage or a note
-    template: message, with a replacement field for each detail
-    meaning: consequence for the user
+    code: stable identifier for use by programs
+    severity: whether the finding is an error or only a note
+    template: the message, with a format field for each detail
+    meaning: the consequence for the user
     """
 
     def __init__(self, code: str) -> None:
         self.code = code
         self.severity, self.template, self.meaning = _MESSAGES[code]
 
-    # Super blocks and quorum blocks
+    # Superblocks and quorum blocks
     SUPER_DAMAGED = "super-damaged"
     SUPER_ROLE = "super-role"
     SUPER_MISMATCH = "super-mismatch"

@@ -25,24 +25,30 @@ _ROOT = 1
 
 
 class Links:
-    """Comparison of both sides of each cross-reference. Takes 4 MiB, and 16 bytes for each directory.
+    """Checker that compares both sides of every cross-reference. Uses 4 MiB, plus 16 bytes per directory.
 
-    If `agree` is False after a walk: call `begin_walk` with details, walk again, and call `report_all`. Search files
-    are compared only if `srch_is_whole`.
+    If `agree` is False after a walk, call `begin_walk(details=True)`, walk again, and then call `report_all`. Search
+    files are compared only if `srch_is_whole` is True.
     """
 
     def __init__(self) -> None:
-        self.listings, self.backrefs = Reconciliation(), Reconciliation()
-        self.index, self.orphans, self.indx = Reconciliation(), Reconciliation(), Reconciliation()
-        self.totals, self.numbers = Reconciliation(modulus=2**64), Reconciliation(modulus=2**64)
-        self.srch = Reconciliation(modulus=2)
+        self.listings = Reconciliation()  # entries by name against entries by position
+        self.backrefs = Reconciliation()  # entries by name against back-references
+        self.index = Reconciliation()  # inodes against the meta_seq and data_seq indexes
+        self.orphans = Reconciliation()  # inodes without links against orphan items
+        self.indx = Reconciliation()  # .indx. attributes against the attribute index
+        self.totals = Reconciliation(modulus=2**64)  # .totl. attributes against the stored sums
+        self.numbers = Reconciliation(modulus=2**64)  # .totl. attributes against the stored counts
+        self.srch = Reconciliation(modulus=2)  # .srch. attributes against the search files
         self._existing_srch: dict[Hashable, bytes] = {}
         self.srch_is_whole = True
         self._begin()
 
     def _begin(self) -> None:
-        self._directories, self._parents = array("Q"), array("Q")
-        self.inode_count = self.greatest_ino = 0
+        self._directories = array("Q")  # inode numbers in ascending order
+        self._parents = array("Q")  # the parent of the directory at the same index
+        self.inode_count = 0
+        self.greatest_ino = 0
         self.has_root = False
 
     @property
@@ -56,14 +62,14 @@ class Links:
         return all(reconciliation.agrees for reconciliation in self._all)
 
     def begin_walk(self, *, details: bool) -> None:
-        """Begin another walk; `details` collects the differences."""
+        """Begin another walk. With `details`, it collects the individual mismatches."""
         if details:
             for reconciliation in self._all:
                 reconciliation.begin_details()
         self._begin()
 
     def inode(self, inode: Inode) -> None:
-        """Add an inode."""
+        """Record an inode, along with the index and orphan items that it requires."""
         self.inode_count += 1
         self.greatest_ino = max(self.greatest_ino, inode.ino)
         self.has_root |= inode.ino == _ROOT and inode.is_directory
@@ -74,25 +80,25 @@ class Links:
             self.orphans.add(inode.ino)
 
     def directory(self, ino: int, parent: int) -> None:
-        """Add a directory and its parent; directories must come in the order of their inode numbers."""
+        """Record a directory and its parent. Directories must be recorded in order of inode number."""
         self._directories.append(ino)
         self._parents.append(parent)
 
     def entry(self, directory: int, pos: int, value: bytes) -> None:
-        """Add the item that finds an entry by name."""
+        """Record the item that indexes a directory entry by name."""
         self.listings.add((directory, pos, value))
         self.backrefs.add((directory, pos, value))
 
     def listing(self, directory: int, pos: int, value: bytes) -> None:
-        """Add the item that finds an entry by position."""
+        """Record the item that indexes a directory entry by position."""
         self.listings.add((directory, pos, value), -1)
 
     def backref(self, directory: int, pos: int, value: bytes) -> None:
-        """Add the item that finds an entry by the inode that it refers to."""
+        """Record the item that indexes a directory entry by its target inode."""
         self.backrefs.add((directory, pos, value), -1)
 
     def attribute(self, ino: int, attribute: CheckedXattr) -> None:
-        """Add an attribute."""
+        """Record the search entry, total and index item that an xattr's tags require."""
         if attribute.srch:
             entry = SearchEntry(hash64(attribute.name), ino, attribute.id)
             self.srch.add(entry)
@@ -105,7 +111,7 @@ class Links:
             self.indx.add(attribute.indx)
 
     def item(self, item: BlockItem) -> None:
-        """Add an item of an index."""
+        """Record an item from an inode index, the orphan list or the attribute index."""
         key = item.key
         if key.zone == Zone.INODE_INDEX:
             self.index.add((key.type, key.second, key.third), -1)
@@ -115,17 +121,17 @@ class Links:
             self.indx.add(key, -1)
 
     def total(self, key: Key, total: StoredTotal) -> None:
-        """Add a stored total."""
+        """Record the stored sum and count of a total."""
         name = (key.first, key.second, key.third)
         self.totals.add(name, -total.total)
         self.numbers.add(name, -total.number)
 
     def search_entry(self, entry: SearchEntry) -> None:
-        """Add an entry of a search file; a second equal entry marks the attribute as deleted."""
+        """Record an entry from a search file. A second, identical entry marks the attribute as deleted."""
         self.srch.add(entry)
 
     def report_all(self, report: Report) -> None:
-        """Report all differences."""
+        """Report all mismatches that the detailed walk collected."""
         self._report_entries(report)
         self._report_indexes(report)
         for name, total, number in self._wrong_totals():
@@ -144,7 +150,8 @@ class Links:
                 report.add(Kind.SRCH_MISSING, where, name=name_text(attribute), id=member.id)
 
     def report_directories(self, report: Report) -> None:
-        """Report cycles of directories."""
+        """Report directories that are their own ancestors."""
+        # The state of each directory: 0 if unvisited, 1 if on the current path, 2 if finished.
         state = bytearray(len(self._directories))
         for start in range(len(state)):
             path = []
@@ -167,7 +174,8 @@ class Links:
 
     def _report_entries(self, report: Report) -> None:
         places: dict[tuple[int, int], dict[bytes, list[bool]]] = {}
-        # Flags: no item by position, no item by inode (positive weights); only by position, only by inode (negative).
+        # Each entry has four flags. Positive weights set the first two: missing by position, missing by inode. Negative
+        # weights mean that it is missing by name, and set the last two: present by position, present by inode.
         member: Any
         for number, reconciliation in enumerate((self.listings, self.backrefs)):
             for member, weight in reconciliation.differences().items():

@@ -1,4 +1,4 @@
-"""Checks of log trees, recorded mounts, and merges of log trees (spec 04 §1.3, §7.4, §11, §12)."""
+"""Checks of log trees, mounted client records, and log merges (spec 04 §1.3, §7.4, §11, §12)."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _MERGE = TreeRules("log_merge", of_sizes({zone: structure.sizeof() for zone, str
 
 @dataclass
 class CheckedLogTree:
-    """Log tree.
+    """A log tree whose root item and bloom block have been checked.
 
     parsed: its `LogTrees` structure
     bloom: its bloom block, None if there is none or it is unreadable
@@ -51,22 +51,22 @@ class CheckedLogTree:
 
     @property
     def name(self) -> str:
-        """Name of the tree in findings."""
+        """The name by which findings refer to this tree."""
         return f"log tree {self.parsed.nr} of node {self.parsed.rid:016x}"
 
     @property
     def finalized(self) -> bool:
-        """True if no mount writes to the tree any more."""
+        """True if the tree is finalized, which means that no node writes to it any more."""
         return bool(self.parsed.flags & LogTreesFlag.FINALIZED)
 
     def bloom_lacks(self, lock_start: Key) -> bool:
-        """Return True if readers skip this tree for items under the lock that starts at `lock_start`."""
+        """Return True if the bloom filter makes readers skip this tree for the lock that starts at `lock_start`."""
         return self.bloom is not None and not bloom_has(self.bloom, bloom_bits(lock_start.build()))
 
 
 @dataclass
 class Merge:
-    """Merge of log trees: the `seq` of its status, 0 if no merge runs, and its parsed items."""
+    """The parsed items of a log merge. `seq` comes from its status item, and is 0 if no merge is in progress."""
 
     seq: int = 0
     requests: list[Any] = field(default_factory=list)
@@ -75,7 +75,7 @@ class Merge:
 
 
 def mounted_clients(walker: Walker, root: Any, blocks: Blocks) -> Container[int]:
-    """Check the tree of recorded mounts; return their rids, or all possible rids if the tree is damaged."""
+    """Check the tree of mounted clients. Return their rids, or all possible rids if the tree is corrupt."""
     lost = blocks.lost
     rids = {item.key.first for item in walker.items(root, _MOUNTED_CLIENTS)}
     for rid in sorted(rids):
@@ -84,7 +84,7 @@ def mounted_clients(walker: Walker, root: Any, blocks: Blocks) -> Container[int]
 
 
 def log_trees(walker: Walker, root: Any, mounted: Container[int], seq: int, blocks: Blocks) -> list[CheckedLogTree]:
-    """Check the root items and bloom blocks of all log trees; return the trees in order. `seq`: of the super block."""
+    """Check the root item and bloom block of each log tree, and return the trees. `seq` is the superblock's seq."""
     trees = []
     for item in walker.items(root, _LOG_TREES):
         parsed = LogTrees.parse(item.value)
@@ -116,7 +116,8 @@ def _check_bloom(tree: CheckedLogTree, blocks: Blocks) -> None:
 def _check_state(
     tree: CheckedLogTree, later: CheckedLogTree | None, mounted: Container[int], seq: int, blocks: Blocks
 ) -> None:
-    parsed, report = tree.parsed, blocks.report
+    parsed = tree.parsed
+    report = blocks.report
     for name in ("get_trans_seq", "commit_trans_seq", "max_item_seq", "finalize_seq"):
         if parsed[name] > seq:
             text = f"{name} is {parsed[name]}, greater than {seq}, the last one that was assigned"
@@ -142,9 +143,10 @@ def _check_state(
 
 
 def merge(walker: Walker, root: Any, mounted: Container[int], seq: int, blocks: Blocks) -> Merge:
-    """Check and return the items of a merge. `seq`: of the super block."""
+    """Check the items in the log merge tree, and return them. `seq` is the superblock's seq."""
     found = Merge()
-    status, ranges = None, 0
+    status = None
+    ranges = 0
     for item in walker.items(root, _MERGE):
         parsed = _STRUCTURES[item.key.zone].parse(item.value)
         problem = _merge_problem(item.key, parsed, mounted, seq)
@@ -203,15 +205,15 @@ def _key(parsed: Any) -> Key:
 
 
 def claim_completion(parsed: Any, blocks: Blocks) -> None:
-    """Claim the blocks of the subtree of a completion that is not yet spliced into the volume's tree.
+    """Claim the subtree that a merge request produced, which is not yet spliced into the main tree.
 
-    The subtree shares some blocks with the volume's tree and has new blocks of its own.
+    The claims are soft, because the subtree shares its unchanged blocks with the main tree.
     """
     _claim_softly(parsed.root, Key.ZEROS, blocks)
 
 
 def claim_freeing(parsed: Any, blocks: Blocks) -> None:
-    """Claim the remaining blocks of a merged log tree that is being freed; the part before its key is already free."""
+    """Claim the remaining blocks of a merged log tree that is being freed. Blocks before its saved key are free."""
     _claim_softly(parsed.root, _key(parsed.key), blocks)
 
 

@@ -1,4 +1,4 @@
-"""Messages for findings in super blocks, metadata blocks, trees and free space."""
+"""Messages for findings in superblocks, metadata blocks, trees and free space."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from scoutfs.fsck.text import FindingText, error, note
 
 MESSAGES: Mapping[str, FindingText] = MappingProxyType(
     {
-        # Super blocks and quorum blocks
+        # Superblocks and quorum blocks
         "super-damaged": error(
             "the superblock fails verification: {problem}",
             "The volume cannot be mounted, and nothing that the superblock refers to can be checked. 'scoutfs cp -r"

@@ -15,7 +15,7 @@ _TERM_MAX = 1 << 63
 
 
 def check_config(config: QuorumConfig, report: Report) -> None:
-    """Check that a quorum member can run in each slot."""
+    """Check that the quorum slots are valid, so that a member can run in each of them."""
     try:
         verify_slots(config, min(config.slots, default=0))
     except ScoutfsError as error:
@@ -29,7 +29,7 @@ def check_blocks(meta: Device, fsid: int, config: QuorumConfig, report: Report) 
         try:
             block = read_quorum_block(meta, fsid, slot)
         except (BlockError, DeviceError) as error:
-            # A mount may have been writing the block during the first read.
+            # A node may have been writing the block during the first read.
             try:
                 block = read_quorum_block(meta, fsid, slot)
             except (BlockError, DeviceError):

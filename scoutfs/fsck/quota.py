@@ -11,7 +11,7 @@ from scoutfs.fsck.text import key_text
 
 
 def check_rule(item: BlockItem, report: Report) -> None:
-    """Check the item of a quota rule."""
+    """Check that a quota rule matches the hash in its key and has valid fields."""
     rule = QuotaRule.parse(item.value)
     problem = None
     if item.key.second != hash64(item.value):

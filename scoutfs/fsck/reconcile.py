@@ -1,9 +1,9 @@
 """Comparison of two multisets in constant memory.
 
-One side adds members with positive weights, the other side with negative weights, in any order. The hash of a member
-selects one of 65536 buckets, and each bucket stores the sum of weight times hash. If the weights of all members add up
-to zero, all buckets are zero; a difference goes unnoticed with a probability of 2^-64. If some buckets are not zero,
-the caller adds all members again, and only the members of these buckets are stored, with their total weights.
+One side adds members with positive weights and the other with negative weights, in any order. A member's hash selects
+one of 65536 buckets, each of which stores the sum of weight times hash. If every member's weights cancel out, all
+buckets are zero; a difference goes undetected with a probability of 2^-64. If some buckets are nonzero, the caller adds
+all members again. This second pass stores only the members in those buckets, with their total weights.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ _MEMBERS_MAX = 50_000
 
 
 class Reconciliation:
-    """Pair of multisets to compare; takes 512 KiB, and memory for the differences.
+    """A comparison of two multisets. Uses 512 KiB, plus memory for any differences.
 
-    modulus: weights are summed modulo this number unless it is 0; with 2, each member must be added an even number of
-        times
-    complete: False if `differences` had to leave out members
+    modulus: if nonzero, weights are summed modulo this number. With 2, each member must be added an even number of
+        times.
+    complete: False if there were too many differences to keep them all
     """
 
     def __init__(self, *, modulus: int = 0) -> None:
         self._modulus = modulus
         self._sums = array("Q", _ALL_ZERO)
-        self._wanted: frozenset[int] | None = None
+        self._wanted: frozenset[int] | None = None  # the buckets to collect in the second pass; None in the first
         self._members: dict[Hashable, int] = {}
         self.complete = True
 
     def add(self, member: Hashable, weight: int = 1) -> None:
-        """Add a member; both sides must use equal values."""
+        """Add a member with the given weight. Both sides must represent it by equal values."""
         mixed = _mixed(member)
         bucket = mixed >> (64 - _BUCKET_BITS)
         if self._wanted is not None:
@@ -47,12 +47,12 @@ class Reconciliation:
             self._sums[bucket] = (self._sums[bucket] + weight * (mixed | 1)) & _MASK
 
     def may_differ(self, member: Hashable) -> bool:
-        """Return True if a member may be among the differences; for use after `begin_details`."""
+        """Return True if a member might be one of the differences. Valid only after `begin_details`."""
         return self._wanted is not None and _mixed(member) >> (64 - _BUCKET_BITS) in self._wanted
 
     @property
     def agrees(self) -> bool:
-        """True if both sides are equal; valid after all members were added."""
+        """True if the two sides are equal. Valid only after all members have been added."""
         return self._sums.tobytes() == _ALL_ZERO
 
     def begin_details(self) -> None:
@@ -65,7 +65,7 @@ class Reconciliation:
     def differences(self) -> dict[Hashable, int]:
         """Return the members that differ, with their total weights; valid after the second pass.
 
-        The result is cut off if there are very many; `complete` is False then.
+        If there are too many, the result is truncated and `complete` is False.
         """
         return self._members
 
@@ -80,6 +80,6 @@ class Reconciliation:
 
 
 def _mixed(member: Hashable) -> int:
-    """Return a 64-bit hash of a member. Python's hash seed makes it unpredictable for crafted volumes."""
+    """Return a 64-bit hash of a member. For strings and bytes, Python's hash seed defeats crafted collisions."""
     mixed = (hash(member) * _SPREAD) & _MASK
     return mixed ^ mixed >> 29

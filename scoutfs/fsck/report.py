@@ -10,12 +10,12 @@ from typing import Any
 from scoutfs.fsck.kinds import Kind, Severity
 
 KEPT_MAX = 10_000
-"""Maximum number of findings kept of each kind: it bounds the memory for a badly damaged volume."""
+"""Maximum number of findings to keep per kind, which bounds memory use on a badly damaged volume."""
 
 
 @dataclass(frozen=True)
 class Finding:
-    """Single finding.
+    """A single problem or note that the check found.
 
     where: name of the structure or the inode
     details: values for the message template of `kind`
@@ -27,14 +27,14 @@ class Finding:
 
     @property
     def text(self) -> str:
-        """Location and message."""
+        """The finding as a line of text: its location, followed by the message."""
         return f"{self.where}: {self.kind.template.format(**self.details)}"
 
 
 class Report:
-    """Counts of findings, and the first `keep` findings of each kind.
+    """The findings of a check. All are counted, but only the first `keep` of each kind are stored.
 
-    `muted` drops new findings: a repeated walk finds the same damage again.
+    muted: True to ignore new findings, because a repeated walk finds the same problems again
     """
 
     def __init__(self, keep: int = KEPT_MAX) -> None:
@@ -53,17 +53,17 @@ class Report:
             kept.append(Finding(kind, where, details))
 
     def count(self, kind: Kind, more: int) -> None:
-        """Count `more` findings without recording their details."""
+        """Add `more` to the count for a kind of finding, without recording any details."""
         if more > 0 and not self.muted:
             self.counts[kind] += more
 
     @property
     def errors(self) -> int:
-        """Number of findings that are damage."""
+        """Number of findings that are errors rather than notes."""
         return sum(count for kind, count in self.counts.items() if kind.severity is Severity.ERROR)
 
     def findings(self) -> list[Finding]:
-        """Return the kept findings: damage first, then notes, each in the order of `Kind`."""
+        """Return the stored findings: errors first and then notes, each in the order of `Kind`."""
         kinds = sorted(self._kept, key=lambda kind: (kind.severity is not Severity.ERROR, _ORDER[kind]))
         return [finding for kind in kinds for finding in self._kept[kind]]
 

@@ -1,8 +1,8 @@
-"""Ownership of blocks: each block has exactly one owner (spec 04 §14.5, spec 01 §10.7).
+"""Block ownership: every block must have exactly one owner (spec 04 §14.5, spec 01 §10.7).
 
-A bitmap covers the metadata blocks. Data devices are too large for that: only the start and the end of each extent are
-recorded. If the extents cover the device exactly once, each end is the start of another extent, and the two cancel out;
-see `reconcile`.
+Metadata blocks are tracked in a bitmap. Data devices are too large for that, so only the start and end of each extent
+are recorded. If the extents cover the device exactly once, every end coincides with the start of another extent, and
+the two cancel out; see `reconcile`.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from scoutfs.fsck.bitmap import Bitmap
 from scoutfs.fsck.reconcile import Reconciliation
 
 OWNERS_MAX = 200
-"""Maximum number of blocks or ranges whose owners are searched; more are only counted."""
+"""Maximum number of shared blocks or ranges whose owners are identified. Any others are only counted."""
 
 
 class MetadataSpace:
-    """Owners of the blocks of the metadata device.
+    """Tracker for the ownership of metadata blocks.
 
-    Each structure claims the blocks that it refers to; `shared_count` counts repeated claims. After `begin_details`, a
-    second walk finds the `owners` of the first of these blocks.
+    Each structure claims the blocks that it refers to, and `shared_count` counts the duplicate claims. After
+    `begin_details`, a second walk fills in `owners` for the first `OWNERS_MAX` shared blocks.
     """
 
     def __init__(self, total: int) -> None:
@@ -30,18 +30,19 @@ class MetadataSpace:
         self.shared_count = 0
         self.owners: dict[int, list[str]] = {}
         self.free = Bitmap(total)
-        """Blocks that a list or tree of free blocks contains."""
+        """The blocks that are recorded as free in some list or tree."""
         self._claimed = Bitmap(total)
 
     def claim_free(self, start: int, length: int, owner: str) -> None:
-        """Record free blocks, which belong to the list or tree `owner`."""
+        """Mark blocks as free, and claim them for the free list or tree `owner`."""
         self.free.add(start, length)
         self.claim(start, length, owner)
 
     def claim(self, start: int, length: int, owner: str) -> None:
         """Record `owner` as the owner of the blocks, whose numbers must be valid."""
         for again in self._claimed.add(start, length):
-            self.shared_count += 0 if self.owners else again.length
+            if not self.owners:  # Otherwise this is a repeated walk, and the first one has counted the blocks.
+                self.shared_count += again.length
             self.shared.update(range(again.start, again.last + 1)[: OWNERS_MAX - len(self.shared)])
         if length == 1:
             if start in self.owners:
@@ -52,7 +53,7 @@ class MetadataSpace:
                 self.owners[block].append(owner)
 
     def claim_softly(self, start: int, length: int = 1) -> None:
-        """Record a possible owner: it prevents a leak report, but does not conflict with other owners."""
+        """Claim blocks tentatively: they are not reported as leaked, and do not conflict with earlier claims."""
         self._claimed.add(start, length)
 
     def begin_details(self) -> None:
@@ -61,19 +62,20 @@ class MetadataSpace:
         self._claimed = Bitmap(self.total)
 
     def unclaimed(self, first: int) -> Iterator[Extent]:
-        """Yield the runs of blocks without an owner from block `first` on."""
+        """Yield the runs of unowned blocks, starting at block `first`."""
         return self._claimed.gaps(first)
 
 
 class DataOwners:
-    """Owners of the blocks `first` to `total` - 1 of the data device.
+    """Tracker for the ownership of the data blocks in the range [first, total).
 
-    If `agrees` is False after a walk, a second walk finds the ranges with no owner or several owners, and a third walk
-    finds these owners.
+    If `agrees` is False after a walk, a second walk finds the ranges that have no owner or several, and a third walk
+    identifies the owners of the shared ranges.
     """
 
     def __init__(self, first: int, total: int) -> None:
-        self._first, self._total = first, total
+        self._first = first
+        self._total = total
         self._ends = Reconciliation()
         self._ranges: list[tuple[Extent, int]] = []
         self.owners: dict[Extent, list[str]] = {}
@@ -89,7 +91,7 @@ class DataOwners:
 
     @property
     def complete(self) -> bool:
-        """True if all wrong ranges were found."""
+        """True if all unowned and shared ranges were found; False if there were too many."""
         return self._ends.complete
 
     @property
@@ -98,17 +100,17 @@ class DataOwners:
         return self._ends.agrees
 
     def begin_ranges(self) -> None:
-        """Begin the walk that finds the wrong ranges."""
+        """Prepare for the second walk, which finds the unowned and shared ranges."""
         self._ends.begin_details()
         self._expect()
 
     def begin_owners(self) -> None:
-        """Begin the walk that finds the owners of the wrong ranges."""
+        """Prepare for the third walk, which identifies the owners of the shared ranges."""
         self._ranges = list(self._wrong_ranges())
         self.owners = {extent: [] for extent, count in self._ranges[:OWNERS_MAX] if count > 1}
 
     def wrong(self) -> list[tuple[Extent, int]]:
-        """Return the ranges with no owner or several owners, with the number of owners."""
+        """Return the unowned and shared ranges, each with its number of owners."""
         return self._ranges
 
     def _expect(self) -> None:
@@ -116,8 +118,11 @@ class DataOwners:
         self._ends.add(self._total, 1)
 
     def _wrong_ranges(self) -> Iterator[tuple[Extent, int]]:
-        count, previous = 1, 0
-        for place, change in sorted((int(str(place)), change) for place, change in self._ends.differences().items()):
+        count = 1  # the number of owners of the blocks that start at `previous`
+        previous = 0
+        changes = sorted((int(str(place)), change) for place, change in self._ends.differences().items())
+        for place, change in changes:
             if count != 1 and place > previous:
                 yield Extent(previous, place - previous), count
-            count, previous = count + change, place
+            count += change
+            previous = place

@@ -23,7 +23,8 @@ from scoutfs.fsck.kinds import Kind
 from scoutfs.fsck.text import key_text
 from scoutfs.fsck.tree import FOREIGN, TreeRules, Walker
 
-_FILE, _COMPACT = SrchFile.sizeof(), SrchCompact.sizeof()
+_FILE = SrchFile.sizeof()
+_COMPACT = SrchCompact.sizeof()
 _SIZES = {SrchType.LOG: _FILE, SrchType.BLOCKS: _FILE, SrchType.PENDING: _COMPACT, SrchType.BUSY: _COMPACT}
 _HEIGHT_MAX = 7
 _ENTRIES_OFFSET = 112
@@ -40,15 +41,19 @@ _SRCH = TreeRules("srch_root", _problem_of)
 
 
 class SearchFiles:
-    """Checker for search files; it passes each entry of each file to `take`."""
+    """Checker for search files. It passes every entry that it finds to the `take` callback."""
 
     def __init__(self, blocks: Blocks, walker: Walker, take: Callable[[SearchEntry], None]) -> None:
-        self._blocks, self._walker, self._take = blocks, walker, take
+        self._blocks = blocks
+        self._walker = walker
+        self._take = take
         self._report = blocks.report
 
     def tree(self, root: Any, mounted: Container[int]) -> list[Any]:
         """Check the tree of search files and the files themselves; return the parsed compactions."""
-        compactions, found, lost = [], set[int](), self._blocks.lost
+        compactions = []
+        found: set[int] = set()
+        lost = self._blocks.lost
         for item in self._walker.items(root, _SRCH):
             key = item.key
             if key.type in (SrchType.PENDING, SrchType.BUSY):
@@ -68,7 +73,7 @@ class SearchFiles:
         return compactions
 
     def _check_inputs(self, compaction: Any, found: set[int]) -> None:
-        """Check that inputs of a running merge still exist, and that files being deleted are no longer in the tree."""
+        """Check that a compaction's input files are in the tree or, if it is deleting them, that they are not."""
         deleting = bool(compaction.flags & SrchCompactFlag.DELETE)
         for each in list(compaction["in"])[: min(compaction.nr, COMPACT_FILES)]:
             blkno = each.sfl.ref.blkno
@@ -78,7 +83,7 @@ class SearchFiles:
                 self._report.add(Kind.SRCH_ITEM, "srch_root", key=name, problem=text)
 
     def file(self, file: Any, name: str, *, is_sorted: bool = False) -> None:
-        """Check a parsed `SrchFile`, sorted or not."""
+        """Check a search file, given its parsed `SrchFile`. With `is_sorted`, also check the order of its entries."""
         if not file.ref.blkno:
             if file.blocks or file.entries or file.height:
                 self._wrong_file(name, "blocks", file.blocks, 0)
@@ -87,8 +92,11 @@ class SearchFiles:
             self._wrong_file(name, "height", file.height, f"1 to {_HEIGHT_MAX}")
             return
         lost = self._blocks.lost
-        blocks = entries = 0
-        first = last = previous = None
+        blocks = 0
+        entries = 0
+        first = None  # the smallest entry so far
+        last = None  # the greatest entry so far
+        previous = None  # the final entry of the previous block
         for index, (number, blkno, data) in enumerate(self._leaves(file, name)):
             if number != index and lost == self._blocks.lost:
                 self._report.add(Kind.SRCH_FILE, name, field="block", stored=number, expected=index)
@@ -130,10 +138,10 @@ class SearchFiles:
             self._claim_deleted(compaction["in"][index])
 
     def _claim_deleted(self, deleted: Any) -> None:
-        """Claim the blocks of a file that are not yet freed.
+        """Claim the blocks of a partly deleted search file that have not been freed yet.
 
-        Deletion frees level by level: at level `pos`, the blocks with numbers below `blk` are free. The root comes
-        last, as if it had a parent.
+        Deletion proceeds level by level. At level `pos`, the blocks with indexes below `blk` are already free. The root
+        is freed last, as if it were the child of one more level.
         """
         file = deleted.sfl
         has_root = file.ref.blkno and (deleted.pos, deleted.blk) <= (file.height, 0)

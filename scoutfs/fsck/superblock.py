@@ -1,4 +1,4 @@
-"""Checks of the super blocks of both devices (spec 01 §3.3, §9)."""
+"""Checks of the superblocks of both devices (spec 01 §3.3, §9)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _ZONE_OPTION = 1
 
 
 def read(device: Device, report: Report) -> SuperBlock | None:
-    """Return the super block of `device`, or None with a finding if it is damaged.
+    """Read the superblock of `device`. If it is corrupt, report that and return None.
 
     Raises ScoutfsError if its format version is not supported.
     """
@@ -44,8 +44,9 @@ def read(device: Device, report: Report) -> SuperBlock | None:
 
 
 def check(device: Device, super_block: SuperBlock, *, is_meta: bool, report: Report) -> None:
-    """Check the role of the device and the reserved fields."""
-    raw, where = super_block.raw, f"superblock of {device.path}"
+    """Check that a superblock's flags match the role of its device, and that its unused bytes are zero."""
+    raw = super_block.raw
+    where = f"superblock of {device.path}"
     if raw.flags & ~EXTENSION_FLAGS != (SuperFlag.IS_META_BDEV if is_meta else 0):
         report.add(Kind.SUPER_ROLE, where, flags=raw.flags, role="metadata" if is_meta else "data")
     tail = device.read(SUPER_OFFSET, SMALL_BLOCK_SIZE)[SuperBlockStruct.sizeof() :]
@@ -54,7 +55,7 @@ def check(device: Device, super_block: SuperBlock, *, is_meta: bool, report: Rep
 
 
 def check_totals(super_block: SuperBlock, where: str, meta: Device, data: Device | None, report: Report) -> None:
-    """Check that the block counts of a super block fit the devices."""
+    """Check that the block counts of a superblock fit the devices."""
     sizes = [("total_meta_blocks", super_block.total_meta_blocks, meta.size // LARGE_BLOCK_SIZE, META_START_BLKNO)]
     if data is not None:
         blocks = data.size // SMALL_BLOCK_SIZE
@@ -65,7 +66,7 @@ def check_totals(super_block: SuperBlock, where: str, meta: Device, data: Device
 
 
 def check_pair(device: Device, meta: SuperBlock, data: SuperBlock, where: str, report: Report) -> None:
-    """Check that the super block of the data device belongs to that of the metadata device `device`."""
+    """Check that the superblocks `meta` and `data` belong together. `device` is the metadata device."""
     for field, stored, expected in (
         ("uuid", str(_uuid.UUID(bytes=data.uuid)), str(_uuid.UUID(bytes=meta.uuid))),
         ("fsid", f"{data.fsid:016x}", f"{meta.fsid:016x}"),
@@ -80,7 +81,7 @@ def check_pair(device: Device, meta: SuperBlock, data: SuperBlock, where: str, r
 
 
 def check_counters(super_block: SuperBlock, report: Report) -> None:
-    """Check that the counters are far from overflow."""
+    """Check that the superblock's `seq` and `next_ino` counters are nowhere near overflowing."""
     for field in ("seq", "next_ino"):
         if super_block.raw[field] >= _COUNTER_MAX:
             report.add(Kind.SUPER_COUNTER, "superblock", field=field, value=super_block.raw[field])
@@ -89,12 +90,14 @@ def check_counters(super_block: SuperBlock, report: Report) -> None:
 def check_options(super_block: SuperBlock, report: Report) -> None:
     """Check the volume options."""
     options = super_block.raw.volopt
-    zone_blocks, total = options.data_alloc_zone_blocks, super_block.total_data_blocks
-    where, name = "superblock", "data_alloc_zone_blocks"
+    zone_blocks = options.data_alloc_zone_blocks
+    total = super_block.total_data_blocks
+    where = "superblock"
+    name = "data_alloc_zone_blocks"
     if options.set_bits & ~_ZONE_OPTION or any(options.future_expansion):
         report.add(Kind.VOLUME_OPTION, where, option="of a newer release", problem="it is set")
     if options.set_bits & _ZONE_OPTION:
-        # After the device has grown, its zones need not cover it (spec 01 §3.3).
+        # The zones need not cover the whole device, because it may have grown (spec 01 §3.3).
         if not _ZONE_BLOCKS_MIN <= zone_blocks <= total:
             report.add(Kind.VOLUME_OPTION, where, option=name, problem=f"{zone_blocks} is out of range")
     elif zone_blocks:

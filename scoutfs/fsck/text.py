@@ -1,4 +1,4 @@
-"""Text of findings: message templates, and keys, names, extents and types as text."""
+"""Wording of findings: message templates, and formatting of keys, names, extents and types."""
 
 from __future__ import annotations
 
@@ -16,14 +16,17 @@ from scoutfs.format.xattr import indx_entry
 
 
 class Severity(Enum):
-    """ERROR is damage. A NOTE is left by a crash, a running mount or an older release, and needs no action."""
+    """The severity of a finding.
+
+    An ERROR is corruption. A NOTE is a harmless trace of a crash, a running node or an older release.
+    """
 
     ERROR = "error"
     NOTE = "note"
 
 
 class FindingText(NamedTuple):
-    """Text of a kind of finding: a template for its details, and the consequence for the user."""
+    """The wording of a kind of finding: a message template, and the consequence for the user."""
 
     severity: Severity
     template: str
@@ -31,12 +34,12 @@ class FindingText(NamedTuple):
 
 
 def error(template: str, meaning: str) -> FindingText:
-    """Return the message of a finding that is damage."""
+    """Define the wording of a finding that indicates corruption."""
     return FindingText(Severity.ERROR, template, meaning)
 
 
 def note(template: str, meaning: str) -> FindingText:
-    """Return the message of a finding that is not damage."""
+    """Define the wording of a harmless finding."""
     return FindingText(Severity.NOTE, template, meaning)
 
 
@@ -74,7 +77,7 @@ _ZONE_TEXT: Mapping[int, Callable[[Key], str]] = MappingProxyType(
 
 
 def key_text(key: Key) -> str:
-    """Return the name of the item that `key` belongs to, and the key."""
+    """Describe the item that `key` identifies, followed by the key itself."""
     try:
         return f"{_ZONE_TEXT[key.zone](key)} ({key})"
     except KeyError:
@@ -82,14 +85,17 @@ def key_text(key: Key) -> str:
 
 
 def extent_text(extent: Extent) -> str:
-    """Return `first-last`, or one number."""
+    """Format an extent as `first-last`, or as a single number if it has one block."""
     return f"{extent.start}-{extent.last}" if extent.length > 1 else str(extent.start)
 
 
 def blocks_text(extent: Extent, verb: str = "") -> str:
-    """Return `block N VERBs` or `blocks N-M VERB`; without `verb`, "is" or "are"."""
+    """Format an extent with a matching verb, as in "block 5 belongs" or "blocks 5-9 belong". The default is is/are."""
     one = extent.length == 1
-    inflected = verb + ("s" if one and verb else "") or ("is" if one else "are")
+    if not verb:
+        inflected = "is" if one else "are"
+    else:
+        inflected = f"{verb}s" if one else verb
     return f"{'block' if one else 'blocks'} {extent_text(extent)} {inflected}"
 
 
@@ -99,12 +105,12 @@ def name_text(name: bytes) -> str:
 
 
 def mode_text(mode: int) -> str:
-    """Return the file type of `mode`."""
+    """Return the name of the file type in `mode`."""
     return file_type(mode, f"inode of unknown type {stat.S_IFMT(mode):#o}")
 
 
 def dirent_type_text(type: int) -> str:
-    """Return the file type of a directory entry."""
+    """Return the name of a directory entry type."""
     try:
         return DirentType(type).name
     except ValueError:
@@ -120,7 +126,7 @@ def index_name(type: int) -> str:
 
 
 def indx_text(key: Key) -> str:
-    """Return `major.minor.ino` of an item of the attribute index, and the id of the attribute."""
+    """Format the key of an attribute index item as `major.minor.ino`, followed by the attribute's ID."""
     entry = indx_entry(key)
     return f"{entry.major}.{entry.minor}.{entry.ino} (attribute id {entry.xid})"
 

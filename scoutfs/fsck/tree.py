@@ -44,8 +44,8 @@ class TreeRules:
     """Rules for the items of a tree.
 
     name: name of the tree in findings
-    problem_of: returns None for a valid item, the problem with the length of its value, or `FOREIGN` for a key that
-        does not belong in the tree
+    problem_of: validator that returns None for a valid item, `FOREIGN` if its key does not belong in the tree, or a
+        message if its value has the wrong length
     deletions: True if the tree may contain tombstones
     """
 
@@ -83,7 +83,7 @@ _USED: Mapping[tuple[int, int], str] = MappingProxyType(
         (Zone.LOG_MERGE_FREEING, 0): "first",
     }
 )
-"""Used fields of each type of key. The others must be zero, else lookups miss the item (spec 04 §1.4, 06 §1.1)."""
+"""The fields that each key type uses. The others must be zero, or lookups miss the item (spec 04 §1.4, 06 §1.1)."""
 _UNUSED = MappingProxyType(
     {
         kind: attrgetter(*({"first", "second", "third", "fourth"} - set(used.split())), "zone")
@@ -93,7 +93,7 @@ _UNUSED = MappingProxyType(
 
 
 def is_misplaced(key: Key) -> bool:
-    """Return True if a field of `key` that must be zero is not: lookups miss such an item."""
+    """Return True if an unused field of `key` is nonzero, which would make lookups miss the item."""
     unused = _UNUSED.get((key.zone, key.type))
     if unused is None:
         # Merge ranges use the keys of arbitrary items.
@@ -102,7 +102,7 @@ def is_misplaced(key: Key) -> bool:
 
 
 class Walker:
-    """Traversal of trees; collects the key ranges that are unreadable."""
+    """B-tree walker that skips corrupt blocks and records the key ranges that they make unreadable."""
 
     def __init__(self, blocks: Blocks) -> None:
         self._blocks = blocks
@@ -112,7 +112,7 @@ class Walker:
         self.damaged: list[tuple[Key, Key]] = []
         """First and last key of each leaf that is unreadable, and of each range with unusable items."""
         self.unusable: set[int] = set()
-        """Numbers of the blocks of `lost`, and of those with keys of other ranges."""
+        """Numbers of the blocks that caused the ranges in `lost`, and of blocks with keys outside their range."""
 
     def items(self, root: Any, tree: TreeRules) -> Iterator[BlockItem]:
         """Yield the leaf items below a parsed `BtreeRoot`, in strictly increasing order.
@@ -147,7 +147,7 @@ class Walker:
                     self.damaged.append((item.key, item.key))
 
     def _block(self, ref: Ref, level: int, start: Key, end: Key, tree: TreeRules) -> tuple[ItemBlock | None, bool]:
-        """Return the items of a block, None if it cannot be decoded, and True if the block is valid."""
+        """Read and check a block. Return its items (None if it cannot be decoded), and whether it is fully valid."""
         data = self._blocks.read(ref, Magic.BTREE, tree.name)
         if data is None:
             return None, False
@@ -211,7 +211,7 @@ class Walker:
 
 
 def _problem(error: BlockError) -> str:
-    """Return the wrong item, and the problem unless the message of the finding already names it."""
+    """Describe the faulty item in a block, adding the values from `error` if it has any."""
     where = error.what.removeprefix("block").strip()
     if error.stored is None:
         return where or error.field
@@ -220,7 +220,7 @@ def _problem(error: BlockError) -> str:
 
 
 def _in_order(block: ItemBlock, start: Key, end: Key) -> Iterator[BlockItem]:
-    """Yield the usable items of a damaged block: those in its key range, and the first of several with equal keys."""
+    """Yield the usable items of a corrupt block, skipping duplicate keys and keys outside the block's range."""
     previous: Key | None = None
     for item in block.items:
         if start <= item.key <= end and item.key != previous:
@@ -229,7 +229,7 @@ def _in_order(block: ItemBlock, start: Key, end: Key) -> Iterator[BlockItem]:
 
 
 def of_sizes(zones: Mapping[int, int]) -> Callable[[BlockItem], str | None]:
-    """Return a `problem_of` function for a tree with a fixed value length for each zone."""
+    """Return an item validator (`TreeRules.problem_of`), given the required value length for each zone."""
 
     def problem_of(item: BlockItem) -> str | None:
         size = zones.get(item.key.zone)

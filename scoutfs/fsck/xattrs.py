@@ -1,4 +1,4 @@
-"""Checks of the extended attributes of one inode, and the index entries that their tags require (spec 06 §4, §8)."""
+"""Checks of an inode's extended attributes, and of the index entries that their tags require (spec 06 §4, §8)."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ _PREFIXES = (b"user.", b"trusted.", b"security.", b"scoutfs.")
 
 @dataclass(frozen=True, slots=True)
 class CheckedXattr:
-    """Attribute with the index entries that its tags require.
+    """A checked xattr, with the index entries that its tags require.
 
-    srch: True if search files must contain it
-    total: name of the total that it counts in
-    value: amount that it adds to the total
-    indx: key in the attribute index
+    srch: True if it must appear in the search files
+    total: name of the total to which it contributes
+    value: amount that it adds to that total
+    indx: its key in the attribute index
     """
 
     name: bytes
@@ -37,24 +37,25 @@ class CheckedXattr:
 
 
 class XattrChecker:
-    """Checker for the attributes of inode `ino`; it takes their parts in key order.
+    """Checker for the xattrs of inode `ino`. Pass their items to `part` in key order, and then call `finish`.
 
-    greatest_id: greatest attribute id so far
-    are_incomplete: True if parts may be missing without being damage
+    greatest_id: the highest attribute ID seen so far
+    are_incomplete: True if missing parts are expected, and should not be reported
     """
 
     def __init__(self, ino: int, report: Report) -> None:
         self.greatest_id = -1
         self.are_incomplete = False
-        self._ino, self._report = ino, report
-        self._place: tuple[int, int] | None = None
+        self._ino = ino
+        self._report = report
+        self._place: tuple[int, int] | None = None  # the name hash and ID of the current attribute
         self._parts: list[bytes] = []
         self._numbers: list[int] = []
         self._hash = -1
         self._names: set[bytes] = set()
 
     def part(self, key: Key, value: bytes) -> CheckedXattr | None:
-        """Take a part; return the previous attribute if this part begins a new one."""
+        """Add one part of an attribute. If it starts a new attribute, check and return the previous one."""
         previous = None
         if (key.second, key.third) != self._place:
             previous = self.finish()
@@ -64,11 +65,15 @@ class XattrChecker:
         return previous
 
     def finish(self) -> CheckedXattr | None:
-        """Return the last attribute, None if there is none or it is damaged."""
+        """Check and return the current attribute. Return None if there is none, or if its name is unreadable."""
         if self._place is None:
             return None
-        (hash_, id_), parts, numbers = self._place, self._parts, self._numbers
-        self._place, self._parts, self._numbers = None, [], []
+        hash_, id_ = self._place
+        parts = self._parts
+        numbers = self._numbers
+        self._place = None
+        self._parts = []
+        self._numbers = []
         self.greatest_id = max(self.greatest_id, id_)
         if numbers[0]:
             self._wrong(Kind.XATTR_PARTS, f"with id {id_}", problem="its first part is missing")
@@ -76,7 +81,7 @@ class XattrChecker:
         try:
             name = xattr_name(parts[0], "part 0")
         except BlockError as error:
-            # Part 0 contains the whole header: this is damage even if later parts may be missing.
+            # Part 0 always contains the whole header, so this is corruption even if later parts may be missing.
             self._report.add(Kind.XATTR_PARTS, f"inode {self._ino}", name=f"with id {id_}", problem=str(error))
             return None
         if not _is_possible(name):
@@ -86,7 +91,8 @@ class XattrChecker:
         if hash_ != expected:
             self._wrong(Kind.XATTR_HASH, name_text(name), stored=hash_, expected=expected)
         if hash_ != self._hash:
-            self._hash, self._names = hash_, set()
+            self._hash = hash_
+            self._names = set()
         if name in self._names:
             self._wrong(Kind.XATTR_TWICE, name_text(name))
         self._names.add(name)
@@ -109,12 +115,14 @@ class XattrChecker:
             self._wrong(Kind.XATTR_ACL, name_text(name), problem=str(error))
 
     def _tagged(self, name: bytes, id_: int, first: bytes) -> CheckedXattr:
-        total = indx = None
+        total = None
+        indx = None
         amount = 0
         try:
             tags = parse_tags(name)
             if tags.totl:
-                total, amount = totl_name(name), parse_number(first[8 + len(name) : xattr_size(first, "")])
+                total = totl_name(name)
+                amount = parse_number(first[8 + len(name) : xattr_size(first, "")])
             if tags.indx:
                 indx = indx_key(IndxEntry(*indx_name(name), self._ino, id_))
         except BadTag as error:
@@ -128,5 +136,5 @@ class XattrChecker:
 
 
 def _is_possible(name: bytes) -> bool:
-    """Return True if an attribute can have this name (spec 06 §4.2)."""
+    """Return True if `name` is a legal xattr name (spec 06 §4.2)."""
     return name in _ACLS or (name.startswith(_PREFIXES) and name not in _PREFIXES and b"\0" not in name)
