@@ -1,17 +1,19 @@
-"""Repair of a volume: its metadata is rebuilt from every item that can be read, and one super block makes that count.
+"""Repair of a volume, by rebuilding its metadata from all readable items and committing it with one superblock write.
 
-doubts              inodes that a repair cannot vouch for, and the files of its report
-surviving           readable items of files, also from leaves below damaged blocks
-table               numbers that belong to inodes
-inodes, attributes  items of each inode
+policy              classification of the errors that fsck finds
+suspect_inodes      inodes that may be outdated or incomplete, and the list of affected files
+surviving           all readable filesystem items, including those in leaves below corrupt blocks
+output              the items of the new tree
+table               per-inode counters
+inodes, attributes  repair of each inode's items
 entries             directory entries and their three copies, lost+found
 extents             owners of data blocks
-archived            files whose lost data is in an archive
+archived            files whose lost data can be recalled from an archive
 new_blocks, tree, free_space
                     new blocks, trees and lists of free blocks
-rebuild             all of this, in order
-small_blocks        quorum blocks, super blocks
+rebuild             the driver for the modules above
+small_blocks        quorum blocks, superblocks
 erased              devices whose start was overwritten
-transaction         writes in place, and how to take them back
-repair              choice of repairs, and the check of their result
+transaction         in-place writes, and the undo file
+repair              selection of the repairs, and verification of the result
 """

@@ -1,4 +1,4 @@
-"""Files with a copy in an archive: their lost data becomes offline data, which a recall brings back (spec 08 §3)."""
+"""Repair of archived files: lost data is marked offline, so that a recall can restore it (spec 08 §3)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from scoutfs.repair.output import NEW_SEQ, NewItems
 from scoutfs.repair.table import ROOT
 
 _WITHOUT_COPY = frozenset(marks.total_name(0, state) for state in (ArchiveState.NEW, ArchiveState.FAILED))
-"""Marks of a file that has changed since its record was written."""
+"""Names of the xattrs that show that a file has changed since its archive record was written."""
 _COMPARE = (
     "the volume has an archive: mount it, run 'scoutfs archive verify DIR', and then 'scoutfs archive status DIR',"
     " which names the files that need a decision"
@@ -34,45 +34,45 @@ _REATTACH = (
 
 
 class ArchiveEvidence:
-    """Surviving attributes of the archiver, which are given in the order of the inodes.
+    """Knowledge about the archive, gathered from the archiver's surviving xattrs in inode order.
 
-    seq_max: greatest valid seq
-    read_block: returns a block of the data device; raises DeviceError
+    seq_max: the highest valid seq
+    read_block: reads a block of the data device; raises DeviceError
     """
 
     def __init__(self, fsid: int, seq_max: int, read_block: Callable[[int], bytes]) -> None:
         self._fsid = f"{fsid:016x}"
         self._seq_max = seq_max
         self._read_block = read_block
-        self._policy: Policy | None = None
-        self._is_marked = False
-        self._is_archived = False
+        self._policy: Policy | None = None  # None if the policy is lost or invalid
+        self._is_marked = False  # True if the root directory already has the REPAIRED attribute
+        self._is_archived = False  # True once a policy or an archive record has been seen
 
     def take(self, ino: int, xattrs: Mapping[bytes, bytes]) -> None:
-        """Take the attributes of the next inode."""
+        """Examine the archiver's xattrs on the next inode."""
         self._is_archived |= RECORD in xattrs
         if ino != ROOT:
             return
         self._is_marked = REPAIRED in xattrs
         if XATTR in xattrs:
             self._is_archived = True
-            with suppress(ScoutfsError):  # an unreadable policy is like a lost one
+            with suppress(ScoutfsError):  # Treat an invalid policy as a lost one.
                 self._policy = Policy.parse(xattrs[XATTR])
 
     def has_copy(self, inode: Inode, xattrs: Mapping[bytes, bytes], extents: list[FileExtent]) -> bool:
-        """Return True if an archive has the contents of a regular file.
+        """Return True if an archive holds the current contents of a regular file.
 
-        Offline blocks prove that even if the record is lost, or another archiver has released them: a file must be
-        online before it can change.
+        Offline blocks are proof enough, because a file must be online before it can change.  This holds even if the
+        archive record is lost, or if a different archiver released the blocks.
         """
-        if _ends_after(extents, inode.size):  # these extents are newer than the inode
+        if _ends_after(extents, inode.size):  # Data past EOF means that the extents are newer than the inode.
             return False
         return bool(inode.offline_blocks) or self._is_current(inode, xattrs)
 
     def as_recorded(self, new: Inode, xattrs: Mapping[bytes, bytes], extents: list[FileExtent]) -> Inode:
-        """Return the replacement of a lost inode, with the size and version of its record if nothing contradicts them.
+        """Give the replacement for a lost inode the size and version in its archive record, unless contradicted.
 
-        If the file was overwritten since, the archiver finds a conflict, and keeps both sides.
+        If the file was overwritten after it was archived, the archiver later detects a conflict and keeps both copies.
         """
         record = CopyRecord.parse(xattrs.get(RECORD, b""))
         if record is None or record.size > SIZE_MAX or record.version > NUMBER_MAX or record.data_seq > self._seq_max:
@@ -82,7 +82,7 @@ class ArchiveEvidence:
         return recorded if self._is_current(recorded, xattrs) and not has_changed else new
 
     def marked(self, root: Inode, output: NewItems) -> Inode:
-        """Write the attribute that makes the archiver compare the volume with its catalog; return the changed root."""
+        """Add the xattr that makes the archiver compare the volume with its catalog.  Return the updated root inode."""
         if self._is_marked or not self._is_archived:
             return root
         (value,) = split_xattr(Xattr(REPAIRED, b"1"))
@@ -99,12 +99,12 @@ class ArchiveEvidence:
         record = CopyRecord.parse(xattrs.get(RECORD, b""))
         if record is None:
             return False
-        # A lost policy comes back from the catalog, so the records still count.
+        # A lost policy can be restored from the catalog, so the records remain valid without it.
         policy = (self._policy or Policy(record.archive, ""))._replace(fsid=self._fsid)
         return marks.current_record(Description(inode, dict(xattrs), []), policy) is not None
 
     def _has_data_after(self, extents: list[FileExtent], size: int) -> bool:
-        """Return True if a file with this size would lose data, if only in its last block."""
+        """Return True if the file has data past `size`, even if only within its last block."""
         if _ends_after(extents, size):
             return True
         block, used = divmod(size, BLOCK_SIZE)
@@ -112,25 +112,29 @@ class ArchiveEvidence:
         try:
             return last is not None and any(self._read_block(last.blkno + block - last.start)[used:])
         except ScoutfsError:
-            return False  # no program could read these bytes either
+            return False  # No program could read these bytes either.
 
 
 def without_gaps(extents: list[FileExtent], size: int) -> Iterator[FileExtent]:
-    """Yield the extents of a file of `size` bytes, with each block offline that would read as zeros.
+    """Yield the extents of a file of `size` bytes, marking as offline every block that would read as zeros.
 
-    Nothing tells a lost extent from a hole, or from a preallocated extent that was written since.  A recall restores
-    the holes.
+    A lost extent cannot be distinguished from a hole, or from a preallocated extent that was written later.  A recall
+    restores the real holes.
     """
-    at, end = 0, _blocks(size)
+    at = 0
+    end = _blocks(size)
     for extent in extents:
-        if at < (stop := min(extent.start, end)):
-            yield _offline(at, stop)
+        gap_end = min(extent.start, end)
+        if at < gap_end:
+            yield _offline(at, gap_end)
         at = extent.end
-        if extent.is_online or (inside := extent.shortened(min(extent.end, end))) is None:
+        inside = extent.shortened(min(extent.end, end))  # the part before EOF
+        if extent.is_online or inside is None:
             yield extent
             continue
         yield inside._replace(flags=inside.flags | int(ExtentFlag.OFFLINE))
-        if (rest := extent.without_first(inside.length)) is not None:
+        rest = extent.without_first(inside.length)
+        if rest is not None:
             yield rest
     if at < end:
         yield _offline(at, end)

@@ -1,4 +1,4 @@
-"""Extended attributes of one inode, and the items that follow from their tags (spec 06 §4, §8)."""
+"""Repair of an inode's extended attributes, and of the index items that their tags require (spec 06 §4, §8)."""
 
 from __future__ import annotations
 
@@ -15,28 +15,30 @@ from scoutfs.repair.output import NEW_SEQ, NewItems
 
 
 class AttributeMender:
-    """Keeps the attributes of inode `ino` that are whole, and drops the others.
+    """Filter that copies the intact xattrs of inode `ino` to the new tree, and drops the rest.
 
-    greatest_id: greatest attribute id that is kept
+    greatest_id: the highest ID of any attribute that was kept
     is_incomplete: True if an attribute was dropped
-    lost_acl: True if a damaged access control list was dropped
-    of_archiver: values of the whole attributes that the archiver uses, by name
-    holds: True while the inode may turn out to be lost; `release` writes its attributes then
+    lost_acl: True if a corrupt access ACL was dropped
+    of_archiver: the values of the archiver's intact attributes, by name
+    holds: set this while the inode might still be discarded; its attributes are then buffered until `release`
     """
 
     def __init__(self, ino: int, output: NewItems) -> None:
         self.greatest_id = -1
-        self.is_incomplete = self.lost_acl = False
+        self.is_incomplete = False
+        self.lost_acl = False
         self.of_archiver: dict[bytes, bytes] = {}
         self.holds = False
         self._held: list[tuple[CheckedXattr, list[BlockItem]]] = []
-        self._ino, self._output = ino, output
-        self._place: tuple[int, int] | None = None
+        self._ino = ino
+        self._output = output
+        self._place: tuple[int, int] | None = None  # the name hash and ID of the current attribute
         self._parts: list[BlockItem] = []
         self._names: set[bytes] = set()
 
     def take(self, item: BlockItem) -> None:
-        """Take a part of an attribute, in key order."""
+        """Add one part of an attribute.  Parts must arrive in key order."""
         place = item.key.second, item.key.third
         if place != self._place:
             self.finish()
@@ -44,8 +46,9 @@ class AttributeMender:
         self._parts.append(item)
 
     def finish(self) -> None:
-        """End the last attribute."""
-        parts, self._parts = self._parts, []
+        """Check the current attribute, and keep or drop it.  Call this after the last part."""
+        parts = self._parts
+        self._parts = []
         if not parts:
             return
         report = Report()
@@ -69,7 +72,7 @@ class AttributeMender:
             self._write(attribute, parts)
 
     def release(self) -> None:
-        """Write the attributes that were held."""
+        """Write the attributes that were buffered while `holds` was set."""
         for attribute, parts in self._held:
             self._write(attribute, parts)
 

@@ -1,4 +1,4 @@
-"""Directory entries: each has three copies, found by name, by position and by inode (spec 06 §3)."""
+"""Repair of directory entries from their three copies: by name, by position and by inode (spec 06 §3)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from scoutfs.repair.suspect_inodes import Named, Reason
 from scoutfs.repair.table import ROOT, InodeTable
 
 LOST_FOUND = b"lost+found"
-"""Directory in the root that receives inodes without a name."""
+"""Name of the directory in the root into which inodes without a name are linked."""
 
 _DIRENT = struct.Struct("<QQQB7x")
 _RECORD = struct.Struct(">QQBQQ")
@@ -28,7 +28,7 @@ _MASK = 2**64 - 1
 
 
 class Copy(IntEnum):
-    """Copy of an entry, by the item that has it."""
+    """One of the three items that store a directory entry: keyed by name, by position, or by target inode."""
 
     NAME = 0
     LISTING = 1
@@ -36,7 +36,7 @@ class Copy(IntEnum):
 
 
 class FoundEntry(NamedTuple):
-    """Entry `name` at position `pos` of `directory`."""
+    """A directory entry that links `ino` as `name`, at position `pos` in `directory`."""
 
     directory: int
     pos: int
@@ -46,31 +46,37 @@ class FoundEntry(NamedTuple):
 
 
 class Entries:
-    """All copies of all entries, then the entries that they agree on.
+    """Collector for all surviving copies of directory entries, which it reconciles and writes to the new tree.
 
-    doubts: inodes whose copies may be outdated
+    Call `add` for every copy, then `resolve`, then `write`.
+
+    doubts: inodes whose items may be outdated
     """
 
     def __init__(self, table: InodeTable, output: NewItems, doubts: Container[int], named: Named) -> None:
-        self._table, self._output, self._doubts, self._named = table, output, doubts, named
-        self._copies, self._entries = Sorter(), Sorter()
-        self._displaced: list[FoundEntry] = []
+        self._table = table
+        self._output = output
+        self._doubts = doubts
+        self._named = named
+        self._copies = Sorter()  # all copies, by directory and position
+        self._entries = Sorter()  # the entries that `resolve` has chosen
+        self._displaced: list[FoundEntry] = []  # chosen entries that need a new position
         self.dropped = 0
-        """Entries without an inode, and surplus names of directories."""
+        """Number of entries dropped, mostly because their inode is lost or is a directory that has another name."""
         self.renamed = 0
-        """Entries with an impossible name, or the name of another one."""
+        """Number of entries renamed because their name was illegal or a duplicate."""
         self.lost_found: int | None = None
-        """Inode of lost+found, or of another inode with this name."""
-        self._names_there: set[bytes] = set()
+        """The inode named lost+found in the root, if any.  It is not necessarily a directory."""
+        self._names_there: set[bytes] = set()  # the names in lost+found
 
     def add(self, directory: int, pos: int, copy: Copy, item: BlockItem) -> None:
-        """Add a copy; the keys of the items tell more than their values."""
+        """Add one copy of an entry.  Where the item's key and value overlap, the key is trusted."""
         ino = item.key.first if copy is Copy.LINK else int.from_bytes(item.value[:8], "little")
-        # Later positions come first: of two entries with the same name, the later one has replaced the other.
+        # Sort later positions first: if two entries have the same name, the later one replaced the earlier one.
         self._copies.add(_RECORD.pack(directory, _MASK - pos, copy, ino, item.seq) + item.value[_DIRENT.size :])
 
     def missing_directories(self) -> list[int]:
-        """Return directories that do not exist, although inodes have links to them."""
+        """Return the directories that are lost, but that surviving inodes still refer back to."""
         missing = []
         for directory, group in groupby(self._copies, key=lambda record: record[:8]):
             ino = int.from_bytes(directory, "big")
@@ -79,7 +85,7 @@ class Entries:
         return missing
 
     def resolve(self) -> None:
-        """Decide for each position which entry is there, and break cycles of directories."""
+        """Choose the entry for each directory position from its copies, dropping those that cannot be kept."""
         for directory, group in groupby(self._copies, key=lambda record: record[:8]):
             if self._table.is_directory(int.from_bytes(directory, "big")):
                 self._resolve_directory(self._positions(group))
@@ -89,7 +95,7 @@ class Entries:
         self._copies.close()
 
     def write(self) -> None:
-        """Write the items of all entries, and count the links."""
+        """Write all three items of each chosen entry, break directory cycles, and update the link counts."""
         cyclic = set(self._table.cycles())
         for record in self._entries:
             entry = _unpacked(record)[1]
@@ -105,8 +111,9 @@ class Entries:
         self._entries.close()
 
     def unnamed(self) -> list[int]:
-        """Return the inodes that need a name: they have none, and were not deleted."""
-        table, found = self._table, []
+        """Return the inodes that have no name but were not deleted, and so belong in lost+found."""
+        table = self._table
+        found = []
         for index, ino in enumerate(table.inos):
             is_directory = table.kind(index) is DirentType.DIR
             has_name = table.parents[index] if is_directory else table.links[index]
@@ -117,30 +124,37 @@ class Entries:
         return found
 
     def free_name(self, name: bytes) -> bytes:
-        """Return a name for lost+found that no entry has: `name`, or `name~N`."""
-        free, number = name, 0
+        """Return `name` if it is unused in lost+found, otherwise the first unused `name~N`."""
+        free = name
+        number = 0
         while free in self._names_there:
             number += 1
             free = name + b"~%d" % number
         return free
 
     def append(self, directory: int, ino: int, name: bytes) -> None:
-        """Add an entry behind all others of a directory."""
+        """Add an entry at the end of a directory."""
         index = self._table.find(directory)
         assert index is not None
         pos = max(self._table.last_pos[index] + 1, FIRST_POS)
         self._write(FoundEntry(directory, pos, ino, name, NEW_SEQ))
 
     def _positions(self, records: Iterator[bytes]) -> Iterator[list[tuple[Copy, FoundEntry]]]:
-        """Yield the copies of each position of a directory, but not those of entries that were removed.
+        """Yield the copies at each position of a directory, skipping stale copies of entries that were unlinked.
 
-        An entry was removed if only one of its two inodes has copies, and only this one is doubtful.
+        Two copies are stored with the directory and one with the target inode.  The entry counts as unlinked if only
+        one of these two inodes has copies, and that inode may be outdated while the other is known to be current.
         """
         for _, group in groupby(map(_unpacked, records), key=lambda copy: copy[1].pos):
             copies = list(group)
-            (first, entry), (last, _) = copies[0], copies[-1]
-            if first is Copy.LINK or last is not Copy.LINK:
-                has, lacks = (entry.ino, entry.directory) if first is Copy.LINK else (entry.directory, entry.ino)
+            first, entry = copies[0]
+            last, _ = copies[-1]
+            is_one_sided = first is Copy.LINK or last is not Copy.LINK
+            if is_one_sided:
+                if first is Copy.LINK:
+                    has, lacks = entry.ino, entry.directory
+                else:
+                    has, lacks = entry.directory, entry.ino
                 if has in self._doubts and lacks not in self._doubts:
                     continue
             yield copies
@@ -177,7 +191,7 @@ class Entries:
                 self._displaced.append(entry)
 
     def _chosen(self, copies: list[tuple[Copy, FoundEntry]]) -> FoundEntry | None:
-        """Return the entry that most copies have, if its inode exists and may have this name."""
+        """Choose an entry by majority among its copies, skipping any whose inode is lost or cannot be linked here."""
         votes = Counter((entry.ino, entry.name) for _, entry in copies)
         for _, entry in sorted(copies, key=lambda copy: (-votes[copy[1].ino, copy[1].name], copy[0])):
             index = self._table.find(entry.ino)
@@ -194,7 +208,8 @@ class Entries:
 
     def _write(self, entry: FoundEntry) -> None:
         table = self._table
-        parent, index = table.find(entry.directory), table.find(entry.ino)
+        parent = table.find(entry.directory)
+        index = table.find(entry.ino)
         assert parent is not None
         assert index is not None
         kind = table.kind(index)

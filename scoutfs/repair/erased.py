@@ -1,4 +1,4 @@
-"""Devices whose start was overwritten: a super block to begin the repair with, and the files that had data there."""
+"""Repair of devices whose start was overwritten: a substitute superblock, and the list of affected files."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from scoutfs.storage.device import Device
 from scoutfs.storage.identity import Identity
 
 _UNREADABLE = Root(Ref(1, 0), 1)
-"""Root that refers to the place of the super block, so that a check finds it damaged."""
+"""A root that points at the superblock's location, so that a check always finds it corrupt."""
 _FLAGS_AT = 8
 
 
 def searching_super_block(found: Identity) -> SuperBlock:
-    """Return a super block for a volume that has lost it, with which a rebuild searches the whole device for items.
+    """Return a substitute for a lost superblock that makes a rebuild scan the whole device for items.
 
-    Its log trees and its records of free space are unreadable, and its seq is unknown.
+    To that end, its log trees and free space records are deliberately unreadable, and its seq is marked as unknown.
     """
     raw = rootless_super_block(found).raw
     raw.logs_root = _UNREADABLE.fields()
@@ -39,12 +39,13 @@ def searching_super_block(found: Identity) -> SuperBlock:
 
 
 def files_in(meta: Device, super_block: SuperBlock, is_doubtful: Callable[[int], bool], *, is_unproven: bool) -> Named:
-    """Return the files of an undamaged volume that have data in doubtful blocks.  Reads all its items.
+    """Return the files that have data in doubtful blocks.  Reads every item, so the metadata must be intact.
 
-    is_unproven: True for all files with data, because the data device may be that of another volume
+    is_unproven: True to list every file with data, because the data device might belong to another volume
     """
     roots = Roots(Root.of(super_block.raw.fs_root), Root.of(super_block.raw.logs_root))
-    items, named = Snapshot(BlockReader(meta, super_block.fsid), roots), Named()
+    items = Snapshot(BlockReader(meta, super_block.fsid), roots)
+    named = Named()
     for sort_key, value in items.items(Key(Zone.FS).sort_bytes, Key(Zone.FS + 1).sort_bytes):
         key = Key.from_sort_bytes(sort_key)
         if key.type == FsType.DATA_EXTENT and not value[_FLAGS_AT] & ExtentFlag.UNWRITTEN:

@@ -1,4 +1,4 @@
-"""Owners of the blocks of the data device, and the free extents between them (spec 06 §5)."""
+"""Repair of data extents: resolving who owns each data block, and deriving the free space (spec 06 §5)."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ _KNOWN = int(ExtentFlag.OFFLINE | ExtentFlag.UNWRITTEN)
 class FileExtent(NamedTuple):
     """Extent of a file.
 
-    start: first block in the file
-    blkno: first block on the data device, 0 for none
+    start: first logical block in the file
+    blkno: first block on the data device, or 0 if the extent has no storage
     """
 
     start: int
@@ -37,35 +37,35 @@ class FileExtent(NamedTuple):
 
     @property
     def end(self) -> int:
-        """Block behind the extent, in the file."""
+        """The first logical block after the extent."""
         return self.start + self.length
 
     @property
     def is_online(self) -> bool:
-        """True if the extent has written blocks."""
+        """True if the extent has device blocks that contain data."""
         return bool(self.blkno) and not self.flags & ExtentFlag.UNWRITTEN
 
     @property
     def is_offline(self) -> bool:
-        """True if the data is archived."""
+        """True if the extent's data exists only in an archive."""
         return not self.is_online and bool(self.flags & ExtentFlag.OFFLINE)
 
     def without_first(self, count: int) -> FileExtent | None:
-        """Return the extent without its first blocks."""
+        """Return the extent without its first `count` blocks, or None if nothing remains."""
         if count >= self.length:
             return None
         blkno = self.blkno + count if self.blkno else 0
         return self._replace(start=self.start + count, length=self.length - count, blkno=blkno)
 
     def shortened(self, end: int) -> FileExtent | None:
-        """Return the part of the extent before `end`."""
+        """Return the extent cut off at logical block `end`, or None if nothing remains."""
         return self._replace(length=end - self.start) if end > self.start else None
 
 
 def without_overlaps(extents: list[FileExtent]) -> list[FileExtent]:
-    """Return the extents of a file in ascending order; of those that overlap, only the parts that count.
+    """Return a file's extents in ascending order, trimmed so that they do not overlap.
 
-    The newest one counts.  Of equally old ones, data on the device is worth more than a note that data is offline.
+    Where extents overlap, the newest wins.  In a tie, an extent with device blocks wins over an offline one.
     """
     if all(one.end <= other.start for one, other in pairwise(extents)):
         return extents
@@ -73,8 +73,10 @@ def without_overlaps(extents: list[FileExtent]) -> list[FileExtent]:
     for extent in sorted(extents, key=lambda extent: (-extent.seq, not extent.blkno)):
         index = bisect_right(kept, extent.start, key=lambda other: other.end)
         rest: FileExtent | None = extent
-        while rest is not None and index < len(kept) and (other := kept[index]).start < rest.end:
-            if (before := rest.shortened(other.start)) is not None:
+        while rest is not None and index < len(kept) and kept[index].start < rest.end:
+            other = kept[index]
+            before = rest.shortened(other.start)
+            if before is not None:
                 kept.insert(index, before)
                 index += 1
             rest = rest.without_first(other.end - rest.start)
@@ -85,20 +87,22 @@ def without_overlaps(extents: list[FileExtent]) -> list[FileExtent]:
 
 
 class Extents:
-    """Extents of all files.
+    """Collector for the extents of all files, which resolves conflicts between them and writes them to the new tree.
 
-    data_total: number of blocks of the data device
-    copied: number of extents that shared blocks with another one, and have their own now
+    data_total: number of blocks on the data device
+    copied: number of extents that shared blocks with another extent, and were given their own copy
     """
 
     def __init__(self, data_total: int, output: NewItems, named: Named) -> None:
-        self._total, self._output, self._named = data_total, output, named
+        self._total = data_total
+        self._output = output
+        self._named = named
         self._extents = Sorter()
         self._removed: set[Claim] = set()
         self.copied = 0
 
     def placed(self, extent: FileExtent) -> FileExtent | None:
-        """Return `extent` with valid flags, None if it is empty or outside of the file or the device."""
+        """Return `extent` with its flags corrected, or None if it is empty, out of range, or just a hole."""
         start, length, blkno, flags, _ = extent
         if not length or start + length > _BLOCKS_MAX:
             return None
@@ -115,7 +119,7 @@ class Extents:
         return extent._replace(flags=flags)
 
     def add(self, ino: int, extent: FileExtent) -> None:
-        """Add an extent of inode `ino`."""
+        """Add an extent that belongs to inode `ino`."""
         if extent.blkno:
             self._extents.add(Claim(extent.blkno, extent.length, ino, extent.start, extent.flags, extent.seq).build())
         else:
@@ -124,12 +128,12 @@ class Extents:
     def resolve(
         self, free: Iterable[Extent], doubts: Container[int], has_copy: Callable[[int], bool], *, may_copy: bool
     ) -> Counter[int]:
-        """Remove outdated extents, and name all files that share blocks; return the lost online blocks by inode.
+        """Remove outdated extents, and report files that share blocks.  Return the online blocks lost by each inode.
 
-        free: records of free space of the damaged volume
+        free: the free extents that the damaged volume records
         doubts: inodes whose extents may be outdated
-        has_copy: returns True for an inode whose lost blocks become offline, and not holes
-        may_copy: True if `separate` follows; otherwise the older one of two extents that share blocks is removed
+        has_copy: returns True for an archived inode, whose lost blocks become offline instead of holes
+        may_copy: True if `separate` will be called; otherwise, of two extents that share blocks, the older is removed
         """
         recorded = Sorter()
         for extent in free:
@@ -156,12 +160,12 @@ class Extents:
         return lost
 
     def separate(self, copy: Callable[[Extent, int], None]) -> None:
-        """Give each extent that shares blocks with an earlier one a copy of them in free blocks.
+        """Copy each extent that shares device blocks with an earlier one to free space.
 
-        copy: copies blocks of the device to the given block
+        copy: function that copies a range of device blocks to the given destination block
 
-        Call it only if all files are known: otherwise blocks that seem to be free may have data.  Without enough free
-        blocks, extents stay shared.
+        Call this only if no metadata was lost, because otherwise seemingly free blocks may still hold data.  If free
+        space runs out, the remaining extents stay shared.
         """
         moving = [claim for claim, end in self._sweep() if claim.blkno < end]
         if not moving:
@@ -189,7 +193,7 @@ class Extents:
         self.copied = len(moved)
 
     def free(self) -> Iterator[Extent]:
-        """Write the items of all extents, and yield the blocks between them."""
+        """Write the items of all extents, and return an iterator over the free ranges between them."""
         for claim, _ in self._sweep():
             self._write(claim.ino, _extent(claim))
         return self._gaps()
@@ -204,7 +208,7 @@ class Extents:
             yield Extent(end, self._total - end)
 
     def _sweep(self) -> Iterator[tuple[Claim, int]]:
-        """Yield each extent with the end of all before it."""
+        """Yield the extents in device order, each with the highest end block of the extents before it."""
         end = DATA_START_BLKNO
         for claim in map(Claim.parse, self._extents):
             if claim not in self._removed:
@@ -212,7 +216,7 @@ class Extents:
                 end = max(end, claim.end)
 
     def close(self) -> None:
-        """Delete everything."""
+        """Discard the collected extents and their temporary files."""
         self._extents.close()
 
     def _write(self, ino: int, extent: FileExtent) -> None:

@@ -1,4 +1,4 @@
-"""Trees and lists of free blocks of a new volume: everything that its other structures do not use (spec 04 §6)."""
+"""Construction of the free space trees and lists for a rebuilt volume, from all unused blocks (spec 04 §6)."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from scoutfs.repair.output import NEW_SEQ
 from scoutfs.repair.tree import BlockSource, TreeBuilder, blocks_for
 
 _LIST_LENGTH = 1024
-"""Entries of the list that the server begins with, as in a new volume."""
+"""Number of entries in the server's initial free list, as on a new volume."""
 
 
 def free_tree(fsid: int, blocks: BlockSource, extents: Iterable[Extent]) -> AllocatorRoot:
-    """Write a tree of free extents, which `extents` yields in ascending order."""
+    """Write a tree of free extents, and return its root.  `extents` must be in ascending order."""
     keys = Sorter()
     total = 0
     for extent in extents:
@@ -35,12 +35,12 @@ def free_tree(fsid: int, blocks: BlockSource, extents: Iterable[Extent]) -> Allo
 
 
 def free_metadata(fsid: int, blocks: NewBlocks) -> dict[str, Any]:
-    """Write trees and a list of all metadata blocks that are not in `blocks.taken`; return fields of the super block.
+    """Record all metadata blocks not in `blocks.taken` as free, and return the superblock fields for them.
 
-    This has to be the last step: the blocks for the trees and the list are taken first.
+    This writes two trees and a list, whose own blocks it allocates first.  Nothing may be allocated afterwards.
     """
     extents = sum(1 for _ in blocks.taken.gaps(META_START_BLKNO))
-    # The reserved blocks may split as many further extents, each with two items.
+    # Each block reserved here may split a free extent in two, and each extent needs two items.
     own = blocks_for(2 * extents)
     own = 2 * blocks_for(2 * (extents + 2 * own + 1))
     list_blkno, *reserved = blocks.exchange(1 + own)
@@ -68,10 +68,11 @@ def free_metadata(fsid: int, blocks: NewBlocks) -> dict[str, Any]:
 
 
 class _Reserve:
-    """Blocks that were taken before; `blknos` are those that are left."""
+    """A `BlockSource` that hands out preallocated blocks.  `blknos` holds the ones that are still unused."""
 
     def __init__(self, blocks: NewBlocks, blknos: list[int]) -> None:
-        self._blocks, self.blknos = blocks, blknos
+        self._blocks = blocks
+        self.blknos = blknos
 
     def new_ref(self) -> Ref:
         """Return a reference to a new block."""
@@ -83,10 +84,11 @@ class _Reserve:
 
 
 def _slice(extents: Iterator[Extent], start: int, end: int) -> Iterator[Extent]:
-    """Yield the parts of `extents` that contain their blocks number `start` to `end` - 1, counted from the first."""
+    """Treat `extents` as one sequence of blocks, and yield the extents that make up its slice [start, end)."""
     position = 0
     for extent in extents:
-        first, last = max(start - position, 0), min(end - position, extent.length)
+        first = max(start - position, 0)
+        last = min(end - position, extent.length)
         if first < last:
             yield Extent(extent.start + first, last - first)
         position += extent.length

@@ -1,4 +1,4 @@
-"""Items of each inode: their own contradictions are mended, and names and extents are collected (spec 06 §2 to §5)."""
+"""Repair of inconsistencies within each inode, and collection of its entries and extents (spec 06 §2 to §5)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ _FORMATS: Mapping[DirentType, int] = MappingProxyType(
         DirentType.SOCK: stat.S_IFSOCK,
     }
 )
-_PERMISSIONS, _SET_IDS, _FOR_OTHERS = 0o7777, 0o6000, 0o077
+_PERMISSIONS = 0o7777
+_SET_IDS = 0o6000
+_FOR_OTHERS = 0o077
 _NO_OWNER = 0xFFFFFFFF
 _COUNTER_MAX = 1 << 63
 _NANOSECONDS = struct.Struct("<96x" + "8xI4x" * 4)
@@ -47,10 +49,10 @@ _VISIBLE = attrgetter("mode", "uid", "gid", "flags", "size")
 
 
 class InodeMender:
-    """Takes the surviving items of all inodes in key order.
+    """Repairer for inodes, which consumes the surviving items of all inodes in key order.
 
-    An inode whose own item is lost gets a new one if other items tell its type: an owner of 0 and no permissions for
-    others, because the old ones are unknown.
+    A lost inode item is recreated if the inode's other items reveal its type.  Because the old owner and mode are
+    unknown, the new inode belongs to root and gives no access to other users.
     """
 
     def __init__(
@@ -65,26 +67,34 @@ class InodeMender:
         fmt_vers: int,
         now: int,
     ) -> None:
-        self._table, self._output, self._entries, self._extents = table, output, entries, extents
-        self._doubts, self._named, self._fmt_vers, self._now = doubts, named, fmt_vers, now
+        self._table = table
+        self._output = output
+        self._entries = entries
+        self._extents = extents
+        self._doubts = doubts
+        self._named = named
+        self._fmt_vers = fmt_vers
+        self._now = now
         self._archive = archive
         self._records = Sorter()
         self._begin(0)
 
     def _begin(self, ino: int) -> None:
+        """Reset the per-inode state for the items of inode `ino`."""
         self._ino = ino
-        self._inode: Inode | None = None
-        self._stored: BlockItem | None = None
-        self._kind: DirentType | None = DirentType.DIR if ino == ROOT else None
+        self._inode: Inode | None = None  # None if the inode item is lost or cannot be decoded
+        self._stored: BlockItem | None = None  # the item that `_inode` was decoded from
+        self._kind: DirentType | None = DirentType.DIR if ino == ROOT else None  # None until an item reveals the type
         self._attributes = AttributeMender(ino, self._output)
-        self._target: list[BlockItem] = []
-        self._file: list[FileExtent] = []
-        self._blocks = [0, 0]
-        self._last_with_data = -1
+        self._target: list[BlockItem] = []  # the parts of a symlink's target
+        self._file: list[FileExtent] = []  # a regular file's valid extents, which may still overlap
+        self._online_blocks = 0
+        self._offline_blocks = 0
+        self._last_with_data = -1  # the last logical block that is online or offline
         self._has_invalid_extents = False
 
     def take(self, item: BlockItem) -> None:
-        """Take the next item."""
+        """Process the next item.  If it belongs to a new inode, finish the previous inode first."""
         key = item.key
         if key.first != self._ino:
             self.finish()
@@ -109,7 +119,7 @@ class InodeMender:
                 self._take_extent(item)
 
     def _is(self, kind: DirentType) -> bool:
-        """Return True if the inode has this type; if its item is lost, the first of the other items tells the type."""
+        """Return True if the inode has this type.  If its type is still unknown, adopt this one."""
         if self._kind is None:
             self._kind = kind
         return self._kind is kind
@@ -129,28 +139,32 @@ class InodeMender:
 
     def _take_extent(self, item: BlockItem) -> None:
         place = data_extent(item.key)
-        blkno, flags = int.from_bytes(item.value[:8], "little"), item.value[8]
+        blkno = int.from_bytes(item.value[:8], "little")
+        flags = item.value[8]
         extent = self._extents.placed(FileExtent(place.start, place.length, blkno, flags, item.seq))
         if extent is not None:
             self._file.append(extent)
         self._has_invalid_extents |= extent is None or extent.flags != flags
 
     def _write_extent(self, extent: FileExtent) -> None:
-        self._blocks[0] += extent.length if extent.is_online else 0
-        self._blocks[1] += extent.length if extent.is_offline else 0
+        if extent.is_online:
+            self._online_blocks += extent.length
+        if extent.is_offline:
+            self._offline_blocks += extent.length
         if extent.is_online or extent.is_offline:
             self._last_with_data = extent.end - 1
         self._extents.add(self._ino, extent)
 
     def finish(self) -> None:
-        """End the last inode."""
+        """Repair and record the current inode.  Call this after the last item."""
         if not self._ino:
             return
         self._attributes.finish()
         if self._inode and self._stored and self._ino in self._doubts:
             later = self._inode, self._stored.seq
             self._file = [one for one in self._file if not is_truncated(*later, one.end, one.flags, one.seq)]
-        extents, xattrs = without_overlaps(self._file), self._attributes.of_archiver
+        extents = without_overlaps(self._file)
+        xattrs = self._attributes.of_archiver
         self._archive.take(self._ino, xattrs)
         if self._kind is None:
             return
@@ -173,14 +187,14 @@ class InodeMender:
         self.record(mended, self._stored)
 
     def _write_extents(self, inode: Inode, extents: list[FileExtent], *, has_copy: bool) -> None:
-        """Write the extents that count, and name the file if others are lost."""
+        """Write the file's surviving extents, and add the file to the report if it has lost any."""
         online = sum(extent.length for extent in extents if extent.is_online)
         offline = sum(extent.length for extent in extents if extent.is_offline)
         is_short = inode.is_regular and online + offline < inode.online_blocks + inode.offline_blocks
-        # Older versions of extents are no loss.
+        # For an inode that may be outdated, overlaps are just superseded versions of extents, so nothing was lost.
         is_cut = extents != self._file and self._ino not in self._doubts
         has_lost = is_short or is_cut or self._has_invalid_extents
-        # Older extents that show through can make up for the blocks of lost ones, so any other count is suspect.
+        # Stale extents can resurface and make up for the blocks of lost ones, so even a surplus is suspicious.
         is_counted = self._inode is not None and (online, offline) == (inode.online_blocks, inode.offline_blocks)
         kept = list(without_gaps(extents, inode.size)) if has_copy and (has_lost or not is_counted) else extents
         if kept != extents:
@@ -191,7 +205,7 @@ class InodeMender:
             self._write_extent(extent)
 
     def _is_changed(self, stored: Inode, mended: Inode, target: bytes) -> bool:
-        """Return True if programs may see other attributes or another target than before the damage."""
+        """Return True if the repair changes the inode's attributes or symlink target in a way that programs can see."""
         assert self._stored is not None
         if max(_NANOSECONDS.unpack_from(self._stored.value)) > _NANOSECONDS_MAX:
             return True
@@ -200,28 +214,35 @@ class InodeMender:
         return _VISIBLE(stored) != _VISIBLE(mended)
 
     def new_inode(self, ino: int, kind: DirentType) -> Inode:
-        """Return an inode for which no item exists."""
-        permissions = 0o755 if ino == ROOT else 0o700 if kind is DirentType.DIR else 0o600
+        """Return a new inode with default attributes, for a number that has no inode item."""
+        if ino == ROOT:
+            permissions = 0o755
+        elif kind is DirentType.DIR:
+            permissions = 0o700
+        else:
+            permissions = 0o600
         numbers = dict.fromkeys(Inode._fields, 0)
         times = dict.fromkeys(("atime", "ctime", "mtime", "crtime"), self._now)
         fields = {"ino": ino, "nlink": 1, "mode": _FORMATS[kind] | permissions, "next_readdir_pos": FIRST_READDIR_POS}
         inode = Inode(**(numbers | times | fields))
+        # The impossible size makes `_mended` derive the size of a regular file from its extents.
         return inode._replace(size=SIZE_MAX + 1) if kind is DirentType.REG else inode
 
     def record(self, inode: Inode, stored: BlockItem | None = None) -> None:
-        """Keep an inode for `records`.
+        """Add an inode to `records`, to be written once its link count is known.
 
-        stored: its item on disk, which is kept if it has the same contents
+        stored: the inode's item on disk, which is reused if the inode has not changed
         """
-        value, seq = self._encoded(inode, *(stored.value, stored.seq) if stored else (b"", 0))
+        old_value, old_seq = (stored.value, stored.seq) if stored else (b"", 0)
+        value, seq = self._encoded(inode, old_value, old_seq)
         self._records.add(inode.ino.to_bytes(8, "big") + seq.to_bytes(8, "big") + value)
 
     def write(self, inode: Inode, value: bytes, seq: int) -> None:
-        """Write the item of an inode; `value` and `seq` are those of `records`."""
+        """Write an inode's item to the new tree.  `value` and `seq` come from its entry in `records`."""
         self._output.item(Key(Zone.FS, inode.ino, FsType.INODE), *self._encoded(inode, value, seq))
 
     def _encoded(self, inode: Inode, value: bytes, seq: int) -> tuple[bytes, int]:
-        """Return `value` and `seq` if they are valid for `inode`, else new ones."""
+        """Return `value` and `seq` if `value` correctly encodes `inode`; otherwise a new encoding and `NEW_SEQ`."""
         is_valid = value and max(_NANOSECONDS.unpack_from(value)) <= _NANOSECONDS_MAX
         if is_valid and decode_inode(inode.ino, value, self._fmt_vers) == inode:
             return value, seq
@@ -229,18 +250,18 @@ class InodeMender:
 
     @property
     def records(self) -> Sorter:
-        """Inodes in order: ino, seq, value of the item."""
+        """The recorded inodes, sorted by number.  Each record holds the number, the seq and the item's value."""
         return self._records
 
     def _whole_target(self) -> bytes | None:
-        """Return the target of a symbolic link up to its first zero byte, write its items; None if it is lost."""
+        """Write a symlink's items, and return its target up to the first null byte; None if the target is lost."""
         parts = self._target
         if not parts or [part.key.second for part in parts] != list(range(len(parts))):
             return None
         joined = b"".join(part.value for part in parts)
         target = joined.partition(b"\0")[0]
         if len(target) == len(joined):
-            # The byte that ends the target was overwritten.
+            # The terminating null was overwritten.
             target = joined[:-1]
         try:
             values = split_target(target)
@@ -251,14 +272,14 @@ class InodeMender:
         return target
 
     def _mended(self, inode: Inode, kind: DirentType, target: bytes) -> Inode:
-        """Return the inode with all fields that its own items determine; links and directories follow later."""
-        online, offline = self._blocks
-        mode, flags = _FORMATS[kind] | (inode.mode & _PERMISSIONS), 0
+        """Return the inode with the fields corrected that depend only on its own items.  Link counts come later."""
+        mode = _FORMATS[kind] | (inode.mode & _PERMISSIONS)
+        flags = 0
         uid, gid = (0 if owner == _NO_OWNER else owner for owner in (inode.uid, inode.gid))
         if (uid, gid) != (inode.uid, inode.gid):
             mode &= ~_SET_IDS
         if self._attributes.lost_acl:
-            # Without the list, the permissions of the group and of others may allow more than it did.
+            # Without the ACL, the group and other bits might grant more access than the ACL did.
             mode &= ~_FOR_OTHERS
         if kind is DirentType.REG:
             flags = inode.flags & known_flags(self._fmt_vers)
@@ -278,7 +299,7 @@ class InodeMender:
             uid=uid,
             gid=gid,
             size=size,
-            online_blocks=online,
-            offline_blocks=offline,
+            online_blocks=self._online_blocks,
+            offline_blocks=self._offline_blocks,
             next_xattr_id=next_id,
         )

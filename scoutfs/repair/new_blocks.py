@@ -1,4 +1,4 @@
-"""New metadata blocks, written only to places that the check has proven to be free."""
+"""Allocation of new metadata blocks for a rebuild, using only space that is known to be safe to overwrite."""
 
 from __future__ import annotations
 
@@ -14,23 +14,25 @@ from scoutfs.storage.device import Device
 
 
 class NewBlocks:
-    """Allocator and writer of new blocks, in ascending order.
+    """Allocator and writer for the blocks of the rebuilt metadata.
 
-    Nothing refers to them until a new super block does.
+    The volume does not refer to these blocks until the new superblock is written.
 
-    evidence: use of the blocks in the volume as it is
+    evidence: the state of the blocks in the damaged volume
     """
 
     def __init__(self, device: Device, fsid: int, evidence: Evidence) -> None:
-        self._device, self._fsid, self._evidence = device, fsid, evidence
+        self._device = device
+        self._fsid = fsid
+        self._evidence = evidence
         self._candidates = self._free_blocks()
         self.total = evidence.total
         self.taken = Bitmap(evidence.total)
-        """Blocks of the new volume."""
+        """The blocks allocated so far, which make up the rebuilt volume."""
         self.count = 0
 
     def exchange(self, count: int, freed: Sequence[int] = ()) -> list[int]:
-        """Return `count` free blocks; raises NoBlocks.  New blocks are never freed."""
+        """Allocate `count` blocks; raises NoBlocks.  `freed` is ignored, because a rebuild never frees blocks."""
         blknos: list[int] = []
         while len(blknos) < count:
             blkno = next(self._candidates, None)
@@ -43,25 +45,25 @@ class NewBlocks:
         return blknos
 
     def _free_blocks(self) -> Iterator[int]:
-        """Yield the blocks whose contents are of no use to the volume as it is, or to a later repair."""
+        """Yield the blocks that neither the damaged volume nor a later repair attempt could need."""
         evidence = self._evidence
         proven = evidence.free.runs(META_START_BLKNO) if evidence.lost else evidence.used.gaps(META_START_BLKNO)
         for run in proven:
             yield from (blkno for blkno in range(run.start, run.last + 1) if blkno not in evidence.used)
-        # The records of free space may be lost as well.  Only leaves are of use below damaged blocks.
+        # The free space records may be lost too.  Of the unreachable blocks, only leaves are worth preserving.
         for run in evidence.unaccounted() if evidence.lost else ():
             blknos = range(run.start, run.last + 1)
             yield from (blkno for blkno in blknos if not is_leaf(self._device, self._fsid, blkno))
 
     def new_ref(self) -> Ref:
-        """Return a reference to a new block."""
+        """Allocate a block, and return a reference to it with a new seq."""
         return Ref(self.exchange(1)[0], new_seq())
 
     def write(self, blkno: int, data: bytes) -> None:
-        """Write a block that `exchange` has returned; raises DeviceError."""
+        """Write a block that was allocated with `exchange` or `new_ref`; raises DeviceError."""
         self._device.write(blkno * LARGE_BLOCK_SIZE, data)
 
 
 def new_seq() -> int:
-    """Return the random number that identifies a version of a block."""
+    """Return a random nonzero seq, which identifies one version of a block."""
     return secrets.randbits(64) or 1

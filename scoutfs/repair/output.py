@@ -1,4 +1,4 @@
-"""Items of the new tree, and facts from which further items follow, while they are collected."""
+"""Collection and sorting of the items for the rebuilt tree, along with its totals and search entries."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from scoutfs.format.srch import SearchEntry
 from scoutfs.host.sorter import Sorter
 
 NEW_SEQ = 1
-"""Seq of items that a repair creates or changes: every later change is newer."""
+"""The seq of items that a repair creates or changes.  It is low, so that any later change supersedes them."""
 
 _SEQ_END = 35
 _MASK = 2**64 - 1
@@ -21,7 +21,7 @@ _VALUE = struct.Struct("<QQ")
 
 
 class NewItem(NamedTuple):
-    """Item of the new tree; `key` is its sort form."""
+    """An item for the new tree.  `key` is in sort form."""
 
     key: bytes
     seq: int
@@ -29,19 +29,21 @@ class NewItem(NamedTuple):
 
 
 class NewItems:
-    """Sorted items of the new tree.
+    """Collector that accepts the items of the new tree in any order, and yields them sorted.
 
-    seq_max: greatest valid seq; items with a greater one get `NEW_SEQ`
+    seq_max: the highest valid seq; an item with a higher one gets `NEW_SEQ` instead
     """
 
     def __init__(self, seq_max: int) -> None:
         self._seq_max = seq_max
-        self._items, self._totals, self._search = Sorter(), Sorter(), Sorter()
+        self._items = Sorter()
+        self._totals = Sorter()
+        self._search = Sorter()
         self.greatest_seq = NEW_SEQ
         self.dropped_attributes = 0
 
     def item(self, key: Key, value: bytes, seq: int) -> None:
-        """Add an item."""
+        """Add an item to the new tree."""
         if seq > self._seq_max:
             seq = NEW_SEQ
         self.greatest_seq = max(self.greatest_seq, seq)
@@ -52,7 +54,7 @@ class NewItems:
         self._totals.add(_TOTAL.pack(*name, value & _MASK))
 
     def search_entry(self, hash: int, ino: int, id: int) -> None:
-        """Add an entry of the search files."""
+        """Add an entry to the new search file."""
         self._search.add(_THREE.pack(hash, ino, id))
 
     def search_entries(self) -> Iterator[SearchEntry]:
@@ -60,7 +62,7 @@ class NewItems:
         return (SearchEntry(*_THREE.unpack(record)) for record in self._search)
 
     def items(self) -> Iterator[NewItem]:
-        """Yield all items in key order; the first of several with equal keys."""
+        """Yield all items in key order, including the totals.  Of items with the same key, only the first is kept."""
         self._add_totals()
         previous = b""
         for record in self._items:
@@ -70,19 +72,23 @@ class NewItems:
                 yield NewItem(key, int.from_bytes(record[27:_SEQ_END], "big"), record[_SEQ_END:])
 
     def close(self) -> None:
-        """Delete everything."""
+        """Discard everything that was collected, including temporary files."""
         for sorter in (self._items, self._totals, self._search):
             sorter.close()
 
     def _add_totals(self) -> None:
         name: tuple[int, ...] = ()
-        total = count = 0
+        total = 0
+        count = 0
         for record in self._totals:
             *found, value = _TOTAL.unpack(record)
             if tuple(found) != name:
                 self._add_total(name, total, count)
-                name, total, count = tuple(found), 0, 0
-            total, count = (total + value) & _MASK, count + 1
+                name = tuple(found)
+                total = 0
+                count = 0
+            total = (total + value) & _MASK
+            count += 1
         self._add_total(name, total, count)
 
     def _add_total(self, name: tuple[int, ...], total: int, count: int) -> None:

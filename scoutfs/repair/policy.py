@@ -1,4 +1,4 @@
-"""Kinds of damage: which need a rebuild, which can be mended without questions, and which cannot be repaired."""
+"""Classification of errors: those fixed in place, those safe to fix without asking, and those that cannot be fixed."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ IN_PLACE = frozenset(
         Kind.SUPER_TOTAL,
     }
 )
-"""Damage that needs no new blocks."""
+"""Errors that are fixed by rewriting superblocks or quorum blocks in place, without a rebuild."""
 
 NOT_REPAIRED = frozenset({Kind.QUORUM_CONFIG})
-"""Damage that needs a decision of the administrator."""
+"""Errors that a repair leaves alone, because they need a decision by the administrator."""
 
 WITHOUT_USER_DATA = IN_PLACE | {
     Kind.SUPER_COUNTER,
@@ -69,13 +69,13 @@ WITHOUT_USER_DATA = IN_PLACE | {
     Kind.INDX_MISSING,
     Kind.INDX_STALE,
 }
-"""Damage of structures that follow from others: the repair has one right result."""
+"""Errors that are safe to fix without asking: they affect no user data, and there is only one correct result."""
 
 
 MOUNTS = frozenset({Kind.QUORUM_SLOT_USED, Kind.MOUNTED_CLIENT})
-"""Notes about mounts that have not left.  A repair removes their records, so that no server fences them."""
+"""Notes about nodes that did not unmount cleanly.  A repair removes their records, so that no server fences them."""
 
 
 def errors_of(findings: Iterable[Finding]) -> frozenset[Kind]:
-    """Return the kinds of damage among the findings."""
+    """Return the kinds of the findings that are errors rather than notes."""
     return frozenset(finding.kind for finding in findings if finding.kind.severity is Severity.ERROR)

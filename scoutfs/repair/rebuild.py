@@ -1,8 +1,8 @@
-"""New metadata of a volume, made from all items that can be read.
+"""Rebuild of a volume's metadata from all readable items.
 
-The result has one tree with all items of files, one search file, and new trees and lists of free space.  There are no
-log trees, merges or recorded mounts.  All of it is in blocks that were free, so the volume stays as it was until a new
-super block refers to the new trees.
+The result has a single tree with all filesystem items, one search file, and new free space trees and lists.  It has no
+log trees, merges or mounted client records.  Everything is written to free blocks, so the volume is unchanged until a
+new superblock points to the new trees.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from scoutfs.repair.tree import TreeBuilder
 from scoutfs.storage.device import Device
 
 COUNTER_MAX = 1 << 63
-"""Least value of a counter that is damaged; a rebuild derives such a counter from the items."""
+"""Value at or above which a counter is considered corrupt.  A rebuild then recomputes it from the items."""
 _FIRST_FREE_INO = 1024
 _COPY_BLOCKS = 256
 _INO_SEQ = struct.Struct(">QQ")
@@ -55,10 +55,10 @@ _INO_SEQ = struct.Struct(">QQ")
 class Rebuilt:
     """Result of a rebuild.
 
-    fields: new fields of the super block
-    named: all files that may differ from what they were before the damage
-    counts: numbers of other things that were dropped or changed
-    advice: what the administrator has to do about the archive
+    fields: new values for fields of the superblock
+    named: all files that may differ from their state before the damage
+    counts: statistics on what was salvaged, dropped, renamed or copied
+    advice: the steps that the administrator must take for the archive
     """
 
     fields: Mapping[str, Any]
@@ -75,24 +75,27 @@ def rebuild(
     now: int,
     progress: Callable[[int], None] = lambda blocks: None,
 ) -> Rebuilt:
-    """Write new metadata to free blocks of `meta`, and copies of blocks with several owners to free blocks of `data`.
+    """Write new metadata to free blocks on `meta`, and copy cross-linked file data to free blocks on `data`.
 
-    evidence: use of the blocks, from a check of `super_block`
+    evidence: the state of the blocks, from a check of `super_block`
     now: nanoseconds since the epoch
     progress: called with the number of blocks read
 
-    Raises NoBlocks or DeviceError; the volume is unchanged then, and until the result is written to the super block.
+    The volume does not change until the caller writes the result to the superblock.  Raises NoBlocks or DeviceError.
     """
     raw = super_block.raw
     seq_max = min(raw.seq, COUNTER_MAX - 1)
     output = NewItems(seq_max)
     table = InodeTable()
     data_total = min(super_block.total_data_blocks, data.size // SMALL_BLOCK_SIZE)
-    survivors, named = SurvivingItems(meta, super_block, evidence, progress), Named()
+    survivors = SurvivingItems(meta, super_block, evidence, progress)
+    named = Named()
     entries = Entries(table, output, survivors.doubts, named)
     extents = Extents(max(data_total, DATA_START_BLKNO), output, named)
     archive = ArchiveEvidence(super_block.fsid, seq_max, partial(_read_block, data))
     inodes = InodeMender(table, output, entries, extents, archive, survivors.doubts, named, super_block.fmt_vers, now)
+
+    # Read all surviving items, and recreate the directories that are lost.
     for item in survivors:
         if item.key.zone != Zone.FS:
             _keep_rule(item, output)
@@ -105,6 +108,8 @@ def rebuild(
             table.add(ino, DirentType.DIR)
             inodes.record(inodes.new_inode(ino, DirentType.DIR))
             named.add(ino, Reason.LOST_ATTRIBUTES)
+
+    # Rebuild the namespace, linking inodes that have no name into lost+found.
     entries.resolve()
     entries.write()
     next_ino = max(_FIRST_FREE_INO, table.inos[-1] + 1)
@@ -117,10 +122,14 @@ def rebuild(
     for ino in found:
         named.add(ino, Reason.LOST_FOUND)
     next_ino += _name(found, table, entries, inodes, next_ino)
+
+    # Resolve conflicts between extents, which settles the block counts of the inodes.
     dropped = extents.resolve(survivors.free_data(), survivors.doubts, table.has_copy, may_copy=not evidence.lost)
     if not evidence.lost:
         extents.separate(lambda old, new: _copy(data, old, new))
     greatest_seq = _write_inodes(table, inodes, archive, output, super_block.fmt_vers, dropped)
+
+    # Write the new trees.  Free metadata comes last, once all other blocks are allocated.
     blocks = NewBlocks(meta, super_block.fsid, evidence)
     data_alloc = free_tree(super_block.fsid, blocks, extents.free())
     extents.close()
@@ -160,14 +169,14 @@ def _read_block(data: Device, blkno: int) -> bytes:
 
 
 def _copy(data: Device, old: Extent, new: int) -> None:
-    """Copy blocks of the data device."""
+    """Copy the data blocks in `old` to the blocks that start at `new`."""
     for start in range(0, old.length, _COPY_BLOCKS):
         length = min(_COPY_BLOCKS, old.length - start) * SMALL_BLOCK_SIZE
         data.write((new + start) * SMALL_BLOCK_SIZE, data.read((old.start + start) * SMALL_BLOCK_SIZE, length))
 
 
 def _keep_rule(item: BlockItem, output: NewItems) -> None:
-    """Keep a quota rule, unless it is damaged."""
+    """Copy a quota rule to the new tree, unless it is corrupt."""
     report = Report()
     check_rule(item, report)
     if not report.counts:
@@ -175,13 +184,15 @@ def _keep_rule(item: BlockItem, output: NewItems) -> None:
 
 
 def _name(found: list[int], table: InodeTable, entries: Entries, inodes: InodeMender, next_ino: int) -> int:
-    """Give inodes without a name one in lost+found; return 1 if this directory is new, which gets `next_ino`."""
+    """Link the inodes in `found` into lost+found.  Return 1 if that directory was created, as `next_ino`, else 0."""
     if not found:
         return 0
-    directory, is_new = entries.lost_found, 0
+    directory = entries.lost_found
+    is_new = 0
     if directory is None or not table.is_directory(directory):
         name = LOST_FOUND if directory is None else LOST_FOUND + b"~1"
-        directory, is_new = next_ino, 1
+        directory = next_ino
+        is_new = 1
         table.add(directory, DirentType.DIR)
         inodes.record(inodes.new_inode(directory, DirentType.DIR))
         entries.append(ROOT, directory, name)
@@ -198,9 +209,9 @@ def _write_inodes(
     fmt_vers: int,
     dropped: Mapping[int, int],
 ) -> int:
-    """Write the items of all inodes and their indexes; return the greatest seq in an inode.
+    """Write all inode items with their index and orphan items.  Return the highest seq in any inode.
 
-    dropped: online blocks that inodes have lost; they are offline now if the file has a copy
+    dropped: the number of online blocks that each inode has lost; they become offline if the file is archived
     """
     greatest = 0
     for record in inodes.records:

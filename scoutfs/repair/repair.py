@@ -1,4 +1,4 @@
-"""Repair of a volume: choice of the repairs, the check of their result, and the transaction."""
+"""Top level of a repair: choosing what to fix, verifying the result, and committing it."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from scoutfs.storage.overlay import Overlay
 from scoutfs.storage.volume import SUPER_OFFSET, read_super_block
 
 _ROUNDS_MAX = 3
-"""Repairs in a row: a second one can repair what the first one could not read."""
+"""Maximum number of repair rounds.  A later round can fix errors that were hidden from an earlier one."""
 
 
 _PLAUSIBLE_ERRORS = 8
@@ -51,12 +51,12 @@ _NEW_SUPER_BLOCK = (
 class Repaired:
     """Result of a repair.
 
-    before, after: checks; they are the same if nothing was changed
+    before, after: the checks before and after the repair; identical if nothing was changed
     changed: True if the volume was changed
     rebuilt: results of the rebuilds
     overwritten: files whose data was in an overwritten part of the data device
-    advice: what the administrator has to look at
-    reason: why errors are left, or empty
+    advice: follow-up steps for the administrator
+    reason: the reason why errors remain, or empty
     """
 
     before: Outcome
@@ -68,13 +68,13 @@ class Repaired:
     reason: str = ""
 
     def files(self) -> Iterator[NamedFile]:
-        """Yield the files that the repair cannot vouch for."""
+        """Yield the files that may have been lost or changed."""
         for named in (*(rebuilt.named for rebuilt in self.rebuilt), self.overwritten):
             yield from named
 
     @property
     def repaired(self) -> frozenset[Kind]:
-        """Kinds of damage that are gone."""
+        """The kinds of errors that the repair eliminated."""
         return errors_of(self.before.report.findings()) - errors_of(self.after.report.findings())
 
 
@@ -90,23 +90,23 @@ def repair_volume(
     undo: Path | None = None,
     progress: Callable[[Progress], None] = lambda progress: None,
 ) -> Repaired:
-    """Repair what a check has found.  No mount may use the volume.
+    """Repair the errors that a check has found.  The volume must not be mounted on any host.
 
     meta, data: writable devices that are known to belong to the volume, see `storage.identity`
     outcome: result of the check
     now: nanoseconds since the epoch
-    identity: result of `identify` for the devices; without it, a lost super block is not replaced
+    identity: result of `identify` for the devices; without it, a lost superblock is not replaced
     is_confirmed: True if the administrator has confirmed that `data` is the data device
-    automatic: repair only what has one right result and no user data
-    undo: new file for the contents of all blocks that are overwritten
+    automatic: fix only errors that affect no user data and have a single correct result
+    undo: path of a file to create, in which the old contents of blocks that are overwritten in place are saved
 
-    Raises ScoutfsError; then the volume has the same files as before.
+    Raises ScoutfsError, in which case the volume still has the same files as before.
     """
     is_doubtful = doubtful_blocks(identity) if identity is not None else None
     is_unproven = identity is not None and identity.is_unproven and not is_confirmed
     repair = _Repair(meta, data, identity, now, automatic, undo, progress)
     result = Repaired(outcome, outcome)
-    # A second repair reuses blocks of the old trees, so that the first one cannot be taken back any more.
+    # A second round would reuse the blocks of the old trees, making it impossible to undo the first.
     for _ in range(1 if undo else _ROUNDS_MAX):
         if not repair.step(result):
             break
@@ -133,11 +133,16 @@ class _Repair:
         undo: Path | None,
         progress: Callable[[Progress], None],
     ) -> None:
-        self._meta, self._data, self._identity, self._now = meta, data, identity, now
-        self._automatic, self._undo, self._progress = automatic, undo, progress
+        self._meta = meta
+        self._data = data
+        self._identity = identity
+        self._now = now
+        self._automatic = automatic
+        self._undo = undo
+        self._progress = progress
 
     def step(self, result: Repaired) -> bool:
-        """Repair once; return True if that has changed the volume, and errors are left."""
+        """Run one round of repair, updating `result`.  Return True if it changed the volume but errors remain."""
         known = result.after
         is_readable = known.super_block is not None
         before = self._with_possible_totals(known) if is_readable else self._recovered()
@@ -150,7 +155,8 @@ class _Repair:
         if before is None or before.super_block is None:
             result.reason = "the superblock of the metadata device cannot be recovered"
             return False
-        super_block, kinds = before.super_block, errors_of(before.report.findings())
+        super_block = before.super_block
+        kinds = errors_of(before.report.findings())
         if impossible_totals(self._meta, self._data, super_block):
             result.reason = "a device is smaller than the volume: use the whole device, or a complete copy"
             return False
@@ -169,12 +175,14 @@ class _Repair:
             rebuilt = self._rebuild(super_block, before)
         new = new_super_block(super_block, before.report, rebuilt.fields if rebuilt else {})
         if rebuilt is not None and rebuilt.counts["copied_extents"]:
-            # Earlier copies of either device lack these blocks.
+            # Advance the generation, because earlier copies of either device do not have the copied blocks.
             new.raw.id = new.generation.next(secrets.randbits(GENERATION_TAG_BITS)).id
         if self._undo is not None:
-            # Some commands reset the counter.  It must not reach this value again: `take_back` takes that for proof.
+            # `take_back` treats an unchanged superblock as proof that the volume is untouched.  Some commands reset the
+            # write counter, so jump to a value that it will never reach again.
             new.raw.hdr.seq = (new.raw.hdr.seq + (1 << 32 | secrets.randbits(32))) % 2**64
         writes = self._writes(super_block, new)
+        # Check the volume as it would be after the writes, and commit them only if they are an improvement.
         after = check_volume(self._view("meta", writes), self._view("data", writes), progress=self._progress)
         left = errors_of(after.report.findings())
         has_ended = bool(mounts) and MOUNTS.isdisjoint(after.report.counts)
@@ -187,7 +195,8 @@ class _Repair:
         if is_readable:
             self._check_unused(known)
         commit({"meta": self._meta, "data": self._data}, writes, self._undo)
-        result.after, result.changed = after, True
+        result.after = after
+        result.changed = True
         if rebuilt is not None:
             result.rebuilt.append(rebuilt)
         if is_searched:
@@ -195,9 +204,9 @@ class _Repair:
         return bool(left)
 
     def _with_possible_totals(self, known: Outcome) -> Outcome:
-        """Return a check with correct limits if the super block has impossible block counts, otherwise `known`.
+        """Recheck the volume with corrected block counts if the stored ones are impossible; else return `known`.
 
-        A rebuild needs these limits to find free blocks.
+        A rebuild needs correct block counts to find free blocks.
         """
         assert known.super_block is not None
         totals = possible_totals(self._meta, self._data, known.super_block)
@@ -212,12 +221,12 @@ class _Repair:
         return check_volume(view, self._data, progress=self._progress)
 
     def _recovered(self) -> Outcome | None:
-        """Return the check with the most plausible super block instead of the damaged one, None if none is plausible.
+        """Check the volume with each candidate for the corrupt superblock; return the best result, if it is plausible.
 
-        A wrong field causes one or two findings.  With the right super block there are none.
+        Each wrong field causes one or two findings, whereas the correct superblock causes none.
         """
         outcomes = [self._checked_with(possible) for possible in possible_super_blocks(self._meta, self._data)]
-        # Blocks without an owner may be trees whose roots are lost.
+        # Reject candidates that leak blocks, because those blocks may be trees whose roots were lost.
         outcomes = [outcome for outcome in outcomes if Kind.BLOCK_LEAKED not in outcome.report.counts]
         best = min(outcomes, key=lambda outcome: outcome.report.errors, default=None)
         return best if best is not None and best.report.errors <= _PLAUSIBLE_ERRORS else None
@@ -232,7 +241,7 @@ class _Repair:
         return rebuild(self._meta, self._data, super_block, evidence, self._now, progress)
 
     def _check_unused(self, before: Outcome) -> None:
-        """Raise ScoutfsError if a mount has begun to use the volume since the check."""
+        """Raise ScoutfsError if a node has mounted the volume since the check."""
         assert before.super_block is not None
         found = read_super_block(self._meta)
         report = Report()
@@ -243,7 +252,7 @@ class _Repair:
             raise ScoutfsError(f"{self._meta.path}: {text}; unmount it and repair again", errno.EBUSY)
 
     def _writes(self, old: SuperBlock, new: SuperBlock) -> list[Replacement]:
-        """Return the writes in place in their order."""
+        """Return the in-place writes in the order in which they must be made, with the metadata superblock last."""
         writes = [
             Replacement("meta", offset, self._meta.read(offset, SMALL_BLOCK_SIZE), block)
             for offset, block in new_quorum_blocks(self._meta, old).items()
@@ -257,6 +266,6 @@ class _Repair:
         return writes
 
     def _view(self, role: str, writes: Sequence[Replacement]) -> Overlay:
-        """Return a device with the writes performed."""
+        """Return a view of a device as it would be after the writes."""
         device = self._meta if role == "meta" else self._data
         return Overlay(device, {write.offset: write.new for write in writes if write.role == role})

@@ -1,4 +1,4 @@
-"""Blocks that a repair changes in place: quorum blocks and both super blocks.  They have no user data."""
+"""Repair of the quorum blocks and both superblocks, which hold no user data and are rewritten in place."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ _FIXED = ("id", "uuid", "total_meta_blocks", "total_data_blocks", "qconf")
 
 
 def new_quorum_blocks(meta: Device, super_block: SuperBlock) -> dict[int, bytes]:
-    """Return the quorum blocks that have to change, by byte offset.  No mount may run.
+    """Return the new contents of the quorum blocks that must change, by byte offset.  No node may be running.
 
-    Damaged blocks become those of slots that were never used.  The others record that their mounts have ended.
+    Corrupt blocks are reset as if their slots had never been used.  The others record that their members have stopped.
     """
     report = Report()
     quorum.check_blocks(meta, super_block.fsid, super_block.quorum_config, report)
@@ -47,10 +47,10 @@ def new_quorum_blocks(meta: Device, super_block: SuperBlock) -> dict[int, bytes]
 
 
 def new_super_block(old: SuperBlock, report: Report, fields: Mapping[str, Any]) -> SuperBlock:
-    """Return the next super block of the metadata device.
+    """Return the repaired superblock for the metadata device, with its write counter incremented.
 
-    report: findings; fields of the super block that they name are corrected
-    fields: other new fields
+    report: the findings of the check; errors that they report in superblock fields are corrected
+    fields: new values for other fields
     """
     raw = counted(old).raw
     raw.flags = int(raw.flags & EXTENSION_FLAGS | SuperFlag.IS_META_BDEV)
@@ -67,14 +67,15 @@ def new_super_block(old: SuperBlock, report: Report, fields: Mapping[str, Any]) 
 
 
 def possible_super_blocks(meta: Device, data: Device) -> list[SuperBlock]:
-    """Return possible contents of a damaged super block of the metadata device.
+    """Return candidates for the original contents of the metadata device's corrupt superblock.
 
-    Few of its bytes may be wrong.  The super block of the data device has the fields that rarely change.
+    Often only a few bytes are wrong.  Fields that rarely change can be taken from the data device's superblock.
     """
     raw = SuperBlockStruct.parse(meta.read(SUPER_OFFSET, SMALL_BLOCK_SIZE))
     if not raw.fs_root.ref.blkno:
         return []
-    raw.hdr.magic, raw.hdr.blkno = int(Magic.SUPER), SUPER_BLKNO
+    raw.hdr.magic = int(Magic.SUPER)
+    raw.hdr.blkno = SUPER_BLKNO
     possible = [SuperBlock(raw)]
     try:
         other = superblock.read(data, Report())
@@ -85,7 +86,7 @@ def possible_super_blocks(meta: Device, data: Device) -> list[SuperBlock]:
         fixed.hdr = raw.hdr.copy()
         fixed.hdr.fsid = other.fsid
         fixed.update({name: other.raw[name] for name in _FIXED})
-        # The data device lacks EXCLUDES_MODULE, so that bit is kept if the rest of its field is intact.
+        # The data device never has EXCLUDES_MODULE, so keep our field, with that bit, if the version in it is intact.
         if SuperBlock(raw).fmt_vers != other.fmt_vers:
             fixed.fmt_vers = other.fmt_vers
         possible.append(SuperBlock(fixed))
@@ -95,10 +96,10 @@ def possible_super_blocks(meta: Device, data: Device) -> list[SuperBlock]:
 
 
 def possible_totals(meta: Device, data: Device, super_block: SuperBlock) -> dict[str, int]:
-    """Return new values for those block counts of a super block that do not fit the devices.
+    """Return corrected values, from the data device's superblock, for block counts that do not fit the devices.
 
-    They are those of the data device's super block.  Counts that do not fit there either are left out: a device is
-    probably incomplete then, and a smaller volume would lose what is on the rest.
+    A count is omitted if the data device's value does not fit either.  The device is then probably truncated, and
+    shrinking the volume would lose whatever is on the missing part.
     """
     wrong = impossible_totals(meta, data, super_block)
     try:
@@ -111,7 +112,7 @@ def possible_totals(meta: Device, data: Device, super_block: SuperBlock) -> dict
 
 
 def impossible_totals(meta: Device, data: Device, super_block: SuperBlock) -> dict[str, int]:
-    """Return the sizes of the devices for the block counts that do not fit them."""
+    """Return the block count fields that do not fit the devices, each with the device's actual size in blocks."""
     report = Report()
     superblock.check_totals(super_block, "", meta, data, report)
     sizes = {
@@ -122,7 +123,7 @@ def impossible_totals(meta: Device, data: Device, super_block: SuperBlock) -> di
 
 
 def new_data_super_block(meta: Device, data: Device, new: SuperBlock) -> bytes | None:
-    """Return a super block of the data device that belongs to `new`, None if the present one does."""
+    """Return a superblock for the data device that matches `new`, or None if the existing one already does."""
     report = Report()
     found = superblock.read(data, report)
     if found is not None:

@@ -1,9 +1,9 @@
-"""Every item of files that can still be read.
+"""Recovery of every filesystem item that can still be read.
 
-The current version of an item is the newest one in the volume's tree and all log trees.  Below a damaged parent, the
-leaves are whole but unreachable.  They are neither in use nor free for the check, so a scan of the device finds them.
-For a damaged leaf, free blocks may have an older version: the inodes in it that have not changed since are kept.
-Each inode whose items may be missing or outdated gets into `Doubts`.
+The current version of an item is the newest one in the main tree and all log trees.  The leaves below a corrupt parent
+block are intact but unreachable.  The check sees them as neither used nor free, so scanning such blocks finds them.  If
+a leaf itself is corrupt, an older version of it may survive in a free block; the inodes in it that have not changed
+since are kept.  Every inode whose items may be missing or outdated is added to `Doubts`.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from scoutfs.repair.suspect_inodes import Doubts, Ranges
 from scoutfs.storage.device import Device, DeviceError
 
 _KEPT = (Zone.QUOTA, Zone.FS)
-"""Zones whose items cannot be derived from others."""
+"""The zones that are recovered.  The items in all other zones can be derived from these."""
 _INDEX_MAX = 1_000_000
-"""Index items up to which older versions of leaves are used: it bounds the memory."""
+"""Maximum number of index items to hold in memory.  If more are needed, older versions of leaves are not used."""
 _NEVER_USED = 16384
-"""Free blocks in a row that are not of the volume, from which on the rest of a free extent counts as never used.
+"""Number of consecutive blocks without this volume's header after which the rest of a free extent is assumed unused.
 
-Blocks are taken from the start of an extent, up to 8185 at a time.
+Blocks are allocated from the start of an extent, at most 8185 at a time.
 """
 _EVERYTHING = Key.ZEROS, Key.ONES
 _SORT_SIZE = 27
@@ -51,17 +51,19 @@ _ANY_RID = range(1 << 64)
 
 
 class SurvivingItems:
-    """Readable items of inodes and quota rules, in key order.
+    """Iterable over the readable inode and quota rule items, in key order.
 
-    evidence: use of the metadata blocks
+    evidence: the state of the metadata blocks, from a check
     progress: called with the number of blocks read
-    doubts: complete after all items were read
+    doubts: the inodes that may be outdated or incomplete; final only after iteration has finished
     """
 
     def __init__(
         self, meta: Device, super_block: SuperBlock, evidence: Evidence, progress: Callable[[int], None]
     ) -> None:
-        self._meta, self._super, self._evidence = meta, super_block, evidence
+        self._meta = meta
+        self._super = super_block
+        self._evidence = evidence
         self._progress = progress
         self._problem_of = problems(super_block.fmt_vers)
         self._walker, self._trees = self._begin()
@@ -82,7 +84,7 @@ class SurvivingItems:
             self.doubts.add(Ranges([_EVERYTHING] if logs_are_damaged else self._walker.damaged))
 
     def free_data(self) -> Iterator[Extent]:
-        """Yield the extents that the readable records of free space of the data device have."""
+        """Yield the free data extents from all free space records that are still readable."""
         allocators = [tree.parsed[name] for tree in self._trees for name in ("data_avail", "data_freed")]
         for allocator in (self._super.raw.data_alloc, *allocators):
             for item in self._walker.items(allocator.root, TreeRules("", FREE_EXTENTS)):
@@ -90,11 +92,11 @@ class SurvivingItems:
                     yield free_extent(item.key)
 
     def close(self) -> None:
-        """Delete what was copied from unreachable leaves."""
+        """Discard the items that were salvaged from unreachable leaves."""
         self._salvaged.close()
 
     def _begin(self) -> tuple[Walker, list[CheckedLogTree]]:
-        """Begin a walk; return the log trees that are recorded."""
+        """Start a new walk.  Return its walker and the log trees that it can find."""
         report = Report()
         report.muted = True
         space = MetadataSpace(self._evidence.total)
@@ -110,9 +112,10 @@ class SurvivingItems:
         return (item for item in self._walker.items(root, tree) if item.key.zone in zones)
 
     def _salvage(self) -> None:
-        """Find the leaves below unreadable blocks, keep their items of the unreadable ranges, and record the doubts."""
-        walker, raw = self._walker, self._super.raw
-        # Of the tree that lists the log trees, any key may stand for any item.
+        """Scan for the leaves below unreadable blocks, keep their items in the lost key ranges, and record doubts."""
+        walker = self._walker
+        raw = self._super.raw
+        # A loss in `logs_root` may hide a whole log tree, which could have held any key.
         losses = [_Loss.taken(walker, None, everything=True)]
         newest = max((item.seq for item in self._items(raw.fs_root) if item.seq <= raw.seq), default=0)
         losses.append(_Loss.taken(walker, None))
@@ -123,15 +126,15 @@ class SurvivingItems:
         if not any(loss.unreadable for loss in losses):
             return
         search = Search(self._meta, self._super.fsid, self._progress)
-        # Without the records of free space, the search reads the whole device: only lost parents are worth that.
+        # Without the free space records, the search must read the whole device.  Only a lost parent justifies that.
         wanted = self._evidence.knows_free or losses[0].unreadable or any(loss.has_parents for loss in losses)
         found = [leaf.ref.blkno for leaf in search.leaves(self._evidence.unaccounted())] if wanted else []
-        # A leaf in the place of a damaged block may be the right one, or an older one.
+        # A leaf found where a different block was expected may be the current version, or an older one.
         has_suspects = any(is_leaf(self._meta, self._super.fsid, blkno) for blkno in walker.unusable)
         is_exact = self._evidence.knows_free and search.is_exact and not has_suspects
         for loss in losses:
             self.doubts.add(loss.damaged if is_exact else loss.unreadable, loss.tree)
-        # Items of log trees are newer than all that were merged before, unless a merge runs: older ones are left over.
+        # Unless a merge is in progress, live log tree items are newer than the whole main tree.  Older ones are stale.
         newest = -1 if is_exact or raw.log_merge.height else newest
         for blkno in (*found, *sorted(walker.unusable)):
             is_current = is_exact and blkno not in walker.unusable
@@ -142,13 +145,14 @@ class SurvivingItems:
                 is_lost = any(key in loss.unreadable for loss in (losses if item.seq > newest else losses[1:]))
                 if is_lost and (is_current or key.zone != Zone.FS or key.first in self.doubts):
                     self._salvaged.add(_packed(item))
-        if ranges := losses[1].damaged if is_exact else losses[1].unreadable:
+        ranges = losses[1].damaged if is_exact else losses[1].unreadable
+        if ranges:
             self._salvage_versions(ranges)
 
     def _salvage_versions(self, ranges: Ranges) -> None:
-        """Find older versions of lost leaves in free blocks, and keep the items of inodes that have not changed since.
+        """Search free blocks for older versions of lost leaves, and keep the items of inodes unchanged since then.
 
-        The inode indexes prove that: they are in other leaves, and have the seqs of the last changes of each inode.
+        The inode indexes show which inodes are unchanged: they live in other leaves, and hold each inode's latest seqs.
         """
         index = set()
         for item in self._current(Zone.INODE_INDEX):
@@ -186,13 +190,13 @@ class SurvivingItems:
         return not inode.is_regular or (InodeIndexType.DATA_SEQ, inode.data_seq, inode.ino) in index
 
     def _current(self, *zones: Zone) -> Iterator[BlockItem]:
-        """Yield the readable items of some zones from all trees, in their current version."""
+        """Yield the current version of each readable item in the given zones, across all trees."""
         self._walker, self._trees = self._begin()
         sources = [_versions(self._items(root, zones), order) for order, root in enumerate(self._roots())]
         return _newest(sources)
 
     def _items_of(self, blkno: int) -> list[BlockItem]:
-        """Return the valid items of files in a block, if it is a leaf of this volume; its number may be wrong."""
+        """Return the valid filesystem items in a block if it is a leaf of this volume, even a misplaced one."""
         if not is_leaf(self._meta, self._super.fsid, blkno, any_number=True):
             return []
         try:
@@ -210,12 +214,12 @@ class SurvivingItems:
 
 
 class _Loss(NamedTuple):
-    """Keys that a tree has lost.
+    """The key ranges that one tree has lost.
 
-    tree: the log tree, None for other trees
-    unreadable: keys of all blocks that could not be read
-    damaged: those of them that a search for leaves cannot bring back
-    has_parents: True if an unreadable block is a parent
+    tree: the log tree, or None for any other tree
+    unreadable: the key ranges of all blocks that could not be read
+    damaged: the subset of those ranges that a search for leaves cannot recover
+    has_parents: True if any unreadable block is a parent
     """
 
     tree: CheckedLogTree | None
@@ -225,12 +229,15 @@ class _Loss(NamedTuple):
 
     @classmethod
     def taken(cls, walker: Walker, tree: CheckedLogTree | None, *, everything: bool = False) -> _Loss:
-        """Take the ranges that the walk of one tree has left in `walker`."""
-        unreadable, damaged = walker.lost + walker.damaged, walker.damaged
+        """Collect and clear the lost ranges in `walker`.  With `everything`, any loss counts as a loss of all keys."""
+        unreadable = walker.lost + walker.damaged
+        damaged = walker.damaged
         has_parents = not set(walker.lost) <= set(damaged)
-        walker.lost, walker.damaged = [], []
+        walker.lost = []
+        walker.damaged = []
         if everything:
-            unreadable, damaged = [_EVERYTHING] if unreadable else [], []
+            unreadable = [_EVERYTHING] if unreadable else []
+            damaged = []
         return cls(tree, Ranges(unreadable), Ranges(damaged), has_parents)
 
 
@@ -247,7 +254,10 @@ def _newest(sources: list[Iterator[tuple[bytes, int, BlockItem]]]) -> Iterator[B
 
 
 def is_leaf(device: Device, fsid: int, blkno: int, *, any_number: bool = False) -> bool:
-    """Return True if a block has the header of a leaf of the volume; False also if it cannot be read."""
+    """Return True if a block is readable and has the header of a leaf of this volume.
+
+    any_number: accept the leaf even if its header has a different block number
+    """
     try:
         data = device.read(blkno * LARGE_BLOCK_SIZE, SMALL_BLOCK_SIZE)
     except DeviceError:
@@ -266,5 +276,7 @@ def _packed(item: BlockItem) -> bytes:
 
 
 def _unpacked(record: bytes) -> BlockItem:
-    key, seq, flags = Key.from_sort_bytes(record[:_SORT_SIZE]), _MASK - int.from_bytes(record[27:35], "big"), record[35]
+    key = Key.from_sort_bytes(record[:_SORT_SIZE])
+    seq = _MASK - int.from_bytes(record[27:35], "big")
+    flags = record[35]
     return BlockItem(key, record[36:], seq, flags, 0, 0, 0, 0, 0, 0)

@@ -1,4 +1,4 @@
-"""Inodes that a repair cannot vouch for, and the reasons that its report gives."""
+"""Inodes that may have been affected by damage, and the reasons for which a repair lists them in its report."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _MAX = 2**64 - 1
 
 
 class Ranges:
-    """Set of keys, given by ranges that may overlap."""
+    """A set of keys, built from inclusive ranges that may overlap."""
 
     def __init__(self, ranges: Iterable[tuple[Key, Key]]) -> None:
         self._starts: list[Key] = []
@@ -45,17 +45,17 @@ class Ranges:
 
 
 class Doubts:
-    """Set of the inodes whose surviving items may be outdated, or not all of their items.
+    """The set of inodes whose surviving items may be outdated or incomplete.
 
-    All items of all other inodes are current.
+    The items of every other inode are known to be current and complete.
     """
 
     def __init__(self) -> None:
         self._ranges: list[tuple[Ranges, CheckedLogTree | None]] = []
-        self._group: tuple[int, list[Ranges]] | None = None
+        self._group: tuple[int, list[Ranges]] | None = None  # cache: the last inode group, and the ranges that apply
 
     def add(self, ranges: Ranges, tree: CheckedLogTree | None = None) -> None:
-        """Add the inodes with keys in `ranges`, but not those that the bloom filter of the log tree `tree` excludes."""
+        """Add the inodes with keys in `ranges`, except those that the bloom filter of the log tree `tree` rules out."""
         if ranges:
             self._ranges.append((ranges, tree))
             self._group = None
@@ -67,39 +67,40 @@ class Doubts:
             start = inode_lock(ino).start
             possible = [ranges for ranges, tree in self._ranges if tree is None or not tree.bloom_lacks(start)]
             self._group = ino // LOCK_GROUP, possible
-        first, last = Key(Zone.FS, ino), Key(Zone.FS, ino, 255, _MAX, _MAX, 255)
+        first = Key(Zone.FS, ino)
+        last = Key(Zone.FS, ino, 255, _MAX, _MAX, 255)
         return any(ranges.overlaps(first, last) for ranges in self._group[1])
 
 
 class Reason(IntFlag):
-    """Reason why a file is in the report."""
+    """A reason why a file is listed in the report of a repair."""
 
     LOST = 1
-    """Only a name was left of the inode."""
+    """The inode is lost; only its name survived."""
     OLDER = 2
-    """The inode is in `Doubts`."""
+    """The file may have reverted to an older state, because its inode is in `Doubts`."""
     LOST_DATA = 4
-    """Extents are lost, or were removed."""
+    """Some extents were lost or had to be removed."""
     SHARED_DATA = 8
-    """Blocks had another owner too, and nothing tells which one is right."""
+    """Some of its blocks also had another owner, and it is unknown which owner was right."""
     LOST_ATTRIBUTES = 16
-    """The item of the inode is lost."""
+    """The inode item was lost, and was recreated with default attributes."""
     CHANGED_ATTRIBUTES = 32
-    """Damaged attributes were changed or removed."""
+    """Corrupt attributes were changed or removed."""
     CHANGED_NAME = 64
-    """A name was changed or removed."""
+    """One of the file's names was changed or removed."""
     LOST_FOUND = 128
-    """The inode had no name."""
+    """The inode had no name, and was linked into lost+found."""
     OVERWRITTEN = 256
     """The file has data in a part of the data device that was erased or overwritten."""
     UNPROVEN = 512
-    """The file has data, and the data device may be that of another volume."""
+    """The file has data, and the data device might belong to another volume."""
     OFFLINE = 1024
-    """Extents are lost, or were removed, but an archive has the data: these blocks are offline now."""
+    """Some extents were lost or removed, but an archive has their data, so those blocks are now offline."""
 
 
 class NamedFile(NamedTuple):
-    """File in the report; `path` starts with a slash, and is empty if none is known."""
+    """A file listed in the report of a repair.  `path` starts with a slash, or is empty if no path is known."""
 
     ino: int
     reasons: Reason
@@ -107,23 +108,25 @@ class NamedFile(NamedTuple):
 
 
 class Named:
-    """Files for the report, in limited memory: call `add` for all, then `find_paths`, then iterate."""
+    """The list of affected files, kept in bounded memory.  Call `add` for each, then `find_paths`, then iterate."""
 
     def __init__(self) -> None:
-        self._notes, self._files = Sorter(), Sorter()
+        self._notes = Sorter()
+        self._files = Sorter()
 
     def add(self, ino: int, reason: Reason) -> None:
-        """Add a reason for an inode that the repaired volume has."""
+        """List an inode that exists in the repaired volume, for the given reason."""
         self._notes.add(_NOTE.pack(ino, reason, 0))
 
     def add_lost(self, ino: int, directory: int, name: bytes) -> None:
-        """Add an inode that is lost, with the name that it had."""
+        """List an inode that was lost, with its former directory and name."""
         self._notes.add(_NOTE.pack(ino, Reason.LOST, directory) + name)
 
     def find_paths(self, paths_of: Callable[[int], list[bytes]]) -> None:
-        """Look up all files; `paths_of` returns the paths of an inode in the repaired volume."""
+        """Resolve the listed inodes to paths.  `paths_of` returns the paths of an inode in the repaired volume."""
         for _, group in groupby(self._notes, key=lambda note: note[:8]):
-            reasons, paths = 0, []
+            reasons = 0
+            paths = []
             for note in group:
                 ino, reason, directory = _NOTE.unpack_from(note)
                 reasons |= reason
@@ -136,7 +139,7 @@ class Named:
         self._notes.close()
 
     def __iter__(self) -> Iterator[NamedFile]:
-        """Yield the files by inode number, once for each path."""
+        """Yield the files in order of inode number, once for each path."""
         for record in self._files:
             ino, reasons = _FILE.unpack_from(record)
             yield NamedFile(ino, Reason(reasons), record[_FILE.size :])

@@ -1,4 +1,4 @@
-"""Table of all inodes: what directory entries and link counts need to know, in 38 bytes each."""
+"""Compact table of all inodes (38 bytes each), with the facts needed to rebuild directories and link counts."""
 
 from __future__ import annotations
 
@@ -15,24 +15,27 @@ ROOT = 1
 
 
 class InodeTable:
-    """Inodes in ascending order, by index.
+    """All inodes, sorted by number and stored as parallel arrays.  `find` returns an inode's index in them.
 
-    links: names of a file, or subdirectories of a directory
-    sizes: length of all names in a directory
-    last_pos: greatest position in a directory
-    parents: inode number of the parent of a directory, 0 for none
+    links: the number of names of a file, or the number of subdirectories of a directory
+    sizes: the total length of the names in a directory
+    last_pos: the highest entry position in a directory
+    parents: the inode number of a directory's parent, or 0 if it has none
     """
 
     def __init__(self) -> None:
         self.inos = array("Q")
         self._kinds = bytearray()
-        self.links, self.sizes, self.last_pos, self.parents = array("I"), array("Q"), array("Q"), array("Q")
+        self.links = array("I")
+        self.sizes = array("Q")
+        self.last_pos = array("Q")
+        self.parents = array("Q")
 
     def __len__(self) -> int:
         return len(self.inos)
 
     def add(self, ino: int, kind: DirentType, *, unlinked: bool = False, has_copy: bool = False) -> int:
-        """Add an inode, usually behind all others; return its index."""
+        """Insert an inode and return its index.  This is fastest if inodes are added in ascending order."""
         index = len(self) if not self.inos or ino > self.inos[-1] else bisect_left(self.inos, ino)
         self.inos.insert(index, ino)
         self._kinds.insert(index, kind | (_UNLINKED if unlinked else 0) | (_HAS_COPY if has_copy else 0))
@@ -50,7 +53,7 @@ class InodeTable:
         return DirentType(self._kinds[index] & _KIND)
 
     def is_unlinked(self, index: int) -> bool:
-        """Return True if the inode was recorded with no links."""
+        """Return True if the inode's stored link count was 0."""
         return bool(self._kinds[index] & _UNLINKED)
 
     def has_copy(self, ino: int) -> bool:
@@ -64,7 +67,8 @@ class InodeTable:
         return index is not None and self.kind(index) is DirentType.DIR
 
     def cycles(self) -> Iterator[int]:
-        """Yield one directory of each cycle: its parents lead back to it, not to the root."""
+        """Yield one directory from each cycle of directories that are their own ancestors."""
+        # The state of each directory: 0 if unvisited, 1 if on the current path, 2 if finished.
         state = bytearray(len(self))
         for start in range(len(self)):
             path = []

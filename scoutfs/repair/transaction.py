@@ -1,7 +1,7 @@
-"""Writes of a repair in place, all of them small blocks, and the file that takes them back.
+"""The in-place writes that commit a repair, all of them 4 KiB blocks, and the undo file that reverts them.
 
-New blocks are on stable storage before.  The super block of the metadata device is written last: it makes the new trees
-count.  A crash before that leaves trees and files as they were.
+The new trees are flushed to stable storage first.  The metadata device's superblock is written last, and is the commit
+point: a crash before that leaves all trees and files as they were.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _ROLES = ("meta", "data")
 
 @dataclass(frozen=True)
 class Replacement:
-    """Replacement of a small block.
+    """An in-place write of one 4 KiB block, with its old and new contents.
 
     role: "meta" or "data"
     offset: byte offset on this device
@@ -40,7 +40,7 @@ class Replacement:
 
 
 def counted(super_block: SuperBlock) -> SuperBlock:
-    """Return a super block with the next value of its write counter."""
+    """Return a copy of a superblock with its write counter incremented."""
     raw = super_block.raw.copy()
     raw.hdr = raw.hdr.copy()
     raw.hdr.seq = (raw.hdr.seq + 1) % 2**64
@@ -48,18 +48,20 @@ def counted(super_block: SuperBlock) -> SuperBlock:
 
 
 def count_write(device: Device, super_block: SuperBlock) -> SuperBlock:
-    """Raise the write counter in the super block durably, and return the new block; raises DeviceError.
+    """Durably increment the superblock's write counter, and return the new superblock.  Raises DeviceError.
 
-    Call this before a write to free blocks: they may hold the trees or data that `take_back` would return to.
+    Call this before writing to free blocks.  They may hold trees or data that undoing an earlier repair would restore,
+    and the changed counter makes `take_back` refuse to do that.
     """
-    device.write(SUPER_OFFSET, block := counted(super_block).build(), durable=True)
+    block = counted(super_block).build()
+    device.write(SUPER_OFFSET, block, durable=True)
     return SuperBlock.parse(block)
 
 
 def commit(devices: Mapping[str, Device], writes: Sequence[Replacement], undo: Path | None) -> None:
-    """Perform the writes in order; raises ScoutfsError.
+    """Flush the devices, and then make each write durable in order.  Raises ScoutfsError.
 
-    undo: new file for the old contents, None for no file
+    undo: path of the undo file to create before the first write, or None
     """
     for device in devices.values():
         device.flush()
@@ -70,7 +72,7 @@ def commit(devices: Mapping[str, Device], writes: Sequence[Replacement], undo: P
 
 
 def read_undo(path: Path) -> list[Replacement]:
-    """Return the writes that a file of `commit` records; raises ScoutfsError."""
+    """Return the writes recorded in an undo file that `commit` created.  Raises ScoutfsError."""
     try:
         parsed = json.loads(path.read_text())
         if parsed["format"] != _FORMAT:
@@ -84,9 +86,9 @@ def read_undo(path: Path) -> list[Replacement]:
 
 
 def take_back(devices: Mapping[str, Device], writes: Sequence[Replacement]) -> None:
-    """Restore the old contents of all blocks; raises ScoutfsError.
+    """Undo a repair by restoring the old contents of the blocks that it overwrote.  Raises ScoutfsError.
 
-    Refuses if a block has changed since: then a mount or a command may have overwritten blocks of the old trees.
+    Refuses if any recorded block has changed since, because a node or a tool may then have overwritten the old trees.
     """
     for write in writes:
         device = devices[write.role]
@@ -99,7 +101,10 @@ def take_back(devices: Mapping[str, Device], writes: Sequence[Replacement]) -> N
 
 
 def _witnesses(devices: Mapping[str, Device], writes: Sequence[Replacement]) -> Iterator[Replacement]:
-    """Yield the small blocks that stay as they are.  Servers and commands change one before they use free blocks."""
+    """Yield no-op writes for the small blocks that the repair leaves alone, so that `take_back` checks them too.
+
+    A server or tool always changes one of the small blocks before it uses any free blocks.
+    """
     places = {("meta", (QUORUM_BLKNO + slot) * SMALL_BLOCK_SIZE) for slot in range(QUORUM_MAX_SLOTS)}
     for role, offset in sorted({*places, ("data", SUPER_OFFSET)} - {(write.role, write.offset) for write in writes}):
         block = devices[role].read(offset, SMALL_BLOCK_SIZE)

@@ -1,4 +1,4 @@
-"""Construction of a btree from sorted items, from the leaves up (spec 04 §3, §4)."""
+"""Bottom-up construction of a B-tree from sorted items (spec 04 §3, §4)."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from scoutfs.format.btree_build import LEAF_SPACE, PARENT_ITEM_SIZE, PARENT_SPAC
 from scoutfs.metadata.btree import LAST_KEY, NO_ROOT, Root
 
 LEAF_FILL = LEAF_SPACE * 9 // 10
-"""Bytes of items in a new leaf: later changes find room without a split."""
+"""Maximum bytes of items in a new leaf.  The remaining 10% lets later changes fit without a split."""
 CHILDREN_MAX = PARENT_SPACE // PARENT_ITEM_SIZE * 9 // 10
-"""Children of a new parent."""
+"""Maximum number of children in a new parent block."""
 
 
 class BlockSource(Protocol):
@@ -26,10 +26,11 @@ class BlockSource(Protocol):
 
 
 class TreeBuilder:
-    """Builder for one tree; it holds one leaf in memory, and a reference to each other leaf."""
+    """Builder for one B-tree.  It keeps only the current leaf in memory, plus a reference to each finished leaf."""
 
     def __init__(self, fsid: int, blocks: BlockSource) -> None:
-        self._fsid, self._blocks = fsid, blocks
+        self._fsid = fsid
+        self._blocks = blocks
         self._keys: list[bytes] = []
         self._seqs: list[int] = []
         self._values: list[bytes] = []
@@ -37,7 +38,7 @@ class TreeBuilder:
         self._leaves: list[tuple[bytes, Ref]] = []
 
     def add(self, key: bytes, seq: int, value: bytes) -> None:
-        """Add an item; keys are sort forms in strictly ascending order."""
+        """Add an item.  Keys must be in sort form, and must arrive in strictly ascending order."""
         size = item_bytes(len(value))
         if self._size + size > LEAF_FILL:
             self._end_leaf()
@@ -50,7 +51,8 @@ class TreeBuilder:
         """Write the rest of the tree; return its root."""
         if self._keys:
             self._end_leaf()
-        children, level = self._leaves, 0
+        children = self._leaves
+        level = 0
         if not children:
             return NO_ROOT
         while len(children) > 1:
@@ -63,10 +65,13 @@ class TreeBuilder:
         flags = bytes(len(self._keys))
         self._blocks.write(ref.blkno, build_leaf(self._fsid, ref, self._keys, self._seqs, flags, self._values))
         self._leaves.append((self._keys[-1], ref))
-        self._keys, self._seqs, self._values, self._size = [], [], [], 0
+        self._keys = []
+        self._seqs = []
+        self._values = []
+        self._size = 0
 
     def _parents(self, children: list[tuple[bytes, Ref]], level: int) -> list[tuple[bytes, Ref]]:
-        """Distribute the children evenly over parents, so that none has only one."""
+        """Write one level of parent blocks, spreading the children evenly so that no parent has only one."""
         children[-1] = LAST_KEY, children[-1][1]
         count = -(-len(children) // CHILDREN_MAX)
         parents = []
@@ -80,6 +85,6 @@ class TreeBuilder:
 
 
 def blocks_for(items: int) -> int:
-    """Return an upper bound of the blocks of a tree with `items` items without values."""
+    """Return an upper bound on the number of blocks in a tree that has `items` items with empty values."""
     leaves = -(-items // (LEAF_FILL // item_bytes(0)))
     return 1 + leaves + 2 * -(-leaves // CHILDREN_MAX)
