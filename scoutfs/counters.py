@@ -1,4 +1,4 @@
-"""Statistics counters of a mount, with the names of the original (spec 02 §10.2, §10.3)."""
+"""A node's statistics counters, which have the same names as in the kernel module (spec 02 §10.2, §10.3)."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ COUNTER_NAMES: tuple[str, ...] = tuple(
     trans_commit_timer trans_commit_written wkic_count_objects wkic_scan_objects
     """.split()  # noqa: SIM905 - as a list this would be 202 lines
 )
-"""All 202 names in the order of the original; each is a file in the directory `counters/` of the mount."""
+"""All 202 counter names, in the kernel module's order.  Each is a file in the node's `counters/` directory."""
 
 
 class Counters:
@@ -70,7 +70,7 @@ class Counters:
             self._values[name] += n
 
     def merge(self, other: Mapping[str, int]) -> None:
-        """Add the values of `other`, the `snapshot` of another process."""
+        """Add all values from `other`, which is a `snapshot` taken in another process."""
         with self._lock:
             # Calculate all sums first: an unknown name must not leave a partial update.
             self._values.update({name: self._values[name] + value for name, value in other.items()})

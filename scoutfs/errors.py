@@ -6,7 +6,7 @@ import errno as _errno
 
 
 class ScoutfsError(Exception):
-    """Error with one line of text, which says what is wrong and what to do.
+    """An error with a one-line message that says what is wrong and what to do about it.
 
     errno: positive errno that a system call would return
     """
@@ -17,4 +17,4 @@ class ScoutfsError(Exception):
 
 
 class UsageError(Exception):
-    """Wrong command line."""
+    """The command line is invalid."""

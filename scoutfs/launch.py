@@ -1,7 +1,7 @@
 """Entry points of the commands, which exit without a traceback if they are interrupted during imports.
 
-Imports take most of the time of a short command, and Python prints a traceback for a Ctrl-C during an import.  So this
-module imports almost nothing.  `scoutfs.mount.launch` does the same for the mount commands.
+Imports take most of a short command's run time, and Python prints a traceback if Ctrl-C interrupts one.  This module
+therefore imports almost nothing.  `scoutfs.mount.launch` does the same for the mount commands.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def start(module: str) -> int:
 
 
 def _print_error(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
-    """Print an uncaught exception, but not a KeyboardInterrupt: the exit status reports it."""
+    """Print an uncaught exception, unless it is a KeyboardInterrupt, which the exit status already reports."""
     if not issubclass(kind, KeyboardInterrupt):
         sys.__excepthook__(kind, error, traceback)
 

@@ -1,4 +1,4 @@
-"""IP addresses of this host, and sockets of either family."""
+"""The IP addresses of this host, and sockets for both IPv4 and IPv6."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import contextlib
 import errno
 import socket
 
-_IPV6_ADDR_PREFERENCES, _IPV6_PREFER_SRC_PUBLIC = 72, 2
+_IPV6_ADDR_PREFERENCES = 72
+_IPV6_PREFER_SRC_PUBLIC = 2
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL)
-"""Errors for an address of another host, for a kernel without IPv6, and for a link-local address without its link."""
+"""Errors that mean an address is not local: it is another host's, IPv6 is disabled, or it lacks a link scope."""
 
 
 def family_of(address: str) -> socket.AddressFamily:
@@ -19,7 +20,8 @@ def family_of(address: str) -> socket.AddressFamily:
 def socket_for(address: str, kind: int) -> socket.socket:
     """Return a new socket that can bind or connect to an IP address.  Raises OSError.
 
-    It avoids temporary IPv6 addresses as its source (RFC 8981): fence commands know a host by a lasting address.
+    The socket avoids temporary IPv6 source addresses (RFC 8981), because fence commands identify a host by a stable
+    address.
     """
     sock = socket.socket(family_of(address), kind)
     if sock.family == socket.AF_INET6:
@@ -29,7 +31,7 @@ def socket_for(address: str, kind: int) -> socket.socket:
 
 
 def is_local(address: str) -> bool:
-    """Return False if no interface of this host has an address."""
+    """Return True unless `address` is known not to belong to any interface of this host."""
     try:
         with socket_for(address, socket.SOCK_DGRAM) as sock:
             sock.bind((address, 0))
@@ -39,7 +41,7 @@ def is_local(address: str) -> bool:
 
 
 def source_for(address: str, port: int) -> str:
-    """Return the address that packets of this host to a destination come from, empty without a route."""
+    """Return the source address that this host would use to reach a destination; empty if there is no route."""
     try:
         with socket_for(address, socket.SOCK_DGRAM) as sock:
             sock.connect((address, port))

@@ -1,4 +1,4 @@
-"""Log output that never blocks its caller, whatever the reader of a pipe, a terminal or a filesystem does."""
+"""Logging that never blocks the caller, even if the pipe, terminal or filesystem that receives the output stalls."""
 
 from __future__ import annotations
 
@@ -15,21 +15,22 @@ from scoutfs.host.threads import start_thread
 from scoutfs.log import Log, RepeatFilter
 
 QUEUE_MAX = 1000
-"""Maximum number of lines that wait for their delivery; further ones are dropped and counted."""
+"""Maximum number of lines in the queue.  Further lines are dropped and counted."""
 FLUSH_TIMEOUT = 2.0
-"""Seconds that the remaining lines may delay the end of a process."""
+"""Maximum time in seconds to wait for queued lines when the process exits."""
 
 
 class BackgroundLog:
-    """Log that a thread passes on to `deliver` during `running`; at other times the caller does.  Thread-safe.
+    """A log that delivers lines from a background thread inside `running`, and synchronously otherwise.  Thread-safe.
 
-    deliver: may block, but must not raise
-    notice: turns the text about dropped lines into a line for `deliver`
+    deliver: writes a line; it may block, but must not raise
+    notice: formats the warning about dropped lines as a line for `deliver`
     """
 
     def __init__(self, deliver: Log, notice: Callable[[str], str]) -> None:
-        self._deliver, self._notice = deliver, notice
-        # a SimpleQueue, because signal handlers log too
+        self._deliver = deliver
+        self._notice = notice
+        # SimpleQueue is reentrant, which matters because signal handlers log too.
         self._lines: queue.SimpleQueue[tuple[int, str] | None] = queue.SimpleQueue()
         self._dropped = 0
         self._thread: threading.Thread | None = None
@@ -44,12 +45,12 @@ class BackgroundLog:
 
     @property
     def is_running(self) -> bool:
-        """True during `running`, and afterwards for as long as a delivery blocks."""
+        """True while the background thread is alive.  It can outlive `running` if a delivery is blocked."""
         return self._thread is not None and self._thread.is_alive()
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Run the thread.  Raises NoThread."""
+        """Run the background thread for the duration of the context.  Raises NoThread."""
         self._thread = start_thread(self._pass_on, "log")
         try:
             yield
@@ -61,14 +62,15 @@ class BackgroundLog:
         reported = 0
         while (entry := self._lines.get()) is not None:
             self._deliver(*entry)
-            if (dropped := self._dropped) > reported and self._lines.qsize() <= 1:
+            dropped = self._dropped
+            if dropped > reported and self._lines.qsize() <= 1:
                 text = f"{dropped - reported} log lines were dropped, because their reader was stalled"
                 self._deliver(logging.WARNING, self._notice(text))
                 reported = dropped
 
 
 class LogStream(io.TextIOBase):
-    """Replacement of `sys.stderr` for warnings of Python and of libraries: logs each text once."""
+    """Replacement for `sys.stderr` that sends warnings from Python and libraries to the log, each only once."""
 
     def __init__(self, log: Log) -> None:
         self._repeats = RepeatFilter(log)
@@ -81,8 +83,11 @@ class LogStream(io.TextIOBase):
 
 @contextlib.contextmanager
 def never_blocking(fd: int) -> Iterator[None]:
-    """Pass the output to `fd` through a `BackgroundLog`, also that of child processes.  Raises NoThread, OSError."""
-    original = os.dup(fd)  # never closed: a thread may still block on it at the end
+    """Route all output to `fd`, including that of child processes, through a `BackgroundLog`.
+
+    Raises NoThread or OSError.
+    """
+    original = os.dup(fd)  # Never closed, because a thread may still be blocked on it when the context ends.
     log = BackgroundLog(lambda _, line: write_line(original, line), str)
 
     def relay() -> None:
@@ -103,9 +108,9 @@ def never_blocking(fd: int) -> Iterator[None]:
 
 
 def write_line(fd: int, line: str) -> None:
-    """Write a line, encoded as for standard error, or drop it.
+    """Write a line to `fd` in the encoding of standard error, ignoring errors.
 
-    Unlike `print`, a call that blocks holds no lock that the interpreter needs for its exit.
+    Unlike `print`, this holds no lock while it blocks, so it cannot prevent the interpreter from exiting.
     """
     stream = sys.__stderr__
     data = f"{line}\n".encode(sys.getfilesystemencoding(), (stream and stream.errors) or "backslashreplace")

@@ -1,7 +1,7 @@
-"""Blocking functions in child processes, with a deadline.
+"""Calls of blocking functions in child processes, with a deadline.
 
-A read of a dead device, or of a mount whose process is stopped, may block where no signal reaches.  A process with a
-thread in such a read cannot end, and its shell hangs.  A child that hangs is left behind instead.
+A read from a dead device, or from a mount whose process is stopped, can block uninterruptibly.  A process with a thread
+stuck in such a read cannot exit, which hangs its shell.  A hung child process, by contrast, can simply be abandoned.
 """
 
 from __future__ import annotations
@@ -26,19 +26,20 @@ _PIPE_READ = 1 << 16
 
 
 class NoAnswer(ScoutfsError):
-    """Raised if a function does not return in time."""
+    """An isolated function did not return before its deadline."""
 
 
 class Isolated(Generic[_Result]):
-    """Call of a function in a child process, which begins immediately.  The result must be picklable.
+    """A function call that runs in a child process, starting immediately.  The result must be picklable.
 
-    name: what the function reads, for messages
+    name: description of what the function reads, for error messages
 
     Raises ScoutfsError if no process can be started.
     """
 
     def __init__(self, name: str, function: Callable[..., _Result], *arguments: Any) -> None:
-        self._name, self._begun = name, time.monotonic()
+        self._name = name
+        self._begun = time.monotonic()
         self._reading, writing = os.pipe()
         try:
             self._pid = os.fork()
@@ -51,11 +52,11 @@ class Isolated(Generic[_Result]):
         os.close(writing)
 
     def result(self, deadline: float) -> _Result:
-        """Return the result.  Call this exactly once.
+        """Wait for the function and return its result.  Call this exactly once.
 
-        deadline: `time.monotonic` seconds
+        deadline: the `time.monotonic` time at which to give up and raise NoAnswer
 
-        Raises NoAnswer, or a ScoutfsError with the message of the ScoutfsError, FormatError or OSError of the function.
+        If the function raised ScoutfsError, FormatError or OSError, raises a ScoutfsError with the same message.
         """
         try:
             data = self._read(deadline)
@@ -73,7 +74,7 @@ class Isolated(Generic[_Result]):
         return result
 
     def _read(self, deadline: float) -> bytes | None:
-        """Return everything that the child writes, None if it does not end in time."""
+        """Read the child's output up to EOF.  Return None if the deadline passes first."""
         data = b""
         poll = select.poll()
         poll.register(self._reading, select.POLLIN)
@@ -87,19 +88,19 @@ class Isolated(Generic[_Result]):
     def _end(self) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(self._pid, signal.SIGKILL)
-        # a child that is blocked in the kernel ends later or never
+        # Reap the child in the background: if it is blocked in the kernel, it may exit much later or never.
         threading.Thread(target=_wait, args=(self._pid,), daemon=True).start()
 
 
 def _wait(pid: int) -> None:
-    # the kernel waits itself if the parent of this process had SIGCHLD ignored
+    # If this process was started with SIGCHLD ignored, the kernel reaps the child itself.
     with contextlib.suppress(ChildProcessError):
         os.waitpid(pid, 0)
 
 
 def _be_the_child(writing: int, function: Callable[..., Any], arguments: tuple[Any, ...]) -> NoReturn:
     try:
-        # a child that hangs must not keep the pipes of a shell or of a monitoring system open
+        # A hung child must not keep the pipes of a shell or a monitoring system open.
         null = os.open(os.devnull, os.O_RDWR)
         for stream in range(3):
             os.dup2(null, stream)

@@ -1,4 +1,4 @@
-"""Messages between the processes of a host, on Unix sockets: lines of JSON, each `[kind, payload]`."""
+"""Messages between processes on one host, sent over Unix sockets as JSON lines of the form `[kind, payload]`."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ class LinkError(ScoutfsError):
 
 
 class LinkMessage(NamedTuple):
-    """One message."""
+    """A decoded message: its kind, and a payload of any JSON type."""
 
     kind: str
     payload: Any
 
 
 class LinkDecoder:
-    """Decoder of received bytes.  Pure."""
+    """Incremental decoder that turns received bytes into messages.  Pure."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[LinkMessage]:
-        """Return the entries that `data` completes; raises LinkError."""
+        """Add received bytes, and return any messages that are now complete.  Raises LinkError."""
         self._buffer += data
         *lines, rest = self._buffer.split(b"\n")
         self._buffer = bytearray(rest)
@@ -46,12 +46,12 @@ class LinkDecoder:
 
 
 def encode(kind: str, payload: Any = None) -> bytes:
-    """Return the line for an entry."""
+    """Encode a message as one line."""
     return json.dumps([kind, payload], separators=(",", ":")).encode() + b"\n"
 
 
 async def receive(stream: trio.SocketStream, decoder: LinkDecoder) -> list[LinkMessage]:
-    """Return the next entries, at least one; raises LinkError for invalid data and at the end of the stream."""
+    """Wait for at least one message, and return all that arrived.  Raises LinkError on invalid data or EOF."""
     while True:
         try:
             data = await stream.receive_some(_CHUNK)
@@ -59,12 +59,13 @@ async def receive(stream: trio.SocketStream, decoder: LinkDecoder) -> list[LinkM
             raise LinkError("the link is broken") from error
         if not data:
             raise LinkError("the link was closed")
-        if entries := decoder.feed(bytes(data)):
+        entries = decoder.feed(bytes(data))
+        if entries:
             return entries
 
 
 async def send(stream: trio.SocketStream, data: bytes) -> None:
-    """Send encoded entries; raises LinkError."""
+    """Send messages that were encoded with `encode`.  Raises LinkError."""
     try:
         await stream.send_all(data)
     except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
@@ -72,17 +73,18 @@ async def send(stream: trio.SocketStream, data: bytes) -> None:
 
 
 def entries_of(sock: socket.socket) -> Iterator[LinkMessage]:
-    """Yield the entries of a blocking socket until its end.  Raises LinkError, and OSError, also after its timeout."""
+    """Yield messages from a blocking socket until EOF.  Raises LinkError or OSError, including TimeoutError."""
     decoder = LinkDecoder()
     while await_readable(sock.fileno(), sock.gettimeout()):
-        if not (data := sock.recv(_CHUNK)):
+        data = sock.recv(_CHUNK)
+        if not data:
             return
         yield from decoder.feed(data)
     raise TimeoutError("timed out")
 
 
 def decode_pair(payload: Any, first: type, second: type) -> tuple[Any, Any]:
-    """Return a payload of two values of the given types; raises LinkError."""
+    """Check that a payload is a pair of values of the given types, and return them.  Raises LinkError."""
     if not isinstance(payload, list) or len(payload) != 2:
         raise LinkError(f"{payload!r} is not a pair")
     if not isinstance(payload[0], first) or not isinstance(payload[1], second):

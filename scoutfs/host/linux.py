@@ -1,6 +1,6 @@
-"""System calls of Linux that a Python lacks if it was built against an old C library, as that of conda-forge is.
+"""Linux system calls that Python lacks, in some cases only if built against an old C library, as on conda-forge.
 
-The functions raise OSError.  The numbers of the system calls are the same on all architectures except Alpha.
+The functions raise OSError.  The system call numbers are the same on all architectures except Alpha.
 """
 
 from __future__ import annotations
@@ -13,62 +13,68 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 SHORTAGES = frozenset({errno.ENOMEM, errno.ENOBUFS, errno.EMFILE, errno.ENFILE})
-"""Errors of a host that has no memory or no descriptors at the moment."""
+"""The errnos that indicate a temporary shortage of memory or file descriptors."""
 
-_PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438
-_OPEN_TREE, _OPEN_TREE_CLONE, _AT_FDCWD = 428, 1, -100
+_PIDFD_SEND_SIGNAL = 424
+_PIDFD_OPEN = 434
+_PIDFD_GETFD = 438
+_OPEN_TREE = 428
+_OPEN_TREE_CLONE = 1
+_AT_FDCWD = -100
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _MFD_CLOEXEC = 1
 _M_ARENA_MAX = -8
-_CLONE_NEWNS, _CLONE_NEWNET = 0x20000, 0x40000000
+_CLONE_NEWNS = 0x20000
+_CLONE_NEWNET = 0x40000000
 _PUNCH_HOLE_KEEP_SIZE = 3
 
 
 def pidfd_open(pid: int) -> int:
-    """Return a descriptor of a process, closed on exec."""
+    """Return a close-on-exec descriptor that refers to a process; see pidfd_open(2)."""
     return _call("syscall", _PIDFD_OPEN, pid, 0)
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
-    """Send a signal to the process of a descriptor."""
+    """Send a signal to the process that a pidfd refers to."""
     _call("syscall", _PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
 
 
 def pidfd_getfd(pidfd: int, fd: int) -> int:
-    """Return a copy of the descriptor `fd` of another process, closed on exec."""
+    """Return a close-on-exec duplicate of another process's descriptor `fd`."""
     return _call("syscall", _PIDFD_GETFD, pidfd, fd, 0)
 
 
 def memfd_create(name: str) -> int:
-    """Return the descriptor of a new file in memory, closed on exec."""
+    """Create an anonymous in-memory file, and return a close-on-exec descriptor for it."""
     return _call("memfd_create", name.encode(), _MFD_CLOEXEC)
 
 
 def syncfs(fd: int) -> None:
-    """Write the changes of the filesystem of a descriptor to stable storage."""
+    """Flush the filesystem that contains `fd` to stable storage."""
     _call("syncfs", fd)
 
 
 def ioctl(fd: int, number: int, address: int) -> int:
-    """Call ioctl(2).  `fcntl.ioctl` would block all other threads for a large argument."""
+    """Call ioctl(2) with a raw address.  `fcntl.ioctl` would block all other threads if the argument is large."""
     return _call("ioctl", fd, number, address)
 
 
 def prctl(option: int, value: int) -> None:
-    """Set an option of the calling thread, see prctl(2)."""
+    """Set an option for the calling thread; see prctl(2)."""
     _call("prctl", option, value, 0, 0, 0)
 
 
 def use_one_heap() -> None:
-    """Make all threads allocate from one heap.  By default glibc has many, and each keeps its freed buffers."""
-    with suppress(OSError):  # other C libraries lack the function
+    """Limit malloc to a single arena.  By default glibc uses many, each of which holds on to its freed memory."""
+    with suppress(OSError):  # Other C libraries do not have mallopt.
         _call("mallopt", _M_ARENA_MAX, 1)
 
 
 def await_signal(number: int, seconds: float) -> bool:
-    """Wait at most `seconds` for a blocked signal; return True if it has arrived.
+    """Wait up to `seconds` for a signal that the caller has blocked.  Return True if it arrived.
 
-    `signal.sigtimedwait` returns garbage in place of None if the process was stopped until after the timeout.
+    This replaces `signal.sigtimedwait`, which returns garbage instead of None if the process was stopped until after
+    the timeout.
     """
     signals = (ctypes.c_uint64 * 16)(1 << number - 1)
     timeout = (ctypes.c_long * 2)(int(seconds), int(seconds % 1 * 1e9))
@@ -80,9 +86,9 @@ def await_signal(number: int, seconds: float) -> bool:
 
 @contextmanager
 def network_namespace_of(pid: str) -> Iterator[None]:
-    """Move the calling thread into the network namespace of a process, and back; see setns(2)."""
+    """Run the calling thread in the network namespace of a process for the duration of the context; see setns(2)."""
     with open("/proc/thread-self/ns/net", "rb") as own, open(f"/proc/{pid}/ns/net", "rb") as other:
-        # in a user namespace there may be a way in, but none back
+        # Make sure that we can return: from a user namespace, it may be possible to leave but not to come back.
         _call("setns", own.fileno(), _CLONE_NEWNET)
         _call("setns", other.fileno(), _CLONE_NEWNET)
         try:
@@ -92,7 +98,7 @@ def network_namespace_of(pid: str) -> Iterator[None]:
 
 
 def unshare_mounts() -> None:
-    """Move the calling thread into a copy of its mount namespace, see unshare(2)."""
+    """Move the calling thread into a private copy of its mount namespace; see unshare(2)."""
     _call("unshare", _CLONE_NEWNS)
 
 
@@ -107,21 +113,21 @@ def open_by_handle(mount: int, type: int, handle: bytes, flags: int) -> int:
 
 
 def clone_mount(directory: str) -> int:
-    """Return a descriptor of a detached clone of a mount: its use makes no umount(2) fail."""
+    """Return a descriptor for a detached clone of a mount.  Using the clone does not keep the real mount busy."""
     return _call("syscall", _OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC)
 
 
 def punch_hole(fd: int, offset: int, length: int) -> None:
-    """Free the blocks of a byte range of a file, which keeps its size; see fallocate(2)."""
+    """Deallocate a byte range of a file without changing its size; see fallocate(2)."""
     _call("fallocate64", fd, _PUNCH_HOLE_KEEP_SIZE, ctypes.c_int64(offset), ctypes.c_int64(length))
 
 
 def write_durably(fd: int, parts: Sequence[bytes | bytearray | memoryview], offset: int) -> int:
-    """Write as `os.pwritev` does; the bytes are on stable storage on return."""
+    """Write like `os.pwritev`, but return only when the data is on stable storage."""
     flag = getattr(os, "RWF_DSYNC", None)
     if flag is not None:
         return os.pwritev(fd, parts, offset, flag)
-    # such a Python accepts no flags at all
+    # This build of Python does not support any flags for pwritev.
     written = os.pwritev(fd, parts, offset)
     os.fdatasync(fd)
     return written
@@ -131,8 +137,9 @@ def _call(name: str, *arguments: int | bytes | ctypes.c_int64) -> int:
     function = getattr(_LIBC, name, None)
     if function is None:
         raise OSError(errno.ENOSYS, f"the C library has no {name}")
-    # variadic functions read whole registers
-    result = int(function(*(ctypes.c_long(given) if isinstance(given, int) else given for given in arguments)))
+    # Pass integers as longs, because variadic functions read whole registers.
+    converted = [ctypes.c_long(given) if isinstance(given, int) else given for given in arguments]
+    result = int(function(*converted))
     if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))

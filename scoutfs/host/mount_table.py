@@ -9,10 +9,10 @@ from pathlib import Path
 
 PATH = Path("/proc/self/mountinfo")
 RECORDED = Path("/run/mount/utab")
-"""Table of mount options that the kernel does not keep, like those of FUSE mounts."""
+"""The file in which mount(8) records options that the kernel does not keep, such as those of FUSE mounts."""
 
 FUSE_TYPES = ("fuseblk.scoutfs", "fuse.scoutfs")
-"""Types of the mounts of this project; sync(2) reaches only the first, see `scoutfs.mount.host.fuseblk`."""
+"""The filesystem types of our mounts.  sync(2) reaches only the first; see `scoutfs.mount.host.fuseblk`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,23 +35,24 @@ class MountEntry:
 
     @property
     def is_scoutfs(self) -> bool:
-        """True for a mount of this project."""
+        """True if this is a user-space ScoutFS mount."""
         return self.type in FUSE_TYPES
 
 
 def mount_table(text: str | None = None) -> list[MountEntry]:
-    """Return the mounts in the namespace of this process, the oldest first.  Raises OSError.
+    """Return the mounts in this process's namespace, oldest first.  Raises OSError.
 
-    text: parse this table instead
+    text: contents of a mountinfo file to parse instead
     """
     if text is None:
         text = os.fsdecode(PATH.read_bytes())
     entries = []
-    # Not splitlines(): names of directories may contain a carriage return or U+2028.
+    # Do not use splitlines(), because directory names may contain a carriage return or U+2028.
     for line in text.split("\n"):
         if line:
             left, _, right = line.partition(" - ")
-            fields, (kind, source, *options) = left.split(" "), right.split(" ")
+            fields = left.split(" ")
+            kind, source, *options = right.split(" ")
             root, target = map(unescaped, fields[3:5])
             entries.append(MountEntry(int(fields[0]), fields[2], root, target, kind, unescaped(source), *options[:1]))
     return entries
@@ -64,7 +65,7 @@ def mounted_at(target: str, table: list[MountEntry] | None = None) -> MountEntry
 
 
 def mount_of(path: str, table: list[MountEntry]) -> MountEntry | None:
-    """Return the mount that has the absolute path `path`, None if the table has none."""
+    """Return the mount that contains the absolute path `path`, or None if there is none in `table`."""
     best: MountEntry | None = None
     for mount in table:
         is_inside = path == mount.target or path.startswith(mount.target.rstrip("/") + "/")
@@ -74,7 +75,7 @@ def mount_of(path: str, table: list[MountEntry]) -> MountEntry | None:
 
 
 def recorded_options() -> dict[str, str]:
-    """Return the recorded mount options by mount point; empty if there is no record."""
+    """Return the options recorded in utab, by mount point.  The result is empty if the file cannot be read."""
     try:
         text = os.fsdecode(RECORDED.read_bytes())
     except OSError:
@@ -84,7 +85,7 @@ def recorded_options() -> dict[str, str]:
 
 
 def metadata_path(options: str) -> str:
-    """Return the path of the metadata device in options of the mount table or recorded ones, empty without one."""
+    """Return the value of `metadev_path` in a string of mount options, or an empty string if it is absent."""
     found = re.search(r'(?:^|,)metadev_path=(?:"([^"]*)"|([^,]*))', options)
     return "" if found is None else unescaped(found[1] or found[2] or "")
 

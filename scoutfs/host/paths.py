@@ -1,4 +1,4 @@
-"""Paths of files that mounts of this host share with daemons and with each other."""
+"""Locations of the files that the nodes on this host share with each other and with daemons."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from scoutfs.errors import ScoutfsError
 
 KERNEL_DIRECTORY = Path("/sys/fs/scoutfs")
-"""Directory with the control directories of the mounts of the kernel module."""
+"""The sysfs directory in which the kernel module has a control directory for each of its mounts."""
 
 
 def sync_directory(directory: str | Path) -> None:
@@ -23,27 +23,29 @@ def sync_directory(directory: str | Path) -> None:
 
 
 def run_directory() -> Path:
-    """Return `/run/scoutfs`, which has a link to the control directory of each mount; SCOUTFS_RUN_DIR overrides it."""
+    """Return `/run/scoutfs` or SCOUTFS_RUN_DIR, which holds a link to each node's control directory."""
     return Path(os.environ.get("SCOUTFS_RUN_DIR") or "/run/scoutfs")
 
 
 def sysfs_directory() -> Path:
-    """Return the directory that `scoutfs run` shows as `KERNEL_DIRECTORY`: it has those links, and nothing else."""
+    """Return the directory that `scoutfs run` presents as `KERNEL_DIRECTORY`.  It holds only the control links."""
     return run_directory() / "sysfs"
 
 
 def mounts_directory() -> Path:
-    """Return `/var/lib/scoutfs/mounts`, which has a locked file for each mount.
+    """Return `/var/lib/scoutfs/mounts`, in which each node on this host keeps a locked file.
 
-    SCOUTFS_STATE_DIR overrides `/var/lib/scoutfs`.  Users other than root have `$XDG_STATE_HOME/scoutfs` instead, by
-    default in `~/.local/state`, or `/var/tmp/scoutfs-UID` if they have no home directory.
+    SCOUTFS_STATE_DIR overrides `/var/lib/scoutfs`.  Non-root users get `$XDG_STATE_HOME/scoutfs` instead (by default
+    under `~/.local/state`), or `/var/tmp/scoutfs-UID` if they have no home directory.
     """
-    if given := os.environ.get("SCOUTFS_STATE_DIR"):
+    given = os.environ.get("SCOUTFS_STATE_DIR")
+    if given:
         return Path(given) / "mounts"
-    system, uid = Path("/var/lib/scoutfs"), os.geteuid()
+    system = Path("/var/lib/scoutfs")
+    uid = os.geteuid()
     home = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")) / "scoutfs"
     temporary = Path(f"/var/tmp/scoutfs-{uid}")
-    # the root of a user namespace does not own the directories of the system
+    # Test for ownership rather than for uid 0, because root in a user namespace does not own the system directories.
     if uid in (_owner(system), _owner(system.parent)):
         return system / "mounts"
     if home.is_absolute() and _owner(home) == uid:
@@ -56,7 +58,7 @@ def mounts_directory() -> Path:
 
 
 def mount_name(fsid: int, rid: int) -> str:
-    """Return `f.FFFFFF.r.RRRRRR`, the name of a mount in messages and directories (spec 02 §9.1)."""
+    """Return `f.FFFFFF.r.RRRRRR`, the short name of a node in messages and directory names (spec 02 §9.1)."""
     return f"f.{fsid >> 40:06x}.r.{rid >> 40:06x}"
 
 
@@ -74,9 +76,9 @@ def absolute(path: str) -> str:
 
 @contextlib.contextmanager
 def walked_once(directory: Path) -> Iterator[Path]:
-    """Yield a path of a directory that does not lead through its parents.  Raises OSError.
+    """Resolve a directory once, and yield a path to it that bypasses its parents.  Raises OSError.
 
-    Each walk through the root directory of a mount takes a fifth of a second while the mount waits for its lock.
+    While a node is waiting for the lock on its root directory, each path walk through that root takes 0.2 s.
     """
     fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -86,7 +88,7 @@ def walked_once(directory: Path) -> Iterator[Path]:
 
 
 def _owner(path: Path) -> int | None:
-    """Return the owner of a path, or of its nearest ancestor that exists."""
+    """Return the owner of a path or, if it does not exist, of its nearest existing ancestor."""
     for each in (path, *path.parents):
         with contextlib.suppress(OSError):
             return each.stat().st_uid

@@ -12,9 +12,9 @@ Quote = Callable[[bytes], bytes]
 
 _ESCAPES = MappingProxyType({7: "a", 8: "b", 9: "t", 10: "n", 11: "v", 12: "f", 13: "r"})
 _PLAIN = re.compile(rb"[A-Za-z0-9%+,\-./:@_\]{}][A-Za-z0-9%+,\-./:@_\]{}#~]*")
-"""Names that need no quotes in a shell."""
+"""Pattern for names that need no quoting in a shell."""
 _DOUBLE_QUOTED = re.compile(rb"[A-Za-z0-9 '%+,\-./:@_]*")
-"""Names with single quotes for which double quotes are sufficient."""
+"""Pattern for names that can simply be put in double quotes, which is preferred if they contain a single quote."""
 
 
 def literal(name: bytes) -> bytes:
@@ -24,12 +24,15 @@ def literal(name: bytes) -> bytes:
 
 def escaped(name: bytes, *, space: bool = True) -> bytes:
     r"""Return the name with C escapes like `ls -b`: `\n`, and `\377` for bytes that are not printable characters."""
-    return "".join(
-        _escape(piece, valid)
-        if not valid or not piece.isprintable()
-        else ("\\" + piece if piece == "\\" or (piece == " " and space) else piece)
-        for piece, valid in _characters(name)
-    ).encode()
+    pieces = []
+    for piece, valid in _characters(name):
+        if not valid or not piece.isprintable():
+            pieces.append(_escape(piece, valid))
+        elif piece == "\\" or (piece == " " and space):
+            pieces.append("\\" + piece)
+        else:
+            pieces.append(piece)
+    return "".join(pieces).encode()
 
 
 def shell_quoted(name: bytes) -> bytes:
@@ -43,7 +46,7 @@ def shell_quoted(name: bytes) -> bytes:
         if _DOUBLE_QUOTED.fullmatch(name):
             return b'"' + name + b'"'
     text = "'"
-    inside = True
+    inside = True  # True within plain '...' quotes, False within $'...'
     for piece, valid in pieces:
         if not valid or not piece.isprintable():
             text += ("'$'" if inside else "") + _escape(piece, valid)
@@ -63,12 +66,12 @@ def quoting(stream: Any = None) -> Quote:
 
 
 def shown(name: bytes) -> str:
-    """Return a name escaped for messages."""
+    """Return a name as text for a message, with unprintable characters escaped."""
     return escaped(name, space=False).decode()
 
 
 def _characters(name: bytes) -> Iterator[tuple[str, bool]]:
-    """Yield each character of a name with True; yield each byte that is not UTF-8 as `chr(byte)` with False."""
+    """Yield `(character, True)` for each valid UTF-8 character of a name, and `(chr(byte), False)` for other bytes."""
     for character in name.decode("utf-8", "surrogateescape"):
         if "\udc80" <= character <= "\udcff":
             yield chr(ord(character) - 0xDC00), False

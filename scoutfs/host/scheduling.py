@@ -1,6 +1,6 @@
-"""Scheduling state of threads: evidence of steps in the kernel that send no request.
+"""The scheduler state of other threads, used to infer their progress through kernel code that sends no FUSE request.
 
-/proc/PID/stat must not be read: it waits for an execve(2), which may wait for the mount to close a file.
+Never read /proc/PID/stat here.  That read waits for an execve(2), which may itself be waiting for us to close a file.
 """
 
 from __future__ import annotations
@@ -15,47 +15,51 @@ import trio
 from scoutfs.host.workers import start_job
 
 _PATIENCE = 0.01, 0.02, 0.05, 0.2, 1.0
-"""Seconds for each attempt to read the status of a thread."""
-_RUN, _RETURN = 0.001, 0.02
-"""Seconds on a processor in which a thread has certainly left a short section of the kernel, and its system call."""
+"""Timeout in seconds for each successive attempt to read a thread's status."""
+_RUN = 0.001
+"""CPU time in seconds after which a thread has certainly left a short section of kernel code."""
+_RETURN = 0.02
+"""CPU time in seconds after which a thread has certainly returned from its system call."""
 _UNSEEN = 0.25
-"""Seconds after which a thread counts as returned that is blocked on something else, or in another pid namespace."""
+"""Seconds after which a thread is assumed to have returned, if it is blocked elsewhere or in another pid namespace."""
 
 
 def read_status(tid: int) -> bytes:
-    """Return /proc/TID/status; empty if the thread has ended or is hidden.
+    """Return the contents of /proc/TID/status; empty if the thread has exited or is hidden.
 
-    A reader holds a reference to the thread's address space.  If the thread exits meanwhile, the reader tears that
-    down, and waits until a mount has written its mapped pages.  So a worker reads, and if it stalls, another one does.
+    Reading the file takes a reference to the thread's address space.  If the thread exits meanwhile, the reader has to
+    tear that address space down, and so waits for the node to write back its mapped pages.  The read therefore runs in
+    a worker thread, and is repeated in another one if it stalls.
     """
     results = SimpleQueue[Any]()
     for seconds in _PATIENCE:
         start_job(partial(_read, tid, "status"), results.put)
         with suppress(Empty):
             return results.get(timeout=seconds).unwrap()
-    return _read(tid, "status")  # the host refuses threads
+    return _read(tid, "status")  # No worker responded, presumably because the host is out of threads.
 
 
 def is_blocked(tid: int) -> bool:
-    """Return True if a thread sleeps uninterruptibly, as on the lock of a page."""
+    """Return True if a thread is in uninterruptible sleep, for example waiting for a page lock."""
     return _state(tid) == b"D"
 
 
 class ThreadProgress:
-    """Progress of the thread `tid` from now on; 0 is a thread in another pid namespace."""
+    """Monitor for the progress that thread `tid` makes from now on.  A `tid` of 0 means another pid namespace."""
 
     def __init__(self, tid: int) -> None:
-        self.tid, self._begun = tid, trio.current_time()
-        self._run_time: float | None = None
+        self.tid = tid
+        self._begun = trio.current_time()
+        self._run_time: float | None = None  # the thread's CPU time when it was first sampled
 
     def has_run(self) -> bool:
-        """Return True if it has blocked or has run, or cannot be seen."""
+        """Return True if the thread has had a chance to run: it is asleep, has used some CPU time, or is invisible."""
         return _state(self.tid) != b"R" or self._seconds_run() >= _RUN
 
     def has_returned(self, may_be_blocked: bool) -> bool:
-        """Return True if it has left the system call whose last request was answered.
+        """Return True if the thread seems to have returned from the system call whose last request we answered.
 
-        may_be_blocked: a request keeps pages locked that this call may need
+        may_be_blocked: True if another request is keeping pages locked that the system call may need
         """
         state = _state(self.tid) if self.tid else b"D"
         if state == b"D":
@@ -64,7 +68,7 @@ class ThreadProgress:
 
     def _seconds_run(self) -> float:
         fields = _read(self.tid, "schedstat").split()
-        # without these statistics, the time that has passed
+        # Fall back to elapsed time if the scheduler statistics are unavailable.
         now = int(fields[0]) / 1e9 if fields else trio.current_time()
         if self._run_time is None:
             self._run_time = now

@@ -1,4 +1,4 @@
-"""Unix sockets of mounts, at paths of any length."""
+"""Unix sockets for local connections to a node, with no limit on the length of their paths."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from pathlib import Path
 
 
 def listening_socket(path: Path) -> socket.socket:
-    """Return a Unix socket that listens at `path`, for its owner and root only.  Raises OSError.
+    """Return a Unix socket listening at `path`, accessible only to its owner and root.  Raises OSError.
 
-    The bind goes through a descriptor of the directory, because `path` may exceed the length of a socket address.
+    It is bound through a descriptor for the directory, because `path` may be too long for a socket address.
     """
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     with contextlib.suppress(FileNotFoundError):
@@ -30,9 +30,9 @@ def listening_socket(path: Path) -> socket.socket:
 
 
 def connected_socket(path: Path, timeout: float) -> socket.socket:
-    """Return a socket that is connected to the mount at `path`.  Raises OSError.
+    """Connect to the Unix socket at `path`, and return the connection.  Raises OSError.
 
-    timeout: seconds for each operation on the socket
+    timeout: limit in seconds for each operation on the socket
     """
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     try:

@@ -1,4 +1,4 @@
-"""Sorting of any number of byte strings in limited memory."""
+"""External sort for any number of byte strings in bounded memory."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import IO, TypeVar
 from scoutfs.errors import ScoutfsError
 
 MEMORY_MAX = 12 << 20
-"""Memory in bytes of the records of one sorter; more records go to temporary files."""
+"""Memory limit in bytes for the records of one sorter.  Beyond it, records spill to temporary files."""
 
 _RECORD_COST = 45
 _BATCH = 256
@@ -22,9 +22,10 @@ _Value = TypeVar("_Value")
 
 
 class Sorter:
-    """Byte strings in ascending order.
+    """A collection of byte strings that iterates in ascending order, and spills to disk when it grows large.
 
-    Add all records first, then iterate, as often as necessary.  Temporary files have no name, and end with the process.
+    Add all records first, then iterate as often as needed.  The temporary files are anonymous, so they disappear when
+    the process exits.
     """
 
     def __init__(self, memory_max: int = MEMORY_MAX) -> None:
@@ -52,7 +53,8 @@ class Sorter:
         """Delete all records."""
         for run in self._runs:
             run.close()
-        self._runs, self._records = [], []
+        self._runs = []
+        self._records = []
 
     def _spill(self) -> None:
         try:
@@ -68,11 +70,12 @@ class Sorter:
             marshal.dump(self._records[start : start + _BATCH], run)
         run.flush()
         self._runs.append(run)
-        self._records, self._used = [], 0
+        self._records = []
+        self._used = 0
 
 
 def sorted_values(pairs: Iterable[tuple[bytes, _Value]]) -> Iterator[_Value]:
-    """Yield the values of (key, value) pairs in the order of the keys.  No key may be the start of a longer one."""
+    """Yield the values of (key, value) pairs in key order.  No key may be a prefix of a longer key."""
     with closing(Sorter(MEMORY_MAX)) as sorter:
         for key, value in pairs:
             sorter.add(key + pickle.dumps(value) + len(key).to_bytes(4, "big"))
@@ -81,8 +84,9 @@ def sorted_values(pairs: Iterable[tuple[bytes, _Value]]) -> Iterator[_Value]:
 
 
 def _run(file: IO[bytes]) -> Iterator[bytes]:
-    """Yield the records of a file; several iterations may run at the same time."""
-    place, end = 0, file.seek(0, 2)
+    """Yield the records of a sorted run.  Several iterations over the same file may be interleaved."""
+    place = 0
+    end = file.seek(0, 2)
     while place < end:
         file.seek(place)
         records = marshal.load(file)

@@ -1,4 +1,4 @@
-"""Standard streams of a program that was started with some of them closed, or that prints paths that are not UTF-8."""
+"""Setup of the standard streams, to cope with closed descriptors and with paths that are not valid UTF-8."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import sys
 _OCTAL = "scoutfs-octal"
 """Name of the error handler for characters that standard error cannot encode."""
 _SURROGATES = 0xDC00
-"""Offset from a byte that is not UTF-8 to its surrogate character (PEP 383)."""
+"""Offset that maps a non-UTF-8 byte to its surrogate escape character (PEP 383)."""
 
 
 def open_missing_streams() -> None:
@@ -35,7 +35,9 @@ def open_missing_streams() -> None:
 
 
 def _octal(error: UnicodeError) -> tuple[str | bytes, int]:
-    r"""Encode bytes of paths that are not UTF-8 as `\377`, like coreutils, not as `\udcff`."""
-    if isinstance(error, UnicodeEncodeError) and "\udc80" <= (character := error.object[error.start]) <= "\udcff":
-        return f"\\{ord(character) - _SURROGATES:03o}", error.start + 1
+    r"""Escape the non-UTF-8 bytes of a path as `\377`, like coreutils, instead of as `\udcff`."""
+    if isinstance(error, UnicodeEncodeError):
+        character = error.object[error.start]
+        if "\udc80" <= character <= "\udcff":
+            return f"\\{ord(character) - _SURROGATES:03o}", error.start + 1
     return codecs.backslashreplace_errors(error)

@@ -1,4 +1,4 @@
-"""Threads on a host that may refuse new ones, at the limit of tasks or of memory (docs/design.md#blocked-requests)."""
+"""Starting threads on a host that may have run out of tasks or memory (docs/design.md#blocked-requests)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _Item = TypeVar("_Item")
 
 
 class NoThread(ScoutfsError):
-    """Refusal of the host to start a thread (EAGAIN)."""
+    """A thread could not be started, because the host is out of tasks or memory (EAGAIN)."""
 
     def __init__(self) -> None:
         text = "cannot start a thread: out of memory, or the task limit was reached (TasksMax, ulimit -u)"
@@ -22,7 +22,7 @@ class NoThread(ScoutfsError):
 
 
 def start_thread(function: Callable[[], object], name: str | None = None) -> threading.Thread:
-    """Run a function in a new thread, which does not delay the exit of the process.  Raises NoThread."""
+    """Run a function in a new daemon thread, and return the thread.  Raises NoThread."""
     thread = threading.Thread(target=function, name=name, daemon=True)
     try:
         thread.start()
@@ -34,7 +34,7 @@ def start_thread(function: Callable[[], object], name: str | None = None) -> thr
 def for_each(function: Callable[[_Item], object], items: Iterator[_Item], threads: int) -> None:
     """Call a blocking function for each item, in up to `threads` threads; the calling thread is one of them.
 
-    After an exception no further call begins.  The first one is raised when all calls have ended.
+    If a call raises an exception, no new calls start.  The first exception is re-raised once all calls have finished.
     """
     lock = threading.Lock()
     errors: list[BaseException] = []

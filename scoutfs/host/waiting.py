@@ -14,7 +14,7 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.host.threads import start_thread
 
 _CALL_MAX = 0.5
-"""Maximum seconds of one system call: a signal right before the call does not interrupt it."""
+"""Maximum duration in seconds of one poll(2) call, because a signal that arrives just before it cannot interrupt it."""
 
 
 def await_readable(file: int, timeout: float | None = None) -> bool:
@@ -34,10 +34,10 @@ _Result = TypeVar("_Result")
 
 
 def within(timeout: float, function: Callable[[], _Result]) -> _Result:
-    """Return the result of a function that may block for ever, for example on a mount whose process is stopped.
+    """Call a function that might block forever, for example on a mount whose process is stopped; return its result.
 
-    Raises ScoutfsError (ETIMEDOUT) after `timeout` seconds; the function then continues in the background.  An OSError
-    of the function is raised again.  Raises NoThread.
+    After `timeout` seconds, raises ScoutfsError (ETIMEDOUT) and leaves the function running in the background.  An
+    OSError from the function is re-raised.  Raises NoThread if no thread can be started.
     """
     results: list[_Result] = []
     errors: list[OSError] = []
@@ -57,7 +57,7 @@ def within(timeout: float, function: Callable[[], _Result]) -> _Result:
 
 
 class Promptly:
-    """Context that holds a lock or a semaphore, without a checkpoint if that is free."""
+    """Async context manager that holds a lock or semaphore, and skips the trio checkpoint if it is uncontended."""
 
     def __init__(self, lock: trio.Lock | trio.Semaphore) -> None:
         self._lock = lock
@@ -73,5 +73,8 @@ class Promptly:
 
 
 async def interpreted(function: Callable[..., Awaitable[object]], *arguments: object) -> None:
-    """Run a compiled coroutine as a task: `trio.Lock` inspects the coroutine of a waiter, which fails for Cython's."""
+    """Wrap a Cython coroutine in a Python one, so that it can run as a task.
+
+    `trio.Lock` inspects the coroutine of a waiting task, which fails for a compiled one.
+    """
     await function(*arguments)

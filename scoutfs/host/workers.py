@@ -1,12 +1,12 @@
-"""Blocking functions in worker threads.
+"""Running blocking functions in worker threads.
 
-A task has two ways to run one, which differ in what a cancellation does: `run_in_thread` waits for the end of the
-function, `offload` leaves it behind.  Both are built on `start_in_thread` and `start_job`, which also serve callers
-that cannot await.  `trio.to_thread` is not used: it fails if the host refuses a thread.
+A task has two options, which differ on cancellation: `run_in_thread` waits for the function to finish, whereas
+`offload` abandons it.  Both are built on `start_in_thread` and `start_job`, which also serve callers that cannot await.
+We do not use `trio.to_thread`, because it fails if the host cannot start a thread.
 
-While the host refuses threads, jobs run on a reserve.  With a single reserve the node could deadlock: a CREATE holds
-its directory and waits for a commit, notifications for that directory block on it and take every thread, and the commit
-stays in the queue.  So each `Tier` has a reserve of its own (spec 05 §10.7).
+While no new threads can be started, jobs run on reserved threads.  A single reserve could deadlock the node: a CREATE
+holds its directory's lock and waits for a commit; notifications for that directory block on the lock and occupy every
+thread; and the commit never leaves the queue.  Each `Tier` therefore has its own reserve (spec 05 §10.7).
 """
 
 from __future__ import annotations
@@ -31,31 +31,31 @@ from scoutfs.host.threads import NoThread, start_thread
 from scoutfs.log import Log
 
 IDLE_TIMEOUT = 10.0
-"""Seconds after which an idle thread ends, unless it belongs to the reserve."""
+"""Seconds after which an idle thread exits, unless it belongs to the reserve."""
 RETRY_PAUSE = 0.1
-"""Seconds between attempts to start a thread for jobs that wait."""
+"""Interval in seconds between attempts to start threads for queued jobs."""
 LOG_INTERVAL = 60.0
-"""Minimum seconds between two warnings."""
+"""Minimum interval in seconds between warnings that threads cannot be started."""
 THREADS_MAX = 40
-"""Maximum number of threads in which `offload` runs one function."""
+"""Maximum number of concurrent `offload` calls of the same function."""
 
 _Deliver = Callable[[Any], object]
 _Job = tuple[Callable[[], object], _Deliver]
 _Result = TypeVar("_Result")
 
 _limiters = trio.lowlevel.RunVar[defaultdict[str, trio.CapacityLimiter]]("limiters")
-"""Limiters of `offload` in an event loop, by the name of the function."""
+"""The default limiters for `offload` in the current event loop, by function name."""
 _thread = threading.local()
-"""State of a thread during a function of `start_in_thread`: `token` and `cancelled`."""
+"""Thread-local state while a `start_in_thread` function is running: its `token` and its `cancelled` list."""
 
 
 class Tier(enum.Enum):
-    """Class of jobs that share a reserve of threads.  Jobs can block on those of the tiers before their own."""
+    """A class of jobs with its own reserve of threads.  A job may block on the jobs of earlier tiers."""
 
     STORAGE = enum.auto()
     """Jobs that never block on the node itself, such as commits and device I/O."""
     INVALIDATION = enum.auto()
-    """Invalidations of pages.  They block on pending requests, and the release of a cluster lock waits for them."""
+    """Page cache invalidations.  They block on pending requests, and the release of a cluster lock waits for them."""
     REQUEST = enum.auto()
     """Steps of a request that can block on other requests, such as a read of /proc during a page fault."""
     BACKGROUND = enum.auto()
@@ -63,10 +63,10 @@ class Tier(enum.Enum):
 
 
 async def run_in_thread(function: Callable[..., _Result], *arguments: Any) -> _Result:
-    """Run a blocking function in a thread, to its end even if the caller is cancelled; return its result.
+    """Run a blocking function in a thread and return its result, waiting for it even if the caller is cancelled.
 
-    The thread starts before any other task runs.  The function may give up with EINTR if `is_cancelled`; the caller
-    then gets Cancelled.
+    The job is started before any other task runs.  The function may poll `is_cancelled` and give up by raising
+    ScoutfsError with EINTR; the caller then sees Cancelled.
     """
     await trio.lowlevel.checkpoint_if_cancelled()
     cancelled: list[object] = []
@@ -93,12 +93,13 @@ async def offload(
 ) -> _Result:
     """Run a blocking function in a thread, and return its result.  If the caller is cancelled, the function continues.
 
-    limiter: has a token taken until the function ends.  By default each function has its own: calls that hang must not
-        hold up others, such as the reads that renew a lease.
+    limiter: a token is held from it until the function returns.  By default each function has its own limiter, so that
+        hung calls cannot hold up others, such as the reads that renew a lease.
     tier: must be given for a function that can block on a FUSE request of this node
     """
     limiter = _limiter_of(function) if limiter is None else limiter
-    task, borrower = trio.lowlevel.current_task(), object()
+    task = trio.lowlevel.current_task()
+    borrower = object()
     cancelled: list[object] = []
 
     def abort(raise_cancel: object) -> trio.lowlevel.Abort:
@@ -118,9 +119,9 @@ async def offload(
 def start_in_thread(
     function: Callable[[], object], ended: _Deliver, cancelled: list[object], tier: Tier = Tier.STORAGE
 ) -> None:
-    """Start a blocking function in a thread; `ended` gets its outcome in the event loop.
+    """Start a blocking function in a thread, and later call `ended` with its outcome in the event loop.
 
-    cancelled: the function `is_cancelled` once this is not empty
+    cancelled: a list to which the caller appends anything to make `is_cancelled` return True in the thread
     """
     token = trio.lowlevel.current_trio_token()
 
@@ -129,7 +130,8 @@ def start_in_thread(
             token.run_sync_soon(ended, result)
 
     def run() -> object:
-        _thread.token, _thread.cancelled = token, cancelled
+        _thread.token = token
+        _thread.cancelled = cancelled
         try:
             return function()
         finally:
@@ -139,40 +141,43 @@ def start_in_thread(
 
 
 def start_job(function: Callable[[], object], deliver: _Deliver, tier: Tier = Tier.STORAGE) -> None:
-    """Start a blocking function in a thread; `deliver` gets its outcome in that thread."""
+    """Start a blocking function in a thread, and call `deliver` with its outcome in that same thread."""
     pool = WorkerPool.installed.get(tier)
-    (trio.lowlevel.start_thread_soon if pool is None else pool.start)(function, deliver)
+    if pool is None:
+        trio.lowlevel.start_thread_soon(function, deliver)
+    else:
+        pool.start(function, deliver)
 
 
 def reserve_threads(reserves: Mapping[Tier, int], log: Log) -> None:
-    """Start a pool with the given number of threads for each tier, to run the jobs of this process from now on.
+    """Start a pool for each tier with the given number of reserved threads.  All later jobs run in these pools.
 
-    Raises NoThread.  A forked child needs pools of its own.
+    Raises NoThread.  A forked child must call this again, because it does not inherit the threads.
     """
     WorkerPool.installed = {tier: WorkerPool(count, log) for tier, count in reserves.items()}
 
 
 def is_cancelled() -> bool:
-    """Return True in a worker thread if the task that has started it is cancelled."""
+    """Return True if this is a worker thread and the task that started its job has been cancelled."""
     return bool(getattr(_thread, "cancelled", ()))
 
 
 def event_loop() -> trio.lowlevel.TrioToken:
-    """Return the token for `trio.from_thread` in a thread of `start_in_thread`."""
+    """Return the trio token for use with `trio.from_thread`.  Valid only in a `start_in_thread` function."""
     return _thread.token
 
 
 class WorkerPool:
-    """Pool with a reserve of threads that never end, and a queue for jobs that find no thread.  Thread-safe.
+    """A thread pool that grows on demand, with a permanent reserve of threads and a job queue.  Thread-safe.
 
-    The reserve does the jobs in turn while the host refuses new threads.  All of it may block on jobs that depend on
-    queued ones.  So one more thread does nothing but try to start others.
+    While no new threads can be started, the reserve works through the queue.  Every reserved thread could end up
+    blocked on a job that is still queued, so one extra thread does nothing but keep trying to start more.
 
-    reserve: number of threads that are started now; raises NoThread
+    reserve: number of permanent threads, which are started immediately; raises NoThread if that fails
     """
 
     installed: ClassVar[Mapping[Tier, WorkerPool]] = {}
-    """Pools of this process.  A tier without one uses the threads of trio."""
+    """The pools of this process, by tier.  A tier without a pool uses trio's threads."""
 
     def __init__(self, reserve: int, log: Log) -> None:
         self._log = log
@@ -180,14 +185,15 @@ class WorkerPool:
         self._lock = threading.Lock()
         self._jobs: deque[_Job] = deque()
         self._idle: list[threading.Lock] = []
-        """A held lock for each idle thread, which waits for its release; the last one has the warmest caches."""
+        """A held lock per idle thread; releasing it wakes the thread.  Used as a stack, to keep CPU caches warm."""
         self._refused = threading.Event()
+        """Set after a thread failed to start.  Until it is cleared, only `_retry` tries to start threads."""
         for _ in range(reserve):
             start_thread(lambda: self._work(-1))
         start_thread(self._retry)
 
     def start(self, function: Callable[[], object], deliver: _Deliver) -> None:
-        """Call `deliver` in a thread with the outcome of `function`; never blocks on other jobs."""
+        """Run `function` in a thread, and pass its outcome to `deliver` there.  Never blocks on other jobs."""
         with self._lock:
             self._jobs.append((function, deliver))
             if self._idle:
@@ -209,13 +215,14 @@ class WorkerPool:
     def _retry(self) -> None:
         while self._refused.wait():
             time.sleep(RETRY_PAUSE)
-            # cleared first: a job that is queued after the count starts its own thread
+            # Clear the flag before counting the jobs.  Otherwise `start` could queue a job after the count, still see
+            # the flag set, and leave that job without a thread.
             self._refused.clear()
             if not all(self._add_thread() for _ in range(len(self._jobs))):
                 self._refused.set()
 
     def _work(self, timeout: float) -> None:
-        """Do jobs; return after `timeout` idle seconds, never for -1."""
+        """Run jobs until the thread has been idle for `timeout` seconds, or forever if `timeout` is -1."""
         wake = threading.Lock()
         wake.acquire()
         job = self._next(wake)
@@ -228,23 +235,24 @@ class WorkerPool:
                     if wake in self._idle:
                         self._idle.remove(wake)
                         return
+                # `start` woke this thread just as it timed out.  Consume that wakeup, and look for the job.
                 wake.acquire()
             job = self._next(wake)
 
     def _run(self, job: _Job, wake: threading.Lock) -> _Job | None:
-        """Do a job, and return the result of `_next`."""
+        """Run a job and deliver its outcome.  Return the next job, or None if the thread is now idle."""
         function, deliver = job
         result = outcome.capture(function)
-        # before the delivery, so that a caller with one job after the other needs one thread
+        # Become available before delivering, so that a caller who submits jobs one after another reuses this thread.
         following = self._next(wake)
         try:
             deliver(result)
-        except Exception:  # noqa: BLE001 - the thread has to stay for other jobs
+        except Exception:  # noqa: BLE001 - the thread must survive to run other jobs
             traceback.print_exc()
         return following
 
     def _next(self, wake: threading.Lock) -> _Job | None:
-        """Return the oldest job; without one, register the thread as idle."""
+        """Dequeue the oldest job.  If there is none, register the thread as idle and return None."""
         with self._lock:
             if self._jobs:
                 return self._jobs.popleft()
@@ -258,5 +266,6 @@ def _limiter_of(function: Callable[..., object]) -> trio.CapacityLimiter:
     try:
         limiters = _limiters.get()
     except LookupError:
-        _limiters.set(limiters := defaultdict(partial(trio.CapacityLimiter, THREADS_MAX)))
+        limiters = defaultdict(partial(trio.CapacityLimiter, THREADS_MAX))
+        _limiters.set(limiters)
     return limiters[getattr(function, "__qualname__", type(function).__qualname__)]
