@@ -1,1 +1,1 @@
-"""Metadata server, which runs in the mount that is the quorum leader."""
+"""The metadata server, which runs on the node that is the quorum leader."""

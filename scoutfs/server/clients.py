@@ -1,13 +1,17 @@
-"""Clients of a server: admission of mounts, and the order in which they may leave (spec 03 §3.3 to §3.6, spec 02 §8.3).
+"""The clients of a server: which nodes may join, and in what order they may leave.  Pure.
 
-Pure.  The volume records the clients of the previous server.  A recorded mount that has not reconnected may be alive,
-so the last quorum members wait for it during the recovery time before they may leave.  If a client reports an earlier
-server, they also wait for members whose quorum blocks show them running, and briefly for mounts that are not recorded.
+See spec 03 §3.3 to §3.6 and spec 02 §8.3.
 
-That is the rule of the original, which keeps a majority of the slots mounted.  If all members can hand over
-(spec 07 §3.1), only the leader waits: for members that can elect its successor, or briefly for the clients.
-The last member then closes the server: the clients commit and get no further transaction, so they can leave without it.
-A leader whose successor needs its vote steps down, and leaves as a follower.
+The volume has a record of every client of the previous server.  A recorded node that has not reconnected may still be
+alive, so the last quorum members cannot leave until it returns or the recovery time is over.  If a client reports that
+it used an earlier server, they also wait for members whose quorum blocks show them running, and briefly for nodes that
+have no record.
+
+Those are the kernel module's rules, which keep a majority of the slots mounted.  If all members support hand-over (spec
+07 §3.1), only the leader has to wait: until the remaining members can elect a successor or, if it is the last member,
+briefly for the clients.  The last member then *closes* the server: each client commits and is given no new transaction,
+so it can later unmount without a server.  If the successor cannot win without the leader's vote, the leader steps down
+first and leaves as a follower.
 """
 
 from __future__ import annotations
@@ -26,36 +30,36 @@ from scoutfs.quorum.roster import QUIET_TIME, Roster
 from scoutfs.server.trees.mounted_clients import RecordedMount
 
 RECOVERY_TIME = 30.0
-"""Seconds after its start in which a server counts missing clients of the previous server as mounted."""
+"""Seconds after startup during which a server assumes that the previous server's missing clients are still mounted."""
 
 SETTLING_TIME = 2.0
-"""Seconds after a failover in which mounts without a quorum slot may still reconnect, though none is recorded."""
+"""Seconds that the server allows after a failover for unrecorded nodes without a quorum slot to reconnect."""
 
 LAST_MEMBER_TIMEOUT = 4.0
-"""Seconds for which the last member serves other mounts that may be leaving too; they need a server for that."""
+"""Seconds that the last member delays its unmount, so that other nodes that are unmounting still have a server."""
 
 CLOSING_TIME = 3.0
-"""Seconds after that in which the mounts that stay have to commit; one that is stuck never does."""
+"""Seconds that the remaining nodes get to commit after `LAST_MEMBER_TIMEOUT`.  A hung node is not waited for longer."""
 
 ROSTER_INTERVAL = 0.25
-"""Seconds between two checks of the roster while a farewell waits."""
+"""Seconds between checks of the roster while a FAREWELL request is pending."""
 
 CLIENTS_MAX = 1024
-"""Maximum number of clients of a server."""
+"""Maximum number of clients per server."""
 
 RID_MAX = (1 << 64) - 1
-"""All ones, which is never a rid; nor is 0."""
+"""The all-ones value which, like 0, is never a valid rid."""
 
 
 class Newcomer(NamedTuple):
-    """Mount that this server does not know; `is_new` is True if no server has accepted it before."""
+    """A node that has sent its first greeting to this server.  `is_new` is True if no earlier server accepted it."""
 
     mount: RecordedMount
     is_new: bool
 
 
 class Admission(Enum):
-    """Outcome of a greeting for its connection."""
+    """The server's decision on a greeting; each value describes what happens to the connection."""
 
     ACCEPT = "answered"
     REFUSE = "answered with EINVAL, then closed"
@@ -64,11 +68,11 @@ class Admission(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """Result of a greeting.
+    """The result of handling a greeting.
 
-    verdict: with ACCEPT, attach `session` to the connection and close any older connection of the rid
-    text: reason for another verdict
-    first_contact: True if the client is new to this server
+    verdict: on ACCEPT, the caller attaches `session` to the connection and closes any older connection of this rid
+    text: the reason, if the greeting was not accepted
+    first_contact: True if the greeting started a new session with this server
     """
 
     verdict: Admission
@@ -80,10 +84,10 @@ class Welcome:
 
 @dataclass(slots=True)
 class ClientRecord:
-    """Mount with the fields of its mounted-client item and its session.
+    """A client of this server: the fields of its mounted-client item, and its session.
 
-    session: None while the mount is being fenced
-    parked_since: monotonic seconds when its connection was lost, None while it is connected
+    session: None while the node is being fenced
+    parked_since: monotonic time at which the connection was lost; None while the node is connected
     """
 
     rid: int
@@ -92,15 +96,15 @@ class ClientRecord:
     session: ServerSession | None
     parked_since: float | None = None
     recorded: bool = True
-    """True if the volume records the mount; otherwise it only waits for the response to its farewell."""
+    """True if the volume has a record of the node.  A node without one is only waiting for its FAREWELL response."""
     extensions: GreetingFlag = GreetingFlag.NONE
-    """Extensions that the mount shares with this server."""
+    """Protocol extensions that both the node and this server support."""
     stall: Stall = field(default_factory=Stall)
-    """Report in its last renewal."""
+    """The I/O stall that the node reported in its last lease renewal."""
 
 
 class Farewell(NamedTuple):
-    """FAREWELL of a mount: the response to `request` in `session` permits the mount to leave."""
+    """A pending FAREWELL request.  The node may leave once `request` has been answered on `session`."""
 
     rid: int
     session: ServerSession
@@ -109,18 +113,18 @@ class Farewell(NamedTuple):
 
 @dataclass
 class Clients:
-    """Clients of the server of `term`.  Times are seconds of one monotonic clock.
+    """The clients of the server for `term`.  Times are in seconds on a monotonic clock.
 
-    votes_needed: majority of the quorum slots
-    started: start of the server
-    expected: members that may be mounted and have not greeted yet, rid to slot
-    refused: rids of fenced mounts
-    recorded: mounts that the volume recorded at the start and that have not greeted yet
-    clients: mounts that have greeted
-    is_closing: True if the last member only waits for the last commits; no transaction may begin then
-    took_over: True if a client has reported an earlier server
-    own_rid: mount of the leader
-    roster: returns the members that the quorum blocks showed last
+    votes_needed: number of votes that make a majority of the quorum slots
+    started: time at which the server started
+    expected: {rid: slot} of members that may still be mounted but have not sent a greeting yet
+    refused: rids of fenced nodes
+    recorded: nodes that were recorded on the volume at startup and have not sent a greeting yet
+    clients: nodes that have sent a greeting
+    is_closing: True while the last member is waiting for the final commits; no new transaction may begin
+    took_over: True if any client has reported using an earlier server
+    own_rid: rid of the leader's own node
+    roster: returns the roster from the latest read of the quorum blocks
     has_kernel_hosts: returns `SuperBlock.has_kernel_hosts`
     """
 
@@ -139,17 +143,18 @@ class Clients:
     roster: Callable[[], Roster] = Roster
     has_kernel_hosts: Callable[[], bool] = bool
     _farewells: dict[int, Farewell] = field(default_factory=dict)
+    """FAREWELL requests that have not been answered yet, by rid."""
     _unheard: set[int] = field(default_factory=set)
-    """Mounts that renew a lease, and have sent nothing since the leader has asked to leave: their host may be off."""
+    """Nodes that normally renew a lease but have been silent since the leader asked to leave; they may be down."""
     _own_since: float | None = None
-    """Start of the time in which the leader waits to leave."""
+    """Time at which the leader started waiting to leave."""
     _last_since: float | None = None
-    """Start of the time in which the last member waits to leave."""
+    """Time at which the last member started waiting to leave."""
 
     # -- greetings -----------------------------------------------------------------------------------------------
 
     def newcomer(self, payload: bytes, peer: SlotAddress) -> Newcomer | None:
-        """Return the greeting mount if the caller has to look up or create its record before `greet`, else None."""
+        """Return the sender of a greeting if its record must be looked up or created before `greet`, else None."""
         try:
             greeting = Greeting.parse(payload)
             self._check(greeting)
@@ -162,16 +167,17 @@ class Clients:
         return Newcomer(mount, greeting.server_term == 0)
 
     def greet(self, header: Header, payload: bytes, peer: SlotAddress, *, recorded: bool = True) -> Welcome:
-        """Handle a greeting from the address `peer` (spec 03 §3.3, §3.4).
+        """Decide whether to accept a greeting from `peer`, and set up its session if so (spec 03 §3.3, §3.4).
 
-        recorded: True if the volume records the mount
+        recorded: True if the volume has a record of the node
         """
         try:
             greeting = Greeting.parse(payload)
             self._check(greeting)
         except FormatError as error:
             return Welcome(Admission.REFUSE, str(error))
-        rid, leaving = greeting.rid, bool(greeting.flags & GreetingFlag.FAREWELL)
+        rid = greeting.rid
+        leaving = bool(greeting.flags & GreetingFlag.FAREWELL)
         client = self.clients.get(rid)
         session = client.session if client is not None else None
         received = header.recv_seq if greeting.server_term == self.term else 0
@@ -191,11 +197,13 @@ class Clients:
             session = ServerSession(header.id, received)
         session.greeting_id = header.id
         if client is not None:
-            client.session, client.address, client.parked_since = session, peer, None
+            client.session = session
+            client.address = peer
+            client.parked_since = None
         return Welcome(Admission.ACCEPT, "", rid, session)
 
     def _first_contact(self, header: Header, greeting: Greeting, peer: SlotAddress, recorded: bool) -> Welcome:
-        """Start a new session: the client has none with this server, or never received a response in it."""
+        """Start a new session for a client that is new to this server, or that missed our greeting response."""
         rid = greeting.rid
         if rid not in self.clients and len(self.clients) >= CLIENTS_MAX:
             return _drop(rid, f"exceeds the maximum of {CLIENTS_MAX} nodes")
@@ -210,7 +218,9 @@ class Clients:
             member = bool(greeting.flags & GreetingFlag.QUORUM)
             self.clients[rid] = ClientRecord(rid, member, peer, session, None, recorded, greeting.flags & EXTENSIONS)
         else:
-            client.session, client.address, client.parked_since = session, peer, None
+            client.session = session
+            client.address = peer
+            client.parked_since = None
         return Welcome(Admission.ACCEPT, "", rid, session, first_contact=True)
 
     def _check(self, greeting: Greeting) -> None:
@@ -222,7 +232,7 @@ class Clients:
             raise FormatError(f"its rid {greeting.rid:016x} is not valid")
 
     def changes_role(self, payload: bytes) -> bool:
-        """Return True if a greeting is that of a known mount that has taken a quorum slot, or has given it up."""
+        """Return True if the greeting comes from a known node that has since taken or given up a quorum slot."""
         try:
             greeting = Greeting.parse(payload)
         except FormatError:
@@ -234,9 +244,9 @@ class Clients:
     # -- disconnecting and fencing -------------------------------------------------------------------------------
 
     def parked(self, rid: int, session: ServerSession, now: float) -> bool:
-        """Start the reconnect timeout of a client whose connection is gone.
+        """Start the reconnect timeout for a client that has lost its connection.
 
-        False if there is nothing to wait for: the client may leave, or has reconnected already.
+        Returns False if there is nothing to wait for, because the client has left or already has a new session.
         """
         client = self.clients.get(rid)
         if client is None or client.session is not session:
@@ -245,19 +255,20 @@ class Clients:
         return True
 
     def parked_ones(self) -> list[ClientRecord]:
-        """Return the clients without a connection."""
+        """Return the clients that have lost their connection and may still reconnect."""
         return [client for client in self.clients.values() if client.parked_since is not None]
 
     def give_up(self, rid: int) -> None:
         """Drop the session of a client that is being fenced.  The client still counts as mounted."""
         client = self.clients.get(rid)
         if client is not None:
-            client.session, client.parked_since = None, None
+            client.session = None
+            client.parked_since = None
         self._farewells.pop(rid, None)
         self.refused.add(rid)
 
     def fenced(self, rid: int) -> None:
-        """Remove a mount that is fenced, and refuse its greetings from now on."""
+        """Remove a fenced node, and refuse its greetings from now on."""
         self.clients.pop(rid, None)
         self.expected.pop(rid, None)
         self.recorded.pop(rid, None)
@@ -267,7 +278,7 @@ class Clients:
     # -- leaving -------------------------------------------------------------------------------------------------
 
     def farewell(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Add a FAREWELL; `leaving` returns it when the client may leave."""
+        """Queue a FAREWELL request.  `leaving` returns it once the client may leave."""
         self._farewells[rid] = Farewell(rid, session, request)
         if rid == self.own_rid:
             self._unheard = {each.rid for each in self.clients.values() if GreetingFlag.LEASES in each.extensions}
@@ -275,27 +286,28 @@ class Clients:
         self._unheard.discard(rid)
 
     def silent_successors(self) -> list[int]:
-        """Return the members whose sign of life the farewell of the leader waits for."""
+        """Return the members that must show they are alive before the leader can leave."""
         unheard = (self.clients[rid] for rid in self._unheard & self.clients.keys())
         return [each.rid for each in unheard if self._is_member(each)] if self.own_rid in self._farewells else []
 
     def heard(self, rid: int) -> bool:
-        """Note a message of a mount; return True if `leaving` may have waited for it."""
+        """Record that a node sent a message.  Return True if `leaving` may have been waiting for it."""
         was_awaited = rid in self._unheard
         self._unheard.discard(rid)
         return was_awaited
 
     def leaving(self, now: float, unrecovered: Collection[int] = (), committed: Collection[int] = ()) -> list[Farewell]:
-        """Return the farewells to answer now, and remove those mounts (spec 02 §8.3).
+        """Return the FAREWELL requests that can be answered now, and remove their nodes (spec 02 §8.3).
 
-        Call it after each farewell, greeting and fencing, and at `deadline`.
+        Call this after every farewell, greeting and fence, and at `deadline`.
 
-        unrecovered: mounts that have not reported their locks yet; their farewells wait unless the mount was fenced
-        committed: mounts that wait for their next transaction
+        unrecovered: nodes that have not reported their locks yet; they cannot leave unless they were fenced
+        committed: nodes that have committed everything and are waiting for their next transaction
         """
+        # Nodes that are not members may always leave.
         members, others = self._counts()
         ready: list[Farewell] = []
-        undecided: list[Farewell] = []
+        undecided: list[Farewell] = []  # from members, which the rest of the cluster may still need
         for farewell in self._farewells.values():
             client = self.clients.get(farewell.rid)
             if client is not None and client.recorded and self._is_member(client):
@@ -304,23 +316,30 @@ class Clients:
             if client is not None and client.recorded:
                 others -= 1
             ready.append(farewell)
+
+        # Track how long the leader and the last member have been waiting.
         awaited = bool(self.awaited(now)) or self._may_come_back(now) or self._is_settling(now)
         is_last = bool(undecided) and self._hands_over() and not self._successors()
         leader_stays = self.own_rid in self.clients or self.own_rid in self.recorded
         if is_last and self._last_since is None:
             self._last_since = now
-        elif not is_last and leader_stays:  # after the leader has left, its server stays closed until it stops
+        elif not is_last and leader_stays:  # once the leader has left, its server stays closed until it stops
             self._last_since = None
         if self._own_since is None and self.own_rid in self._farewells:
             self._own_since = now
         self.is_closing = self._has_waited(now, LAST_MEMBER_TIMEOUT)
+
         if len(undecided) == members and others == 0 and not awaited:
+            # Every remaining node wants to leave, so the cluster shuts down.
             ready += undecided
         elif not self._hands_over():
+            # The kernel module's rule: a majority of the slots must stay mounted.
             ready += undecided[: max(0, members - self.votes_needed)]
         else:
+            # Followers may leave while the leader stays.  The leader needs a successor, or must close the server.
             may_end = self._has_successor() or self._is_closed(now, committed)
             ready += [each for each in undecided if may_end or (leader_stays and each.rid != self.own_rid)]
+
         ready = [farewell for farewell in ready if farewell.rid not in unrecovered or farewell.rid in self.refused]
         for farewell in ready:
             del self._farewells[farewell.rid]
@@ -329,19 +348,22 @@ class Clients:
         return ready
 
     def must_step_down(self, now: float, may_fence: Callable[[Collection[int]], bool]) -> bool:
-        """Return True if the leader can leave only as a follower: its successor needs its vote, since others are dead.
+        """Return True if the leader must step down before leaving, because a successor cannot win without its vote.
 
-        may_fence: returns True if a leader that hears only these mounts may fence the other members
+        This happens when other members have died.
+
+        may_fence: returns True if a leader that is in contact with only the given nodes may fence the other members
         """
-        # a member that is only cut off needs this time to show in its quorum block that it is alive
+        # Give a member that is only partitioned enough time to show, in its quorum block, that it is alive.
         if self.own_rid not in self._farewells or self._own_since is None or now < self._own_since + QUIET_TIME:
             return False
-        successors, voters = self._successors(), self.roster().without(self._farewells.keys() - {self.own_rid})
+        successors = self._successors()
+        voters = self.roster().without(self._farewells.keys() - {self.own_rid})
         needs_vote = not self._has_successor() and voters.can_elect({*successors, self.own_rid})
         return bool(successors) and self._hands_over() and needs_vote and may_fence(successors)
 
     def held_back(self, now: float) -> dict[int, str]:
-        """Return the reasons why mounts that asked to leave have to wait, by rid."""
+        """Return {rid: reason} for the nodes that have asked to leave but must wait."""
         if not self._farewells:
             return {}
         _, others = self._counts()
@@ -367,19 +389,19 @@ class Clients:
         return dict.fromkeys(self._farewells, text)
 
     def awaited(self, now: float) -> dict[int, int]:
-        """Return the members of the previous server that may be mounted and have not reconnected, rid to slot."""
+        """Return {rid: slot} for members of the previous server that may still be mounted but have not reconnected."""
         return {} if not self.took_over or self.recovery_is_over(now) else dict(self.expected)
 
     def recovery_is_over(self, now: float) -> bool:
-        """Return True if the server does not wait for missing clients any more."""
+        """Return True once the server has stopped waiting for missing clients."""
         return now >= self.started + RECOVERY_TIME
 
     def narrow(self, running: Mapping[int, int]) -> None:
-        """Stop waiting for members that are not in `running`: members that run by their quorum blocks, rid to slot."""
+        """Stop waiting for members missing from `running`, the {rid: slot} of members that may still be running."""
         self.expected = {rid: slot for rid, slot in self.expected.items() if running.get(rid) == slot}
 
     def deadline(self, now: float) -> float | None:
-        """Return the next time at which `leaving` or `awaited` may change without an event; None for never."""
+        """Return the next time at which the result of `leaving` or `awaited` can change on its own, or None."""
         if self._farewells and self.roster().slots:
             return now + ROSTER_INTERVAL
         if not (self.took_over or self.recorded):
@@ -388,11 +410,11 @@ class Clients:
         return next((time for time in times if time > now), None)
 
     def _is_member(self, client: ClientRecord) -> bool:
-        """Return True for a mount with a quorum slot, unless it has outlived its member."""
+        """Return True if the node has a quorum slot and its agent has not recorded END."""
         return client.member and client.rid not in self.roster().ended
 
     def _hands_over(self) -> bool:
-        """Return True if no member needs the votes of those that have left."""
+        """Return True if all members support hand-over, so that elections need no votes from departed members."""
         members = (client for client in self.clients.values() if self._is_member(client) and client.recorded)
         return self.roster().hands_over and all(GreetingFlag.HAND_OVER in client.extensions for client in members)
 
@@ -403,21 +425,22 @@ class Clients:
         return [each.rid for each in members if each.recorded and each.rid not in self._farewells]
 
     def _successors(self) -> set[int]:
-        """Return the members that stay, and have shown that they are alive."""
+        """Return the members that are staying and are known to be alive."""
         return set(self.staying_members()) - self._unheard
 
     def _has_successor(self) -> bool:
         return self.roster().without(self._farewells).can_elect(self._successors())
 
     def _is_closed(self, now: float, committed: Collection[int]) -> bool:
-        """Return True if the last member may leave other mounts without a server."""
+        """Return True if the last member may leave even though other nodes will be left without a server."""
         may_write = set(self.clients).difference(self._farewells, committed, self._unheard)
         return self._has_waited(now, LAST_MEMBER_TIMEOUT + (CLOSING_TIME if may_write else 0.0))
 
     def _has_waited(self, now: float, seconds: float) -> bool:
-        """Return True if the last member has waited that long.
+        """Return True if the last member has been waiting to leave for at least `seconds`.
 
-        Never beside the kernel module: its mounts need a server to leave, and its server fences those that had none.
+        Always False if the volume is shared with the kernel module: its nodes need a server in order to unmount, and
+        its server fences nodes that left without one.
         """
         return (
             self._last_since is not None
@@ -428,14 +451,14 @@ class Clients:
         )
 
     def _may_come_back(self, now: float) -> bool:
-        """Return True while recorded mounts may reconnect; afterwards they are fenced."""
+        """Return True while recorded nodes still have time to reconnect.  After that they are fenced."""
         return bool(self.recorded) and not self.recovery_is_over(now)
 
     def _is_settling(self, now: float) -> bool:
         return self.took_over and now < self.started + SETTLING_TIME
 
     def _counts(self) -> tuple[int, int]:
-        """Return the number of members and of other mounts."""
+        """Return the number of recorded clients as (members, other nodes)."""
         mounts = [self._is_member(client) for client in self.clients.values() if client.recorded]
         members = sum(mounts)
         return members, len(mounts) - members

@@ -1,4 +1,4 @@
-"""Dispatcher for requests of mounts to the server: one table from command to handler (spec 03 §4, §8)."""
+"""The server's request dispatcher: a table that maps each command to its handler (spec 03 §4, §8)."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ from scoutfs.server.requests import VolumeRequests
 from scoutfs.server.trees.items import Declined
 
 Handler = Callable[[int, ServerSession, PeerRequest], None]
-"""Function that takes the request of a mount (its rid, its session) and responds to the session, now or later."""
+"""A request handler.  It takes the node's rid, its session and the request, and may respond now or later."""
 
 WrongSize = Callable[[ServerSession, PeerRequest, str], None]
-"""Reaction to a payload of the wrong size; the text names both sizes."""
+"""A handler for a payload of the wrong size.  Its last argument is a message with the actual and expected sizes."""
 
 Spawn = Callable[..., None]
 """Function that starts an async function with its arguments as a task, like `trio.Nursery.start_soon`."""
@@ -39,7 +39,7 @@ Spawn = Callable[..., None]
 _SENT_BY_SERVERS = frozenset({Command.SYNC_LOG_TREES, Command.LOCK_RECOVER, Command.PROGRESS})
 
 _ANY_SIZE = object()
-"""Payload whose size the handler checks."""
+"""Marker for a command whose handler checks the payload size itself."""
 
 _Read = TypeVar("_Read")
 
@@ -53,7 +53,7 @@ def _disconnect(session: ServerSession, request: PeerRequest, text: str) -> None
 
 
 def _send_empty_roots(session: ServerSession, request: PeerRequest, text: str) -> None:
-    session.respond(request, bytes(ROOTS_SIZE))  # no error, like the original (spec 03 §4)
+    session.respond(request, bytes(ROOTS_SIZE))  # the kernel module reports no error here either (spec 03 §4)
 
 
 def _recalls(
@@ -66,7 +66,7 @@ def _recalls(
 
 
 class _Route(NamedTuple):
-    """Handler of a command, and the declaration of its payload: None for an empty one."""
+    """A dispatch table entry: the handler, and the payload's struct (None if the payload must be empty)."""
 
     handler: Handler
     payload: Any = None
@@ -74,16 +74,14 @@ class _Route(NamedTuple):
 
 
 class RequestDispatcher:
-    """Dispatcher for all requests of mounts except greetings.
+    """Dispatcher for all client requests except greetings.
 
-    volume: commands that read or change the volume
-    locks: commands that concern other mounts, not the volume
+    volume: handles the commands that read or change the volume
+    locks: handles the commands that involve other nodes rather than the volume
     statfs: counts the free space
     roots: reads the roots of the committed trees
-    farewell: handler of FAREWELL
-    prove_dead, health, faults: handlers of PROVE_DEAD, GET_HEALTH and GET_FAULTS
-    renew: handler of RENEW
-    members: answers MEMBERS
+    farewell, prove_dead, health, faults, renew: handle FAREWELL, PROVE_DEAD, GET_HEALTH, GET_FAULTS and RENEW
+    members: returns the response to MEMBERS
     spawn: starts the tasks that answer requests
     wake: called after a task has queued responses
     """
@@ -106,10 +104,14 @@ class RequestDispatcher:
         counters: Counters,
     ) -> None:
         self._volume = volume
-        self._spawn, self._wake = spawn, wake
-        self._log, self._counters = log, counters
+        self._spawn = spawn
+        self._wake = wake
+        self._log = log
+        self._counters = counters
         self._failures = RepeatFilter(log)
-        task, shared, board = self._in_task, self._shared, RecallBoard()
+        task = self._in_task
+        shared = self._shared
+        board = RecallBoard()
         self._routes = {
             Command.ALLOC_INODES: _Route(task(volume.alloc_inodes), NetCount),
             Command.GET_LOG_TREES: _Route(task(volume.get_log_trees)),
@@ -141,11 +143,12 @@ class RequestDispatcher:
         }
 
     def dispatch(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Pass a request of the mount `rid` to its handler.
+        """Pass a request from node `rid` to its handler.
 
-        Raises FormatError for a request that no correct client sends: close the connection.
+        Raises FormatError for a request that violates the protocol; the caller must close the connection.
         """
-        command, size = request.command, len(request.payload)
+        command = request.command
+        size = len(request.payload)
         if command is Command.SYNC_LOG_TREES and self._volume.announce_log_trees(rid, session, request):
             return
         if command in _SENT_BY_SERVERS:
@@ -155,7 +158,12 @@ class RequestDispatcher:
         if route is None:
             session.respond(request, error=NetError.EINVAL)
             return
-        expected = size if route.payload is _ANY_SIZE else 0 if route.payload is None else route.payload.sizeof()
+        if route.payload is _ANY_SIZE:
+            expected = size
+        elif route.payload is None:
+            expected = 0
+        else:
+            expected = route.payload.sizeof()
         if size == expected:
             route.handler(rid, session, request)
         else:
@@ -169,15 +177,17 @@ class RequestDispatcher:
     async def _answer(
         self, answer: Callable[[int, bytes], Awaitable[bytes]], rid: int, session: ServerSession, request: PeerRequest
     ) -> None:
-        """Respond to the session, whichever connection it has by then."""
-        payload, error, subject = b"", NetError.NONE, (rid, request.command)
+        """Run `answer` and queue its result on the session, which may have a new connection by then."""
+        payload = b""
+        error = NetError.NONE
+        subject = (rid, request.command)
         try:
             payload = await answer(rid, request.payload)
             self._failures.clear(subject)
         except Declined as failure:
             error = NetError.from_errno(failure.errno)
         except ScoutfsError as failure:
-            # mounts retry a failed request every few seconds
+            # Nodes retry a failed request every few seconds, so log the error only when it changes.
             text = f"{request.command.name} of node {rid:016x} failed: {failure}"
             self._failures.changed(subject, logging.ERROR, text)
             error = NetError.from_errno(failure.errno)
@@ -185,7 +195,7 @@ class RequestDispatcher:
         self._wake()
 
     def _shared(self, name: str, read: Callable[[], Awaitable[_Read]], build: Callable[[_Read], bytes]) -> Handler:
-        """Return a handler that responds with the result of a read; `name` is for the log."""
+        """Return a handler that lets concurrent requests share one call of `read`.  `name` is used in the log."""
 
         async def payload() -> bytes:
             return build(await read())
@@ -194,18 +204,21 @@ class RequestDispatcher:
 
 
 class _SharedRead:
-    """Read from the volume whose result answers all requests that arrived before the read began."""
+    """A batched read of the volume: each read answers all the requests that arrived before it started."""
 
     def __init__(
         self, name: str, read: Callable[[], Awaitable[bytes]], spawn: Spawn, wake: Callable[[], None], log: Log
     ) -> None:
-        self._name, self._read = name, read
-        self._spawn, self._wake, self._log = spawn, wake, log
+        self._name = name
+        self._read = read
+        self._spawn = spawn
+        self._wake = wake
+        self._log = log
         self._requests: list[tuple[ServerSession, PeerRequest]] = []
         self._is_running = False
 
     def request(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Respond after the next read."""
+        """Queue a request, to be answered with the result of the next read."""
         self._requests.append((session, request))
         if not self._is_running:
             self._is_running = True
@@ -214,7 +227,8 @@ class _SharedRead:
     async def _run(self) -> None:
         while self._requests:
             requests, self._requests = self._requests, []
-            payload, error = b"", NetError.NONE
+            payload = b""
+            error = NetError.NONE
             try:
                 payload = await self._read()
             except ScoutfsError as failure:

@@ -1,4 +1,7 @@
-"""Regular steps of the generation, by which a snapshot of one device soon stops matching the other (spec 07 §2.1)."""
+"""Periodic advances of the generation, so that a snapshot of one device soon stops matching the other.
+
+Each advance is called a *step* (spec 07 §2.1).
+"""
 
 from __future__ import annotations
 
@@ -12,26 +15,26 @@ from scoutfs.server.trees.group_commit import GroupCommit, OpenTransactions, Que
 from scoutfs.server.trees.volume import ServerVolume
 
 STEP_INTERVAL = 2.0
-"""Seconds between two steps while files change."""
+"""Seconds between generation steps while files are changing."""
 
 
 async def advance_generation(volume: GroupCommit, test_storage: Callable[[], Awaitable[None]]) -> None:
-    """Make a step after each interval in which files have changed or a step has failed, until cancelled.
+    """Advance the generation after every interval in which files changed or a step failed, until cancelled.
 
-    test_storage: writes to both devices; raises ScoutfsError
+    test_storage: writes to both devices; raises ScoutfsError on failure
     """
     while True:
         await trio.sleep(STEP_INTERVAL)
         if volume.owes_step:
-            with suppress(ScoutfsError):  # the next interval tries again
-                # A data device that hangs must block this task, and not the commits of all nodes.
+            with suppress(ScoutfsError):  # retried in the next interval
+                # Test first, so that a hung data device blocks only this task and not every node's commits.
                 await test_storage()
                 await volume.change(ServerVolume.request_step)
 
 
 def step_now(transactions: OpenTransactions) -> None:
-    """Make a step before the server begins to serve.  Blocks; raises VolumeLost.
+    """Advance the generation before the server starts serving (blocking).  Raises VolumeLost.
 
-    A failed commit does not keep the server from starting: `advance_generation` tries again.
+    A failed commit does not prevent startup, because `advance_generation` retries it.
     """
     transactions.run([QueuedChange(ServerVolume.request_step)])

@@ -1,4 +1,4 @@
-"""Record in the superblock that hosts with the kernel module belong to the volume (spec 07 §9)."""
+"""The superblock flag that records that the volume is shared with the kernel module (spec 07 §9)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from scoutfs.server.trees.volume import ServerVolume
 
 
 def record_kernel_host(volume: GroupCommit, address: str, log: Log) -> None:
-    """Queue the commit of the flag KERNEL_HOSTS, unless the volume has it, or the module cannot use the volume."""
+    """Queue a commit that sets KERNEL_HOSTS, unless it is already set or the kernel module cannot use this volume."""
     stable = volume.stable
     if not (stable.has_kernel_hosts or stable.uses_reservations or stable.excludes_module):
         text = f"the host at {address} has mounted the volume with the kernel module"

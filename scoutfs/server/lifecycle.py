@@ -1,8 +1,7 @@
-"""Lifecycle of a server: it starts when its mount becomes leader, and stops afterwards (spec 02 §7, spec 03 §6).
+"""Startup and shutdown of the server, which runs while its node is the leader (spec 02 §7, spec 03 §6).
 
-A server has a thread and a trio loop of its own, so the quorum agent starts and stops it without blocking.  After a
-failure the server logs the reason and goes DOWN.  A stopping server completes a commit that has begun, and writes
-nothing else.
+The server has its own thread and trio loop, so the quorum agent can start and stop it without blocking.  On failure it
+logs the reason and goes DOWN.  While stopping, it finishes any commit in progress but writes nothing else.
 """
 
 from __future__ import annotations
@@ -73,9 +72,9 @@ _Result = TypeVar("_Result")
 
 
 class StartError(ScoutfsError):
-    """Failure of a server to start; the text names the step and the reason.
+    """A failure during server startup.  The message names the step that failed and the reason.
 
-    remedy: what an administrator has to do, if every start will fail until then; it is logged once
+    remedy: the action needed from the administrator, if startup cannot succeed without one; logged only once
     """
 
     def __init__(self, text: str, number: int, remedy: str = "") -> None:
@@ -84,7 +83,7 @@ class StartError(ScoutfsError):
 
 
 _HELD_INTERVAL = 0.01
-"""Seconds between two checks of `ServerThread.may_serve`."""
+"""Seconds between checks of `ServerThread.may_serve`."""
 
 _BIND_REMEDIES = {
     errno.EADDRINUSE: "another program is using this TCP port: stop it (ss -ltnp shows which)",
@@ -94,10 +93,10 @@ _BIND_REMEDIES = {
 
 @dataclass(frozen=True, slots=True)
 class ClientInfo:
-    """Status of a client for the control directory.
+    """A client's status, as shown in the control directory.
 
-    parked_since: seconds of `time.monotonic` when its connection was lost, None while it is connected
-    farewell: reason why the client cannot leave yet, None if it has not asked to
+    parked_since: `time.monotonic` time at which its connection was lost; None while it is connected
+    farewell: the reason the client cannot leave yet; None if it has not asked to leave
     """
 
     rid: int
@@ -110,7 +109,7 @@ class ClientInfo:
 
 @dataclass(frozen=True, slots=True)
 class ServerInfo:
-    """Immutable snapshot of the status of a server for the control directory."""
+    """An immutable snapshot of the server's status, as shown in the control directory."""
 
     status: ServerStatus = ServerStatus.DOWN
     term: int = 0
@@ -120,13 +119,13 @@ class ServerInfo:
 
 
 class ServerThread:
-    """Server of one quorum member, in a thread of its own: DOWN until `start`, and again after each end.
+    """A quorum member's server, which runs in its own thread.  It is DOWN before `start` and after each run.
 
-    config: configuration in which the member was elected; may be replaced while the server is DOWN
-    slot: number of the quorum slot
-    rid: mount that the server belongs to
-    fences_factory: called in the event loop of the server at each start
-    on_status: called with each new status in the thread of the server; like `log` it must be thread-safe and not block
+    config: the configuration under which the member was elected; may be replaced while the server is DOWN
+    slot: the member's quorum slot number
+    rid: rid of the node that runs the server
+    fences_factory: called in the server's event loop at every start
+    on_status: called in the server's thread with each new status; like `log`, it must be thread-safe and not block
     keepalive_ms: see `scoutfs.network.connection.configure`; may be changed at any time
     merge_wait_ms: see `VolumeRequests`; may be changed at any time
     """
@@ -147,27 +146,33 @@ class ServerThread:
         merge_wait_ms: int = MERGE_WAIT_DEFAULT_MS,
         keys: CurrentKeys | None = None,
     ) -> None:
-        self.volume, self.config, self.slot, self.rid, self.fmt_vers = volume, config, slot, rid, fmt_vers
+        self.volume = volume
+        self.config = config
+        self.slot = slot
+        self.rid = rid
+        self.fmt_vers = fmt_vers
         self.fences_factory = fences_factory
-        self.log, self.counters = log, counters
-        self.keepalive_ms, self.merge_wait_ms = keepalive_ms, merge_wait_ms
+        self.log = log
+        self.counters = counters
+        self.keepalive_ms = keepalive_ms
+        self.merge_wait_ms = merge_wait_ms
         self.keys = keys or CurrentKeys()
         self.limits = Limits()
-        """Timeouts for mounts that others wait for; may be changed at any time."""
+        """Timeouts for evicting nodes that block others.  May be changed at any time."""
         self.may_serve = True
-        """False while a start has to wait, before it has fenced or written anything; may be changed at any time."""
+        """Gate for startup: while False, a starting server waits before it fences or writes anything."""
         self.last_received: Mapping[int, Exchange] = {}
-        """Last datagram that the member has received from each slot; may be replaced at any time."""
+        """The last datagram that the member received from each slot.  May be replaced at any time."""
         self.members: Callable[[], MemberWatch] = MemberWatch
-        """Returns what the agent knows about the members, with times of `time.monotonic`; must be thread-safe."""
+        """Thread-safe callback that returns the agent's view of the members, with `time.monotonic` times."""
         self.on_fenced: Callable[[int], None] = lambda rid: None
-        """Called in the thread of the server with each mount that it has fenced."""
+        """Callback that runs in the server's thread with the rid of each node that it fences."""
         self.on_reconfigured: Callable[[QuorumConfig], None] = lambda config: None
-        """Called in the thread of the server with each configuration that it has committed."""
+        """Callback that runs in the server's thread with each quorum configuration that it commits."""
         self.on_hand_over: Callable[[int], None] = lambda slot: None
-        """Called in the thread of the server with the slot that has to lead next."""
+        """Callback that runs in the server's thread with the slot that should lead next."""
         self.failure = ""
-        """Logged failure that will repeat at every start: the same one is not logged again."""
+        """The last startup error, if it is expected to recur.  It is remembered so that it is logged only once."""
         self._on_status = on_status
         self._status = ServerStatus.DOWN
         self._run: ServerRun | None = None
@@ -179,12 +184,13 @@ class ServerThread:
         return self._status
 
     def start(self, term: int, *, confirm: bool = False, doubt: DurableDoubt | None = None) -> None:
-        """Start the server of `term`; ignored unless it is DOWN.  With `confirm` it stays in FENCED until `go_on`."""
+        """Start the server for `term`, if it is DOWN.  With `confirm`, startup pauses in FENCED until `go_on`."""
         with self._lock:
             if self._status is not ServerStatus.DOWN:
                 return
             self._status = ServerStatus.STARTING
-            run = self._run = ServerRun(self, LeaderIdentity(self.slot, self.rid, term), confirm=confirm, doubt=doubt)
+            run = ServerRun(self, LeaderIdentity(self.slot, self.rid, term), confirm=confirm, doubt=doubt)
+            self._run = run
         try:
             start_thread(lambda: self._run_loop(run), f"server-{term}")
         except NoThread as error:
@@ -192,14 +198,14 @@ class ServerThread:
             self._ended()
 
     def stop(self) -> None:
-        """Ask a server that is STARTING or UP to stop; ignored otherwise."""
+        """Ask the server to stop.  Does nothing if it is not running."""
         with self._lock:
             run = self._run
         if run is not None:
             run.stop()
 
     def go_on(self) -> None:
-        """Continue a start that waits in FENCED; ignored otherwise."""
+        """Resume a startup that is paused in FENCED; do nothing otherwise."""
         with self._lock:
             run = self._run
         if run is not None:
@@ -211,7 +217,7 @@ class ServerThread:
             return self._run.info if self._run is not None else ServerInfo()
 
     def answer_fence(self, rid: int, answer: Answer) -> None:
-        """Record the answer of a fence daemon; ignored without a server, whose requests have ended with it."""
+        """Pass the fence daemon's answer to the server.  Ignored if the server is down, as its requests are gone."""
         with self._lock:
             run = self._run
         if run is not None and run.fences is not None:
@@ -236,17 +242,21 @@ class ServerThread:
 
 
 class ServerRun:
-    """One run of a server from start to end, in its own event loop.  Other threads may read `info` and `fences`."""
+    """One run of the server, from startup to shutdown.  Other threads may read `info` and `fences`."""
 
     def __init__(self, server: ServerThread, own: LeaderIdentity, *, confirm: bool, doubt: DurableDoubt | None) -> None:
         self.info = ServerInfo(ServerStatus.STARTING, own.term, str(server.config.slots[own.slot]))
         self.fences: FenceRequests | None = None
-        self._server, self._own = server, own
-        self._confirm, self._doubt = confirm, doubt
-        self._began = self._elected = boot_time()
-        """A time at which the ELECT record was on the device; with `confirm` only after `_wait_confirmed`."""
+        self._server = server
+        self._own = own
+        self._confirm = confirm
+        self._doubt = doubt
+        self._began = boot_time()
+        """Time at which this run was created."""
+        self._elected = self._began
+        """A time by which our ELECT record was on disk.  With `confirm`, valid only after `_wait_confirmed`."""
         self._lost: int | None = None
-        """Previous leader whose heartbeats have timed out, and whose host does not answer."""
+        """Rid of the previous leader, if its heartbeats timed out and its host is unreachable."""
         self._address = server.config.slots[own.slot]
         self._slots = Slots(server.config)
         self._service: Service | None = None
@@ -266,10 +276,10 @@ class ServerRun:
             try:
                 token.run_sync_soon(self._stop_now)
             except trio.RunFinishedError:
-                return  # the run has ended already
+                return  # the run is already over
 
     def go_on(self) -> None:
-        """Continue a start that waits in FENCED, from any thread: the quorum block of the slot names this leader."""
+        """Resume a startup that is paused in FENCED, now that our quorum block names this leader.  Thread-safe."""
         if self._token is not None:
             with contextlib.suppress(trio.RunFinishedError):
                 self._token.run_sync_soon(self._confirmed.set)
@@ -285,7 +295,7 @@ class ServerRun:
             self._enter(ServerStatus.STOPPING)
 
     async def main(self) -> None:
-        """Start, and serve until `stop` or a failure."""
+        """Start the server, and serve until `stop` is called or an error occurs."""
         server = self._server
         self._stopped = trio.Event()
         with self._lock:
@@ -302,7 +312,8 @@ class ServerRun:
             except StartError as error:
                 text = f"{error}, error -{error.errno}"
                 if error.remedy:
-                    text = failure = f"{text}: {error.remedy}; until then other members may lead, and this one retries"
+                    text = f"{text}: {error.remedy}; until then other members may lead, and this one retries"
+                    failure = text
                 if text != server.failure:
                     server.log(logging.ERROR, text)
             except ScoutfsError as error:
@@ -315,7 +326,7 @@ class ServerRun:
         server.failure = failure
 
     def _log_step(self, text: str) -> None:
-        """Log a step, unless this start will probably fail like the last one."""
+        """Log a startup or shutdown step, unless this attempt is likely to repeat the previous failure."""
         if not self._server.failure:
             self._server.log(logging.INFO, text)
 
@@ -338,11 +349,14 @@ class ServerRun:
     async def _start(
         self, nursery: trio.Nursery, fences: FenceRequests, listening: list[trio.socket.SocketType]
     ) -> Service:
-        """Do all steps up to serving (spec 02 §7).  The volume is read only after previous leaders are fenced."""
-        server, own, volume = self._server, self._own, self._server.volume
+        """Run the startup steps (spec 02 §7).  Previous leaders are fenced before the volume is read."""
+        server = self._server
+        own = self._own
+        volume = self._server.volume
         while not server.may_serve:
             await trio.sleep(_HELD_INTERVAL)
-        nursery.start_soon(self._check_predecessor, await self._step("fence previous leaders", self._read_blocks()))
+        initial_blocks = await self._step("fence previous leaders", self._read_blocks())
+        nursery.start_soon(self._check_predecessor, initial_blocks)
         blocks = await self._step(
             "fence previous leaders",
             fence_previous_leaders(
@@ -371,17 +385,18 @@ class ServerRun:
             "read the superblock",
             offload(partial(OpenTransactions, leased, self._client_count, counters=server.counters)),
         )
-        # R1 of spec 07 §4: with other slots, there may be a leader that this one has not fenced
+        # Rule R1 of spec 07 §4: if the slots have changed, there may be a leader that we have not fenced.
         self._check_version(transactions.stable.quorum_config)
         transactions.reader.report_damage = DamageLog(server.log)
         recorded = await self._step("read the volume's records", offload(_read_recorded, transactions))
         if recorded and all(mount.rid != own.rid for mount in recorded):
-            # Our node is new, and its data device may be a fresh snapshot.  The running nodes compare generations when
-            # they connect, which is before our node joins.  Without this step they would go on beside the snapshot.
+            # Our node is new, so its data device could be a recent snapshot.  The running nodes compare generations
+            # when they connect, which happens before our node joins.  Without this step they would see no mismatch and
+            # keep running alongside the snapshot.
             await self._step("advance the generation", offload(step_now, transactions))
         self._volume = GroupCommit(transactions)
         of_module = [slot for slot, block in blocks.items() if block.is_of_module and slot != own.slot]
-        if of_module and not server.keys.ring.keys:  # a stray mount must not lock out the holders of the key
+        if of_module and not server.keys.ring.keys:  # a stray node must not lock out the nodes that have the key
             record_kernel_host(self._volume, server.config.slots[of_module[0]].address, server.log)
         refused = fenced_rids(blocks) - {own.rid}
         running = _running_members(blocks)
@@ -403,47 +418,50 @@ class ServerRun:
         listener = Listener(
             listening[0], server.counters, server.log, lambda: server.keepalive_ms, peers, server.keys, known_hosts
         )
+        membership = MembersHandler(
+            own=own,
+            slots=self._slots,
+            volume=leased,
+            commits=self._volume,
+            clients=clients,
+            keys=server.keys,
+            has_lapsed=authority.has_lapsed,
+            on_reconfigured=server.on_reconfigured,
+            on_hand_over=server.on_hand_over,
+            log=server.log,
+        )
+        surroundings = Surroundings(
+            test_storage=partial(offload, transactions.test_storage),
+            host_answers=self._host_answers,
+            may_fence=lambda heard: server.members().may_fence(heard, time.monotonic()),
+            limits=lambda: server.limits,
+            predecessor=lambda: self._lost,
+            on_fenced=server.on_fenced,
+        )
         return Service(
-            clients,
-            listener,
-            fences,
-            self._volume,
-            authority,
-            MembersHandler(
-                own,
-                self._slots,
-                leased,
-                self._volume,
-                clients,
-                server.keys,
-                authority.has_lapsed,
-                server.on_reconfigured,
-                server.on_hand_over,
-                server.log,
-            ),
-            lambda: volume.data.size,
-            partial(self._statfs, self._volume),
-            partial(self._roots, self._volume),
-            self._running_members,
-            Surroundings(
-                partial(offload, transactions.test_storage),
-                self._host_answers,
-                lambda heard: server.members().may_fence(heard, time.monotonic()),
-                lambda: server.limits,
-                lambda: self._lost,
-                server.on_fenced,
-            ),
-            server.log,
-            server.counters,
-            self._publish,
-            lambda: server.merge_wait_ms,
-            own.rid,
+            clients=clients,
+            listener=listener,
+            fences=fences,
+            volume=self._volume,
+            authority=authority,
+            membership=membership,
+            data_size=lambda: volume.data.size,
+            statfs=partial(self._statfs, self._volume),
+            roots=partial(self._roots, self._volume),
+            running_members=self._running_members,
+            surroundings=surroundings,
+            log=server.log,
+            counters=server.counters,
+            changed=self._publish,
+            merge_wait_ms=lambda: server.merge_wait_ms,
+            own_rid=own.rid,
         )
 
     def _authority(self, blocks: Blocks) -> Authority:
-        """Return the leases of this server, given the blocks after all fencing."""
+        """Create the server's `Authority` from the quorum blocks that were read after fencing."""
         own = self._own
-        leaders, doubts = LeaderCheck(self._server.volume, lambda: self._slots.watched), DoubtCheck(own.slot, own.term)
+        leaders = LeaderCheck(self._server.volume, lambda: self._slots.watched)
+        doubts = DoubtCheck(own.slot, own.term)
 
         async def check_leads() -> bool:
             return doubts.passes(await offload(leaders, own.term))
@@ -452,7 +470,7 @@ class ServerRun:
         return Authority(check_leads, Grants(lease_length(blocks[own.slot], own.term), earlier_end))
 
     async def _check_predecessor(self, blocks: Blocks) -> None:
-        """Find out if the host of the previous leader is lost; not after a failure of the network, which may last."""
+        """Check whether the previous leader's host is down.  Skipped after a network outage, which may persist."""
         server = self._server
         leader = silent_predecessor(blocks, self._own.term, server.last_received)
         if leader is None or time.monotonic() < server.members().wary_until:
@@ -473,14 +491,15 @@ class ServerRun:
         return await offload(read_all_blocks, self._server.volume, tuple(self._slots.config.slots))
 
     async def _read_blocks_as_elected(self) -> Blocks:
-        """Read the blocks; a leader that has missed a change of the slots must not have any mount fenced."""
+        """Read the quorum blocks.  Fail rather than fence anything if the slots have changed since our election."""
         blocks = await self._read_blocks()
         if previous_leaders(blocks, self._own.rid, self._own.term):
             self._check_version((await offload(self._server.volume.read_super)).quorum_config)
         return blocks
 
     def _check_version(self, found: QuorumConfig) -> None:
-        if found.version != (elected := self._slots.config.version):
+        elected = self._slots.config.version
+        if found.version != elected:
             text = f"the quorum configuration has version {found.version}, this leader was elected in {elected}"
             raise ScoutfsError(text, errno.ESTALE)
 
@@ -492,16 +511,16 @@ class ServerRun:
         return Roots(*(Root.of(raw[name]) for name in Roots._fields))
 
     def _stop_timeout(self, blocks: Blocks, leader: Leader) -> float:
-        """Return the seconds that a previous leader gets to record its STOP."""
+        """Return the seconds to wait for a previous leader to record STOP before fencing it."""
         server = self._server
         if not can_talk(server.keys.ring.ids, blocks[leader.slot].key_ids):
-            return math.inf  # its silence means nothing
+            return math.inf  # we share no key with it, so its silence proves nothing
         if time_to_stop(blocks, leader) and has_stepped_down(leader, server.last_received):
-            return server.limits.evict_timeout  # it is alive, and only its storage fails
+            return server.limits.evict_timeout  # it is alive; only its storage is failing
         return 0.0 if leader.rid == self._lost else time_to_stop(blocks, leader)
 
     async def _host_answers(self, address: str) -> bool:
-        """Check another host at the port of its quorum slot, which a firewall has to leave open, or else at ours."""
+        """Probe a host on its quorum slot's port, which firewalls must leave open, or on our port if it has no slot."""
         slots = (slot for slot in self._slots.config.slots.values() if slot.address == address)
         slot = next(slots, SlotAddress(address, self._address.port))
         return address == self._address.address or await host_answers(slot)
@@ -522,12 +541,13 @@ class ServerRun:
             self._server.set_status(status)
 
     def _publish(self) -> None:
-        """Publish a new snapshot, with times of the event loop converted to `time.monotonic`."""
+        """Publish a new status snapshot, converting event loop times to `time.monotonic`."""
         service = self._service
         if service is None:
             self.info = ServerInfo(self._status, self._own.term, str(self._address))
             return
-        now, clients = trio.current_time(), service.clients
+        now = trio.current_time()
+        clients = service.clients
         shift = time.monotonic() - now
         held_back = clients.held_back(now)
         infos = tuple(
@@ -546,7 +566,7 @@ class ServerRun:
 
 
 def _read_recorded(transactions: OpenTransactions) -> list[RecordedMount]:
-    """Return the mounts that the volume records, and raise the sequence numbers above those of all items."""
+    """Return the nodes recorded on the volume, and advance the sequence counter past the seq of every item."""
     volume = transactions.current
     for trees in all_log_trees(volume):
         volume.seqs.raise_to(trees.max_item_seq)
@@ -554,7 +574,7 @@ def _read_recorded(transactions: OpenTransactions) -> list[RecordedMount]:
 
 
 def _hosts_of(clients: Clients) -> set[str]:
-    """Return the IP addresses of the mounts that have greeted, or that the volume records."""
+    """Return the IP addresses of all nodes that have sent a greeting or are recorded on the volume."""
     recorded = {mount.address.address for mount in clients.recorded.values()}
     return recorded | {client.address.address for client in clients.clients.values()}
 
@@ -565,7 +585,7 @@ async def _cancel_when(event: trio.Event, scope: trio.CancelScope) -> None:
 
 
 def _running_members(blocks: Blocks) -> dict[int, int]:
-    """Return the members that may run by their quorum blocks, rid to slot."""
+    """Return {rid: slot} for members whose quorum blocks show they may still be running."""
     return {
         block.event(Event.BEGIN).rid: slot
         for slot, block in blocks.items()

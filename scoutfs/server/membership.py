@@ -1,4 +1,4 @@
-"""Live changes of the members: the shell of the server around `scoutfs.quorum.changes` (spec 07 §4)."""
+"""Online membership changes: the server's I/O shell around `scoutfs.quorum.changes` (spec 07 §4)."""
 
 from __future__ import annotations
 
@@ -26,20 +26,21 @@ from scoutfs.storage.volume import Volume
 
 
 class Slots:
-    """Quorum slots of one server; any thread may read them.
+    """The quorum slots as one server sees them.  Any thread may read them.
 
-    watched: slots that may have a later leader; an added one is among them before its commit begins
+    watched: the slots to check for a later leader; a new slot is added here before the commit that creates it
     """
 
     def __init__(self, config: QuorumConfig) -> None:
-        self.config, self.watched = config, frozenset(config.slots)
+        self.config = config
+        self.watched = frozenset(config.slots)
 
 
 class MembersHandler:
-    """Handler of MEMBERS.
+    """Handler for MEMBERS requests, which change the quorum slots or the leader.
 
-    volume: the volume under the lease of the server
-    has_lapsed: returns True if a mount has not renewed its lease in time
+    volume: the volume, with I/O guarded by the server's lease
+    has_lapsed: returns True if a node has not renewed its lease in time
     on_reconfigured, on_hand_over: see `ServerThread`
     """
 
@@ -56,16 +57,22 @@ class MembersHandler:
         on_hand_over: Callable[[int], None],
         log: Log,
     ) -> None:
-        self._own, self._slots, self._volume, self._commits = own, slots, volume, commits
-        self._clients, self._has_lapsed, self._log = clients, has_lapsed, log
-        self._on_reconfigured, self._on_hand_over = on_reconfigured, on_hand_over
-        self._superseded = frozenset(clients.refused)  # leaders below the greatest FENCE, which may be alive
+        self._own = own
+        self._slots = slots
+        self._volume = volume
+        self._commits = commits
+        self._clients = clients
+        self._has_lapsed = has_lapsed
+        self._log = log
+        self._on_reconfigured = on_reconfigured
+        self._on_hand_over = on_hand_over
+        self._superseded = frozenset(clients.refused)  # leaders older than the latest FENCE, which may be alive
         self._keys = keys
         self._turn = trio.Lock()
         self._handing_over: MembersReply | None = None
 
     async def answer(self, rid: int, payload: bytes, *, is_recovering: bool) -> bytes:
-        """Take one step for the request of a mount, and return the response.  Raises ScoutfsError."""
+        """Carry out the next step of a node's MEMBERS request and return the response.  Raises ScoutfsError."""
         try:
             request = MembersRequest.parse(payload)
         except FormatError as error:
@@ -74,19 +81,18 @@ class MembersHandler:
             step = self._handing_over or next_step(await self._situation(is_recovering), rid, request)
             if isinstance(step, HandOver):
                 self._on_hand_over(step.slot)
-                step = self._handing_over = MembersReply(
-                    MembersOutcome.HANDING_OVER, f"slot {step.slot} is taking over as leader"
-                )
+                step = MembersReply(MembersOutcome.HANDING_OVER, f"slot {step.slot} is taking over as leader")
+                self._handing_over = step
             elif isinstance(step, Commit):
                 await self._commit(step)
-                step = MembersReply(
-                    MembersOutcome.DONE if step.config.slots == request.config.slots else MembersOutcome.AGAIN
-                )
+                is_complete = step.config.slots == request.config.slots
+                step = MembersReply(MembersOutcome.DONE if is_complete else MembersOutcome.AGAIN)
         return step.build()
 
     async def _situation(self, is_recovering: bool) -> Situation:
         blocks, dead = await run_in_thread(self._read)
-        clients, own = self._clients, self._own
+        clients = self._clients
+        own = self._own
         connected = {rid for rid in clients.staying_members() if not self._has_lapsed(rid)}
         mounted = {*clients.clients, *clients.recorded}
         dead |= clients.refused - self._superseded - mounted
@@ -100,19 +106,23 @@ class MembersHandler:
         return blocks, set(confirmed(volume.meta, volume.fsid, self._slots.config))
 
     async def _commit(self, step: Commit) -> None:
-        slots, config = self._slots, step.config
+        slots = self._slots
+        config = step.config
         await run_in_thread(self._prepare, step)
         slots.watched = slots.watched.union(step.added)
         await self._commits.change(partial(_set_config, config=config))
-        slots.config, slots.watched = config, frozenset(config.slots)
+        slots.config = config
+        slots.watched = frozenset(config.slots)
         self._clients.votes_needed = config.votes_needed
         self._on_reconfigured(config)
         listed = ", ".join(f"{slot} at {address}" for slot, address in sorted(config.slots.items()))
         self._log(logging.INFO, f"the quorum configuration is now at version {config.version}, with slots {listed}")
 
     def _prepare(self, step: Commit) -> None:
-        volume, old = self._volume, self._slots.config
-        # the marks forget a fenced member with its slot, but the slot can be used again only if that stays known
+        volume = self._volume
+        old = self._slots.config
+        # Once a slot is removed, the marks stop listing its member as fenced.  The slot can only be reused if that fact
+        # is still known, so write a confirmation.
         if step.dead and spare_slot(old) is not None:
             confirm(volume.meta, volume.fsid, old, step.dead)
         for slot in step.added:

@@ -1,4 +1,4 @@
-"""Requests of mounts that read or change the volume (spec 03 §4, §8)."""
+"""Handlers for the client requests that read or change the volume (spec 03 §4, §8)."""
 
 from __future__ import annotations
 
@@ -29,25 +29,26 @@ from scoutfs.server.trees.mounted_clients import RecordedMount, is_recorded, rec
 from scoutfs.server.trees.volume import ServerVolume
 
 MERGE_WAIT_DEFAULT_MS = 500
-"""Milliseconds that GET_LOG_TREES waits for other mounts to commit, so that a log merge can begin."""
+"""Default milliseconds that GET_LOG_TREES waits for other nodes to commit, so that a log merge can begin."""
 
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.005, 0.1
-"""Seconds between two checks of that wait: the pause grows."""
+_FIRST_PAUSE = 0.005
+_LONGEST_PAUSE = 0.1
+"""Bounds, in seconds, of the growing pause between checks while GET_LOG_TREES waits for other nodes."""
 
 _Result = TypeVar("_Result")
 
 
 class VolumeRequests:
-    """Handlers for commands that read or change the volume, named like the commands.
+    """Handlers for the commands that read or change the volume, each named after its command.
 
-    A handler takes the rid of the mount and a payload of the right size, and returns the payload of the response.  The
-    result is on stable storage by then.  Handlers raise ScoutfsError with the errno of the response.
+    A handler takes the node's rid and a payload whose size has been checked.  It returns the response payload once the
+    result is on stable storage, or raises ScoutfsError with the errno to respond with.
 
-    volume: transactions of the server
-    sync: asks a mount to commit its transaction
+    volume: commits the server's changes
+    sync: asks a node to commit its transaction
     data_size: returns the current size of the data device in bytes
     merge_wait_ms: see `MERGE_WAIT_DEFAULT_MS`
-    own_rid: mount that this server belongs to; its COMMIT_LOG_TREES also opens its next transaction
+    own_rid: rid of the server's own node, for which COMMIT_LOG_TREES also opens the next transaction
     """
 
     def __init__(
@@ -59,28 +60,33 @@ class VolumeRequests:
         own_rid: int | None = None,
     ) -> None:
         self.recovered = trio.Event()
-        """Set when all locks of the previous server are known: new transactions get greater seqs than any of them."""
+        """Event set when lock recovery is complete.  New transactions wait for it, so their seqs exceed every lock's.
+        """
         self.without_transaction: list[int] = []
-        """Mounts whose GET_LOG_TREES waits for `recovered`, or for the end of `set_closing`: they have no changes."""
+        """Nodes with no uncommitted changes, because their GET_LOG_TREES is blocked by recovery or `set_closing`."""
         self._reopened: trio.Event | None = None
+        """Event that GET_LOG_TREES waits for while the server is closing; None otherwise."""
         self._volume = volume
-        self._sync, self._data_size = sync, data_size
+        self._sync = sync
+        self._data_size = data_size
         self._merge_wait_ms = merge_wait_ms
         self._own_rid = own_rid
         self._announced: _OwnCommit | None = None
+        """The commit that our own node has announced but not yet requested."""
         self._failed_flushes = 0
-        """`Health.failed_flushes` before our own mount has written the blocks of its transaction."""
+        """The value of `Health.failed_flushes` before our own node wrote the blocks of its transaction."""
         self._synced_seq = 0
+        """Nodes with open transactions up to this seq have already been asked to commit for a merge."""
         self._recalls = Recalls()
         self._delaying_merge: tuple[tuple[int, int], ...] = ()
-        """`Opened.active` of the last GET_LOG_TREES, if it has waited for these transactions in vain."""
+        """The (rid, seq) of the open transactions that the last GET_LOG_TREES timed out waiting for."""
         self._merging: dict[int, int] = {}
-        """Seqs of the parts of a merge that this server has assigned, by rid."""
+        """The seq of the merge part that this server has assigned to each node, by rid."""
         self._has_merged_trees = trio.Event()
         self._has_merged_trees.set()
 
     def waits(self) -> list[tuple[int, Hashable]]:
-        """Return the commits and merges that other mounts wait for, each with the rid of the mount that owes it."""
+        """Return (rid, what) for each commit or merge by node `rid` that other nodes are waiting for."""
         return [
             *((rid, "recall") for rid in self._recalls),
             *((rid, ("commit", seq)) for rid, seq in self._delaying_merge),
@@ -88,7 +94,7 @@ class VolumeRequests:
         ]
 
     def set_closing(self, is_closing: bool) -> None:
-        """Let requests for a new transaction wait, or go on."""
+        """Block or unblock requests for a new transaction."""
         if is_closing and self._reopened is None:
             self._reopened = trio.Event()
         elif not is_closing and self._reopened is not None:
@@ -105,15 +111,15 @@ class VolumeRequests:
             self.without_transaction.remove(rid)
 
     async def record(self, mount: RecordedMount) -> None:
-        """Add a mount to the mounted clients of the volume."""
+        """Add a node to the volume's mounted-clients tree."""
         await self._volume.change(partial(record, mount=mount))
 
     async def is_recorded(self, rid: int) -> bool:
-        """Return True if the volume records the mount."""
+        """Return True if the volume has a record of the node."""
         return await self._volume.change(partial(is_recorded, rid=rid))
 
     async def reclaim(self, rid: int) -> None:
-        """Return all resources of a mount to the volume; the mount must not be able to write any more."""
+        """Return all of a node's resources to the volume.  The node must no longer be able to write."""
         while not await self._volume.change(partial(reclaim, rid=rid)):
             pass
         self._recalls.end(rid)
@@ -128,7 +134,7 @@ class VolumeRequests:
                 pass
 
     async def _change(self, rid: int, make: Callable[[ServerVolume], _Result]) -> _Result:
-        """Make a change that allocates resources to a mount; a mount that has left or was fenced is refused."""
+        """Make a change that allocates resources to a node.  Raises Declined if the node has left or been fenced."""
 
         def checked(volume: ServerVolume) -> _Result:
             if not is_recorded(volume, rid):
@@ -140,21 +146,23 @@ class VolumeRequests:
     # -- commands ----------------------------------------------------------------------------------------------------
 
     async def alloc_inodes(self, rid: int, payload: bytes) -> bytes:
-        """Allocate inode numbers."""
+        """Allocate a range of inode numbers to a node."""
         wanted = NetCount.parse(payload)
         return await self._change(rid, partial(allocate_inodes, count=wanted.count))
 
     async def get_log_trees(self, rid: int, payload: bytes) -> bytes:
-        """Open a transaction: return a `LogTrees` with free space.
+        """Open a transaction for a node, and return its `LogTrees` stocked with free space.
 
-        Waits for other mounts if a merge can begin, or if they hold the free data blocks that this mount needs.
+        Waits for other nodes to commit if a merge is due, or if they hold the free data blocks that this node needs.
         """
         await self._wait_until_open(rid)
         deadline = trio.current_time() + self._merge_wait_ms() / 1000
-        pause, is_finalizing = _FIRST_PAUSE, False
+        pause = _FIRST_PAUSE
+        is_finalizing = False
         awaited: tuple[tuple[int, int], ...] = ()
         while True:
-            now, is_recalled = trio.current_time(), rid in self._recalls
+            now = trio.current_time()
+            is_recalled = rid in self._recalls
             step = partial(
                 get_log_trees,
                 rid=rid,
@@ -178,15 +186,17 @@ class VolumeRequests:
             if opened.next is Next.WAIT:
                 await trio.sleep(pause)
                 pause = min(pause * 1.5, _LONGEST_PAUSE)
-        item, done = opened.item, opened.is_drained
+        item = opened.item
+        done = opened.is_drained
         while not done:
             item, done = await self._change(rid, partial(drain_freed_data, opened=item))
         return item
 
     async def lend(self, rid: int, payload: bytes) -> bytes:
-        """Lend free data blocks to the open transaction of a mount.
+        """Lend free data blocks to a node's open transaction, for trimming.
 
-        Nothing is awaited before the change is queued: it must precede the GET_LOG_TREES that follows a lost response.
+        The change is queued before the first await.  If the response is lost, the node follows up with GET_LOG_TREES,
+        which must not overtake this change.
         """
         return await self._change(rid, partial(lending.lend, rid=rid, wanted=NetLend.parse(payload)))
 
@@ -197,9 +207,10 @@ class VolumeRequests:
         self._synced_seq = self._volume.seqs.last
 
     async def commit_log_trees(self, rid: int, payload: bytes) -> bytes:
-        """Commit a transaction: record the `LogTrees` that the mount has written.
+        """Commit a node's transaction by recording the `LogTrees` that it has written.
 
-        The response to our own mount is that of the next GET_LOG_TREES, or empty if the mount has to ask for it.
+        For our own node, the response doubles as the response to the next GET_LOG_TREES.  It is empty if the node has
+        to send that request after all.
         """
         if rid != self._own_rid or not self.recovered.is_set():
             await self._volume.change(lambda volume: commit_transaction(volume, rid, LogTrees.parse(payload)))
@@ -207,7 +218,7 @@ class VolumeRequests:
         try:
             return await self._commit_own(payload)
         except ScoutfsError:
-            # the mount writes all blocks again now
+            # The node will now rewrite all its blocks, so earlier flush failures no longer matter.
             self._failed_flushes = self._volume.reader.device.health.failed_flushes
             raise
 
@@ -218,19 +229,20 @@ class VolumeRequests:
         try:
             if announced.payload == payload:
                 announced.blocks.written()
-                with contextlib.suppress(ScoutfsError):  # the same changes follow, and report the error
+                with contextlib.suppress(ScoutfsError):  # retried below, which reports the error
                     return await announced.result()
             announced.blocks.lost()
             return await self._begin_commit(payload).result()
         finally:
-            # not earlier: the thread of the commit would have to wait for the interpreter
+            # Respond last.  Doing so earlier would make the commit thread wait for the GIL.
             announced.respond()
 
     def announce_log_trees(self, rid: int, session: ServerSession, request: PeerRequest) -> bool:
-        """Prepare the commit of a transaction that our own mount is still writing.
+        """Start preparing a commit while our own node is still writing the transaction's blocks.
 
-        The request has the payload of the COMMIT_LOG_TREES that follows.  Only then the commit is completed, and both
-        are answered.  Returns False for a request that is not allowed.
+        The announcement carries the same payload as the COMMIT_LOG_TREES that follows.  The commit is completed, and
+        both requests are answered, only when that second request arrives.  Returns False if the announcement is
+        invalid.
         """
         if rid != self._own_rid or len(request.payload) != LogTrees.sizeof():
             return False
@@ -246,9 +258,9 @@ class VolumeRequests:
         return True
 
     def _begin_commit(self, payload: bytes, respond: Callable[[], object] | None = None) -> _OwnCommit:
-        """Begin to commit a transaction of our own mount, and to open the next one.
+        """Queue the changes that commit our own node's transaction and open its next one.
 
-        respond: responds to the announcement of a commit whose blocks are not written yet
+        respond: answers the announcement; given only if the node is still writing the transaction's blocks
         """
         rid = self._own_rid
         assert rid is not None
@@ -259,7 +271,7 @@ class VolumeRequests:
         def commit(volume: ServerVolume) -> None:
             if volume.failed_flushes != failed_flushes:
                 raise Declined("a failed flush may have lost blocks that the node has not flushed itself", errno.EIO)
-            # The change modifies what it parses, and may run more than once.
+            # Parse here, because the change modifies the parsed item and may run more than once.
             commit_transaction(volume, rid, LogTrees.parse(payload))
 
         committed = self._volume.begin(commit, unwritten)
@@ -268,15 +280,15 @@ class VolumeRequests:
         return _OwnCommit(payload, committed, opened, blocks, respond or (lambda: None))
 
     async def get_last_seq(self, rid: int, payload: bytes) -> bytes:
-        """Return the stable seq: no transaction up to it can change any more."""
+        """Return the stable seq, up to which all transactions are committed."""
         return NetSeq.build({"seq": await self._volume.change(_stable_seq)})
 
     async def srch_get_compact(self, rid: int, payload: bytes) -> bytes:
-        """Assign a compaction of search files."""
+        """Assign a search file compaction to a node."""
         return await self._change(rid, partial(compaction.get_compaction, rid=rid))
 
     async def srch_commit_compact(self, rid: int, payload: bytes) -> bytes:
-        """Record the result of a compaction."""
+        """Record the result of a node's search file compaction."""
         await self._volume.change(lambda volume: compaction.commit_compaction(volume, rid, SrchCompact.parse(payload)))
         return b""
 
@@ -286,7 +298,7 @@ class VolumeRequests:
             self._has_merged_trees.set()
         if request is None:
             raise Declined("all parts of the log merge are assigned to nodes", errno.ENOENT)
-        # Later changes of the same commit may have split the root that this change saw.
+        # Use the committed root: later changes in the same commit may have split the root that this change saw.
         answer = LogMergeRequest.parse(request)
         self._merging[rid] = answer.seq
         answer.logs_root = self._volume.stable.raw.logs_root
@@ -300,17 +312,17 @@ class VolumeRequests:
         return b""
 
     async def get_volopt(self, rid: int, payload: bytes) -> bytes:
-        """Return the options of the volume."""
+        """Return the volume options."""
         return await self._volume.change(volume_options.get_options)
 
     async def set_volopt(self, rid: int, payload: bytes) -> bytes:
-        """Set options of the volume."""
+        """Set the volume options selected in the payload."""
         wanted = VolumeOptions.parse(payload)
         await self._volume.change(partial(volume_options.set_options, wanted=wanted))
         return b""
 
     async def clear_volopt(self, rid: int, payload: bytes) -> bytes:
-        """Clear options of the volume."""
+        """Clear the volume options selected in the payload."""
         wanted = VolumeOptions.parse(payload)
         await self._volume.change(partial(volume_options.clear_options, wanted=wanted))
         return b""
@@ -318,7 +330,8 @@ class VolumeRequests:
     async def resize_devices(self, rid: int, payload: bytes) -> bytes:
         """Grow the volume to the new sizes of its devices."""
         wanted = NetResizeDevices.parse(payload)
-        meta_blocks, data_blocks = wanted.new_total_meta_blocks, wanted.new_total_data_blocks
+        meta_blocks = wanted.new_total_meta_blocks
+        data_blocks = wanted.new_total_data_blocks
         await self._volume.change(
             lambda volume: volume_options.resize(volume, meta_blocks, data_blocks, self._data_size())
         )
@@ -327,10 +340,10 @@ class VolumeRequests:
 
 @dataclass(frozen=True, slots=True)
 class _OwnCommit:
-    """Commit of a transaction of our own mount, which also opens the next one.
+    """A commit of our own node's transaction, combined with opening its next transaction.
 
-    blocks: the blocks of the transaction
-    respond: responds to the announcement
+    blocks: tracks whether the node has written the transaction's blocks
+    respond: answers the node's announcement of the commit
     """
 
     payload: bytes
@@ -340,7 +353,7 @@ class _OwnCommit:
     respond: Callable[[], object]
 
     async def result(self) -> bytes:
-        """Return the response to the next GET_LOG_TREES; empty if that request has to open the transaction itself.
+        """Wait for the commit, and return the next transaction's `LogTrees`, or b"" if the node must request it.
 
         Raises ScoutfsError if the commit fails.
         """
@@ -348,12 +361,12 @@ class _OwnCommit:
         try:
             found = await self.opened.result()
         except ScoutfsError:
-            return b""  # the request will fail in the same way and report the error
+            return b""  # the node's GET_LOG_TREES will hit the same error and report it
         return found.item if found is not None and found.is_drained else b""
 
 
 def _stable_seq(volume: ServerVolume) -> int:
-    """Return the stable seq, uncommitted changes included."""
+    """Return the stable seq, taking the server's uncommitted changes into account."""
     path = volume.writer.reader.device.path
     return stable_seq(volume.logs_root, volume.mounted_clients, volume.seqs.last - 1, path)
 
@@ -362,7 +375,7 @@ _LAST = (1 << 64) - 1
 
 
 def allocate_inodes(volume: ServerVolume, count: int) -> bytes:
-    """Allocate up to `count` inode numbers; return a `NetInodeAlloc` of 16 bytes, with `nr` 0 if none are left."""
+    """Allocate up to `count` inode numbers.  Return a 16-byte `NetInodeAlloc`, with `nr` 0 if none are left."""
     nr = min(count, _LAST - volume.next_ino)
     payload = NetInodeAlloc.build({"ino": volume.next_ino, "nr": nr})
     volume.next_ino += nr
@@ -370,9 +383,9 @@ def allocate_inodes(volume: ServerVolume, count: int) -> bytes:
 
 
 def reclaim(volume: ServerVolume, rid: int) -> bool:
-    """Return all resources of a mount to the volume, and its record last.  False if another call has to go on.
+    """Return a node's resources to the volume, then delete its record.  Return False if another call is needed.
 
-    The mount must not be able to write any more.  The function is idempotent.
+    The node must no longer be able to write.  This function is idempotent.
     """
     trees = newest(volume, rid)
     if trees is not None and not is_finalized(trees) and not finalize(volume, trees, reclaim=True):

@@ -1,6 +1,6 @@
-"""Service of a server that is up: connections, greetings and farewells of its clients (spec 03 §2, §3, §10).
+"""The running server: it manages client connections, greetings and farewells (spec 03 §2, §3, §10).
 
-`dispatch` handles the other requests, `client_recovery` the clients that do not return.
+Other requests are handled by `dispatch`, and clients that fail to return by `client_recovery`.
 """
 
 from __future__ import annotations
@@ -40,31 +40,32 @@ from scoutfs.server.trees.group_commit import GroupCommit
 from scoutfs.server.trees.mounted_clients import RecordedMount, forget, set_member
 
 RECLAIM_INTERVAL = 1.0
-"""Seconds between two checks for mounts that are fenced."""
+"""Maximum seconds between checks for fenced nodes to reclaim."""
 
 RECLAIM_RETRY_INTERVAL = 10.0
 """Seconds until a failed reclaim is retried."""
 
 
 class Service:
-    """Connections, greetings and farewells of the clients of one server.
+    """The main object of a running server, which handles its clients' connections, greetings and farewells.
 
-    clients: clients of the server
+    clients: decides which nodes may join and leave
     listener: accepts connections
-    fences: fence requests of the server
-    volume: transactions of the server
-    authority: leases of the server
-    membership: changes of the members
+    fences: the server's fence requests
+    volume: commits the server's changes
+    authority: holds the server's lease and grants leases to nodes
+    membership: handles changes to the quorum members
     data_size: returns the current size of the data device in bytes
     statfs: counts the free space
     roots: reads the roots of the committed trees
     running_members, surroundings: see `ClientRecovery`
-    changed: called after each change of `clients` or of `connected`
+    changed: called whenever `clients` or the result of `connected` changes
     merge_wait_ms, own_rid: see `VolumeRequests`
     """
 
     def __init__(
         self,
+        *,
         clients: Clients,
         listener: Listener,
         fences: FenceRequests,
@@ -82,50 +83,56 @@ class Service:
         merge_wait_ms: Callable[[], int] = lambda: MERGE_WAIT_DEFAULT_MS,
         own_rid: int | None = None,
     ) -> None:
-        self.clients, self._own_rid = clients, own_rid
-        self._listener, self._fences, self._volume = listener, fences, volume
+        self.clients = clients
+        self._own_rid = own_rid
+        self._listener = listener
+        self._fences = fences
+        self._volume = volume
         self._authority = authority
-        self._log, self._changed, self._on_fenced = log, changed, surroundings.on_fenced
+        self._log = log
+        self._changed = changed
+        self._on_fenced = surroundings.on_fenced
         self._may_fence = surroundings.may_fence
         self._test_storage = surroundings.test_storage
         self._locks = LockAndOmapService(volume.seqs, clients.recorded, self._session)
         self._requests = VolumeRequests(volume, self._ask_to_commit, data_size, merge_wait_ms, own_rid)
         self._dispatcher = RequestDispatcher(
-            self._requests,
-            self._locks,
-            statfs,
-            roots,
-            self._farewell,
-            self._prove_dead,
-            self._health,
-            self._faults,
-            self._renew,
-            lambda rid, payload: membership.answer(rid, payload, is_recovering=not self._requests.recovered.is_set()),
-            self._spawn,
-            self._wake_all,
-            log,
-            counters,
+            volume=self._requests,
+            locks=self._locks,
+            statfs=statfs,
+            roots=roots,
+            farewell=self._farewell,
+            prove_dead=self._prove_dead,
+            health=self._health,
+            faults=self._faults,
+            renew=self._renew,
+            members=lambda rid, payload: membership.answer(
+                rid, payload, is_recovering=not self._requests.recovered.is_set()
+            ),
+            spawn=self._spawn,
+            wake=self._wake_all,
+            log=log,
+            counters=counters,
         )
         self._recovery = ClientRecovery(
-            clients,
-            fences,
-            self._locks,
-            self._requests.waits,
-            running_members,
-            surroundings,
-            lambda rid: rid in self._connections and self._connections[rid].is_unacknowledged,
-            own_rid,
-            self._clients_changed,
-            log,
+            clients=clients,
+            fences=fences,
+            locks=self._locks,
+            work_waits=self._requests.waits,
+            running_members=running_members,
+            surroundings=surroundings,
+            is_unacknowledged=lambda rid: rid in self._connections and self._connections[rid].is_unacknowledged,
+            own_rid=own_rid,
+            changed=self._clients_changed,
+            log=log,
         )
         self._history = FaultHistory()
-        self._connections: dict[int, Connection] = {}
-        self._rids: dict[Connection, int] = {}
-        self._recording: list[int] = []
-        """New mounts, once for each greeting that waits for its record."""
-        self._leaving: list[Farewell] = []
-        self._farewells_due = trio.Event()
-        self._no_farewells = trio.Event()
+        self._connections: dict[int, Connection] = {}  # each node's newest connection
+        self._rids: dict[Connection, int] = {}  # all accepted connections, including replaced ones still closing
+        self._recording: list[int] = []  # new nodes whose records are being written, one entry per greeting
+        self._leaving: list[Farewell] = []  # nodes that may leave but have not been reclaimed yet
+        self._farewells_due = trio.Event()  # wakes `_answer_farewells`
+        self._no_farewells = trio.Event()  # set while `_answer_farewells` has nothing to do
         self._no_farewells.set()
         self._disconnection = trio.Event()
         self._failure: ScoutfsError | None = None
@@ -151,7 +158,8 @@ class Service:
             self._fence_until_stopped,
         )
         async with trio.open_nursery() as nursery:
-            self._nursery, self._stopped = nursery, stopped
+            self._nursery = nursery
+            self._stopped = stopped
             for task in tasks:
                 nursery.start_soon(self._guarded, task)
             await stopped.wait()
@@ -161,7 +169,7 @@ class Service:
             raise self._failure
 
     async def _guarded(self, task: Callable[[], Awaitable[None]]) -> None:
-        """Run a task; a ScoutfsError ends the server."""
+        """Run a task, and shut the server down if it raises ScoutfsError."""
         try:
             await task()
         except ScoutfsError as error:
@@ -190,9 +198,9 @@ class Service:
             raise ScoutfsError(f"accepting connections: {error.strerror}", error.errno or errno.EIO) from error
 
     async def _close(self) -> None:
-        """Send the last responses: a mount that misses its farewell response has to wait for the next server."""
+        """Flush pending responses and disconnect.  A node that misses its FAREWELL response needs another server."""
         self._listener.close()
-        # Clients that disconnect now move to the next server: this one must not fence them while it stops.
+        # Clients that disconnect from here on are moving to the next server, so they must not be fenced.
         self._fencing.cancel()
         self._fences.clear()
         await self._no_farewells.wait()
@@ -231,9 +239,10 @@ class Service:
         self._wake_all()
 
     async def _greeted(self, connection: Connection, frame: Frame) -> None:
-        """Answer a greeting, and attach the session to this connection.
+        """Answer a greeting, and attach the node's session to this connection.
 
-        A new mount is recorded on the volume first: a missing record means that the mount has left.
+        A new node is recorded on the volume before it is answered, because a missing record means that the node has
+        left.
         """
         recorded = True
         newcomer = self.clients.newcomer(frame.payload, connection.peer)
@@ -271,14 +280,19 @@ class Service:
                 self._volume.begin(partial(set_member, rid=client.rid, member=client.member))
             self._accepted(connection, frame, welcome, welcome.session)
             if connection.closed:
-                self._disconnected(connection)  # closed before this task began: start its reconnect timeout
+                self._disconnected(connection)  # it closed before this task ran; start the reconnect timeout
 
     async def _record(self, mount: RecordedMount, connection: Connection) -> None:
-        """Record a new mount, and undo that if no answer can reach it: it has nothing that would need a fence."""
+        """Record a new node on the volume.
+
+        If the connection closes before the node can be answered, the record is removed again.  The node holds nothing
+        yet, so it does not need to be fenced.
+        """
         rid = mount.rid
         self._recording.append(rid)
         try:
-            # The record advances the generation.  If our data device hangs, this node waits, and not every commit.
+            # Writing the record advances the generation, which involves the data device.  Test first, so that a hung
+            # device blocks only this node and not every commit.
             with suppress(ScoutfsError):
                 await self._test_storage()
             await self._requests.record(mount)
@@ -288,12 +302,14 @@ class Service:
             await self._volume.change(partial(forget, rid=rid))
 
     def _accepted(self, connection: Connection, frame: Frame, welcome: Welcome, session: ServerSession) -> None:
-        rid, clients = welcome.rid, self.clients
+        rid = welcome.rid
+        clients = self.clients
         self._listener.greeted(connection)
         older = self._connections.get(rid)
         if older is not None:
             older.close("a newer connection from the node")
-        self._connections[rid], self._rids[connection] = connection, rid
+        self._connections[rid] = connection
+        self._rids[connection] = rid
         self._log(logging.INFO, f"server accepted {connection}")
         self._recovery.greeted(rid)
         shared = Greeting.parse(frame.payload).flags & EXTENSIONS
@@ -319,16 +335,14 @@ class Service:
         self._wake_all()
 
     def _disconnected(self, connection: Connection) -> None:
-        rid, session = self._rids.pop(connection, None), connection.session
+        rid = self._rids.pop(connection, None)
+        session = connection.session
         self._disconnection.set()
         self._recovery.restart_timers()
         if rid is None or not isinstance(session, ServerSession):
             return
-        reason = (
-            ""
-            if connection.reason in ("", "closed by the peer", "the server is stopping")
-            else f": {connection.reason}"
-        )
+        is_routine = connection.reason in ("", "closed by the peer", "the server is stopping")
+        reason = "" if is_routine else f": {connection.reason}"
         self._log(logging.INFO, f"server closing {connection}{reason}")
         if self._connections.get(rid) is connection:
             del self._connections[rid]
@@ -343,12 +357,12 @@ class Service:
     # -- leaving -----------------------------------------------------------------------------------------------------
 
     def _farewell(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Handle FAREWELL: the response is sent when the mount may leave."""
+        """Handle FAREWELL: the response is sent when the node may leave."""
         self.clients.farewell(rid, session, request)
         self._let_leave()
 
     def _prove_dead(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Handle PROVE_DEAD: the mount is reclaimed without a fence, even if its connection has not ended yet."""
+        """Handle PROVE_DEAD: reclaim the named node without fencing it, even if its connection is still open."""
         dead = int(NetRid.parse(request.payload).rid)
         if dead in (rid, self._own_rid):
             session.respond(request, error=NetError.EINVAL)
@@ -361,7 +375,7 @@ class Service:
         session.respond(request)
 
     def _health(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Handle GET_HEALTH.  Absent mounts have no connection, or do not renew their lease though they stay."""
+        """Handle GET_HEALTH.  A node is reported absent if it is disconnected, or its lease lapsed unexpectedly."""
         clients = self.clients
         mounts: list[ClientRecord | RecordedMount] = [*clients.recorded.values(), *clients.clients.values()]
         leaving = clients.held_back(trio.current_time())
@@ -371,23 +385,24 @@ class Service:
             if not self.connected(mount.rid) or (self._authority.has_lapsed(mount.rid) and mount.rid not in leaving)
         ]
         can_fence = all(map(self._fences.can_fence, {mount.address.address for mount in mounts}))
-        rids = [*absent, *[0] * HEALTH_ABSENT_MAX][:HEALTH_ABSENT_MAX]
+        rids = absent[:HEALTH_ABSENT_MAX]
+        rids += [0] * (HEALTH_ABSENT_MAX - len(rids))
         session.respond(request, NetHealth.build({"lacks_fencing": int(not can_fence), "absent": rids}))
 
     def _renew(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Handle RENEW.  Raises FormatError: close the connection."""
+        """Handle RENEW and its stall report.  On FormatError, the caller must close the connection."""
         if request.payload and (client := self.clients.clients.get(rid)) is not None:
             client.stall = Stall.parse(request.payload)
         self._authority.renew(rid, session, request)
 
     def _faults(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Handle GET_FAULTS."""
+        """Handle GET_FAULTS: respond with the recent fences and current I/O stalls."""
         clients = self.clients.clients.values()
         present = [each for each in clients if self.connected(each.rid) and not self._authority.has_lapsed(each.rid)]
         session.respond(request, build_faults(self._history.faults(present, trio.current_time())))
 
     def _clients_changed(self) -> None:
-        """Continue everything that may have waited for a client to greet, to recover or to leave."""
+        """Resume any work that was waiting for a client to connect, recover its locks or leave."""
         if not self.clients.recorded:
             self._locks.all_greeted()
             self._wake_all()
@@ -397,8 +412,9 @@ class Service:
         self._let_leave()
 
     def _let_leave(self) -> None:
-        """Start the departure of all mounts that may leave (spec 02 §8.3)."""
-        clients, was_closing = self.clients, self.clients.is_closing
+        """Start reclaiming all nodes that are now allowed to leave (spec 02 §8.3)."""
+        clients = self.clients
+        was_closing = clients.is_closing
         leaving = clients.leaving(trio.current_time(), self._locks.locks.recovering, self._requests.without_transaction)
         self._requests.set_closing(clients.is_closing)
         if clients.is_closing and not was_closing:
@@ -417,7 +433,7 @@ class Service:
         self._changed()
 
     async def _answer_farewells(self) -> None:
-        """Reclaim the resources of all leaving mounts, then respond: the server may end with the last response."""
+        """Answer farewells in batches.  Each batch is reclaimed first, because a response may stop the server."""
         while True:
             await self._farewells_due.wait()
             self._farewells_due = trio.Event()
@@ -430,10 +446,10 @@ class Service:
             self._clients_changed()
 
     async def _reclaim(self, rid: int, farewell: Farewell | None = None) -> bool:
-        """Release the locks of a mount that has ended, and return its resources to the volume.
+        """Release a departed node's locks and return its resources to the volume.
 
-        False if that failed: a task retries, and answers `farewell` in the end.  The server goes on, because the next
-        server would fail at the same damaged block, and no mount could use the volume.
+        Returns False on failure, in which case a background task retries and eventually answers `farewell`.  The server
+        keeps running, because the next server would hit the same damaged block and no node could use the volume.
         """
         self._authority.forget(rid)
         self._locks.leave(rid)
@@ -446,7 +462,7 @@ class Service:
             self._nursery.start_soon(self._reclaim_later, rid, farewell)
             return False
         if farewell is not None:
-            self._fences.remove(rid)  # a mount that was away for too long, but has left now, need not be fenced
+            self._fences.remove(rid)  # the node may have timed out, but it left cleanly and needs no fence
         return True
 
     async def _reclaim_later(self, rid: int, farewell: Farewell | None) -> None:
@@ -456,7 +472,7 @@ class Service:
             self._wake_all()
 
     async def _free_merged_trees(self) -> None:
-        """Free the input trees of merges; after a failure, the next request for a merge retries."""
+        """Free the input trees of finished merges.  After a failure, the next GET_LOG_MERGE triggers a retry."""
         while True:
             try:
                 await self._requests.free_merged_trees()
@@ -464,7 +480,7 @@ class Service:
                 self._repeats.once("merged", logging.ERROR, f"freeing merged log trees failed: {error}")
 
     async def _reclaim_fenced(self) -> None:
-        """Reclaim the resources of fenced mounts."""
+        """Reclaim the resources of fenced nodes."""
         while True:
             fenced = [view for view in self._fences.pending() if view.fenced and not view.error]
             waits = {view.rid: self._shut_out(view) for view in fenced}
@@ -483,7 +499,7 @@ class Service:
             self._clients_changed()
 
     def _shut_out(self, view: FenceView) -> float:
-        """Refuse a fenced mount from now on; return the seconds for which it may still read under its lease."""
+        """Disconnect and refuse a fenced node.  Return the seconds for which its lease may still allow it to read."""
         connection = self._connections.get(view.rid)
         if connection is not None:
             connection.close("the node is fenced")

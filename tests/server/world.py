@@ -121,26 +121,26 @@ class World:
         await self.authority.confirm()
         nursery.start_soon(self.authority.run)
         self.service = Service(
-            self.clients,
-            self.door,
-            self.fences,
-            self.volume,
-            self.authority,
-            Mock(MembersHandler),
-            lambda: self.device_volume.data.size,
-            self.statfs,
-            self.roots,
-            self.read_running,
-            Surroundings(
+            clients=self.clients,
+            listener=self.door,
+            fences=self.fences,
+            volume=self.volume,
+            authority=self.authority,
+            membership=Mock(MembersHandler),
+            data_size=lambda: self.device_volume.data.size,
+            statfs=self.statfs,
+            roots=self.roots,
+            running_members=self.read_running,
+            surroundings=Surroundings(
                 self.test_storage,
                 self.host_answers,
                 lambda heard: self.may_fence,
                 lambda: self.limits,
                 lambda: self.predecessor,
             ),
-            self.log,
-            self.counters,
-            lambda: None,
+            log=self.log,
+            counters=self.counters,
+            changed=lambda: None,
             own_rid=self.own_rid,
         )
         try:

@@ -1,1 +1,1 @@
-"""Fencing by a server: of earlier leaders, of mounts that are absent or hold others up, and the leases it grants."""
+"""The server's side of fencing: removing earlier leaders and absent or blocking nodes, and granting leases."""

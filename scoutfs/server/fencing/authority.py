@@ -1,4 +1,4 @@
-"""Authority of a server: its own lease, and those that it grants to mounts (`scoutfs.fencing.leases`)."""
+"""The server's own lease, and the leases that it grants to nodes.  The rules are in `scoutfs.fencing.leases`."""
 
 from __future__ import annotations
 
@@ -14,30 +14,31 @@ from scoutfs.network.session import PeerRequest, ServerSession
 from scoutfs.storage.lease import Clock, Lease, boot_time
 
 CHECKS_PER_LEASE = 8
-"""Reads of the quorum blocks in the time of a lease; a grant is shorter than that by up to one interval."""
+"""Number of quorum block reads per lease period.  A granted lease is up to one such interval short of a full one."""
 
 
 class Authority:
-    """Leases of one server.
+    """The server's own lease and the leases that it grants.
 
-    check_leads: raises ScoutfsError unless the quorum blocks show that no later leader exists; returns False if
-        they show a doubt
-    grants: its rule, with times of `clock`
-    lease: for the I/O of the server
+    check_leads: reads the quorum blocks.  Raises ScoutfsError unless they prove that there is no later leader, and
+        returns False if a member has recorded a doubt.
+    grants: the lease bookkeeping, with times from `clock`
+    lease: the lease that covers the server's own I/O
     """
 
     def __init__(self, check_leads: Callable[[], Awaitable[bool]], grants: Grants, clock: Clock = boot_time) -> None:
         self.lease = Lease(clock)
         self._check_leads = check_leads
         self._grants = grants
-        self._checked = -math.inf
+        self._checked = -math.inf  # start of the last successful check
         self._lost = trio.Event()
         self._failure: ScoutfsError
 
     async def confirm(self) -> None:
-        """Extend the lease of the server.  Raises ScoutfsError if no check has worked for the longest lease.
+        """Check the quorum blocks and extend the server's lease.
 
-        A shorter lease does not shorten that time: it is for faults of the storage.
+        Raises ScoutfsError if no check has succeeded for the maximum lease length.  This grace period is meant for
+        storage faults, so it stays the same even if the server grants shorter leases.
         """
         began = self.lease.now()
         try:
@@ -53,7 +54,7 @@ class Authority:
                 self.lease.extend(self._grants.authority)
 
     async def run(self) -> None:
-        """Keep the lease of the server until cancelled or lost."""
+        """Keep renewing the server's lease until the task is cancelled or the lease is lost."""
         try:
             while True:
                 await trio.sleep(self._grants.length / CHECKS_PER_LEASE)
@@ -63,23 +64,23 @@ class Authority:
             self._lost.set()
 
     async def fail_if_lost(self) -> None:
-        """Wait until the lease of the server has ended for good, then raise the reason as ScoutfsError."""
+        """Wait until the server has permanently lost its lease, then raise the cause as a ScoutfsError."""
         await self._lost.wait()
         raise self._failure
 
     def renew(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Handle RENEW."""
+        """Handle RENEW: respond with the length of the lease granted to the node, 0 if it gets none."""
         granted = self._grants.grant(rid, self.lease.now())
         session.respond(request, NetLease.build({"milliseconds": int(granted * 1000)}))
 
     def has_lapsed(self, rid: int) -> bool:
-        """Return True if a mount has not renewed its lease in time."""
+        """Return True if a node has not renewed its lease in time."""
         return self._grants.has_lapsed(rid, self.lease.now())
 
     def revoke(self, rid: int) -> float:
-        """Grant nothing to a mount any more; return the seconds until its lease has ended, 0 if it has."""
+        """Stop granting leases to a node.  Return the seconds until its last lease expires, or 0 if it has."""
         return max(0.0, self._grants.revoke(rid) - self.lease.now())
 
     def forget(self, rid: int) -> None:
-        """Drop the record of a mount that was reclaimed."""
+        """Forget the leases of a node that has been reclaimed."""
         self._grants.forget(rid)

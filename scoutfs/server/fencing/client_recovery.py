@@ -1,6 +1,6 @@
-"""Watch over the clients of a server: finds out their state, and fences those that `eviction` names.
+"""Monitoring of the server's clients: it collects their state, and fences the nodes that `eviction` selects.
 
-Spec 02 §6.4, §7; spec 03 §3.5, §3.6.
+See spec 02 §6.4, §7 and spec 03 §3.5, §3.6.
 """
 
 from __future__ import annotations
@@ -29,42 +29,43 @@ RECONNECT_TIMEOUT = 20.0
 """Seconds that a client has to reconnect; after that it is fenced."""
 
 HEARD_TIME = 3.0
-"""Seconds after its last sign of life in which a member counts for the majority that the leader hears.
+"""Seconds after its last sign of life during which a member counts toward the leader's majority.
 
-This time, QUIET_TIME and the interval of the checks of a host follow `Limits.pace`.
+This value, QUIET_TIME and the interval between host probes are scaled by `Limits.pace`.
 """
 
 MEMBERS_INTERVAL = 1.0
-"""Seconds between two reads of the quorum blocks while members of the previous server are missing."""
+"""Seconds between reads of the quorum blocks while members of the previous server are missing."""
 
 UNRESPONSIVE_INTERVAL = 0.5
-"""Seconds between two checks for dead and unresponsive mounts."""
+"""Seconds between checks for dead and unresponsive nodes."""
 
 STEP_INTERVAL = 0.25
-"""Seconds between two steps of the decision."""
+"""Maximum seconds between eviction decisions."""
 
 QUESTION_INTERVAL = 1.0
-"""Seconds between two tests of the storage, and between two questions to a mount or to its host."""
+"""Seconds between storage tests, between PROGRESS requests to a node, and between probes of its host."""
 
 QUIET_TIME = 2.0
-"""Seconds without a message of a mount after which its host is checked."""
+"""Seconds that a node may be silent before the server probes its host."""
 
 FENCE_RETRY_INTERVAL = 5.0
-"""Seconds from the start of a fence request that fails to the next one, at least."""
+"""Minimum seconds from the start of a failed fence request to its retry."""
 
-_RECOVERY, _HAND_OVER = "recovery", "hand-over"
+_RECOVERY = "recovery"
+_HAND_OVER = "hand-over"
 
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """Inputs of the decision to fence that come from outside the server.
+    """The inputs to eviction decisions that come from outside the server.
 
-    test_storage: writes to both devices; raises ScoutfsError
-    host_answers: returns True if the host with this IP address answers on the network
-    may_fence: gets the mounts that the server hears; returns False while the leader must not fence
-    limits: returns the present timeouts
-    predecessor: returns the mount of the previous leader, if its host was lost when the server started
-    on_fenced: called with each mount that is fenced, until it is reclaimed
+    test_storage: writes to both devices; raises ScoutfsError on failure
+    host_answers: returns True if the host with the given IP address is reachable
+    may_fence: given the nodes that the server is in contact with, returns False if the leader must not fence now
+    limits: returns the current timeouts
+    predecessor: returns the previous leader's rid if its host was unreachable when this server started
+    on_fenced: called with the rid of each fenced node, repeatedly until the node is reclaimed
     """
 
     test_storage: Callable[[], Awaitable[None]]
@@ -77,13 +78,15 @@ class Surroundings:
 
 @dataclass(slots=True)
 class _Signs:
-    """Signs of life of a mount; see `Observation`.
+    """The signs of life seen from one node, from which its `Observation` is built.
 
-    has_answered: False while `heard` is only the start of the watch
-    knocked: start of the last check of its host
+    heard: time of the last sign of life from the node or its host
+    has_answered: False until the first sign of life; until then `heard` is the time at which monitoring began
+    progress: latest time at which the node's I/O is known to have worked
+    knocked: start time of the last probe of its host
     asked: time of the last PROGRESS request
-    question: session in which that request is unanswered
-    is_blocked: True if that request or its response does not get through
+    question: the session on which that request is outstanding; None once it has been answered
+    is_blocked: True if that request or its response is not getting through
     """
 
     heard: float
@@ -96,18 +99,16 @@ class _Signs:
 
 
 class ClientRecovery:
-    """Timers of the clients of one server, and the requests to fence them.
+    """The timeouts for one server's clients, and the fence requests that result when they expire.
 
-    clients: clients of the server
-    fences: fence requests of the server
-    locks: locks of the server
-    work_waits: returns the commits and merges that other mounts wait for, by the rid that owes them
-    running_members: reads the quorum blocks and returns the members that may run, rid to slot; None if they cannot
-        be read
-    is_unacknowledged: returns True if the host of a mount has not acknowledged all bytes that were sent to it
-    own_rid: mount of the leader
-    changed: called after each change of the clients or of time that may end the recovery or let mounts leave, and
-        after new messages were queued
+    clients, fences, locks: the server's clients, fence requests and lock service
+    work_waits: returns (rid, what) for each commit or merge by node `rid` that other nodes are waiting for
+    running_members: returns {rid: slot} for members whose quorum blocks show they may still be running; None if the
+        blocks cannot be read
+    is_unacknowledged: returns True if a node's host has not acknowledged all the TCP data sent to it
+    own_rid: rid of the leader's own node
+    changed: called whenever an event or the passage of time may end recovery or let nodes leave, and after new
+        messages have been queued
     """
 
     def __init__(
@@ -123,27 +124,35 @@ class ClientRecovery:
         changed: Callable[[], None],
         log: Log,
     ) -> None:
-        self._clients, self._fences, self._locks = clients, fences, locks
-        self._work_waits, self._running_members = work_waits, running_members
-        self._surroundings, self._is_unacknowledged = surroundings, is_unacknowledged
+        self._clients = clients
+        self._fences = fences
+        self._locks = locks
+        self._work_waits = work_waits
+        self._running_members = running_members
+        self._surroundings = surroundings
+        self._is_unacknowledged = is_unacknowledged
         self._own_rid = own_rid
         self._changed = changed
-        self._log, self._repeats = log, RepeatFilter(log)
+        self._log = log
+        self._repeats = RepeatFilter(log)
         self._eviction = Eviction(own_rid, clients.started)
         self._signs: dict[int, _Signs] = {}
-        self._timers_due, self._step_due = trio.Event(), trio.Event()
-        self._next_step = self._next_test = -math.inf
-        self._awaited = 0
+        self._timers_due = trio.Event()  # wakes `watch_timeouts`
+        self._step_due = trio.Event()  # wakes `evict`
+        self._next_step = -math.inf  # time of the next eviction decision
+        self._next_test = -math.inf  # earliest time of the next storage test; infinity while one is running
+        self._awaited = 0  # number of missing members at the last `log_progress`
         self._given_up: dict[int, FenceReason] = {}
-        """Mounts that are refused until they are fenced."""
+        """Nodes that may no longer reconnect and are waiting to be fenced, with the reason."""
         self._greeting: list[int] = []
+        """Nodes whose greetings the server is still processing, one entry per greeting."""
 
     def restart_timers(self) -> None:
-        """Calculate the next deadline again: clients have changed."""
+        """Recompute the next deadline after a change to the clients."""
         self._timers_due.set()
 
     def log_progress(self) -> None:
-        """Log the begin and the end of the recovery of members."""
+        """Log when the server starts and stops waiting for members to reconnect."""
         awaited = self._clients.awaited(trio.current_time())
         if awaited and not self._awaited:
             self._log(logging.INFO, f"waiting for {len(awaited)} clients to recover")
@@ -158,7 +167,7 @@ class ClientRecovery:
 
     @contextmanager
     def greeting(self, rid: int) -> Iterator[None]:
-        """Stop the timeouts of a mount while its greeting waits for this server."""
+        """Suspend a node's timeouts while the server is processing its greeting."""
         self._greeting.append(rid)
         try:
             yield
@@ -166,25 +175,33 @@ class ClientRecovery:
             self._greeting.remove(rid)
 
     def heard(self, rid: int) -> None:
-        """Note a message of a mount."""
-        if (signs := self._signs.get(rid)) is not None:
-            signs.heard, signs.has_answered = trio.current_time(), True
+        """Record a sign of life from a node."""
+        signs = self._signs.get(rid)
+        if signs is not None:
+            signs.heard = trio.current_time()
+            signs.has_answered = True
 
     def greeted(self, rid: int) -> None:
-        """Note a new connection of a mount: the mount runs, so it has tried to answer what it was asked before."""
+        """Record that a node has reconnected.
+
+        This proves that the node is running.  So if a PROGRESS request is still unanswered, the network is to blame.
+        """
         self.heard(rid)
-        if (signs := self._signs.get(rid)) is not None and signs.question is not None:
+        signs = self._signs.get(rid)
+        if signs is not None and signs.question is not None:
             signs.is_blocked = True
 
     def answered(self, rid: int, response: Response) -> None:
-        """Handle the response to PROGRESS.  Raises FormatError: close the connection."""
-        if (signs := self._signs.get(rid)) is not None:
-            signs.question, signs.is_blocked = None, False
+        """Handle a node's PROGRESS response.  On FormatError, the caller must close the connection."""
+        signs = self._signs.get(rid)
+        if signs is not None:
+            signs.question = None
+            signs.is_blocked = False
             stalled = parse_payload(NetStall, response.payload, "PROGRESS").milliseconds / 1000
             signs.progress = max(signs.progress, signs.asked - stalled)
 
     async def watch_timeouts(self) -> None:
-        """Report each deadline of `Clients`."""
+        """Call the `changed` callback at every `Clients.deadline`, until cancelled."""
         while True:
             self._changed()
             self._timers_due = trio.Event()
@@ -192,7 +209,7 @@ class ClientRecovery:
                 await self._timers_due.wait()
 
     async def watch_unresponsive(self) -> None:
-        """Reclaim absent mounts that are known to be dead or fenced; log mounts that do not release a revoked lock."""
+        """Reclaim absent nodes known to be dead or fenced, and log nodes that are slow to release a revoked lock."""
         clients = self._clients
         if clients.recorded:
             self._log(logging.INFO, f"waiting for {len(clients.recorded)} recorded clients")
@@ -209,9 +226,10 @@ class ClientRecovery:
             await trio.sleep(UNRESPONSIVE_INTERVAL)
 
     def _late_text(self, client: ClientRecord) -> str:
-        """Return the warning about a node that keeps a revoked lock.
+        """Return the warning about a node that is still holding a revoked lock.
 
-        That is no proof of a fault of its own: it needs a commit by this server first, and may need other nodes too.
+        The node is not necessarily at fault.  Before it can release the lock it needs a commit from this server, and it
+        may be waiting for other nodes too.
         """
         if self._eviction.suspects_own_storage(trio.current_time()):
             return "this host's storage is failing or hung, and other nodes are waiting for a lock: check that storage"
@@ -229,7 +247,7 @@ class ClientRecovery:
                     self._changed()
 
     async def evict(self) -> None:
-        """Fence the mounts that the decision names.  Raises ScoutfsError if another member has to lead."""
+        """Fence nodes as `Eviction` decides, until cancelled.  Raises ScoutfsError if this leader must step down."""
         async with trio.open_nursery() as nursery:
             while not (reason := self._step(nursery, trio.current_time())):
                 self._step_due = trio.Event()
@@ -239,16 +257,17 @@ class ClientRecovery:
         raise ScoutfsError(f"{reason}: another member has to lead", errno.EIO)
 
     def _step(self, nursery: trio.Nursery, now: float) -> str:
-        """Make one decision and act on it; return the reason for stepping down, if there is one."""
+        """Make one eviction decision and act on it.  Return the reason to step down, or "" to keep leading."""
         mounts = self._states(now)
-        surroundings, pace = self._surroundings, self._surroundings.limits().pace
+        surroundings = self._surroundings
+        pace = surroundings.limits().pace
         may_fence = surroundings.may_fence(self._heard_mounts(now))
         decision = self._eviction.step(now, mounts, surroundings.limits(), may_fence=may_fence)
         self._next_step = min(now + STEP_INTERVAL, decision.deadline)
         if decision.tests_storage and now >= self._next_test:
             self._next_test = math.inf
             nursery.start_soon(self._test_storage)
-        # the answers of the other mounts show on which side messages get lost
+        # Query all nodes, because their responses show whether messages are being lost at our end or the other.
         asks_all = any(mount.is_blocked or (mount.waits and decision.tests_storage) for mount in mounts.values())
         for rid in filter(self._reports, mounts):
             signs = self._signs[rid]
@@ -264,10 +283,12 @@ class ClientRecovery:
             return "other nodes are blocked by this node, or by its storage or network"
         return ""
 
-    # -- the state of the mounts -------------------------------------------------------------------------------------
+    # -- the state of the nodes -------------------------------------------------------------------------------------
 
     def _states(self, now: float) -> dict[int, Observation]:
-        clients, recovering = self._clients, self._locks.locks.recovering
+        """Return {rid: observation} for every node that could be evicted, as input for `Eviction.step`."""
+        clients = self._clients
+        recovering = self._locks.locks.recovering
         waits: dict[int, list[Hashable]] = {rid: [_RECOVERY] for rid in recovering}
         successors = [(rid, _HAND_OVER) for rid in clients.silent_successors()]
         for rid, wait in (*self._locks.waits(), *self._work_waits(), *successors):
@@ -283,13 +304,14 @@ class ClientRecovery:
             reports = self._reports(rid)
             absence = None
             if rid in self._given_up:
-                absence = Absence(-math.inf, 0.0)
+                absence = Absence(-math.inf, 0.0)  # already expired
             elif client is not None and client.parked_since is not None:
                 absence = Absence(client.parked_since, RECONNECT_TIMEOUT)
             elif client is None or (rid in recovering and not reports):
                 absence = Absence(clients.started, RECOVERY_TIME)
             if reports:
-                # after a power failure of all hosts, no mount returns, and the hosts start one after the other
+                # If no client has returned, the whole cluster may have lost power.  Hosts then boot one after another,
+                # so silence proves nothing.
                 heard = signs.heard if client is not None or clients.took_over else math.inf
                 is_predecessor = client is None and not signs.has_answered and rid == self._surroundings.predecessor()
                 is_blocked = None if client is None else self._is_blocked(client, signs, now)
@@ -301,22 +323,27 @@ class ClientRecovery:
         return states
 
     def _is_blocked(self, client: ClientRecord, signs: _Signs, now: float) -> bool | None:
-        """Return `Observation.is_blocked`.  The host of a mount that is only stopped acknowledges all messages."""
+        """Compute `Observation.is_blocked` for a client.
+
+        If the node's process is merely stopped, its host still acknowledges TCP data.  Unacknowledged data therefore
+        points to the network.
+        """
         if signs.question is not None and now >= signs.asked + QUESTION_INTERVAL:
             signs.is_blocked = signs.is_blocked or self._is_unacknowledged(client.rid)
         own = self._clients.clients.get(self._own_rid or 0)
-        if now > signs.heard + HEARD_TIME or (own is not None and own.address.address == client.address.address):
+        is_on_our_host = own is not None and own.address.address == client.address.address
+        if now > signs.heard + HEARD_TIME or is_on_our_host:
             return None
         return signs.is_blocked
 
     def _heard_mounts(self, now: float) -> set[int]:
-        """Return the connected mounts, except those that should have sent a sign of life and have not."""
+        """Return the connected nodes, except those that are overdue for a sign of life."""
         since = now - HEARD_TIME * self._surroundings.limits().pace
         silent = {rid for rid, signs in self._signs.items() if self._reports(rid) and signs.heard < since}
         return {rid for rid, client in self._clients.clients.items() if _is_connected(client)} - silent
 
     def _reports(self, rid: int) -> bool:
-        """Return True if a mount answers PROGRESS: only the timeouts of the original apply to the others."""
+        """Return True if the node supports PROGRESS.  Other nodes are subject only to the kernel module's timeouts."""
         client = self._clients.clients.get(rid)
         return self._clients.recorded[rid].reports if client is None else GreetingFlag.PROGRESS in client.extensions
 
@@ -331,8 +358,9 @@ class ClientRecovery:
         client = self._clients.clients.get(rid)
         session = None if client is None else client.session
         if session is not None and signs.question is not session and now >= signs.asked + QUESTION_INTERVAL:
-            signs.asked, signs.question = now, session
-            for _ in range(2):  # together they fill a packet, and so do the responses
+            signs.asked = now
+            signs.question = session
+            for _ in range(2):  # two requests fill a whole packet, as do their responses
                 session.request(Command.PROGRESS, bytes(MAX_DATA_LEN))
             self._changed()
 
@@ -359,19 +387,24 @@ class ClientRecovery:
     # -- fence requests ----------------------------------------------------------------------------------------------
 
     def _fence(self, decision: Decision, now: float) -> None:
-        """Request the fences of a decision.  A request that has failed is repeated only if the decision still holds."""
+        """Request the fences in a decision.  A failed request is retried only if the decision still calls for it."""
         for view in self._fences.pending():
             if view.error and now >= view.started + FENCE_RETRY_INTERVAL:
                 self._fences.remove(view.rid)
-        clients, requested = self._clients, {view.rid for view in self._fences.pending()}
+        clients = self._clients
+        requested = {view.rid for view in self._fences.pending()}
         for rid, rule in decision.fence.items():
             client = clients.clients.get(rid)
             if rule is EvictionRule.ABSENT and rid not in self._given_up:
-                text = "lock recovery" if client is not None else "recovery"
-                is_parked = client is not None and client.parked_since is not None
-                self._give_up(rid, f"{'reconnect' if is_parked else text} timed out")
+                if client is None:
+                    awaited = "recovery"
+                elif client.parked_since is not None:
+                    awaited = "reconnect"
+                else:
+                    awaited = "lock recovery"
+                self._give_up(rid, f"{awaited} timed out")
             elif rid not in requested:
-                # The mount is served until it is fenced: if that fails and the mount recovers, nothing is lost.
+                # Keep serving the node until it is fenced.  If the fence fails and the node recovers, nothing is lost.
                 if rule is not EvictionRule.ABSENT:
                     text = "is silent" if rule is EvictionRule.SILENT else "is making no progress"
                     self._log_fencing(rid, logging.WARNING, f"{text} while other nodes are waiting for it")
@@ -379,10 +412,11 @@ class ClientRecovery:
                 self._fences.start(rid, self._address(rid).address, self._given_up.get(rid, reason))
 
     def _give_up(self, rid: int, text: str) -> None:
-        """Refuse a mount from now on, and request its fence."""
+        """Refuse a node's connections from now on, and request that it be fenced."""
         client = self._clients.clients.get(rid)
         is_parked = client is not None and client.parked_since is not None
-        reason = self._given_up[rid] = FenceReason.CLIENT_RECONNECT if is_parked else FenceReason.CLIENT_RECOVERY
+        reason = FenceReason.CLIENT_RECONNECT if is_parked else FenceReason.CLIENT_RECOVERY
+        self._given_up[rid] = reason
         self._log_fencing(rid, logging.INFO, text)
         self._clients.give_up(rid)
         self._fences.start(rid, self._address(rid).address, reason)

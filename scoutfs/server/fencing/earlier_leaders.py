@@ -1,14 +1,14 @@
-"""Fencing of all previous leaders, the first step of a new server (spec 02 §5.5).
+"""Fencing of all previous leaders, which is the first thing a new server does (spec 02 §5.5).
 
-Stricter than the original:
-* A later leader that appears meanwhile ends the start (W2).
-* So does a rival of the same term (spec 07 §5).
-* A failed fence request fails the start (W3).
-* The server never gives up on an earlier leader of its own slot (W4): its STOP record would replace the record of that
-  leader, and hide it from every later leader.
+This is stricter than the kernel module:
 
-A leader that may be alive first gets time to stop by itself.  Its request is withdrawn as soon as its block has a STOP,
-which the leader has recorded, or a new mount of its slot that has proof of its death.
+* Startup is aborted if a later leader appears in the meantime (W2), or a rival in the same term (spec 07 §5).
+* Startup fails if a fence request fails (W3).
+* The server never gives up on an earlier leader from its own slot (W4).  Giving up would write a STOP record over that
+  leader's record, hiding it from every later leader.
+
+A leader that may be alive is first given time to stop on its own.  Its fence request is withdrawn as soon as its block
+shows STOP, written either by the leader or by a new node in its slot that has proof of its death.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _STOP_POLL_INTERVAL = 0.05
 _FENCE_POLL_INTERVAL = 0.25
 
 RETRY_INTERVAL = 5.0
-"""Seconds between two attempts to fence an earlier leader of this slot."""
+"""Seconds between attempts to fence an earlier leader from our own slot."""
 
 Blocks = dict[int, QuorumBlock]
 ReadBlocks = Callable[[], Awaitable[Blocks]]
@@ -44,7 +44,7 @@ ReadBlocks = Callable[[], Awaitable[Blocks]]
 
 @dataclass(frozen=True, slots=True)
 class LeaderIdentity:
-    """Identity of a leader: the slot, the rid of its mount, and its term."""
+    """A leader's slot, rid and term."""
 
     slot: int
     rid: int
@@ -52,7 +52,10 @@ class LeaderIdentity:
 
 
 def read_all_blocks(volume: Volume, slots: Iterable[int]) -> Blocks:
-    """Read the quorum blocks of `slots`; blocks.  Raises ScoutfsError (EIO) if one fails: it might hide a leader."""
+    """Read the quorum blocks of `slots` (blocking).
+
+    Raises ScoutfsError (EIO) if any block is unreadable, because that block might record a leader.
+    """
     blocks: Blocks = {}
     for slot, block in volume.read_quorum_blocks(slots).items():
         if isinstance(block, (ScoutfsError, BlockError)):
@@ -79,22 +82,22 @@ async def fence_previous_leaders(
     wait_confirmed: Callable[[], Awaitable[None]] | None = None,
     stop_timeout: Callable[[Blocks, Leader], float] = time_to_stop,
 ) -> Blocks:
-    """Return the quorum blocks after every earlier leader is fenced, if there is no later one.
+    """Fence every earlier leader, and return the quorum blocks as read afterward.
 
-    Nothing else of the volume may be read before.
+    The server must not read anything else from the volume until this returns.
 
-    wait_confirmed: needed if the quorum block of this slot still names an earlier leader; returns when the block names
-        this leader.  The blocks are read again after that: only then they show every later leader that has missed this
-        one.
-    stop_timeout: returns the seconds that an earlier leader gets to stop by itself
+    wait_confirmed: required if our quorum block still names an earlier leader; returns once it names this leader.
+        The blocks are then read again, because only that read is sure to show any later leader that overlooked us.
+    stop_timeout: returns the seconds that an earlier leader is given to stop on its own
 
-    Raises ScoutfsError: EIO if a block cannot be read or a fence request fails, ETIMEDOUT if one is not answered,
+    Raises ScoutfsError: EIO if a block cannot be read or a fence request fails, ETIMEDOUT if a request goes unanswered,
     ESTALE if there is a later leader or a rival.
     """
     requests = _LeaderRequests(own, config, fsid, fences, log, counters)
     started = trio.current_time()
     while True:
-        # only blocks that are read after the last fence show every leader that has missed this one
+        # Note who is fenced before reading.  Only a read that starts after the last fence is sure to show every leader
+        # that overlooked us.
         fenced = requests.fenced()
         blocks = await read_blocks()
         later = later_leader(blocks, own.term)
@@ -126,26 +129,30 @@ async def fence_previous_leaders(
 
 
 class _LeaderRequests:
-    """Fence requests of one start for previous leaders."""
+    """The fence requests for previous leaders during one server startup."""
 
     def __init__(
         self, own: LeaderIdentity, config: QuorumConfig, fsid: int, fences: FenceRequests, log: Log, counters: Counters
     ) -> None:
-        self._own, self._config, self._fsid = own, config, fsid
-        self._fences, self._log, self._counters = fences, log, counters
-        self._deadline = math.inf
-        self._retry_at: float | None = None
+        self._own = own
+        self._config = config
+        self._fsid = fsid
+        self._fences = fences
+        self._log = log
+        self._counters = counters
+        self._deadline = math.inf  # time at which the unanswered requests time out
+        self._retry_at: float | None = None  # time at which to retry failed requests, if a retry is scheduled
 
     def has(self, leader: Leader) -> bool:
-        """Return True if there is a request for a leader."""
+        """Return True if a fence request exists for this leader."""
         return any(view.rid == leader.rid for view in self._fences.pending())
 
     def fenced(self) -> set[int]:
-        """Return the rids whose requests have succeeded."""
+        """Return the rids that have been fenced successfully."""
         return {view.rid for view in self._fences.pending() if view.fenced and not view.error}
 
     def start(self, leader: Leader) -> None:
-        """Request the fencing of a leader."""
+        """Request that a previous leader be fenced."""
         address = self._config.slots[leader.slot]
         text = f"at term {leader.term} in slot {leader.slot} with address {address}"
         self._log(logging.INFO, f"fencing previous leader {mount_name(self._fsid, leader.rid)} {text}")
@@ -154,18 +161,20 @@ class _LeaderRequests:
         self._deadline = trio.current_time() + LEADERS_TIMEOUT
 
     def withdraw_all_but(self, leaders: list[Leader]) -> None:
-        """Withdraw the unfinished requests for mounts that have stopped; a fenced mount remains to be reclaimed."""
+        """Withdraw unfinished requests for nodes not in `leaders`.  Fenced nodes stay listed, to be reclaimed."""
         for view in self._unfinished():
             if all(leader.rid != view.rid for leader in leaders):
                 self._log(logging.INFO, f"previous leader {view.rid:016x} has stopped: its fence request is withdrawn")
                 self._fences.remove(view.rid)
 
     def check(self, leaders: list[Leader]) -> None:
-        """Raise FenceError or FenceTimeout if the start has to end; retry instead for a leader of the own slot.
+        """Raise FenceError or FenceTimeout if startup must fail.  For a leader from our own slot, retry instead.
 
-        Requests count in order of creation: an error is raised only when all earlier ones are fenced (spec 02 §6.2).
+        Requests are examined in creation order, so an error is raised only once all older requests have succeeded (spec
+        02 §6.2).
         """
-        now, unfinished = trio.current_time(), self._unfinished()
+        now = trio.current_time()
+        unfinished = self._unfinished()
         if self._retry_at is not None:
             if now >= self._retry_at:
                 self._retry([view for view in unfinished if view.error])
@@ -189,7 +198,8 @@ class _LeaderRequests:
         self._retry_at = self._deadline - LEADERS_TIMEOUT + RETRY_INTERVAL
 
     def _retry(self, failed: list[FenceView]) -> None:
-        self._retry_at, self._deadline = None, trio.current_time() + LEADERS_TIMEOUT
+        self._retry_at = None
+        self._deadline = trio.current_time() + LEADERS_TIMEOUT
         for view in failed:
             self._fences.remove(view.rid)
             self._fences.start(view.rid, view.address, FenceReason.QUORUM_BLOCK_LEADER)

@@ -1,14 +1,14 @@
-"""Decision of a serving server to fence mounts that may be alive (docs/design.md#eviction).  Pure.
+"""The rules by which a running server decides to fence nodes that may be alive (docs/design.md#eviction).  Pure.
 
-Three rules give a mount a deadline:
+A node can be given a deadline under three rules:
 
-* absent: it has no connection, or has not recovered after a failover.
-* silent: other mounts wait for it, and its host does not answer.
-* stalled: other mounts wait for it, and it does not report progress.
+* absent: it is disconnected, or has not recovered after a failover.
+* silent: other nodes are waiting for it, and its host is not responding.
+* stalled: other nodes are waiting for it, and it reports no progress.
 
-A fault of the server's own host, or of all hosts, looks the same.  So no time counts in which the leader may not fence,
-its own storage fails, large messages reach no other host, or it does not run.  Times are seconds of one monotonic
-clock.
+A fault on the server's own host, or on all hosts, has the same symptoms.  So time is not counted against any node while
+the leader is not allowed to fence, its own storage is failing, its large messages reach no other host, or it is paused.
+Times are in seconds on a monotonic clock.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ from enum import Enum
 from typing import NamedTuple
 
 EVICT_TIMEOUT_DEFAULT_MS = 30_000
-"""Milliseconds for which other mounts wait for a mount without progress."""
+"""Default milliseconds that a node may keep others waiting without making progress."""
 
 SILENCE_MARGIN = 1.0
-"""Seconds that a host may be silent beyond the heartbeat timeout: its signs of life are that far apart."""
+"""Seconds that a host may stay silent beyond the heartbeat timeout, to allow for the gap between signs of life."""
 
 PREDECESSOR_SILENCE = 0.25
-"""Seconds of silence for a previous leader whose host was lost when the server started."""
+"""Seconds of silence allowed to a previous leader whose host was already unreachable when this server started."""
 
 SUSPICION = 1.5
-"""Seconds after which a running timeout makes the server test its storage."""
+"""Seconds that a node's timeout may run before the server starts testing its own storage."""
 
 TEST_AGE_MAX = 2.0
-"""Seconds before a deadline in which a successful test of the storage must have begun, or later."""
+"""Maximum seconds between the start of the last successful storage test and a node's deadline, for it to be fenced."""
 
 STEP_GAP_MAX = 2.5
-"""Seconds between two steps above which the server itself was paused; see `Limits.pace`."""
+"""Longest normal gap between steps, in seconds, scaled by `Limits.pace`.  A longer one means the server was paused."""
 
 FULL_PACE_TIMEOUT = 4.0
-"""Shortest heartbeat timeout with which `Limits.pace` is 1."""
+"""Heartbeat timeout, in seconds, at and above which `Limits.pace` is 1."""
 
 STORAGE_TIMEOUT_SHARE = 3
-"""A test of the storage hangs, and a sick leader steps down, after this fraction of the evict timeout."""
+"""Divisor of the evict timeout that gives the time until a storage test counts as hung or a faulty leader resigns."""
 
 
 class EvictionRule(Enum):
-    """Rule whose deadline has passed."""
+    """The rule under which a node is evicted."""
 
     ABSENT = "absent"
     SILENT = "silent"
@@ -53,33 +53,33 @@ class EvictionRule(Enum):
 
 
 class Limits(NamedTuple):
-    """Present values of the mount options of the leader, in seconds."""
+    """The current timeouts from the leader's mount options, in seconds."""
 
     evict_timeout: float = EVICT_TIMEOUT_DEFAULT_MS / 1000
     heartbeat_timeout: float = 10.0
 
     @property
     def pace(self) -> float:
-        """Factor for the intervals that have to fit into the silence of a host several times."""
+        """Scale factor, at most 1, that shortens the monitoring intervals to suit a short heartbeat timeout."""
         return min(1.0, self.heartbeat_timeout / FULL_PACE_TIMEOUT)
 
 
 class Absence(NamedTuple):
-    """Start of the time in which a mount has to connect or to recover, and its length."""
+    """The start and length of the period in which a node must reconnect or recover its locks."""
 
     since: float
     timeout: float
 
 
 class Observation(NamedTuple):
-    """Knowledge of the server about a mount.
+    """The server's current knowledge of one node.
 
-    absence: None for a mount that is connected and has recovered
-    waits: everything that other mounts need from it; always empty for a mount that cannot report progress
-    heard: last sign of life of its host, infinity if silence means nothing
-    progress: last time up to which its I/O is known to have worked
-    is_predecessor: True for a previous leader whose host was lost when the server started, until it answers
-    is_blocked: True if large messages to or from the mount get lost; None unless it is on another host that answers
+    absence: None if the node is connected and has recovered its locks
+    waits: everything that other nodes need from it; always empty for a node that cannot report progress
+    heard: time of the last sign of life from its host; infinity if silence should not count against it
+    progress: latest time at which its I/O is known to have worked
+    is_predecessor: True for a previous leader whose host was unreachable when this server started, until it responds
+    is_blocked: True if large messages to or from the node are lost; None unless it is on another, responsive host
     """
 
     absence: Absence | None = None
@@ -92,12 +92,12 @@ class Observation(NamedTuple):
 
 @dataclass(slots=True)
 class Decision:
-    """Result of a step; it holds until the next one.
+    """The result of `Eviction.step`, valid until the next step.
 
-    fence: mounts to fence, never the leader's own
-    step_down: True if another member has to lead, because the fault is on the host of this one
-    tests_storage: True if the storage has to be tested about once a second
-    deadline: next time at which a timeout ends
+    fence: the nodes to fence; never includes the leader's own node
+    step_down: True if the fault is on the leader's own host, so another member should lead
+    tests_storage: True if the caller should test the storage about once a second
+    deadline: time at which the next timeout expires
     """
 
     fence: dict[int, EvictionRule] = field(default_factory=dict)
@@ -107,59 +107,65 @@ class Decision:
 
 
 class Eviction:
-    """State of the decision for one server.  Call `step` several times a second.
+    """The eviction state machine of one server.  Call `step` several times a second.
 
-    own_rid: mount of the leader
+    own_rid: rid of the leader's own node
     """
 
     def __init__(self, own_rid: int | None, now: float) -> None:
         self._own_rid = own_rid
         self._stepped = now
+        """Time of the last step."""
         self._doubted = -math.inf
-        """Last time that does not count against any mount."""
+        """Last time at which the fault may have been the server's own.  No timeout starts earlier than this."""
         self._waits: dict[tuple[int, Hashable], float] = {}
+        """Time at which each wait was first seen, by (rid, what is awaited)."""
         self._test_began: float | None = None
+        """Start time of the storage test in progress, if any."""
         self._tested = -math.inf
-        """Start of the last successful test."""
+        """Start time of the last successful storage test."""
         self._failing_since: float | None = None
+        """Start time of the first test that failed or hung since the last successful one, if any."""
         self._reaching = now
-        """Last time at which the network of this host was not the likely cause of lost messages."""
+        """Last time at which this host's own network did not appear to be dropping large messages."""
 
     def test_began(self, now: float) -> None:
-        """Note the start of a test that writes to both devices; only one runs at a time."""
+        """Record the start of a test write to both devices.  Only one test runs at a time."""
         self._test_began = now
 
     def test_ended(self, now: float, *, works: bool) -> None:
-        """Note the result of the test."""
+        """Record the result of the storage test in progress."""
         assert self._test_began is not None
         if self._failing_since is not None or not works:
             self._doubted = now
         if works:
-            self._tested, self._failing_since = self._test_began, None
+            self._tested = self._test_began
+            self._failing_since = None
         elif self._failing_since is None:
             self._failing_since = self._test_began
         self._test_began = None
 
     def suspects_own_storage(self, now: float) -> bool:
-        """Return True if the last test of the storage has failed, or the present one is overdue."""
+        """Return True if the last storage test failed or the current one is overdue."""
         is_overdue = self._test_began is not None and now - self._test_began >= SUSPICION
         return is_overdue or self._failing_since is not None
 
     def step(self, now: float, mounts: Mapping[int, Observation], limits: Limits, *, may_fence: bool) -> Decision:
-        """Return the decision for the mounts, by rid, that are neither fenced nor known to be dead."""
+        """Decide which nodes to fence.  `mounts` maps rid to observation for all nodes not yet fenced or dead."""
         timeout = limits.evict_timeout / STORAGE_TIMEOUT_SHARE
         if self._failing_since is None and self._test_began is not None and now - self._test_began >= timeout:
             self._failing_since = self._test_began
         blocked = [mount.is_blocked for mount in mounts.values() if mount.is_blocked is not None]
-        is_cut = len(blocked) > 1 and all(blocked)
+        is_cut = len(blocked) > 1 and all(blocked)  # several other nodes, all unreachable: the fault is ours
         if not is_cut:
             self._reaching = now
-        was_paused, self._stepped = now - self._stepped > STEP_GAP_MAX * limits.pace, now
+        was_paused = now - self._stepped > STEP_GAP_MAX * limits.pace
+        self._stepped = now
         if not may_fence or is_cut or self._failing_since is not None or was_paused:
             self._doubted = now
         known = {} if was_paused else self._waits
         self._waits = {(rid, wait): known.get((rid, wait), now) for rid in mounts for wait in mounts[rid].waits}
-        # a failure is forgotten only after a successful test
+        # After a storage failure, keep testing: only a successful test clears it.
         decision = Decision(tests_storage=self._failing_since is not None, step_down=now - self._reaching >= timeout)
         is_sick = self._failing_since is not None and now - self._failing_since >= timeout
         for rid, mount in mounts.items():
@@ -167,9 +173,8 @@ class Eviction:
                 deadline = max(start, self._doubted) + length
                 if now >= start + min(length, SUSPICION):
                     decision.tests_storage = True
-                if (is_sick or rid == self._own_rid) and now >= start + (
-                    length if rule is EvictionRule.ABSENT else timeout
-                ):
+                patience = length if rule is EvictionRule.ABSENT else timeout
+                if (is_sick or rid == self._own_rid) and now >= start + patience:
                     decision.step_down = True
                 if now < deadline:
                     decision.deadline = min(decision.deadline, deadline)
@@ -178,7 +183,7 @@ class Eviction:
         return decision
 
     def _timeouts(self, rid: int, mount: Observation, limits: Limits) -> dict[EvictionRule, tuple[float, float]]:
-        """Return start and length of the timeouts that run for a mount."""
+        """Return {rule: (start, length)} for the timeouts that currently apply to a node."""
         timeouts: dict[EvictionRule, tuple[float, float]] = {}
         if mount.absence is not None:
             timeouts[EvictionRule.ABSENT] = mount.absence

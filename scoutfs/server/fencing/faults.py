@@ -1,4 +1,4 @@
-"""Faults of nodes that a server knows, for `scoutfs status`: present stalls, and its last fences.  Pure."""
+"""The node faults that a server reports to `scoutfs status`: current I/O stalls and recent fences.  Pure."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from scoutfs.server.clients import ClientRecord
 FENCES_KEPT = 8
 
 STALL_MIN = 1.0
-"""Seconds below which a stall is left out: a busy node always has I/O in flight."""
+"""Shortest stall that is reported, in seconds.  A busy node always has some I/O in flight."""
 
 
 class FaultHistory:
-    """Last fences of one server.  Times are seconds of one monotonic clock."""
+    """The most recent fences of one server.  Times are in seconds on a monotonic clock."""
 
     def __init__(self) -> None:
         self._fences: deque[tuple[float, NodeFault]] = deque(maxlen=FENCES_KEPT)
 
     def fenced(self, request: FenceView, now: float, *, is_member: bool) -> None:
-        """Note a fence request that has succeeded."""
+        """Record a successful fence."""
         self._fences.appendleft((now, NodeFault(_kind_of(request), request.rid, request.address, 0.0, is_member)))
 
     def faults(self, present: Collection[ClientRecord], now: float) -> list[NodeFault]:
-        """Return the fences, the latest first, and then the stalls, the longest first.
+        """Return the fences, newest first, followed by the stalls, longest first.
 
-        present: nodes that renew their leases; the last report of any other node is out of date
+        present: the nodes that are still renewing their leases; stall reports from other nodes are out of date
         """
         hosts = {node.address.address for node in present}
         stalls = [

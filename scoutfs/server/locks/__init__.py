@@ -1,1 +1,1 @@
-"""State that a server keeps only in memory: cluster locks, and the inodes that mounts have open."""
+"""State that the server keeps only in memory: cluster locks, and the inodes that nodes have open."""

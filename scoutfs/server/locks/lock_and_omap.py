@@ -1,7 +1,7 @@
-"""Messages between a server and its mounts that do not concern the volume: locks, open inodes, commit requests.
+"""The server's handling of messages that do not touch the volume: locks, open inodes and requests to commit.
 
-Thin shell around the pure cores `LockServer`, `ServerLocks` and `OpenInoMaps`: it finds the sessions that their
-messages go to.
+This is a thin shell around the pure `LockServer`, `ServerLocks` and `OpenInoMaps`.  It routes their outgoing messages
+to the right sessions.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from scoutfs.server.locks.open_ino_map import OpenInoMaps
 from scoutfs.server.trees.volume import SequenceNumbers
 
 REVOKE_WARNING = 10.0
-"""Seconds after which a mount that does not release a revoked lock is reported in the log."""
+"""Seconds that a node may hold on to a revoked lock before the server logs a warning."""
 
 
 class LockAndOmapService:
-    """Locks and open inodes of the mounts of one server.
+    """The locks and open-inode queries of one server's clients.
 
-    After each call the connections of all mounts have to be woken: any of them may have new messages.
+    Any call may queue messages for any node, so the caller must wake all connections afterward.
 
-    seqs: sequence numbers of the server
-    recovering: mounts that may hold locks of the previous server and have not greeted yet; read again at each
-        OPEN_INO_MAP and GROWTH
-    session: returns the session of a mount, None if the mount has none any more
+    seqs: the server's sequence counter
+    recovering: nodes that may hold locks from the previous server and have not sent a greeting yet.  This is a live
+        collection, checked again for every OPEN_INO_MAP and GROWTH request.
+    session: returns a node's session, or None if it no longer has one
     """
 
     def __init__(
@@ -48,14 +48,14 @@ class LockAndOmapService:
         self._session = session
         self._requests: dict[tuple[int, Command, int], tuple[ServerSession, PeerRequest]] = {}
         self._revocations: dict[tuple[int, int], LockMessage] = {}
-        """Locks by the rid of the mount and the id of the request that revokes them."""
-        self._revoked_since: dict[tuple[int, int], float] = {}
-        self._late: set[int] = set()
+        """Outstanding revocations, by (rid, request id)."""
+        self._revoked_since: dict[tuple[int, int], float] = {}  # when `newly_late` first saw each revocation
+        self._late: set[int] = set()  # nodes that `newly_late` has already reported
 
     def greeted(self, rid: int, address: str | None = None, *, offers_growth: bool = False) -> None:
-        """Take note of a mount that has greeted this server for the first time.
+        """Register a node after its first greeting to this server.
 
-        address: its IP address if it has offered FILE_LOCKS
+        address: the node's IP address if it supports FILE_LOCKS, else None
         """
         if address is not None and (session := self._session(rid)) is not None:
             self._streams[rid] = Stream(partial(session.request, Command.FILE_LOCKS))
@@ -67,27 +67,28 @@ class LockAndOmapService:
                 self._send_maps(command, maps.greeted(rid))
 
     def lock(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Handle LOCK.  Raises FormatError: close the connection."""
+        """Handle a LOCK request.  On FormatError, the caller must close the connection."""
         if self._keep(rid, session, request):
             self._send_locks(self.locks.request(rid, request.id, LockMessage.parse(request.payload)))
 
     def file_lock_messages(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Handle FILE_LOCKS; ignored if the mount has left.  Raises FormatError: close the connection."""
+        """Handle FILE_LOCKS, unless the node has left.  On FormatError, the caller must close the connection."""
         session.respond(request)
-        for message in parse_messages(request.payload) if rid in self._streams else ():
-            self.file_locks.received(rid, message)
+        if rid in self._streams:
+            for message in parse_messages(request.payload):
+                self.file_locks.received(rid, message)
         self._send_file_locks()
 
     def open_ino_map(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
-        """Handle OPEN_INO_MAP or GROWTH.  Raises FormatError: close the connection."""
+        """Handle OPEN_INO_MAP or GROWTH.  On FormatError, the caller must close the connection."""
         if self._keep(rid, session, request):
             sends = self._maps[request.command].request(rid, request.id, request.payload, defer=bool(self._recovering))
             self._send_maps(request.command, sends)
 
     def _keep(self, rid: int, session: ServerSession, request: PeerRequest) -> bool:
-        """Keep a request until it is answered; False if its mount is leaving.
+        """Remember a request so that it can be answered later.  Return False, ignoring it, if the node is leaving.
 
-        Processes may still use files of a mount that is leaving, but it could not release a lock granted now.
+        Processes may still be using files on a node that is leaving, but the node could not release a lock granted now.
         """
         if self._session(rid) is None:
             return False
@@ -95,12 +96,12 @@ class LockAndOmapService:
         return True
 
     def all_greeted(self) -> None:
-        """Continue requests that waited until all recorded mounts have greeted or are gone."""
+        """Start the queries that were deferred until every recorded node had reconnected or been removed."""
         for command, maps in self._maps.items():
             self._send_maps(command, maps.all_greeted())
 
     def answered(self, rid: int, response: Response) -> None:
-        """Handle a response; ignored if the mount has left.  Raises FormatError: close the connection."""
+        """Handle a node's response, unless it has left.  On FormatError, the caller must close the connection."""
         if response.command is Command.SYNC_LOG_TREES or self._session(rid) is None:
             return
         if response.error:
@@ -116,11 +117,11 @@ class LockAndOmapService:
             self._send_maps(response.command, self._maps[response.command].answered(rid, response.payload))
 
     def ask_to_commit(self, rid: int) -> None:
-        """Ask a mount to commit its transaction; ignored if the mount has no session."""
+        """Ask a node to commit its transaction; ignored if the node has no session."""
         self._ask(rid, Command.SYNC_LOG_TREES, b"")
 
     def leave(self, rid: int) -> None:
-        """Remove a mount from which no message can arrive any more."""
+        """Drop the locks and requests of a node that can no longer send messages."""
         self._send_locks(self.locks.leave(rid))
         self._streams.pop(rid, None)
         self.file_locks.leave(rid)
@@ -133,15 +134,15 @@ class LockAndOmapService:
             del self._revocations[revoked]
 
     def waits(self) -> list[tuple[int, Hashable]]:
-        """Return the responses that other mounts wait for, each with the rid of the mount that owes it."""
+        """Return (rid, what) for each response from node `rid` that other nodes are waiting for."""
         wanted = [(rid, id) for (rid, id), lock in self._revocations.items() if self.locks.is_wanted(lock.key, rid)]
         maps = [(rid, (command, id)) for command, each in self._maps.items() for rid, id in each.waits()]
         return [*wanted, *maps, *self.file_locks.waits()]
 
     def newly_late(self, now: float) -> set[int]:
-        """Return mounts that hold a revoked lock for `REVOKE_WARNING` seconds, and were not returned before.
+        """Return the nodes not reported before that have held a revoked lock for `REVOKE_WARNING` seconds.
 
-        Call it regularly: the time of a revocation starts at the first call after it.
+        Call this regularly: a revocation is timed from the first call that sees it.
         """
         self._revoked_since = {key: self._revoked_since.get(key, now) for key in self._revocations}
         before = self._late
@@ -149,10 +150,10 @@ class LockAndOmapService:
         return self._late - before
 
     def _released(self, rid: int, id: int, lock: LockMessage) -> None:
-        """Handle the response to an invalidation.
+        """Handle a node's response to a lock invalidation.
 
-        A mount of the original may answer a request of the previous server whose id this server has used again (spec 05
-        §2.10 R8).  The invalidation is repeated then.
+        The kernel module may answer a request from the previous server whose id this server has reused (spec 05 §2.10
+        R8).  In that case the invalidation is sent again.
         """
         revoked = self._revocations.pop((rid, id), None)
         if revoked is not None and (revoked.key, revoked.new_mode) != (lock.key, lock.new_mode):
@@ -190,7 +191,7 @@ class LockAndOmapService:
                 self._ask(send.rid, command, send.payload)
 
     def _ask(self, rid: int, command: Command, payload: bytes) -> int | None:
-        """Send a request and return its id; None if the mount has no session."""
+        """Send a request and return its id; None if the node has no session."""
         session = self._session(rid)
         return None if session is None else session.request(command, payload)
 

@@ -1,9 +1,8 @@
-"""Lock manager of the server: modes that mounts hold, and queued requests (spec 05 §3).  Pure.
+"""The server's lock manager, which tracks granted modes and queued requests (spec 05 §3).  Pure.
 
-Requests for a lock are served in order of arrival.  Compatible requests at the head of the queue are granted together.
-The first incompatible one waits until the other holders have released or downgraded the lock, and blocks all requests
-behind it.  All state is in memory: a new server recovers it from the clients, and grants nothing until all have
-answered.
+Requests for a lock are served in arrival order.  Compatible requests at the head of the queue are granted together. The
+first incompatible request waits until the other holders release or downgrade the lock, and blocks all later requests.
+All state is in memory: a new server recovers it from the clients, and grants nothing until they have all reported.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ _KEY_AFTER_ALL = Key.ONES.sort_bytes
 
 
 class Grant(NamedTuple):
-    """Answer the request `id` of a client."""
+    """A message that grants a client's lock request `id`."""
 
     rid: int
     id: int
@@ -30,28 +29,28 @@ class Grant(NamedTuple):
 
 
 class Invalidate(NamedTuple):
-    """Ask a client to downgrade from the old to the new mode of `lock`."""
+    """A message that asks a client to downgrade `lock` from its old mode to its new mode."""
 
     rid: int
     lock: LockMessage
 
 
 class Recover(NamedTuple):
-    """Ask a client for the locks that it holds, beginning with the name `key`."""
+    """A message that asks a client to report the locks it holds, starting at the lock name `key`."""
 
     rid: int
     key: bytes
 
 
 Send = Grant | Invalidate | Recover
-"""Message to a client.  Send messages in the order in which they are returned; drop them if the client is gone."""
+"""A message for a client.  The caller sends messages in the order returned, and drops them if the client is gone."""
 
 
 class LockEntry(NamedTuple):
-    """State of a lock at one client.
+    """One client's state for one lock.
 
     state: "granted", "requested" or "invalidated"
-    id: id of the request, 0 for a recovered lock
+    id: the request id, or 0 for a recovered lock
     """
 
     key: bytes
@@ -61,7 +60,7 @@ class LockEntry(NamedTuple):
     id: int
 
     def __str__(self) -> str:
-        """Return the line of the original's file `server_locks` (spec 05 §3.4)."""
+        """Format the entry as a line of the kernel module's `server_locks` file (spec 05 §3.4)."""
         mode = self.mode.name.lower()
         return f"{Key.from_sort_bytes(self.key)} {mode} {self.state} rid {self.rid:016x} net_id {self.id}"
 
@@ -96,21 +95,22 @@ class _Lock:
 
 
 class LockServer:
-    """Locks of all clients.
+    """The cluster locks of all clients.
 
-    Methods return the messages to send.  They raise SessionError for a message that no correct client sends: close its
-    connection.
+    Methods return the messages to send.  They raise SessionError on a protocol violation, and the caller must then
+    close that client's connection.
 
-    next_seq: returns a sequence number greater than all before
-    raise_seq: raises the next sequence numbers above its argument
-    recovering: rids of clients that may hold locks of the previous server
+    next_seq: returns a sequence number greater than all earlier ones
+    raise_seq: ensures that future sequence numbers exceed its argument
+    recovering: rids of clients that may hold locks from the previous server
     """
 
     def __init__(
         self, next_seq: Callable[[], int], raise_seq: Callable[[int], None], recovering: Iterable[int] = ()
     ) -> None:
-        self._next_seq, self._raise_seq = next_seq, raise_seq
-        self._recovering = dict.fromkeys(recovering, NO_KEY)
+        self._next_seq = next_seq
+        self._raise_seq = raise_seq
+        self._recovering = dict.fromkeys(recovering, NO_KEY)  # by rid, the key at which its next report starts
         self._locks: dict[bytes, _Lock] = {}
 
     @property
@@ -129,12 +129,12 @@ class LockServer:
                 yield LockEntry(key, revoked.held.mode, "invalidated", rid, revoked.held.id)
 
     def is_wanted(self, key: bytes, holder: int) -> bool:
-        """Return True if a client other than `holder` waits for a lock."""
+        """Return True if a client other than `holder` is waiting for the lock."""
         lock = self._locks.get(key)
         return lock is not None and any(request.rid != holder for request in lock.requested)
 
     def request(self, rid: int, id: int, message: LockMessage) -> list[Send]:
-        """Handle a request for a lock in `new_mode`, NULL to release it; `old_mode` is ignored."""
+        """Handle a request for a lock in `message.new_mode`, where NULL releases it.  `old_mode` is ignored."""
         lock = self._locks.setdefault(message.key, _Lock())
         if any(request.rid == rid for request in lock.requested):
             raise SessionError(f"node {rid:016x} repeated its request for lock {_name(message.key)}")
@@ -142,7 +142,7 @@ class LockServer:
         return self._process(message.key, lock)
 
     def invalidated(self, rid: int, message: LockMessage) -> list[Send]:
-        """Handle the response to an invalidation, which repeats the request."""
+        """Handle a client's response to an invalidation.  The response echoes the request."""
         lock = self._locks.get(message.key)
         revoked = lock.invalidated.get(rid) if lock is not None else None
         if lock is None or revoked is None or revoked.new_mode != message.new_mode:
@@ -153,7 +153,7 @@ class LockServer:
         return self._process(message.key, lock)
 
     def greeted(self, rid: int) -> list[Send]:
-        """Start the recovery of a client that greets for the first time; locks that it reported before are dropped."""
+        """Start lock recovery for a client after its first greeting, discarding any locks it reported earlier."""
         if rid not in self._recovering:
             return []
         for lock in self._locks.values():
@@ -162,7 +162,7 @@ class LockServer:
         return [Recover(rid, NO_KEY)]
 
     def recovered(self, rid: int, locks: Sequence[LockMessage]) -> list[Send]:
-        """Handle a recover response: locks in the order of their names, none after the last one."""
+        """Handle one batch of locks, sorted by name, from a recovering client.  An empty batch ends its recovery."""
         if rid not in self._recovering:
             raise SessionError(f"node {rid:016x} was not asked for its locks")
         if not locks:

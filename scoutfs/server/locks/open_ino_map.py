@@ -1,6 +1,6 @@
-"""Inodes that mounts have open: a query of one mount that the server passes to all others.  Pure.
+"""Open-inode queries, which the server relays from one node to all the others.  Pure.
 
-OPEN_INO_MAP (spec 03 §8.12) asks about a whole group of inodes, GROWTH (spec 07 §3.5) about some of a group.
+OPEN_INO_MAP (spec 03 §8.12) asks about a whole inode group, and GROWTH (spec 07 §3.5) about selected inodes in a group.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from scoutfs.format.payloads import InoMap, OpenInoMapArgs, parse_payload
 
 
 class AskMap(NamedTuple):
-    """Send the request with `payload` to the mount `rid`."""
+    """A query with `payload`, to be sent to node `rid`."""
 
     rid: int
     payload: bytes
 
 
 class AnswerMap(NamedTuple):
-    """Answer the request `id` of the mount `rid` with `payload`."""
+    """The response to request `id` from node `rid`."""
 
     rid: int
     id: int
@@ -32,22 +32,24 @@ Send = AskMap | AnswerMap
 
 @dataclass
 class _Query:
-    rid: int
-    id: int
-    group: int
-    grown: InoMap | None
-    bits: int = 0
-    waiting: set[int] = field(default_factory=set)
+    """A query in progress."""
+
+    rid: int  # the node that asked
+    id: int  # the id of its request
+    group: int  # the inode group
+    grown: InoMap | None  # the selected inodes for GROWTH; None for OPEN_INO_MAP
+    bits: int = 0  # the union of the bitmaps received so far
+    waiting: set[int] = field(default_factory=set)  # nodes that have not responded yet
 
     def payload(self, id: int) -> bytes:
-        """Return the request for the other mounts."""
+        """Return the payload of the request to send to the other nodes."""
         if self.grown is None:
             return OpenInoMapArgs.build({"group_nr": self.group, "req_id": id})
         return self.grown._replace(req_id=id).build()
 
 
 class OpenInoMaps:
-    """Pending queries of one command.  Methods return the messages to send; drop messages to a mount that is gone."""
+    """The pending queries for one command.  Methods return messages to send; drop any for a node that is gone."""
 
     def __init__(self, command: Command) -> None:
         self._command = command
@@ -57,18 +59,18 @@ class OpenInoMaps:
         self._last_id = 0
 
     def waits(self) -> list[tuple[int, int]]:
-        """Return rid of the mount and id of the query for each response that is missing."""
+        """Return (rid, query id) for each outstanding response."""
         return [(rid, id) for id, query in self._queries.items() for rid in query.waiting]
 
     def greeted(self, rid: int) -> list[Send]:
-        """Add a mount that greets for the first time; return the queries that it has to answer, again if necessary."""
+        """Add a node after its first greeting.  Return the queries that it still has to answer, to be sent again."""
         self._mounts[rid] = None
         return [AskMap(rid, query.payload(id)) for id, query in self._queries.items() if rid in query.waiting]
 
     def request(self, rid: int, id: int, payload: bytes, *, defer: bool) -> list[Send]:
-        """Start the query of a mount.  Raises FormatError.
+        """Start a query on behalf of node `rid`.  Raises FormatError.
 
-        defer: wait for `all_greeted`, since mounts that may have inodes open have not greeted yet
+        defer: hold the query until `all_greeted`, because nodes that may have inodes open have not reconnected yet
         """
         if self._command is Command.GROWTH:
             grown = InoMap.parse_growth(payload)
@@ -86,7 +88,7 @@ class OpenInoMaps:
         return [send for query in deferred for send in self._ask(query)]
 
     def answered(self, rid: int, payload: bytes) -> list[Send]:
-        """Handle the response of a mount; an unexpected one is ignored.  Raises FormatError."""
+        """Handle a node's response to a query, ignoring an unexpected one.  Raises FormatError."""
         answer = InoMap.parse(payload, self._command)
         query = self._queries.get(answer.req_id)
         if query is None or rid not in query.waiting or answer.group != query.group:
@@ -96,7 +98,7 @@ class OpenInoMaps:
         return self._finished(answer.req_id, query)
 
     def leave(self, rid: int) -> list[Send]:
-        """Remove a mount that is gone: it has no open inodes."""
+        """Remove a departed node, and finish its pending queries as if it had no inodes open."""
         self._mounts.pop(rid, None)
         self._deferred = [query for query in self._deferred if query.rid != rid]
         sends: list[Send] = []

@@ -1,6 +1,7 @@
-"""Offline files that nodes without an archiver wait for, and the node that recalls each (spec 07 §3.8).  Pure.
+"""Matchmaking between nodes that are waiting for offline files and nodes that can recall them (spec 07 §3.8).  Pure.
 
-Both sides repeat their requests, so a new server needs no recovery, and a lost node no cleanup.
+Nodes without an archiver post the files they need, and nodes with an archiver each take a share.  Both sides keep
+repeating their requests, so a new server needs no recovery and a lost node needs no cleanup.
 """
 
 from __future__ import annotations
@@ -10,28 +11,30 @@ from collections.abc import Sequence
 from scoutfs.format.recalls import WantedBlock
 
 LIFETIME = 3.0
-"""Seconds after its last request at which a node is forgotten."""
+"""Seconds after its last request until a node is dropped from the board."""
 
 
 class RecallBoard:
-    """Lists of the waiting nodes.  Times are monotonic seconds."""
+    """The offline blocks that each node is waiting for.  Times are in monotonic seconds."""
 
     def __init__(self) -> None:
-        self._posts: dict[int, tuple[float, list[WantedBlock]]] = {}
-        self._takers: dict[int, float] = {}
+        self._posts: dict[int, tuple[float, list[WantedBlock]]] = {}  # by rid: time of its last post, and its list
+        self._takers: dict[int, float] = {}  # by rid: time of the last request from a node with an archiver
 
     def post(self, rid: int, wanted: Sequence[WantedBlock], now: float) -> list[WantedBlock]:
-        """Replace the list of a node; return it with the errors so far, or nothing if no node has an archiver."""
+        """Replace a node's wanted list.  Return it with any recall errors, or [] if no node has an archiver."""
         self._expire(now)
         errors = {entry.ino: entry.error for entry in self._posts.get(rid, (0, []))[1]}
         self._posts[rid] = now, [entry for entry in wanted if not errors.get(entry.ino)]
         return [entry._replace(error=errors.get(entry.ino, 0)) for entry in wanted] if self._takers else []
 
     def take(self, rid: int, failed: Sequence[WantedBlock], now: float) -> list[WantedBlock]:
-        """Record the failures of a node with an archiver; return its share of all lists."""
+        """Record an archiver node's failed recalls, and return the blocks that it should recall next."""
         self._takers[rid] = now
         self._expire(now)
-        errors, takers, share = {entry.ino: entry.error for entry in failed}, sorted(self._takers), []
+        errors = {entry.ino: entry.error for entry in failed}
+        takers = sorted(self._takers)
+        share: list[WantedBlock] = []
         for _, wanted in self._posts.values():
             wanted[:] = [entry._replace(error=errors.get(entry.ino, entry.error)) for entry in wanted]
             share += [entry for entry in wanted if not entry.error and takers[entry.ino % len(takers)] == rid]

@@ -1,1 +1,1 @@
-"""Changes of the volume by a server: log trees, merges, free space, the records of mounts, and their commit."""
+"""The server's changes to the volume (log trees, merges, free space, node records), and how they are committed."""

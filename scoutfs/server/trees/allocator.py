@@ -1,8 +1,8 @@
-"""Metadata block allocator of the server: it uses one pair of block lists while it refills the other (spec 04 §6.7).
+"""The server's metadata allocator, which uses one pair of block lists while refilling the other (spec 04 §6.7).
 
-The super block of the last commit still refers to blocks that are freed now, so they must not be allocated before the
-next commit.  A freed block goes into the freed list of the active pair.  The next commit moves it to a tree of free
-extents, and the allocator allocates from that tree only after it has swapped the two trees.
+The last committed superblock still refers to blocks that are being freed now, so they must not be reused before the
+next commit.  A freed block goes on the active pair's freed list.  A later commit moves it to a tree of free extents,
+and the allocator draws from that tree only after swapping the two trees.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ _FEW = 64
 
 
 class ServerAllocator:
-    """Allocator for all metadata blocks that the server writes, including its own trees and lists.
+    """The allocator for all metadata blocks that the server writes, including those of its own trees and lists.
 
-    Blocks of clients do not use the active pair of lists: clients are filled from `meta_avail`, and the blocks that
-    they return go to `other_freed`.
+    Client blocks bypass the active pair of lists: clients are supplied from `meta_avail`, and the blocks they return go
+    to `other_freed`.
 
-    super_block: parsed `SuperBlockStruct`
+    super_block: a parsed `SuperBlockStruct`
     """
 
     def __init__(self, writer: BlockWriter, super_block: Any, targets: AllocatorWatermarks) -> None:
@@ -43,7 +43,7 @@ class ServerAllocator:
 
     @property
     def meta_avail(self) -> FreeExtents:
-        """Tree of free extents that fills the lists."""
+        """The tree of free extents from which block lists are refilled."""
         return self._trees[self._avail_tree]
 
     @property
@@ -53,7 +53,7 @@ class ServerAllocator:
 
     @property
     def free_blocks(self) -> int:
-        """Number of blocks in both trees; one of the trees is available only after a commit."""
+        """Total free blocks in both trees, although those in `meta_freed` are usable only after a commit."""
         return sum(tree.total_len for tree in self._trees)
 
     @property
@@ -68,7 +68,7 @@ class ServerAllocator:
 
     @property
     def few(self) -> int:
-        """Number of blocks that are cheap to free one by one, or to leave for a later change."""
+        """A block count small enough to free one at a time, or to leave for a later change."""
         return min(_FEW, self.targets.of_change // 8)
 
     def is_low(self, blocks: int) -> bool:
@@ -76,18 +76,18 @@ class ServerAllocator:
         return min(self.remaining_avail, self.remaining_freed) < blocks
 
     def exchange(self, count: int, freed: Sequence[int] = ()) -> list[int]:
-        """Allocate `count` blocks and free others, all or nothing; see `ListAllocator.exchange`."""
+        """Atomically allocate `count` blocks and free the blocks in `freed`; see `ListAllocator.exchange`."""
         return self._active.exchange(count, freed)
 
     def fill(self, list: BlockList, low: int, target: int) -> None:
-        """Fill a list of a client or of the server if it has fewer than `low` blocks; see `fill_list`."""
+        """Refill a client's or the server's block list to `target` if it is below `low`; see `fill_list`."""
         fill_list(self, list, self.meta_avail, low, target)
 
     def take_back(self, list: BlockList) -> None:
-        """Free the blocks of a list that a client has returned.
+        """Free the blocks in a list that a client has returned.
 
-        A long list is spliced into `other_freed`, see `splice_list`.  The blocks of a short list are freed one by one:
-        that is cheaper than to copy the list block and to empty it later.
+        A long list is spliced into `other_freed` (see `splice_list`).  A short list is freed block by block, which is
+        cheaper than copying the list block and emptying it later.
         """
         head = list.head
         if head.ref.blkno and head.total_nr == head.first_nr <= 2 * self.few:
@@ -98,10 +98,10 @@ class ServerAllocator:
             splice_list(self, self.other_freed, list)
 
     def prepare(self) -> None:
-        """Refill the inactive pair and complete the active one for a commit.
+        """Prepare for a commit: refill the inactive pair of lists, and finalize the active pair.
 
-        Raises what `fill_list` and `empty_list` raise; changes made before that remain.  Fewer blocks than the target
-        are no error if they suffice for the next commit.
+        Errors from `fill_list` and `empty_list` propagate, and earlier changes are not undone.  Falling short of the
+        target is not an error as long as there are enough blocks for the next commit.
         """
         try:
             self.fill(self.other_avail, self.targets.server_low, self.targets.server)
@@ -113,11 +113,13 @@ class ServerAllocator:
         self._active.prepare()
 
     def swap(self, clients: int) -> None:
-        """Activate the other pair after a commit, and swap the trees if the available one runs low for `clients`."""
-        avail, freed = self._active.avail, self._active.freed
+        """Switch to the other pair of lists after a commit.  Also swap the trees if `meta_avail` is running low."""
+        avail = self._active.avail
+        freed = self._active.freed
         self._index = 1 - self._index
         self._use(self.other_avail.head, self.other_freed.head)
-        self.other_avail, self.other_freed = BlockList(avail), BlockList(freed)
+        self.other_avail = BlockList(avail)
+        self.other_freed = BlockList(freed)
         available = self.meta_avail.total_len
         # On the smallest volumes one commit may allocate more than twice the reserve.
         wanted = max(2 * self.targets.reserved(clients), self.targets.merging(clients))
@@ -125,7 +127,7 @@ class ServerAllocator:
             self._avail_tree = 1 - self._avail_tree
 
     def fields(self) -> dict[str, Any]:
-        """Return the fields of the super block that describe free metadata blocks."""
+        """Return the fields of the superblock that describe free metadata blocks."""
         avail = [self._active.avail, self.other_avail.head]
         freed = [self._active.freed, self.other_freed.head]
         if self._index:

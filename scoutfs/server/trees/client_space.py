@@ -1,4 +1,4 @@
-"""Free space that a mount holds, and its way back to the volume (spec 03 §8.2, §8.5; spec 04 §11)."""
+"""The free space that a node holds, and how it is refilled and returned (spec 03 §8.2, §8.5; spec 04 §11)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from scoutfs.server.trees.volume import ServerVolume
 
 
 class Lists:
-    """Lists of available and freed metadata blocks of a parsed item, a `LogTrees` or another one that has them."""
+    """The available and freed metadata block lists of a parsed item, such as a `LogTrees`."""
 
     def __init__(self, item: Any) -> None:
         self.meta_avail = BlockList(ListHead.of(item.meta_avail))
@@ -34,12 +34,12 @@ class Lists:
 
 
 def take_back_lists(volume: ServerVolume, item: Any) -> None:
-    """Return the blocks of both lists of a parsed item to the volume, before the item is deleted."""
+    """Return the blocks in both of an item's lists to the volume.  Call this before deleting the item."""
     Lists(item).take_back(volume)
 
 
 def give_metadata(volume: ServerVolume, lists: Lists, low: int, target: int) -> None:
-    """Fill the list of a client that has fewer than `low` blocks.  Raises NoBlocks only if the list stays empty."""
+    """Refill a client's list if it has fewer than `low` blocks.  Raises NoBlocks only if the list stays empty."""
     try:
         volume.allocator.fill(lists.meta_avail, low, target)
     except NoBlocks:
@@ -62,24 +62,26 @@ class Space(Lists):
         item.data_freed = self.data_freed.root.fields()
 
     def give_metadata(self, volume: ServerVolume, clients: int) -> None:
-        """Fill the block list for a transaction of one of `clients` mounts, and set the flag for low space."""
-        targets, each = volume.targets, volume.targets.shared_by(clients)
+        """Refill the metadata list for a transaction, and update its low-space flag.  `clients` nodes are writing."""
+        targets = volume.targets
+        each = targets.shared_by(clients)
         if self.meta_avail.head.total_nr > 2 * each.client:
-            volume.allocator.take_back(self.meta_avail)  # it is from a time with fewer mounts
+            volume.allocator.take_back(self.meta_avail)  # the list was filled when there were fewer nodes
         give_metadata(volume, self, each.client_low, each.client)
-        # Only a commit swaps the trees, so the larger one counts.
+        # Judge by the larger tree, since a commit can swap the two.
         most = max(volume.allocator.meta_avail.total_len, volume.allocator.meta_freed.total_len)
         is_low = most <= targets.reserved(clients) or volume.allocator.free_blocks <= targets.merging(clients)
         self.meta_avail.head = self.meta_avail.head._replace(flags=_low_flag(is_low))
 
     def give_data(self, volume: ServerVolume, zones: Zones, others: int) -> None:
-        """Fill the free data for a transaction, and set the flag for low space; see `data_wanted` for `others`."""
+        """Refill the data extents for a transaction, and update the low-space flag.  See `data_wanted` for `others`."""
         targets = volume.targets
         wanted = targets.data_wanted(self.data_avail.total_len, volume.data_alloc.total_len, others)
         stop = Stop.DONE
         if wanted:
             stop = _move(volume, self.data_avail, volume.data_alloc, wanted, zones).stop
-        # Without the flag, a client below `DATA_COMMIT_LOW` commits to get more: it must be able to get some.
+        # Unless the flag is set, a client below `DATA_COMMIT_LOW` commits in order to get more blocks.  So the flag may
+        # stay clear only if more blocks are to be had.
         gets_more = stop in (Stop.BUDGET, Stop.LOW) or targets.data_wanted(
             self.data_avail.total_len, volume.data_alloc.total_len
         )
@@ -87,27 +89,27 @@ class Space(Lists):
         self.data_avail.flags = _low_flag(is_low)
 
     def recall_data(self, volume: ServerVolume, kept: int) -> None:
-        """Return free data blocks to the volume, as many as one change may, except for `kept` of them."""
+        """Return all but `kept` free data blocks to the volume, or as many as fit in one change."""
         _move(volume, volume.data_alloc, self.data_avail, self.data_avail.total_len - kept)
-        self.data_avail.flags = 0  # the next transaction can bring more
+        self.data_avail.flags = 0  # not low on space: the next transaction can be given more
 
     def lend_data(self, volume: ServerVolume, parts: Sequence[Extent]) -> int:
-        """Move free extents of the volume to the freed data, as many as one change may; return their blocks."""
+        """Move `parts` from the volume's free space to `data_freed`, as far as one change allows; return the count."""
         total = sum(part.length for part in parts)
         return _move(volume, self.data_freed, volume.data_alloc, total, parts=parts).blocks
 
     def return_freed_data(self, volume: ServerVolume) -> bool:
-        """Return freed data blocks to the volume, as many as one change may; True if none are left."""
+        """Return as much freed data to the volume as one change allows.  The result is True if none is left."""
         return _return(volume, self.data_freed)
 
     def return_all(self, volume: ServerVolume) -> bool:
-        """Return all space to the volume, or as much as one change may; True if nothing is left."""
+        """Return as much space to the volume as one change allows.  The result is True if none is left."""
         self.take_back(volume)
         return _return(volume, self.data_avail) and _return(volume, self.data_freed)
 
 
 def zones_of(extents: FreeExtents, zone_blocks: int) -> int:
-    """Return the mask of the data zones that free extents overlap; bit n is zone n."""
+    """Return a bit mask of the data zones that the extents overlap; bit n stands for zone n."""
     mask = 0
     for extent in extents.extents():
         first = extent.start // zone_blocks
@@ -122,7 +124,7 @@ def _extents(volume: ServerVolume, root: Any) -> FreeExtents:
 
 
 def _return(volume: ServerVolume, extents: FreeExtents) -> bool:
-    # an empty tree whose root says otherwise is reported by `move_extents`
+    # EMPTY counts as done: `move_extents` itself reports a tree that is empty although its root claims blocks.
     done = _move(volume, volume.data_alloc, extents, extents.total_len).stop in (Stop.DONE, Stop.EMPTY)
     if done:
         extents.flags = 0
@@ -137,7 +139,7 @@ def _move(
     zones: Zones = NO_ZONES,
     parts: Sequence[Extent] = (),
 ) -> Moved:
-    """Move free extents, as many as one change may, but at least one: the caller repeats the call for more."""
+    """Move as many free extents as one change allows, but at least one.  Call again to move the rest."""
     least = to.blocks_of_change() + source.blocks_of_change() + volume.allocator.few
     budget = max(volume.targets.move_budget, least)
     return move_extents(to, source, total, volume.allocator, zones=zones, budget=budget, parts=parts)

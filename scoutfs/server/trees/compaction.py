@@ -1,4 +1,4 @@
-"""Assignment of search file compactions to mounts (spec 03 §8.13, spec 06 §8.3)."""
+"""Assignment of search file compactions to nodes (spec 03 §8.13, spec 06 §8.3)."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ _NOTHING = bytes(SrchCompact.sizeof())
 
 
 def get_compaction(volume: ServerVolume, rid: int) -> bytes:
-    """Assign a compaction to a mount: return a `SrchCompact` of 584 bytes, with `nr` 0 if there is nothing to do.
+    """Assign a compaction to a node, and return it as a 584-byte `SrchCompact`, with `nr` 0 if there is no work.
 
-    A mount that already has a compaction gets the same one again: the response was lost.
+    A node that already has a compaction must have missed the response, so it gets the same one again.
     """
     pending = _items(volume, SrchType.PENDING)
     busy = _items(volume, SrchType.BUSY)
@@ -46,7 +46,7 @@ def get_compaction(volume: ServerVolume, rid: int) -> bytes:
 def commit_compaction(volume: ServerVolume, rid: int, result: Any) -> None:
     """Record the result of a compaction, a parsed `SrchCompact`.
 
-    Raises Declined (ENOENT) if the compaction is not assigned to the mount.
+    Raises Declined (ENOENT) if the compaction is not assigned to the node.
     """
     key = srch_key(SrchType.BUSY, rid, result.id)
     item = volume.srch_root.lookup(key)
@@ -68,10 +68,10 @@ def commit_compaction(volume: ServerVolume, rid: int, result: Any) -> None:
 
 
 def cancel(volume: ServerVolume, rid: int) -> None:
-    """Cancel all compactions of a mount that is gone.
+    """Cancel all compactions assigned to a departed node.
 
-    A compaction with output, or with inputs to delete, stays pending for another mount: only its item refers to those
-    blocks.  Others are dropped, and their free blocks return to the volume.
+    A compaction that has produced output, or has inputs to delete, is left pending for another node, because its item
+    is the only reference to those blocks.  Any other compaction is dropped and its free blocks are returned.
     """
     for item in _items(volume, SrchType.BUSY):
         if Key.from_sort_bytes(item.key).second != rid:
@@ -96,7 +96,8 @@ def _replace_inputs(volume: ServerVolume, stored: Any, result: Any) -> None:
         else:
             volume.srch_root.delete(srch_key(SrchType.BLOCKS, file.blocks, file.ref.blkno))
     for each in result["in"]:
-        each.blk = each.pos = 0
+        each.blk = 0
+        each.pos = 0
 
 
 def _store_pending(volume: ServerVolume, work: Any) -> None:
@@ -112,15 +113,19 @@ def _inputs(work: Any) -> Sequence[Any]:
 
 
 def _new(volume: ServerVolume, in_use: set[int]) -> Any | None:
-    """Return a new compaction of files that no other compaction uses, None if there are too few."""
+    """Return a new compaction of files that are not already being compacted, or None if there are too few."""
     logs = _free_files(volume, SrchType.LOG, in_use)[:COMPACT_FILES]
-    flag, files = SrchCompactFlag.LOG, logs
+    flag = SrchCompactFlag.LOG
+    files = logs
     if len(logs) < COMPACT_FILES:
-        flag, files = SrchCompactFlag.SORTED, _similar_size(_free_files(volume, SrchType.BLOCKS, in_use))
+        flag = SrchCompactFlag.SORTED
+        files = _similar_size(_free_files(volume, SrchType.BLOCKS, in_use))
     if len(files) < COMPACT_FILES:
         return None
     work = SrchCompact.parse(_NOTHING)
-    work.id, work.nr, work.flags = files[0].ref.blkno, len(files), int(flag)
+    work.id = files[0].ref.blkno
+    work.nr = len(files)
+    work.flags = int(flag)
     for each, file in zip(work["in"], files, strict=True):
         each.sfl = file
     return work
@@ -132,7 +137,7 @@ def _free_files(volume: ServerVolume, type: SrchType, in_use: set[int]) -> list[
 
 
 def _similar_size(files: list[Any]) -> list[Any]:
-    """Return consecutive files of about the same size, as many as one compaction takes, or fewer."""
+    """Return a run of similarly sized files: `COMPACT_FILES` of them if such a run exists, otherwise fewer."""
     group: list[Any] = []
     for file in files:
         if group and file.blocks.bit_length() // 2 != group[0].blocks.bit_length() // 2:

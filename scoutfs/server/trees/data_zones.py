@@ -1,4 +1,4 @@
-"""Selection of the zones of the data device that a mount allocates from (spec 03 §8.4).  Pure."""
+"""Selection of the zones of the data device that a node allocates from (spec 03 §8.4).  Pure."""
 
 from __future__ import annotations
 
@@ -12,19 +12,21 @@ _WORDS = MAX_ZONES // 64
 
 
 def zones_for(rid: int, items: Iterable[Any], zone_blocks: int, total_data_blocks: int) -> Zones:
-    """Return the zones for a mount.
+    """Return the data zones that node `rid` has to itself, and those that no node is using.
 
-    items: all parsed `LogTrees` in the order of their keys
-    zone_blocks: size of a zone in 4 KiB blocks, 0 for no zones
+    items: all parsed `LogTrees`, in key order
+    zone_blocks: zone size in 4 KiB blocks, or 0 if zones are disabled
     """
     if not zone_blocks:
         return NO_ZONES
     count = min(-(-total_data_blocks // zone_blocks), MAX_ZONES)
-    vacant, exclusive = (1 << count) - 1, 0
+    vacant = (1 << count) - 1
+    exclusive = 0
     for item in items:
         mask = 0
         for first, last in _recorded(item):
-            start, end = first // zone_blocks, min(last // zone_blocks, MAX_ZONES - 1)
+            start = first // zone_blocks
+            end = min(last // zone_blocks, MAX_ZONES - 1)
             if start <= end:
                 mask |= (2 << end) - (1 << start)
         vacant &= ~mask
@@ -33,12 +35,12 @@ def zones_for(rid: int, items: Iterable[Any], zone_blocks: int, total_data_block
 
 
 def zone_words(mask: int) -> list[int]:
-    """Return the field `data_alloc_zones` of a `LogTrees` for a mask whose bit n is zone n."""
+    """Convert a zone bit mask to the 64-bit words of `LogTrees.data_alloc_zones`."""
     return [mask >> 64 * word & 0xFFFFFFFFFFFFFFFF for word in range(_WORDS)]
 
 
 def _recorded(item: Any) -> Iterator[tuple[int, int]]:
-    """Yield the first and the last block of each zone that an item records."""
+    """Yield (first block, last block) for each zone recorded in a `LogTrees`."""
     size = item.data_alloc_zone_blocks
     mask = sum(word << 64 * index for index, word in enumerate(item.data_alloc_zones))
     while mask and size:

@@ -1,6 +1,6 @@
-"""GET_LOG_TREES: open the next transaction of a mount, and start a log merge if one is due (spec 03 §8.2, §8.5).
+"""GET_LOG_TREES, which opens a node's next transaction and starts a log merge if one is due (spec 03 §8.2, §8.5).
 
-The request takes several steps, each a change of its own.  The mount sees only the result of the last step.
+The request may take several steps, each of which is a separate change.  The node sees only the final result.
 """
 
 from __future__ import annotations
@@ -31,29 +31,29 @@ from scoutfs.server.trees.mounted_clients import is_member, is_recorded
 from scoutfs.server.trees.volume import ServerVolume
 
 LEVELS_OF_LARGE_TREE = 2
-"""Maximum height of a log tree: a higher one is finalized, and merged."""
+"""Maximum height of a log tree.  A taller tree is finalized and merged."""
 
 
 class Next(Enum):
-    """Action after a step."""
+    """The caller's next action after a step of `get_log_trees`."""
 
     ANSWER = auto()
-    """Respond with `Opened.item` as soon as its `data_freed` is empty."""
+    """The transaction is open: respond with `Opened.item` once its `data_freed` is empty."""
     AGAIN = auto()
-    """Repeat the step."""
+    """More work remains: call `get_log_trees` again immediately."""
     WAIT = auto()
-    """Repeat the step after the mounts in `Opened.active` or `Opened.holders` have committed, or after a timeout."""
+    """Other nodes must commit first (`Opened.active` or `Opened.holders`): call again after a pause."""
 
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """Result of a step.
+    """The result of one step of `get_log_trees`.
 
-    item: `LogTrees` with the open transaction, 472 bytes
-    is_drained: True if `data_freed` of the item is empty
-    active: mounts with open transactions, each with the seq of its transaction
-    is_finalizing: True if the log tree of the mount is only partly finalized
-    holders: mounts that have to return free data blocks
+    item: the encoded `LogTrees` (472 bytes) with the open transaction
+    is_drained: True if the item's `data_freed` is empty
+    active: (rid, seq) of the open transactions that are holding up a merge
+    is_finalizing: True if the node's log tree is only partly finalized
+    holders: nodes that must return free data blocks
     """
 
     next: Next
@@ -73,15 +73,15 @@ def get_log_trees(
     is_recalled: bool = False,
     overdue: Collection[int] = (),
 ) -> Opened:
-    """Take one step.
+    """Run one step of GET_LOG_TREES for node `rid`.
 
-    Raises Declined (EINVAL) if the log tree is inconsistent, and NoBlocks if the mount is new and the volume
-    has no room for it.
+    Raises Declined (EINVAL) if the log tree is inconsistent, and NoBlocks if the node is new and the volume has no room
+    for it.
 
-    may_wait: wait for other mounts to commit before a merge starts
-    is_finalizing: `Opened.is_finalizing` of the step before
-    is_recalled: another mount needs the free data blocks of this one
-    overdue: mounts whose free data blocks are not worth waiting for
+    may_wait: True to wait for other nodes to commit so that a merge can start
+    is_finalizing: `Opened.is_finalizing` from the previous step
+    is_recalled: True if another node needs this node's free data blocks
+    overdue: nodes whose recall has timed out, and which are no longer waited for
     """
     newest = newest_of_each(volume)
     current = newest.get(rid)
@@ -93,15 +93,17 @@ def get_log_trees(
         text = f"transaction {current.get_trans_seq} of node {rid:016x} was committed as {current.commit_trans_seq}"
         raise Declined(text, errno.EINVAL)
     if current is not None and not is_finalized(current) and is_open(current):
+        # The transaction is already open, so the node must have missed the response.
         return Opened(Next.ANSWER, LogTrees.build(current), not current.data_freed.total_len)
     if read_status(volume) is None:
+        # No merge is in progress.  One can start only when every node's log tree has been finalized.
         active = {other: trees for other, trees in newest.items() if other != rid and not is_finalized(trees)}
         for other, trees in active.items():
             if not is_recorded(volume, other):
                 finalize(volume, trees, reclaim=True)
                 return Opened(Next.AGAIN)
         is_active = current is not None and not is_finalized(current)
-        is_due = is_finalizing or _is_large(volume, current, clients) if is_active else False
+        is_due = is_active and (is_finalizing or _is_large(volume, current, clients))
         if is_due or any(map(is_finalized, newest.values())):
             waiting = tuple((other, trees.get_trans_seq) for other, trees in active.items())
             if is_active:
@@ -115,7 +117,8 @@ def get_log_trees(
             else:
                 volume.events["log_merge_wait_timeout"] += 1
     pool = volume.data_alloc.total_len
-    if awaited := tuple(other for other in holders(rid, held, pool) if other not in overdue):
+    awaited = tuple(other for other in holders(rid, held, pool) if other not in overdue)
+    if awaited:
         return Opened(Next.WAIT, holders=awaited)
     if current is None or is_finalized(current):
         current = next_trees(rid, current)
@@ -123,9 +126,9 @@ def get_log_trees(
 
 
 def open_ahead(volume: ServerVolume, rid: int) -> Opened | None:
-    """Open the next transaction of a mount that has just committed; None if that needs `get_log_trees`.
+    """Open the next transaction for a node that has just committed.  Return None if `get_log_trees` is needed.
 
-    A few freed blocks stay in the list of the mount: returning them each time would cost a read.
+    A few freed blocks are left in the node's list, because returning them every time would cost a read.
     """
     newest = newest_of_each(volume)
     current = newest.get(rid)
@@ -150,7 +153,7 @@ def _opened(volume: ServerVolume, trees: Any, clients: int, kept: int = 0, recal
 
 
 def _held_data(volume: ServerVolume, rid: int, newest: Mapping[int, Any]) -> dict[int, int]:
-    """Return the free data blocks of `rid` and of all other mounts that write: read-only ones have no log tree."""
+    """Return {rid: free data blocks held} for `rid` and all other writers.  Read-only nodes have no log tree."""
     return {rid: 0} | {
         other: trees.data_avail.total_len + trees.data_freed.total_len
         for other, trees in newest.items()
@@ -159,9 +162,10 @@ def _held_data(volume: ServerVolume, rid: int, newest: Mapping[int, Any]) -> dic
 
 
 def _check_room(volume: ServerVolume, rid: int, clients: int) -> None:
-    """Raise NoBlocks if the volume has no room for a new mount, with which `clients` mounts write.
+    """Raise NoBlocks if the volume is too full for a new node that would bring the writers up to `clients`.
 
-    Members and the only mount are always admitted: files of a full volume could not be deleted without them.
+    Members, and a node that is alone, are always admitted.  Without them, files could not be deleted from a full
+    volume.
     """
     has_room = volume.allocator.free_blocks >= volume.targets.needed_to_join(clients)
     if not (has_room or clients == 1 or is_member(volume, rid)):
@@ -169,7 +173,7 @@ def _check_room(volume: ServerVolume, rid: int, clients: int) -> None:
 
 
 def _is_large(volume: ServerVolume, trees: Any, clients: int) -> bool:
-    """Return True if a log tree should be merged: the merge needs about as many free blocks as the tree has."""
+    """Return True if a log tree is large enough to merge.  Merging needs about as many free blocks as it occupies."""
     root = Root.of(trees.item_root)
     if root.height > LEVELS_OF_LARGE_TREE or trees.meta_avail.flags & AllocFlag.LOW:
         return True

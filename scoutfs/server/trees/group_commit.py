@@ -1,8 +1,8 @@
-"""Group commit: the single writer of the shared trees of a volume (spec 03 §7).
+"""Group commit, the only writer of the volume's shared trees (spec 03 §7).
 
-Changes that arrive at the same time share a commit.  Every change is atomic.  A refused change has modified nothing.
-If a change fails halfway, all changes of the commit are undone, and the others run again without it.  So a change needs
-no code to undo its effects, and no super block refers to a partial change.
+Changes that arrive together share a commit, and each change is atomic.  A change that raises Declined has modified
+nothing.  If a change fails halfway, the whole commit is rolled back and the other changes are rerun without it.  So
+changes need no undo code, and no superblock ever refers to a partial change.
 """
 
 from __future__ import annotations
@@ -33,70 +33,69 @@ CHANGES_OF_COMMIT = 256
 """Maximum number of changes in one commit."""
 
 WRITE_TIMEOUT = 1.0
-"""Seconds that a commit waits for the blocks of a mount."""
+"""Seconds that a commit waits for a node to finish writing its blocks."""
 
 _Result = TypeVar("_Result")
 RunInThread = Callable[..., Awaitable[Any]]
-"""Function that runs another function in a thread, and waits for its end even if cancelled."""
+"""A function that runs another function in a thread, and waits for it to finish even if cancelled."""
 
 
 class VolumeLost(ScoutfsError):
-    """The device fails, or the state of the super block on it is unknown: the server must not write any more."""
+    """The server must stop writing, because the device is failing or the state of the superblock is unknown."""
 
 
 class NotWritten(ScoutfsError):
-    """A mount has not written its blocks in time (ETIMEDOUT): the changes that refer to them are undone."""
+    """A node did not write its blocks in time (ETIMEDOUT), so the changes that refer to them were rolled back."""
 
     def __init__(self) -> None:
         super().__init__(f"a node has not written its blocks within {WRITE_TIMEOUT:.0f} s", errno.ETIMEDOUT)
 
 
 class BlocksOfMount:
-    """Blocks that a mount is still writing, while the server prepares the commit that refers to them.
-
-    Thread-safe.
-    """
+    """Thread-safe completion flag for blocks that a node is still writing while the server prepares their commit."""
 
     def __init__(self) -> None:
         self._ended = threading.Event()
         self._is_lost = False
 
     def written(self) -> None:
-        """Record that the blocks are on the device; the server flushes it."""
+        """Report that the blocks have been written.  The server is responsible for flushing the device."""
         self._ended.set()
 
     def lost(self) -> None:
-        """Record that the mount does not write them."""
+        """Report that the blocks will not be written."""
         self._is_lost = True
         self._ended.set()
 
     def wait(self) -> bool:
-        """Wait until the blocks are written; False if that does not happen in time."""
+        """Wait for the blocks to be written.  Return False if they were lost or the wait timed out."""
         if not self._ended.wait(WRITE_TIMEOUT):
             self.lost()
         return not self._is_lost
 
 
 class QueuedChange(Generic[_Result]):
-    """Change of the volume that waits for its commit, then its `error` or its committed `result`.
+    """A change to the volume that is waiting to be committed.  Afterward it holds its `result` or `error`.
 
-    `make` may run more than once, each time on a volume without its earlier effects.  It must have no other effects.
-    `blocks` are those that the change refers to, if a mount is still writing them.
+    `make` may be rerun after a rollback, so it must have no side effects outside the volume.  `blocks` is set if the
+    change refers to blocks that a node is still writing.
     """
 
     def __init__(self, make: Callable[[ServerVolume], _Result], blocks: BlocksOfMount | None = None) -> None:
-        self.make, self.blocks = make, blocks
+        self.make = make
+        self.blocks = blocks
         self.result: _Result | None = None
         self.error: ScoutfsError | None = None
 
 
 class OpenTransactions:
-    """`ServerVolume` with atomic changes.  Its methods block, and only one thread may use it at a time.
+    """A wrapper that applies and commits atomic changes to a `ServerVolume`.
 
-    Raises VolumeError, DeviceError and DamagedBlock if the volume cannot be read.
+    Its methods block, and only one thread may use it at a time.  The constructor raises VolumeError, DeviceError or
+    DamagedBlock if the volume cannot be read.
 
-    clients: returns the number of mounts
-    new_seq: returns random numbers of 64 bits
+    clients: returns the number of nodes
+    new_seq: returns a random 64-bit number
     """
 
     def __init__(
@@ -107,27 +106,29 @@ class OpenTransactions:
         counters: Counters | None = None,
     ) -> None:
         self._counters = counters or Counters()
-        self._volume, self._clients, self._new_seq = volume, clients, new_seq
+        self._volume = volume
+        self._clients = clients
+        self._new_seq = new_seq
         self.reader = BlockReader(volume.meta, volume.fsid)
         self.seqs = SequenceNumbers()
-        volume.read_meta_blocks()  # the server may write to every block
+        volume.read_meta_blocks()  # the server may need to write to any block
         self.current = self._opened(volume.read_super())
 
     @property
     def stable(self) -> SuperBlock:
-        """Last committed super block.  Any thread may read it."""
+        """Last committed superblock.  Any thread may read it."""
         return self.current.stable
 
     def test_storage(self) -> None:
-        """Call `Volume.probe_writes`; any thread may do that."""
+        """Test that both devices accept writes (`Volume.probe_writes`).  Thread-safe."""
         self._volume.probe_writes()
 
     def run(self, changes: Iterable[QueuedChange[Any]]) -> None:
-        """Run changes and commit them, in as few commits as the allocator has room for.  Raises VolumeLost."""
+        """Apply and commit the changes, in as few commits as the allocator allows.  Raises VolumeLost."""
         pending = deque(changes)
         self._counters.add("server_commit_queue", len(pending))
         unwritten = {change.blocks for change in pending if change.blocks is not None}
-        # a change may read blocks that the mount is still writing
+        # A change might read blocks that the node is still writing, so device reads must wait for them.
         self.reader.before_read = (lambda: _wait(unwritten)) if unwritten else lambda: None
         while pending:
             made: list[QueuedChange[Any]] = []
@@ -142,6 +143,7 @@ class OpenTransactions:
                 except ScoutfsError as error:
                     self._check_device(error)
                     change.error = _as_damage(error)
+                    # The change may be half done.  Roll back, and queue the changes before it again.
                     self._reopen(self.stable)
                     pending.extendleft(reversed(made))
                     made = []
@@ -152,6 +154,7 @@ class OpenTransactions:
             except VolumeLost:
                 raise
             except NotWritten as error:
+                # Fail only the changes that refer to a node's blocks, and rerun the others.
                 for change in made:
                     change.error = None if change.blocks is None else error
                 pending.extendleft(change for change in reversed(made) if change.blocks is None)
@@ -164,7 +167,7 @@ class OpenTransactions:
         return min(allocator.remaining_avail, allocator.remaining_freed) >= self.current.targets.of_change
 
     def _make_room(self) -> None:
-        """Commit without a change if the active block lists are nearly used up: the commit activates refilled ones."""
+        """Make an empty commit if the active block lists are nearly exhausted, to switch to refilled lists."""
         if self._has_room():
             return
         self.current.failed_flushes = self._volume.meta.health.failed_flushes
@@ -176,10 +179,11 @@ class OpenTransactions:
             return  # the remaining blocks may suffice; otherwise the change fails with a better message
 
     def _commit(self, *, force: bool = False, unwritten: Collection[BlocksOfMount] = ()) -> None:
-        """Commit all changes.  Raises ScoutfsError after all are undone, VolumeLost if the outcome is unknown."""
+        """Commit pending changes.  Raises ScoutfsError after a rollback, or VolumeLost if the outcome is unknown."""
         if not force and not self.current.is_changed:
             return
-        before, blocks = self.stable.raw.hdr.seq, _blocks(self.stable)
+        before = self.stable.raw.hdr.seq
+        blocks = _blocks(self.stable)
         try:
             self.current.before_flush = partial(_check_written, unwritten)
             self.current.commit(self._clients())
@@ -196,9 +200,9 @@ class OpenTransactions:
                 self._reopen(self.stable)  # the watermarks depend on the size of the volume
 
     def _check_device(self, error: ScoutfsError) -> None:
-        """Raise VolumeLost after an I/O error, unless the device works for other blocks.
+        """Raise VolumeLost if `error` is an I/O error and a test write to the device also fails.
 
-        The server then ends without a response, and the mounts send their requests to the next one.
+        The server then exits without responding, and the nodes resend their requests to the next server.
         """
         if isinstance(error, DeviceError):
             try:
@@ -207,12 +211,12 @@ class OpenTransactions:
                 raise VolumeLost(f"the metadata device is failing: {error}", error.errno) from error
 
     def _read_back(self, failure: ScoutfsError) -> SuperBlock:
-        """Return the super block on the device after a failed commit: the old one or the new one."""
+        """Read the superblock back after a failed commit, to find out whether the old or the new one is on disk."""
         try:
             self._volume.meta.flush()
             found = self._volume.read_super()
             if found.raw.hdr.seq == self.stable.raw.hdr.seq + 1:
-                # A page cache below may return data that it failed to write, and does not retry the write.
+                # Write it again: a page cache below us may return data that it failed to write and will not retry.
                 self._volume.meta.write(SUPER_OFFSET, found.build(), durable=True)
         except ScoutfsError as error:
             text = f"a commit failed, and the superblock cannot be read back: {failure}; {error}"
@@ -239,13 +243,13 @@ def _wait(unwritten: Iterable[BlocksOfMount]) -> None:
 
 
 def _check_written(unwritten: Iterable[BlocksOfMount]) -> None:
-    """Wait for the blocks of mounts.  Raises NotWritten."""
+    """Wait until the nodes have written their blocks.  Raises NotWritten."""
     if not all(blocks.wait() for blocks in unwritten):
         raise NotWritten
 
 
 def _as_damage(error: ScoutfsError) -> ScoutfsError:
-    """Turn a StaleBlockError into damage: only the server writes these blocks, so none can be newer than expected."""
+    """Convert StaleBlockError to DamagedBlock.  Only the server writes these blocks, so its view cannot be stale."""
     return DamagedBlock(str(error)) if isinstance(error, StaleBlockError) else error
 
 
@@ -254,14 +258,14 @@ def _blocks(super_block: SuperBlock) -> tuple[int, int]:
 
 
 class Pending(Generic[_Result]):
-    """Handle of a change that has been queued."""
+    """A handle for awaiting the result of a queued change."""
 
     def __init__(self, make: Callable[[ServerVolume], _Result], blocks: BlocksOfMount | None = None) -> None:
         self.change = QueuedChange(make, blocks)
         self.done = trio.Event()
 
     async def result(self) -> _Result:
-        """Return what the change returns once it is committed; see `GroupCommit.change`."""
+        """Wait until the change is committed and return its result; see `GroupCommit.change`."""
         await self.done.wait()
         if self.change.error is not None:
             raise self.change.error
@@ -269,7 +273,7 @@ class Pending(Generic[_Result]):
 
 
 class GroupCommit:
-    """Group commit for the tasks of one event loop: changes run in a thread and share commits."""
+    """The async front end of group commit.  Tasks queue changes, which run in a worker thread and share commits."""
 
     def __init__(self, transactions: OpenTransactions, run_in_thread: RunInThread = run_in_thread) -> None:
         self._transactions = transactions
@@ -279,12 +283,12 @@ class GroupCommit:
 
     @property
     def stable(self) -> SuperBlock:
-        """Last committed super block."""
+        """Last committed superblock."""
         return self._transactions.stable
 
     @property
     def owes_step(self) -> bool:
-        """See `ServerVolume.owes_step`."""
+        """True if the generation needs to be advanced; see `ServerVolume.owes_step`."""
         return self._transactions.current.owes_step
 
     @property
@@ -294,21 +298,21 @@ class GroupCommit:
 
     @property
     def reader(self) -> BlockReader:
-        """Block reader, for use in changes only."""
+        """The block reader.  Use it only from within a change."""
         return self._transactions.reader
 
     async def change(self, make: Callable[[ServerVolume], _Result]) -> _Result:
-        """Run `make`, see `QueuedChange`, and return its result when its changes are on stable storage.
+        """Run `make` as a `QueuedChange`, and return its result once the change is on stable storage.
 
-        Raises the error of `make` or of the commit; then nothing has changed.  If cancelled, the change may or may not
-        be committed.
+        If `make` or the commit fails, the error is raised and nothing has changed.  If the task is cancelled, the
+        change may or may not be committed.
         """
         return await self.begin(make).result()
 
     def begin(self, make: Callable[[ServerVolume], _Result], blocks: BlocksOfMount | None = None) -> Pending[_Result]:
         """Queue a change without waiting for it; see `QueuedChange` for `blocks`.
 
-        Changes that are queued without a checkpoint in between share a commit if there is room for them.
+        Changes queued with no trio checkpoint between them share a commit, space permitting.
         """
         pending = Pending(make, blocks)
         self._queue.append(pending)
@@ -316,9 +320,9 @@ class GroupCommit:
         return pending
 
     async def run(self) -> None:
-        """Commit queued changes until cancelled; a commit that has begun is completed first.
+        """Commit queued changes until cancelled.  A commit in progress is always completed.
 
-        Raises VolumeLost, also for an internal error: a partial change must not be committed.
+        Raises VolumeLost, including after an internal error, because a partial change must never be committed.
         """
         while True:
             await self._wanted.wait()

@@ -16,7 +16,7 @@ KEY_MAX = Key.ONES.first
 
 
 class Declined(ScoutfsError):
-    """Error response to a request that has changed nothing."""
+    """A refusal of a request, raised before anything has been modified."""
 
 
 def log_trees_key(rid: int, nr: int) -> bytes:
@@ -35,23 +35,23 @@ def srch_key(type: SrchType, second: int, third: int = 0) -> bytes:
 
 
 def merge_key(zone: Zone, first: int = 0, second: int = 0) -> bytes:
-    """Return the key of an item of a merge: its status, a request, a completion or a tree to free."""
+    """Return the key of a log merge item: the status, a request, a completion or a tree to be freed."""
     return Key(zone, first, 0, second).sort_bytes
 
 
 def range_key(start: bytes) -> bytes:
-    """Return the key of a merge range that begins with the key `start`.  The zone of `start` is not part of it."""
+    """Return the item key for the merge range that starts at `start`.  The zone of `start` is dropped."""
     return bytes([Zone.LOG_MERGE_RANGE]) + start[1:]
 
 
 def zone_bounds(zone: Zone, first: int | None = None) -> tuple[bytes, bytes]:
-    """Return the first and the last key of a zone, or of its keys with the given first field."""
+    """Return the lowest and highest keys in a zone, optionally limited to keys with the given first field."""
     low, high = (0, KEY_MAX) if first is None else (first, first)
     return Key(zone, low).sort_bytes, Key(zone, high, 255, KEY_MAX, KEY_MAX, 255).sort_bytes
 
 
 def parsed(declaration: Any, item: TreeItem, volume: ServerVolume) -> Container[Any]:
-    """Parse the value of an item.  Raises DamagedBlock if its size differs from the declaration."""
+    """Parse an item's value as the struct `declaration`.  Raises DamagedBlock if the size is wrong."""
     if len(item.value) != declaration.sizeof():
         path = volume.writer.reader.device.path
         raise wrong_size(path, item.key, item.value, declaration.sizeof())

@@ -1,4 +1,4 @@
-"""LEND: free data blocks for a mount that trims the volume (spec 07 §3.7)."""
+"""The LEND request, which lends free data blocks to a node so that it can trim them (spec 07 §3.7)."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ SEARCHED_MAX = 1024
 
 
 def lend(volume: ServerVolume, rid: int, wanted: Any) -> bytes:
-    """Move free extents to the `data_freed` tree of an open transaction; return a `NetLoan`.
+    """Move free extents to the `data_freed` tree of a node's open transaction, and return an encoded `NetLoan`.
 
-    Raises Declined (EINVAL) for an empty request, or if that transaction is not open or has a loan; and NoBlocks.
+    Raises Declined (EINVAL) if the request is empty, or the transaction is not open or already has a loan.  May also
+    raise NoBlocks.
 
-    wanted: parsed `NetLend`
+    wanted: a parsed `NetLend`
     """
     trees = newest(volume, rid)
     if trees is None or is_finalized(trees) or not is_open(trees) or trees.get_trans_seq != wanted.seq:
@@ -41,15 +42,18 @@ def lend(volume: ServerVolume, rid: int, wanted: Any) -> bytes:
 
 
 def _chosen(volume: ServerVolume, wanted: Any) -> tuple[list[Extent], int]:
-    """Return the free blocks to lend, and the block at which the search has ended."""
-    # other mounts need not wait for a recall, and a paused mount keeps no more than it gets for its writes
+    """Return the free extents to lend, and the block at which the search stopped."""
+    # Limit the loan, so that other nodes need not wait for a recall, and a paused node ties up no more than its normal
+    # allocation.
     room = min(volume.targets.data, volume.data_alloc.total_len // 2 + 1)
-    parts, at = list[Extent](), wanted.first
+    parts: list[Extent] = []
+    at = wanted.first
     for _ in range(SEARCHED_MAX):
         found = volume.data_alloc.find(at)
         if found is None or found.start >= wanted.end:
             return parts, wanted.end
-        start, at = max(found.start, at), min(found.end, wanted.end)
+        start = max(found.start, at)
+        at = min(found.end, wanted.end)
         if found.length >= wanted.least:
             at = min(at, start + room)
             parts.append(Extent(start, at - start))

@@ -1,8 +1,8 @@
-"""Merge of finalized log trees into the file system tree, in parts that mounts do (spec 03 §8.5, §8.14, §8.15).
+"""Log merges, which fold finalized log trees into the filesystem tree (spec 03 §8.5, §8.14, §8.15).
 
-A merge (spec 04 §12) has a status item and three kinds of parts: ranges of keys that are not assigned; requests, each
-with a range and the subtree that it is merged into; and completions.  Completions are spliced into the tree when no
-request is assigned.
+The server splits a merge into parts, and the nodes do the work (spec 04 §12).  A merge has a status item and three
+other kinds of items: key ranges that are not yet assigned; requests, each with a range and the subtree to merge it
+into; and completions.  Completions are spliced into the tree when no request is outstanding.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ STATUS_KEY = merge_key(Zone.LOG_MERGE_STATUS)
 
 
 def read_status(volume: ServerVolume) -> Any | None:
-    """Return the parsed status of the current merge, None if there is none."""
+    """Return the parsed status of the current merge, or None if no merge is in progress."""
     item = volume.log_merge.lookup(STATUS_KEY)
     return None if item is None else parsed(LogMergeStatus, item, volume)
 
@@ -50,25 +50,26 @@ def start_merge(volume: ServerVolume) -> None:
 
 
 def insert_range(volume: ServerVolume, first: bytes, last: bytes) -> None:
-    """Add a range of keys to merge.  Raises ItemExists if another range has the same first key except for its zone."""
+    """Add a key range to merge.  Raises ItemExists if another range starts at the same key, ignoring the zone."""
     value = LogMergeRange.build({"start": stored_key(first), "end": stored_key(last)})
     volume.log_merge.insert(range_key(first), value)
 
 
 def ranges(volume: ServerVolume) -> list[tuple[bytes, bytes]]:
-    """Return the first and last keys of all ranges in ascending order, which differs from that of their items."""
+    """Return (first key, last key) for all unassigned ranges, sorted by key rather than in item order."""
     found = (parsed(LogMergeRange, item, volume) for item in volume.log_merge.items(*zone_bounds(Zone.LOG_MERGE_RANGE)))
     return sorted((sort_form(each.start), sort_form(each.end)) for each in found)
 
 
 def inputs(volume: ServerVolume, status: Any) -> list[Any]:
-    """Return the parsed `LogTrees` that a merge reads."""
+    """Return the parsed `LogTrees` that are the inputs of the merge."""
     return [trees for trees in all_log_trees(volume) if is_finalized(trees) and trees.finalize_seq < status.seq]
 
 
 def request_of(volume: ServerVolume, rid: int) -> bytes | None:
-    """Return the request that is assigned to a mount: if the mount asks again, the response was lost."""
-    first, last = merge_key(Zone.LOG_MERGE_REQUEST, rid), zone_bounds(Zone.LOG_MERGE_REQUEST, rid)[1]
+    """Return the merge request already assigned to a node, if any, so that a lost response can be repeated."""
+    first = merge_key(Zone.LOG_MERGE_REQUEST, rid)
+    last = zone_bounds(Zone.LOG_MERGE_REQUEST, rid)[1]
     item = volume.log_merge.next(first, last)
     if item is None:
         return None
@@ -77,7 +78,7 @@ def request_of(volume: ServerVolume, rid: int) -> bytes | None:
 
 
 def next_request(volume: ServerVolume, rid: int, status: Any) -> bytes | None:
-    """Assign the next part of a merge: return a `LogMergeRequest` of 208 bytes, None if there is nothing to do now."""
+    """Assign the next part of the merge to a node.  Return a 208-byte `LogMergeRequest`, or None if none is ready."""
     trees = [root for each in inputs(volume, status) if (root := Root.of(each.item_root)).height]
     for first, last in ranges(volume):
         if first < sort_form(status.next_range_key):
@@ -100,7 +101,7 @@ def _request(volume: ServerVolume, rid: int, status: Any, key: bytes, last: byte
         try:
             insert_range(volume, after(end), last)
         except ItemExists:
-            # Ranges whose first keys differ only in their zones have the same key: begin this one one key earlier.
+            # Ranges whose first keys differ only in the zone have the same item key, so start one key earlier.
             end = before(end) if end > key else end
             insert_range(volume, after(end), last)
     request = LogMergeRequest.parse(bytes(LogMergeRequest.sizeof()))
@@ -109,8 +110,11 @@ def _request(volume: ServerVolume, rid: int, status: Any, key: bytes, last: byte
     lists.store(request)
     request.logs_root = volume.logs_root.root.fields()
     request.root = fs_root.subtree(key).fields()
-    request.start, request.end = stored_key(key), stored_key(end)
-    request.input_seq, request.rid, request.seq = status.seq, rid, volume.next_seq()
+    request.start = stored_key(key)
+    request.end = stored_key(end)
+    request.input_seq = status.seq
+    request.rid = rid
+    request.seq = volume.next_seq()
     request.flags = int(MergeRequestFlag.SUBTREE) if fs_root.root.height > 2 else 0
     value = LogMergeRequest.build(request)
     volume.log_merge.insert(merge_key(Zone.LOG_MERGE_REQUEST, rid, request.seq), value)
@@ -121,9 +125,10 @@ def _request(volume: ServerVolume, rid: int, status: Any, key: bytes, last: byte
 
 
 def complete(volume: ServerVolume, rid: int, completed: Any) -> None:
-    """Record the result of a part, a parsed `LogMergeComplete`.  A part that cannot be spliced counts as not done.
+    """Record a node's result for a merge part, a parsed `LogMergeComplete`.
 
-    Raises Declined: ENOENT if the part is not assigned to the mount, EINVAL if it covers other keys.
+    A result that cannot be spliced is discarded, and its range is merged again.  Raises Declined: ENOENT if the part is
+    not assigned to this node, EINVAL if the result covers different keys.
     """
     status = read_status(volume)
     key = merge_key(Zone.LOG_MERGE_REQUEST, rid, completed.seq)
@@ -148,7 +153,7 @@ def complete(volume: ServerVolume, rid: int, completed: Any) -> None:
 
 
 def cancel_requests(volume: ServerVolume, rid: int) -> None:
-    """Cancel the requests of a mount that is gone, so that other mounts get their ranges."""
+    """Cancel a departed node's merge requests, so that their ranges can be assigned to other nodes."""
     status = read_status(volume)
     if status is None:
         return
@@ -161,13 +166,15 @@ def cancel_requests(volume: ServerVolume, rid: int) -> None:
 
 def _cancel(volume: ServerVolume, status: Any, key: bytes, request: Any) -> None:
     volume.log_merge.delete(key)
-    first, last = sort_form(request.start), sort_form(request.end)
+    first = sort_form(request.start)
+    last = sort_form(request.end)
     while True:
         try:
             insert_range(volume, first, last)
             break
         except ItemExists:
-            # As in `_request`.  The range may begin earlier if there is no item to merge at that key.
+            # The item key collides, as in `_request`.  Starting one key earlier is safe unless an input tree has an
+            # item at that key.
             first = before(first)
             if any(Btree(volume.writer, Root.of(trees.item_root)).lookup(first) for trees in inputs(volume, status)):
                 raise

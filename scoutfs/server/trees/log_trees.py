@@ -1,4 +1,7 @@
-"""Log trees of mounts: open and commit transactions, finalize trees (spec 03 §8.2, §8.3, §8.5; spec 04 §11)."""
+"""The nodes' log trees: opening and committing transactions, and finalizing trees.
+
+See spec 03 §8.2, §8.3, §8.5 and spec 04 §11.
+"""
 
 from __future__ import annotations
 
@@ -18,55 +21,56 @@ _NO_ZONES = zone_words(0)
 
 
 def newest(volume: ServerVolume, rid: int) -> Any | None:
-    """Return the parsed `LogTrees` of a mount with the greatest nr, None if there is none."""
+    """Return a node's newest `LogTrees` (highest nr), parsed, or None if it has none."""
     items = volume.logs_root.items_reversed(log_trees_key(rid, 0), log_trees_key(rid, KEY_MAX))
     item = next(items, None)
     return None if item is None else parsed(LogTrees, item, volume)
 
 
 def all_log_trees(volume: ServerVolume) -> list[Any]:
-    """Return all parsed `LogTrees` in the order of rid and nr."""
+    """Return all `LogTrees` items, parsed and sorted by (rid, nr)."""
     return [parsed(LogTrees, item, volume) for item in volume.logs_root.items()]
 
 
 def newest_of_each(volume: ServerVolume) -> dict[int, Any]:
-    """Return the parsed `LogTrees` with the greatest nr of each mount, by rid."""
+    """Return {rid: newest parsed `LogTrees`} for every node that has one."""
     return {trees.rid: trees for trees in all_log_trees(volume)}
 
 
 def store(volume: ServerVolume, trees: Any) -> bytes:
-    """Write a `LogTrees` into its item, or into a new one; return the 472 bytes."""
+    """Insert or update a `LogTrees` item, and return its 472-byte encoding."""
     value = LogTrees.build(trees)
     volume.logs_root.force(log_trees_key(trees.rid, trees.nr), value)
     return value
 
 
 def is_open(trees: Any) -> bool:
-    """Return True if a transaction is open: the mount may write to its free blocks."""
+    """Return True if the tree has an open transaction, which allows the node to write to its free blocks."""
     return trees.get_trans_seq > trees.commit_trans_seq
 
 
 def is_finalized(trees: Any) -> bool:
-    """Return True if the mount does not use the tree any more, and it only waits to be merged."""
+    """Return True if the node has finished with the tree, which is now only waiting to be merged."""
     return bool(trees.flags & LogTreesFlag.FINALIZED)
 
 
 def next_trees(rid: int, previous: Any | None) -> Any:
-    """Return a new `LogTrees`, not stored yet, for a mount whose `previous` one is finalized or missing."""
+    """Return a new, unstored `LogTrees` for a node whose `previous` tree is finalized or missing."""
     trees = LogTrees.parse(bytes(LogTrees.sizeof()))
-    trees.rid, trees.nr = rid, 1 if previous is None else previous.nr + 1
+    trees.rid = rid
+    trees.nr = 1 if previous is None else previous.nr + 1
     return trees
 
 
 def open_transaction(
     volume: ServerVolume, trees: Any, clients: int, kept: int = 0, recalled_to: int | None = None
 ) -> bytes:
-    """Open a transaction and fill the free space of the mount; return the stored item.
+    """Open a transaction, refill the node's free space, and return the stored item.
 
-    trees: parsed `LogTrees` without an open transaction
-    clients: number of mounts that write
-    kept: maximum number of freed metadata blocks that stay in the list of the mount
-    recalled_to: number of free data blocks that the mount keeps, if another mount needs the rest
+    trees: a parsed `LogTrees` with no open transaction
+    clients: number of nodes that are writing
+    kept: maximum number of freed metadata blocks to leave in the node's list
+    recalled_to: number of free data blocks that the node keeps, if another node needs the rest
     """
     zone_blocks = volume.volopt.data_alloc_zone_blocks if volume.volopt.set_bits & 1 else 0
     others = all_log_trees(volume) if zone_blocks else []
@@ -79,7 +83,7 @@ def open_transaction(
     if recalled_to is not None and space.data_avail.total_len > recalled_to:
         space.recall_data(volume, recalled_to)
     else:
-        # after the start of a merge, all mounts begin new log trees at the same time
+        # When a merge starts, all nodes begin new log trees at once, so leave enough for each of them.
         space.give_data(volume, zones, 1 if trees.get_trans_seq else clients)
     space.store(trees)
     trees.data_alloc_zone_blocks = zone_blocks
@@ -89,11 +93,11 @@ def open_transaction(
 
 
 def drain_freed_data(volume: ServerVolume, opened: bytes) -> tuple[bytes, bool]:
-    """Return more of the data blocks that a mount has freed to the volume, before the mount gets its transaction.
+    """Move another batch of a node's freed data blocks to the volume, before the node is given its transaction.
 
-    opened: item that `open_transaction` or the last call of this function returned
+    opened: the item returned by `open_transaction` or by the previous call
 
-    Returns the new item, and True if no freed data is left.
+    Returns the updated item, and True if no freed data remains.
     """
     wanted = LogTrees.parse(opened)
     trees = newest(volume, wanted.rid)
@@ -107,12 +111,12 @@ def drain_freed_data(volume: ServerVolume, opened: bytes) -> tuple[bytes, bool]:
 
 
 def commit_transaction(volume: ServerVolume, rid: int, committed: Any) -> None:
-    """Record the log tree of a mount at the end of a transaction.  A repeated commit changes nothing.
+    """Record a node's log tree at the end of a transaction.  Repeating a commit has no effect.
 
-    Raises Declined: EIO if the tree is of another mount or the transaction is not open, ENOENT if the tree does not
-        exist.
+    Raises Declined: EIO if the tree belongs to another node or the transaction is not open, ENOENT if the tree does not
+    exist.
 
-    committed: parsed `LogTrees` from the mount
+    committed: the parsed `LogTrees` sent by the node
     """
     if committed.rid != rid:
         raise Declined(f"node {rid:016x} tried to commit the log tree of {committed.rid:016x}", errno.EIO)
@@ -127,13 +131,15 @@ def commit_transaction(volume: ServerVolume, rid: int, committed: Any) -> None:
         raise Declined(f"node {rid:016x} tried to commit log tree {committed.nr}, which is finalized", errno.EIO)
     if trees.commit_trans_seq == committed.get_trans_seq:
         return
-    # Lock recovery misses the seq of a lock that the mount had released before, but items may still have it.
+    # Lock recovery does not see the seq of a lock that the node had already released, but items may still carry it. So
+    # the counter is raised from the items too.
     if committed.max_item_seq > SEQ_MAX:
         text = f"node {rid:016x} has items with the sequence number {committed.max_item_seq}"
         volume.writer.report_damage("log trees", text)
         committed.max_item_seq = 0
     volume.seqs.raise_to(committed.max_item_seq)
-    committed.flags, committed.finalize_seq = trees.flags, trees.finalize_seq
+    committed.flags = trees.flags
+    committed.finalize_seq = trees.finalize_seq
     if committed.srch_file.blocks >= LOG_BLOCK_LIMIT:
         rotate_srch_log(volume, committed)
     committed.commit_trans_seq = committed.get_trans_seq
@@ -142,7 +148,7 @@ def commit_transaction(volume: ServerVolume, rid: int, committed: Any) -> None:
 
 
 def rotate_srch_log(volume: ServerVolume, trees: Any) -> None:
-    """Move the search log of a mount, if it has one, to the files to compact.  The mount starts a new log."""
+    """Queue a node's search log, if it has one, for compaction.  The node then starts a new log."""
     blkno = trees.srch_file.ref.blkno
     if blkno:
         volume.events["srch_rotate_log"] += 1
@@ -151,11 +157,11 @@ def rotate_srch_log(volume: ServerVolume, trees: Any) -> None:
 
 
 def finalize(volume: ServerVolume, trees: Any, *, reclaim: bool = False) -> bool:
-    """Return the free space of a log tree to the volume, as much as one change may, and finalize the tree.
+    """Return a log tree's free space to the volume, and mark the tree finalized.
 
-    False if there is more free space: another change has to go on.
+    Returns False if the space did not all fit in one change; call again in another change to finish.
 
-    reclaim: the mount is gone, and its open transaction is void
+    reclaim: True if the node is gone, so its open transaction is discarded
     """
     rotate_srch_log(volume, trees)
     space = Space(volume, trees)
@@ -165,7 +171,8 @@ def finalize(volume: ServerVolume, trees: Any, *, reclaim: bool = False) -> bool
         if reclaim:
             volume.events["reclaimed_open_logs"] += 1
             trees.commit_trans_seq = trees.get_trans_seq
-            trees.data_alloc_zone_blocks, trees.data_alloc_zones = 0, _NO_ZONES
+            trees.data_alloc_zone_blocks = 0
+            trees.data_alloc_zones = _NO_ZONES
         trees.flags |= LogTreesFlag.FINALIZED
         trees.finalize_seq = volume.next_seq()
     store(volume, trees)
@@ -173,4 +180,4 @@ def finalize(volume: ServerVolume, trees: Any, *, reclaim: bool = False) -> bool
 
 
 Step = Callable[[ServerVolume], bool]
-"""A change that is to be made again, in another commit, until it returns True."""
+"""A change that is repeated in successive commits until it returns True."""

@@ -1,6 +1,6 @@
-"""Completion of a merge: splice its parts into the file system tree, and free its input trees (spec 04 §12.4).
+"""The end of a merge: splicing its parts into the filesystem tree and freeing its inputs (spec 04 §12.4).
 
-Each function is one change.  The allocator limits how much a change can do; later changes do the rest.
+Each function runs as one change.  The allocator limits how much a change can do, and later changes do the rest.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ from scoutfs.server.trees.volume import ServerVolume
 from scoutfs.server.trees.watermarks import PARTS_MAX
 
 FREE_BUDGET = 62
-"""Maximum number of blocks of a merged log tree that are freed between two updates of its item."""
+"""Maximum number of blocks freed from a merged log tree between updates of its progress item."""
 
 _PATH_BLOCKS = 16
-"""Blocks for the paths to items, in the trees that record the end of a merge."""
+"""Blocks reserved for copying B-tree paths when the end of a merge is recorded."""
 
 _ITEMS_PER_BLOCK = 16
-"""Minimum number of items in a leaf of these trees."""
+"""Minimum number of items per leaf in the trees that record the end of a merge."""
 
 
 def splice(volume: ServerVolume, status: Any, *, nothing_left: bool) -> None:
-    """Splice completed parts into the tree, as many as the allocator has room for.
+    """Splice as many completed parts into the filesystem tree as the allocator has room for.
 
-    Call it only while no request is assigned.
+    Call this only when no merge request is outstanding.
 
-    nothing_left: no range is left; the merge ends unless a part returns a remaining range
+    nothing_left: True if no range remains; the merge then ends, unless a part was only partly merged
     """
     low = min(volume.allocator.remaining_avail, volume.allocator.remaining_freed) // 4
     completions = [
@@ -75,15 +75,17 @@ def splice(volume: ServerVolume, status: Any, *, nothing_left: bool) -> None:
     if nothing_left:
         end_merge(volume, status)
     else:
-        status.next_range_key, status.nr_complete = stored_key(FIRST_KEY), 0
+        status.next_range_key = stored_key(FIRST_KEY)
+        status.nr_complete = 0
         store_status(volume, status)
 
 
 def end_merge(volume: ServerVolume, status: Any) -> None:
-    """Remove the inputs of a merge from the log trees; without enough room, leave it to the next change.
+    """Remove a finished merge's input log trees, or do nothing yet if the allocator is too low.
 
-    All inputs go in one change: if only the tree with a deletion went, the deleted item in an older tree would be
-    visible again.  Only several hundred inputs, more than mounts leave behind, take several changes.
+    All inputs are removed in one change.  If a tree holding a deletion were removed on its own, the deleted item would
+    reappear from an older tree.  The work is split only for several hundred inputs, which is more than nodes normally
+    leave behind.
     """
     merged = inputs(volume, status)
     needed = _PATH_BLOCKS + len(merged) + len(merged) // _ITEMS_PER_BLOCK
@@ -104,7 +106,7 @@ def end_merge(volume: ServerVolume, status: Any) -> None:
             volume.allocator.exchange(0, [trees.bloom_ref.blkno])
         volume.logs_root.delete(log_trees_key(trees.rid, trees.nr))
         if trees.nr == last[trees.rid] and is_recorded(volume, trees.rid):
-            # The next log tree of the mount needs a number that the mount has not used yet.
+            # Leave an empty successor, so that the node's next log tree gets a number it has not used before.
             store(volume, next_trees(trees.rid, trees))
         volume.count_inodes(trees.inode_count_delta)
     volume.log_merge.delete(STATUS_KEY)
@@ -112,7 +114,7 @@ def end_merge(volume: ServerVolume, status: Any) -> None:
 
 
 def free_merged(volume: ServerVolume) -> bool:
-    """Free blocks of merged log trees, as many as one change may; True if none are left."""
+    """Free as many blocks of merged log trees as one change allows.  Return True if none are left."""
     used = 0
     bounds = zone_bounds(Zone.LOG_MERGE_FREEING)
     while (item := volume.log_merge.next(*bounds)) is not None:
@@ -131,14 +133,14 @@ def free_merged(volume: ServerVolume) -> bool:
 
 
 AGAIN = b"again"
-"""Result of `get_log_merge` that asks for another call in a new change."""
+"""The result by which `get_log_merge` asks to be called again in a new change."""
 
 
 def get_log_merge(volume: ServerVolume, rid: int) -> bytes | None:
-    """Assign a part of a merge: return a `LogMergeRequest` of 208 bytes, None if all are assigned, or `AGAIN`.
+    """Assign part of a merge to a node.
 
-    A mount that has a part gets the same one again: the response was lost.  Raises Declined (ENOENT) if there is
-    no merge.
+    Returns a 208-byte `LogMergeRequest`, None if all parts are assigned, or `AGAIN`.  A node that already has a part
+    must have missed the response, so it gets the same part again.  Raises Declined (ENOENT) if no merge is in progress.
     """
     status = read_status(volume)
     if status is None:

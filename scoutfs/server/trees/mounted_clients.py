@@ -1,4 +1,4 @@
-"""Mounts that the volume records, from their first greeting until they are reclaimed (spec 03 §3.3, §5.6)."""
+"""The on-disk record of each node, kept from its first greeting until it is reclaimed (spec 03 §3.3, §5.6)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from scoutfs.server.trees.volume import ServerVolume
 
 
 class RecordedMount(NamedTuple):
-    """Record of a mount; `member` is True if it has a quorum slot, `reports` if it answers PROGRESS."""
+    """A node's record.  `member` is True if it has a quorum slot, and `reports` if it supports PROGRESS."""
 
     rid: int
     member: bool
@@ -20,18 +20,18 @@ class RecordedMount(NamedTuple):
 
 
 def is_recorded(volume: ServerVolume, rid: int) -> bool:
-    """Return True if the volume records the mount."""
+    """Return True if the volume has a record of the node."""
     return volume.mounted_clients.lookup(mounted_client_key(rid)) is not None
 
 
 def is_member(volume: ServerVolume, rid: int) -> bool:
-    """Return True if the volume records the mount as one with a quorum slot."""
+    """Return True if the node's record shows that it has a quorum slot."""
     item = volume.mounted_clients.lookup(mounted_client_key(rid))
     return item is not None and bool(parsed(MountedClient, item, volume).flags & MountedClientFlag.QUORUM)
 
 
 def record(volume: ServerVolume, mount: RecordedMount) -> None:
-    """Record a mount; an existing record is not changed."""
+    """Add a record for a node, unless one already exists."""
     key = mounted_client_key(mount.rid)
     if volume.mounted_clients.lookup(key) is None:
         flags = MountedClientFlag.QUORUM * mount.member | MountedClientFlag.PROGRESS * mount.reports
@@ -40,8 +40,9 @@ def record(volume: ServerVolume, mount: RecordedMount) -> None:
 
 
 def set_member(volume: ServerVolume, rid: int, member: bool) -> None:
-    """Change whether the record of a mount, if there is one, shows a quorum slot."""
-    item = volume.mounted_clients.lookup(key := mounted_client_key(rid))
+    """Update the quorum flag in a node's record, if the record exists."""
+    key = mounted_client_key(rid)
+    item = volume.mounted_clients.lookup(key)
     if item is not None:
         fields = parsed(MountedClient, item, volume)
         fields.flags = fields.flags & ~int(MountedClientFlag.QUORUM) | MountedClientFlag.QUORUM * member
@@ -49,13 +50,13 @@ def set_member(volume: ServerVolume, rid: int, member: bool) -> None:
 
 
 def forget(volume: ServerVolume, rid: int) -> None:
-    """Remove the record of a mount, if there is one.  Reclaim its resources first."""
+    """Remove the record of a node, if there is one.  Reclaim its resources first."""
     if is_recorded(volume, rid):
         volume.mounted_clients.delete(mounted_client_key(rid))
 
 
 def recorded_mounts(volume: ServerVolume) -> list[RecordedMount]:
-    """Return all mounts that the volume records; raises DamagedBlock."""
+    """Return all nodes recorded on the volume.  Raises DamagedBlock."""
     mounts = []
     for item in volume.mounted_clients.items():
         client = parsed(MountedClient, item, volume)

@@ -1,4 +1,4 @@
-"""Volume with the uncommitted changes of the server, and its commit through a new super block (spec 04 §10)."""
+"""The server's working copy of the volume, which is committed by writing a new superblock (spec 04 §10)."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from scoutfs.server.trees.watermarks import ORIGINAL_TARGETS, AllocatorWatermark
 from scoutfs.storage.volume import SUPER_OFFSET
 
 _FIELDS = ("flags", "inode_count", "next_ino", "volopt", "qconf", "total_meta_blocks", "total_data_blocks")
-"""Fields of the super block that are attributes of a `ServerVolume`."""
+"""Fields of the superblock that are attributes of a `ServerVolume`."""
 
 SEQ_MAX = 2**63 - 1
-"""Greatest sequence number that a volume can have."""
+"""Largest valid sequence number."""
 
 
 class SequenceNumbers:
@@ -38,16 +38,16 @@ class SequenceNumbers:
         self._lock = threading.Lock()
 
     def next(self) -> int:
-        """Return a number greater than all before."""
+        """Allocate a sequence number greater than all earlier ones."""
         with self._lock:
             self.last += 1
             return self.last
 
     def raise_to(self, number: int) -> None:
-        """Raise the next sequence numbers above `number`.
+        """Ensure that future sequence numbers are greater than `number`.
 
-        Raises ScoutfsError (EIO) for one that no volume comes to: the super block would have it from then on, and soon
-        there would be none left.
+        Raises ScoutfsError (EIO) if `number` is implausibly large.  It would be stored in the superblock permanently,
+        and the volume would soon run out of sequence numbers.
         """
         if number > SEQ_MAX:
             text = f"sequence number {number} is impossibly large: check the volume with fsck.scoutfs(8)"
@@ -57,13 +57,13 @@ class SequenceNumbers:
 
 
 class ServerVolume:
-    """Trees, free space and counters of a volume with uncommitted changes.
+    """The volume's trees, free space and counters, including the server's uncommitted changes.
 
-    `stable` is the last committed super block, which clients read.  Changes become visible with `commit`.
+    `stable` is the last committed superblock, which is what clients read.  Changes become visible on `commit`.
 
-    super_block: super block to start from
-    new_seq: returns random numbers of 64 bits for new blocks
-    seqs: sequence numbers, raised above that of the super block
+    super_block: the superblock to start from
+    new_seq: returns a random 64-bit number for each new block
+    seqs: the sequence counter; it is advanced past the superblock's seq
     """
 
     def __init__(
@@ -82,12 +82,13 @@ class ServerVolume:
         self.flags: int = raw.flags
         self.inode_count: int = raw.inode_count
         self.next_ino: int = raw.next_ino
-        self.volopt, self.qconf = raw.volopt, raw.qconf
+        self.volopt = raw.volopt
+        self.qconf = raw.qconf
         self.total_meta_blocks: int = raw.total_meta_blocks
         self.total_data_blocks: int = raw.total_data_blocks
         self.writer = BlockWriter(reader, new_seq)
         self.failed_flushes: int | None = None
-        """`Health.failed_flushes` before the first change of the next commit, if other threads flush the device."""
+        """The value of `Health.failed_flushes` before this commit's first change, if other threads also flush."""
         self.allocator = ServerAllocator(self.writer, raw, targets)
         self.fs_root = self._tree(raw.fs_root)
         self.logs_root = self._tree(raw.logs_root)
@@ -96,20 +97,21 @@ class ServerVolume:
         self.srch_root = self._tree(raw.srch_root)
         self.data_alloc = FreeExtents(self.writer, self.allocator, AllocatorRoot.of(raw.data_alloc))
         self.events = Counter[str]()
-        """Increments of the counters of the mount, which take effect with the commit."""
+        """Increments to the node's statistics counters, applied when the commit succeeds."""
         self.raise_generation: Callable[[Generation], bool] = lambda generation: False
-        """`Volume.raise_generation`, which a commit calls if a mount has joined or left, or on request."""
+        """Hook for `Volume.raise_generation`.  A commit calls it when a node joins or leaves, or on request."""
         self.owes_step = False
-        """True if a node has committed changes of files since the last step of the generation, or a step has failed."""
+        """True if files have changed since the generation was last advanced, or the last attempt to advance failed."""
         self._is_step_due = False
-        # One tag for all steps: the retry of a commit that may have reached the disk must write the same generation.
+        # Use one tag for all steps.  A failed commit may have reached the disk, so its retry must write the same
+        # generation.
         self._tag = secrets.randbits(GENERATION_TAG_BITS)
         self.before_flush: Callable[[], None] = lambda: None
-        """Callback of a commit after the server has written its blocks; an error prevents the commit."""
+        """Callback that runs after a commit has written the server's blocks.  An exception aborts the commit."""
 
     @property
     def is_changed(self) -> bool:
-        """True if there are changes to commit; allocated sequence numbers alone are none."""
+        """True if there is anything to commit.  Allocating sequence numbers does not count as a change."""
         raw = self.stable.raw
         has_new_fields = any(getattr(self, name) != raw[name] for name in _FIELDS)
         return self.writer.dirty_bytes > 0 or has_new_fields or self._is_step_due
@@ -119,23 +121,23 @@ class ServerVolume:
         self._is_step_due = True
 
     def next_seq(self) -> int:
-        """Return a new sequence number, greater than all before it."""
+        """Allocate a sequence number greater than all earlier ones."""
         return self.seqs.next()
 
     def count_inodes(self, change: int) -> None:
-        """Add `change` to the number of inodes.
+        """Add `change` to the inode count.
 
-        The number wraps, like in the original: deleting files has to work even if the count is too low.
+        The count wraps around, as in the kernel module, so that deleting files works even if the count is too low.
         """
         self.inode_count = (self.inode_count + change) % 2**64
 
     def commit(self, clients: int) -> None:
-        """Write all changes, then a super block that refers to them, which becomes `stable`.
+        """Write all changes, followed by a superblock that refers to them and becomes the new `stable`.
 
-        Blocks until everything is on stable storage.  After an error `stable` is as before, and the changes remain for
-        the next commit.  Raises NoBlocks if the volume is full, DeviceError, and errors of reading blocks.
+        Blocks until everything is on stable storage.  On error, `stable` is unchanged and the changes remain pending.
+        Raises NoBlocks if the volume is full, DeviceError, or an error from reading blocks.
 
-        clients: number of mounts
+        clients: number of nodes
         """
         device = self.writer.reader.device
         self.allocator.prepare()
@@ -157,7 +159,7 @@ class ServerVolume:
         self.allocator.swap(clients)
 
     def _next_super(self) -> SuperBlock:
-        """Return a super block that refers to the current trees."""
+        """Return a superblock that refers to the current trees."""
         raw = self.stable.raw.copy()
         raw.hdr = raw.hdr.copy()
         raw.hdr.seq += 1

@@ -1,4 +1,4 @@
-"""Options and size of the volume (spec 03 §8.10, §8.11)."""
+"""Requests that change the volume's options or size (spec 03 §8.10, §8.11)."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ _DATA_ALLOC_ZONE_BLOCKS = 1
 
 
 def get_options(volume: ServerVolume) -> bytes:
-    """Return the committed options, a `VolumeOptions` of 520 bytes."""
+    """Return the committed volume options as a 520-byte `VolumeOptions`."""
     return VolumeOptions.build(volume.stable.raw.volopt)
 
 
 def set_options(volume: ServerVolume, wanted: Any) -> None:
-    """Set the options of a parsed `VolumeOptions` that have their bits set.  Raises Declined (EINVAL)."""
+    """Set the options selected by `set_bits` in a parsed `VolumeOptions`.  Raises Declined (EINVAL)."""
     _check_bits(wanted)
     if not wanted.set_bits:
         return
@@ -38,7 +38,7 @@ def set_options(volume: ServerVolume, wanted: Any) -> None:
 
 
 def clear_options(volume: ServerVolume, wanted: Any) -> None:
-    """Clear the options of a parsed `VolumeOptions` that have their bits set.  Raises Declined (EINVAL)."""
+    """Clear the options selected by `set_bits` in a parsed `VolumeOptions`.  Raises Declined (EINVAL)."""
     _check_bits(wanted)
     if wanted.set_bits:
         _change(volume, volume.volopt.set_bits & ~_DATA_ALLOC_ZONE_BLOCKS, 0)
@@ -52,8 +52,10 @@ def resize(volume: ServerVolume, meta_blocks: int, data_blocks: int, data_size: 
     data_size: size of the data device in bytes
     """
     meta_size = volume.writer.reader.device.size
-    old_meta, old_data = volume.total_meta_blocks, volume.total_data_blocks
-    new_meta, new_data = meta_blocks or old_meta, data_blocks or old_data
+    old_meta = volume.total_meta_blocks
+    old_data = volume.total_data_blocks
+    new_meta = meta_blocks or old_meta
+    new_data = data_blocks or old_data
     if new_meta < old_meta or new_data < old_data:
         text = f"it has {old_meta} metadata and {old_data} data blocks, which is more than {new_meta} and {new_data}"
         raise Declined(f"the volume cannot shrink: {text}", errno.EINVAL)
@@ -61,7 +63,8 @@ def resize(volume: ServerVolume, meta_blocks: int, data_blocks: int, data_size: 
         text = f"{meta_size} and {data_size} bytes are not enough for {new_meta} and {new_data} blocks"
         raise Declined(f"the volume cannot be larger than its devices: {text}", errno.EINVAL)
     if new_meta > old_meta:
-        # The metadata device may be the whole of a single device, whose data part is mounted through a mapping.
+        # The metadata device may be a whole disk that also holds the data part, accessed through a mapping.  Growing
+        # would then overwrite the data.
         if intact_super_block(volume.writer.reader.device.part(old_meta * LARGE_BLOCK_SIZE)) is not None:
             raise Declined("the metadata cannot grow: another part of a volume follows it on the device", errno.EINVAL)
         volume.allocator.meta_avail.insert(Extent(old_meta, new_meta - old_meta))
@@ -72,9 +75,10 @@ def resize(volume: ServerVolume, meta_blocks: int, data_blocks: int, data_size: 
 
 
 def _change(volume: ServerVolume, set_bits: int, zone_blocks: int) -> None:
-    """Replace the options by a changed copy: the stable super block refers to the same object."""
+    """Replace the options with a modified copy, because the stable superblock shares the current object."""
     options = volume.volopt.copy()
-    options.set_bits, options.data_alloc_zone_blocks = set_bits, zone_blocks
+    options.set_bits = set_bits
+    options.data_alloc_zone_blocks = zone_blocks
     volume.volopt = options
 
 

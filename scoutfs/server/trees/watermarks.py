@@ -1,9 +1,9 @@
-"""Watermarks of the free space that a server allocates to mounts and to itself (spec 03 §7.5, spec 04 §6.6).
+"""Watermarks for the free space that the server gives to nodes and to itself (spec 03 §7.5, spec 04 §6.6).
 
-The original gives every mount 8185 metadata blocks and 4 GiB for data, whatever the size of the volume.  This server
-does the same for a few mounts on volumes of at least 64 GiB of metadata.  It gives less on smaller volumes, and to
-more mounts.  Clients accept any amount.  All watermarks have to shrink together, and the flag for low space must be
-set only if the server has nothing left to give.
+The kernel module gives every node 8185 metadata blocks and 4 GiB of data space, regardless of volume size.  This server
+does the same when there are few nodes and at least 64 GiB of metadata.  On smaller volumes, or with more nodes, it
+gives less; clients accept any amount.  All watermarks must shrink together, and the low-space flag must be set only
+when the server has nothing left to give.
 """
 
 from __future__ import annotations
@@ -23,44 +23,44 @@ from scoutfs.metadata.allocator import (
 from scoutfs.metadata.free_extents import MOVE_RESERVE, blocks_of_change
 
 FULL_META_BLOCKS = 1 << 20
-"""Metadata blocks of 64 KiB from which on the watermarks are those of the original: 64 GiB, the minimum of its mkfs."""
+"""Size, in 64 KiB metadata blocks, from which the kernel module's watermarks apply: 64 GiB, its mkfs minimum."""
 
 PARTS_MAX = 8
-"""Maximum number of requests and completions of a merge at one time."""
+"""Maximum number of requests plus completions that a merge can have at one time."""
 
 _FULL_CLIENTS = 5
-"""Number of mounts that get the full watermarks, for each 64 GiB of metadata; more mounts share the same amount."""
+"""Number of nodes per 64 GiB of metadata that get the full watermarks.  More nodes share the same total."""
 _DATA_SHARE = 8
-"""A mount gets at most this fraction of a small data device."""
+"""Divisor for small volumes: a node gets at most 1/_DATA_SHARE of the data device."""
 _GATHERED_SHARE = 8
-"""A server empties a freed list when it has this fraction of the target: to do so in each commit is expensive."""
+"""Divisor that batches frees: the server drains a freed list only at 1/_GATHERED_SHARE of its target size."""
 _SERVER_LEAST = 512
 _CLIENT_LEAST = 128
 _MERGE_LEAST = 96
 _LOG_LEAST = 64
 _CHANGE_LEAST = 20 + MOVE_RESERVE + 2 * blocks_of_change(2)
-"""Blocks that moving one free extent may need, and a few more: a change with fewer might never succeed."""
+"""Minimum block budget for a change: enough to move one free extent, plus a margin.  Less might never succeed."""
 _MERGED_SHARE = 4
-"""The log trees of all clients together may use this fraction of the free space before they are merged."""
+"""Divisor for merging: all log trees together may use 1/_MERGED_SHARE of the free space before they are merged."""
 _TINY_SHARE = 8
-"""On volumes too small for the minimum targets, a list gets at most this fraction of the blocks."""
+"""Divisor for volumes too small for the minimum targets: a list gets at most 1/_TINY_SHARE of the blocks."""
 
 
 @dataclass(frozen=True, slots=True)
 class AllocatorWatermarks:
-    """Targets and limits, in blocks of 64 KiB for metadata and of 4 KiB for data.
+    """Allocation targets and limits, in 64 KiB blocks for metadata and 4 KiB blocks for data.
 
-    server: target of a block list of the server
-    client: target of the block list of a client
-    merge: target of the block list for a part of a merge
-    data: target of the data extents of a client
-    data_low: data blocks below which a client gets more
-    of_change: metadata blocks that one change of the server may allocate, and as many that it may free
-    move_budget: metadata blocks that a change may use to move free extents
-    meta_blocks: size of the volume from which the reserve is calculated
-    gathered: freed blocks that the server collects before it moves them to the tree of free extents
-    log: leaves that a log tree may have in any case
-    full_clients: number of mounts for which `client` and `log` hold, see `shared_by`
+    server: target size of the server's block lists
+    client: target size of a client's block list
+    merge: target size of the block list for one part of a merge
+    data: target for a client's free data blocks
+    data_low: a client's data blocks are refilled when they fall below this
+    of_change: metadata blocks that one server change may allocate; it may free as many
+    move_budget: metadata blocks that one change may use to move free extents
+    meta_blocks: the volume size used to calculate the reserve
+    gathered: freed blocks that the server accumulates before moving them to the tree of free extents
+    log: number of leaves that a log tree is always allowed
+    full_clients: number of nodes up to which `client` and `log` apply in full; see `shared_by`
     """
 
     server: int = META_FILL_TARGET
@@ -86,21 +86,21 @@ class AllocatorWatermarks:
         data = min(DATA_FILL_TARGET, max(data_blocks // _DATA_SHARE, 2 * DATA_COMMIT_LOW))
         of_change = min(500, max(server // 2, min(_CHANGE_LEAST, server * 3 // 4)))
         return cls(
-            server,
-            scaled(META_FILL_TARGET, _CLIENT_LEAST),
-            scaled(MERGE_FILL_TARGET, _MERGE_LEAST),
-            data,
-            max(data // 4, DATA_COMMIT_LOW),
-            of_change,
-            of_change // 2,
-            min(meta_blocks, FULL_META_BLOCKS),
-            server // _GATHERED_SHARE,
-            scaled(MERGE_BUDGET_BLOCKS, _LOG_LEAST),
-            max(_FULL_CLIENTS, _FULL_CLIENTS * meta_blocks // FULL_META_BLOCKS),
+            server=server,
+            client=scaled(META_FILL_TARGET, _CLIENT_LEAST),
+            merge=scaled(MERGE_FILL_TARGET, _MERGE_LEAST),
+            data=data,
+            data_low=max(data // 4, DATA_COMMIT_LOW),
+            of_change=of_change,
+            move_budget=of_change // 2,
+            meta_blocks=min(meta_blocks, FULL_META_BLOCKS),
+            gathered=server // _GATHERED_SHARE,
+            log=scaled(MERGE_BUDGET_BLOCKS, _LOG_LEAST),
+            full_clients=max(_FULL_CLIENTS, _FULL_CLIENTS * meta_blocks // FULL_META_BLOCKS),
         )
 
     def shared_by(self, clients: int) -> AllocatorWatermarks:
-        """Return the watermarks for each of `clients` mounts."""
+        """Return the per-node watermarks when `clients` nodes share the volume."""
         if clients <= self.full_clients:
             return self
 
@@ -111,12 +111,12 @@ class AllocatorWatermarks:
 
     @property
     def server_low(self) -> int:
-        """Number of blocks below which a list of the server is refilled."""
+        """Number of blocks below which the server's list is refilled."""
         return _low(self.server)
 
     @property
     def client_low(self) -> int:
-        """Number of blocks below which the list of a client is refilled."""
+        """Number of blocks below which a client's list is refilled."""
         return _low(self.client)
 
     def reserved(self, clients: int) -> int:
@@ -124,34 +124,35 @@ class AllocatorWatermarks:
         return reserved_blocks(min(clients, self.full_clients)) * self.meta_blocks // FULL_META_BLOCKS
 
     def merging(self, clients: int) -> int:
-        """Return the number of free metadata blocks that merging the log trees of `clients` mounts needs.
+        """Return the free metadata blocks needed to merge the log trees of `clients` nodes.
 
-        Merged items exist twice until the merge is complete.  If there is no space for that, deletions fail too.
+        Items exist twice until their merge completes.  Without room for that, even deletions fail.
         """
-        each, clients = self.shared_by(clients), max(1, clients)
+        each = self.shared_by(clients)
+        clients = max(1, clients)
         return self.server + clients * (each.client + each.log) + min(clients, PARTS_MAX) * self.merge
 
     def needed_to_join(self, clients: int) -> int:
-        """Return the number of free metadata blocks that another mount needs, with which there are `clients` mounts.
+        """Return the free metadata blocks needed to admit a node that brings the total to `clients`.
 
-        With fewer, space would be low for all of them before each has filled a log tree.
+        With less than this, all nodes would run low on space before each had filled one log tree.
         """
         each = self.shared_by(clients)
         return each.client + clients * each.log + self.merging(clients)
 
     def log_limit(self, clients: int, free: int) -> int | None:
-        """Return the maximum number of leaves of a log tree, None if only its height is limited.
+        """Return the maximum number of leaves in a log tree, or None if only its height is limited.
 
-        clients: number of mounts with a log tree
+        clients: number of nodes with a log tree
         free: number of free metadata blocks
         """
         limit = max(self.shared_by(clients).log, free // (_MERGED_SHARE * max(1, clients)))
         return limit if limit < MERGE_BUDGET_BLOCKS else None
 
     def data_wanted(self, had: int, free: int, others: int = 1) -> int:
-        """Return the number of data blocks to give to a client that has `had`, when the volume has `free` free ones.
+        """Return how many data blocks to give a client that holds `had`, out of the volume's `free` blocks.
 
-        As many stay for each of `others` mounts, as long as the free blocks are worth a transaction.
+        An equal share is left for each of `others` other nodes, unless the remaining space is too small to divide.
         """
         if had >= self.data_low:
             return 0
@@ -159,7 +160,7 @@ class AllocatorWatermarks:
 
 
 ORIGINAL_TARGETS = AllocatorWatermarks()
-"""Watermarks of the original for volumes of any size."""
+"""The kernel module's watermarks, which do not depend on the volume size."""
 
 
 def _low(target: int) -> int:
