@@ -1,1 +1,1 @@
-"""Quorum: leader election, the quorum blocks on disk, and the agent of each member."""
+"""The quorum: leader election, the on-disk quorum blocks, and the agent that each member runs."""

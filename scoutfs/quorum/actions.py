@@ -1,4 +1,4 @@
-"""Actions that an election returns to its caller, and the rules that an election runs with."""
+"""The actions that the election state machine asks its caller to perform, and the rules that configure it."""
 
 from __future__ import annotations
 
@@ -11,19 +11,20 @@ from scoutfs.quorum.suspicion import DurableDoubt
 
 
 class Send(NamedTuple):
-    """Send one datagram to a slot, without blocking and without retry; failures are only counted."""
+    """A request to send one datagram to a slot, without blocking or retrying.  Failures are only counted."""
 
     to: int
     message: Message
 
 
 class WriteEvent(NamedTuple):
-    """Update one event of our quorum block (spec 02 §5.2); answer with `wrote` or `write_failed`.
+    """A request to record an event in our quorum block (spec 02 §5.2).
 
-    At most one update is in progress.  The block must belong to our mount, except for BEGIN and the STOP of a dead
-    leader before it.  Each update also writes the current `Election.mark`.
+    The caller reports the result through `Election.wrote` or `write_failed`.  Only one update is in progress at a time.
+    Our node must own the block, unless the event is BEGIN or a dead leader's STOP just before it.  Every update also
+    writes the current `Election.mark`.
 
-    rid: mount that the record names, 0 for our own
+    rid: the node to name in the record, or 0 for our own
     """
 
     event: Event
@@ -32,15 +33,15 @@ class WriteEvent(NamedTuple):
 
 
 class ReadBlocks(NamedTuple):
-    """Read the blocks of all present slots; answer with `blocks_read`.  At most one read is in progress."""
+    """A request to read all quorum blocks and pass them to `Election.blocks_read`.  Only one runs at a time."""
 
 
 class StartServer(NamedTuple):
-    """Start the server of `term` without blocking.
+    """A request to start the server for `term`, without blocking.
 
     confirm: True if our block still names an earlier leader.  The server then reports FENCED once every earlier leader
         is fenced, and waits for ContinueServer.
-    doubt: our doubt of the previous leader
+    doubt: the doubt that we recorded about the previous leader, if any
     """
 
     term: int
@@ -49,46 +50,46 @@ class StartServer(NamedTuple):
 
 
 class ContinueServer(NamedTuple):
-    """Let the server leave the status FENCED: our ELECT is durable.  The server checks the blocks again first."""
+    """A request to resume a server paused in FENCED, now that our ELECT is durable.  It rereads the blocks first."""
 
 
 class StopServer(NamedTuple):
-    """Ask the server to stop, without blocking."""
+    """A request to stop the server, without blocking."""
 
 
 class ReadPurpose(Enum):
-    """Purpose of a read of the quorum blocks."""
+    """The reason for a read of the quorum blocks."""
 
-    CAMPAIGN = 1
-    WATCH = 2
-    RETRY = 3
-    UNLED = 4
+    CAMPAIGN = 1  # the timeout has expired: decide whether to campaign
+    WATCH = 2  # a leader's periodic poll
+    RETRY = 3  # check that the slot is still ours before retrying a failed write
+    UNLED = 4  # heartbeats are missing: check on the leader before writing a sign of life
 
 
 class LogLine(NamedTuple):
-    """Log a line; `level` is a level of the standard library's logging."""
+    """A request to log a line.  `level` is a level from the `logging` module."""
 
     level: int
     text: str
 
 
 class Count(NamedTuple):
-    """Add to a counter of spec 02 §10.2."""
+    """A request to increment a statistics counter (spec 02 §10.2)."""
 
     counter: str
     number: int = 1
 
 
 class Publish(NamedTuple):
-    """Publish the status before performing the actions that follow."""
+    """A request to publish the status before performing the remaining actions."""
 
 
 FOUND_FENCED = "the quorum blocks show that this node was fenced"
-"""`Left.error` of a member that has learned of its fence; its node has to end."""
+"""The `Left.error` of a member that finds it has been fenced.  Its node must then stop."""
 
 
 class Left(NamedTuple):
-    """End of the agent; `error` is the reason, None after a requested leave."""
+    """Notice that the agent has stopped.  `error` is the reason, or None if it was asked to leave."""
 
     error: str | None
 
@@ -99,10 +100,11 @@ Action: TypeAlias = (
 
 
 class Rules(NamedTuple):
-    """Deviations of the election from the original; spec 07 §10 explains each one.
+    """Switches for each way in which our election differs from the kernel module's; spec 07 §10 explains them.
 
-    All are compatible on the wire and on disk.  Tests switch one off to show the fault that it prevents.  With all of
-    them off, the machine follows spec 02 §4 exactly, except that it receives messages while a block update is written.
+    All are compatible on the wire and on disk.  Tests turn one off to demonstrate the fault that it prevents.  With all
+    of them off, the state machine follows spec 02 §4 exactly, except that it keeps receiving messages during a block
+    update.
     """
 
     abstain_in_start_term: bool = True
@@ -137,7 +139,7 @@ class Rules(NamedTuple):
 
 
 STRICT_RULES = Rules()
-"""All deviations on: the default."""
+"""The default rules, with every deviation from the kernel module enabled."""
 
 ORIGINAL_RULES = Rules(*(False for _ in Rules._fields))
-"""All deviations off: the behaviour of the original."""
+"""The kernel module's behavior, with every deviation disabled."""

@@ -1,7 +1,7 @@
-"""Election agent of a member: sockets, disk and clock around the pure `Election` (spec 02 §3.3, §3.4, §4).
+"""A member's election agent: the socket, disk and clock around the pure `Election` (spec 02 §3.3, §3.4, §4).
 
-One task owns the state machine and the socket.  Worker threads read and write the blocks, so that heartbeats never wait
-for a disk.  Their results, and requests of other threads, are queued as inputs of that task.
+One task owns the state machine and the socket.  Quorum blocks are read and written in worker threads, so heartbeats
+never wait for the disk.  I/O results and requests from other threads are queued as inputs for that task.
 """
 
 from __future__ import annotations
@@ -56,15 +56,15 @@ from scoutfs.quorum.suspicion import DurableDoubt
 from scoutfs.storage.volume import Volume
 
 PUBLISH_INTERVAL = 0.1
-"""Minimum seconds between two snapshots of the status, unless the election requests one."""
+"""Minimum seconds between status snapshots, unless the election requests one."""
 HEARTBEAT_PUBLISH_INTERVAL = 0.5
-"""The same if only times of messages have changed: each snapshot costs more than a heartbeat."""
+"""Minimum seconds between snapshots if role, term and server are unchanged.  A snapshot costs more than a heartbeat."""
 
 _DRAIN_MAX = 1024
-"""Maximum number of datagrams received in a row: more than a socket buffer holds, so a flood cannot stop the timers."""
+"""Maximum datagrams received in one go: enough to drain the socket buffer, but a flood cannot starve the timers."""
 
 _STRICTLY_AFTER = 1e-6
-"""Seconds added to a deadline, since timeouts expire strictly after their time."""
+"""Seconds added to a deadline, because a timeout expires only when the time is strictly past it."""
 
 _TRANSIENT = frozenset(
     {
@@ -77,32 +77,33 @@ _TRANSIENT = frozenset(
         errno.ENOMEM,
     }
 )
-"""Receive errors caused by a peer or a shortage of memory; the socket remains usable."""
+"""Receive errors caused by a peer or by low memory, after which the socket is still usable."""
 
 Input = Callable[[float], list[Action]]
 RunSync = Callable[[Callable[[], object]], Awaitable[object]]
 
 
 class ControlledServer(Protocol):
-    """Interface of the server that an agent controls; no method blocks."""
+    """The interface through which an agent controls its server.  No method blocks."""
 
     config: QuorumConfig
-    """Configuration in which the member was elected; set before each start."""
+    """The configuration under which the member was elected.  The agent sets it before each start."""
 
     def start(self, term: int, *, confirm: bool = False, doubt: DurableDoubt | None = None) -> None:
         """Start the server of `term`; see `StartServer`."""
 
     def go_on(self) -> None:
-        """Continue a start that waits in the status FENCED."""
+        """Resume a startup that is paused in the FENCED status."""
 
     def stop(self) -> None:
         """Ask the server to stop."""
 
 
 def bind_socket(slot: int, address: SlotAddress) -> socket.socket:
-    """Return the UDP socket of `slot`; raises ScoutfsError, EADDRINUSE if another member of this host has the slot.
+    """Create and bind the UDP socket for `slot`.
 
-    The socket is bound to the address of the slot without SO_REUSEADDR, so that a duplicate member is detected.
+    SO_REUSEADDR is deliberately not set, so that a duplicate member is detected.  Raises ScoutfsError, with EADDRINUSE
+    if another member on this host is using the slot.
     """
     sock = None
     try:
@@ -125,13 +126,13 @@ def _addresses_of(config: QuorumConfig) -> dict[int, tuple[str, int]]:
 
 
 class Agent:
-    """Election agent of `slot`.
+    """The election agent for quorum slot `slot`.
 
-    heartbeat_timeout: seconds
-    sock: result of `bind_socket`; `run` closes it
-    publish: receives every snapshot of the status, with times of trio's clock; must not block
+    heartbeat_timeout: in seconds
+    sock: the result of `bind_socket`; `run` closes it
+    publish: receives every status snapshot, with times from trio's clock; must not block
     run_sync: runs blocking disk operations
-    dead: earlier mounts of this host that have certainly ended
+    dead: earlier nodes on this host that are known to be dead
     """
 
     def __init__(
@@ -153,85 +154,92 @@ class Agent:
         dead: Collection[int] = (),
         keys: CurrentKeys | None = None,
     ) -> None:
-        self._volume, self._slot, self._rid = volume, slot, rid
-        self._config, self._change = config, ""
+        self._volume = volume
+        self._slot = slot
+        self._rid = rid
+        self._config = config
+        self._change = ""  # description of the membership change in progress, for the status
         self._addresses = _addresses_of(config)
         self._heartbeat_timeout = heartbeat_timeout
-        self._sock, self._server, self._log, self._counters = sock, server, log, counters
+        self._sock = sock
+        self._server = server
+        self._log = log
+        self._counters = counters
         self._publish_status = publish
         self._random = random or _random.Random()
-        self._rules, self._run_sync = rules, run_sync
+        self._rules = rules
+        self._run_sync = run_sync
         self._dead = dead
         self._keys = KeyGuard(keys or CurrentKeys(), slot, rid, log, counters)
-        self._key_refusal: str | None = None
+        self._key_refusal: str | None = None  # the reason for leaving, if we share no key with the leader
         self.watch = MemberWatch()
-        """Knowledge of a leader about the members, with times of trio's clock; any thread may read it."""
+        """The leader's view of the other members, with times from trio's clock.  Any thread may read it."""
         self._token: trio.lowlevel.TrioToken | None = None
         self._election: Election
         self._senders: SenderFilter
-        self._postponed: list[Input] = []  # inputs that wait for the end of a read for `_senders`
+        self._postponed: list[Input] = []  # inputs held back until the read for `_senders` completes
         self._nursery: trio.Nursery
         self._inputs: deque[Input] = deque()
-        self._wait_scope: trio.CancelScope | None = None
+        self._wait_scope: trio.CancelScope | None = None  # cancelled to wake the main loop
         self._left: Left | None = None
-        self._has_begun = False
-        self._is_abandoned = False
+        self._has_begun = False  # BEGIN is durable
+        self._is_abandoned = False  # a forced unmount forbids any further sends and writes
         self._status_changed = True
         self._published_at = -float("inf")
         self._published: QuorumStatus | None = None
         self._peers = PeerCheck(volume.metadata_path)
-        self._wrong_sources: set[int] = set()
-        self._unreadable: dict[int, str] = {}
+        self._wrong_sources: set[int] = set()  # slots for which a bogus message has already been logged
+        self._unreadable: dict[int, str] = {}  # by slot, the error from the last read, or "" if it succeeded
 
     # -- requests of other tasks and threads --------------------------------------------------------------------------
 
     def leave(self) -> None:
-        """Request a clean leave.  This method and those below are thread-safe."""
+        """Ask the agent to leave cleanly.  Like the other requests in this section, this is thread-safe."""
         self._post(lambda now: self._election.leave(now))
 
     def abandon(self) -> None:
-        """Stop for a forced unmount: send no datagram and write no block from now on."""
+        """Stop the agent for a forced unmount, without sending another datagram or writing another block."""
         self._is_abandoned = True
         self._post(lambda now: self._election.abandon(now))
 
     def set_heartbeat_timeout(self, seconds: float) -> None:
-        """Change the heartbeat timeout; it applies from the next time the timeout is started."""
+        """Change the heartbeat timeout, effective the next time the timer is started."""
         self._post(lambda now: self._election.set_heartbeat_timeout(seconds, now))
 
     def report_unreachable_server(self) -> None:
-        """Report that our mount cannot connect to the server of the leader."""
+        """Report that our node cannot connect to the leader's server."""
         self._post(lambda now: self._election.report_unreachable_server(now))
 
     def mount_fenced(self, rid: int) -> None:
-        """Report that our server has fenced a mount."""
+        """Report that our server has fenced a node."""
         self._post(lambda now: self._election.mount_fenced(rid, now))
 
     def reconfigure(self, config: QuorumConfig) -> None:
-        """Report a configuration that our server has committed."""
+        """Report that our server has committed a new quorum configuration."""
         self._post(lambda now: self._reconfigured(config, now))
 
     def hand_over(self, successor: int) -> None:
-        """Hand the leadership over to the member of a slot."""
+        """Hand leadership over to the member in slot `successor`."""
         self._post(lambda now: self._election.hand_over(successor, now))
 
     def take_over(self, is_wanted: bool) -> None:
-        """Let the own vote of this member elect it once, or withdraw that."""
+        """Request or cancel a take-over, in which this member is elected once by its own vote alone."""
         self._post(lambda now: self._election.take_over(is_wanted, now))
 
     def keys_changed(self) -> None:
-        """Report that the mount has other keys."""
+        """Report that the node's shared keys have changed."""
         self._post(lambda now: self._election.keys_changed(now))
 
     def server_changed(self, status: ServerStatus) -> None:
-        """Report a new status of our server."""
+        """Report a change in our server's status."""
         self._post(lambda now: self._election.server_changed(status, now))
 
     # -- the loop ----------------------------------------------------------------------------------------------------
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> str | None:
-        """Run until the agent has left; returns the reason, None after a requested leave.
+        """Run until the agent stops.  Return the reason, or None if it was asked to leave.
 
-        `task_status` is started once BEGIN is durable, or once the agent has failed before that.
+        `task_status.started` is called once BEGIN is durable, or when the agent fails before that.
         """
         announced = False
         try:
@@ -259,7 +267,7 @@ class Agent:
                         task_status.started()
                     await self._wait()
                     self._step()
-                # only a read, or a write whose result is not needed, can still be running
+                # The only tasks left are reads, and writes whose results no longer matter.
                 nursery.cancel_scope.cancel()
             if not announced:
                 task_status.started()
@@ -268,13 +276,14 @@ class Agent:
             self._sock.close()
 
     def _step(self) -> None:
-        """Handle all pending events; run the timer only if nothing older than the deadline was pending."""
+        """Handle all pending datagrams and inputs, and only then run the timer if it was already due."""
         now = trio.current_time()
         self._receive_all()
         while self._inputs and self._left is None:
             self._perform(self._inputs.popleft()(trio.current_time()))
-        # Not `now`: a message that was just received makes a read due at a later time.  If that read began only in the
-        # next step, the timer would not wait for it, and a member would campaign after a pause despite heartbeats.
+        # Use the current time, not `now`.  After this process has been paused, the heartbeats just received need a
+        # fresh read to verify them, and that read is due later than `now`.  If it started only in the next step, the
+        # timer below would not wait for it, and we would campaign even though heartbeats had arrived.
         if self._left is None and self._now() >= self._senders.deadline:
             self._senders.begin_read(self._now())
             self._nursery.start_soon(self._check_senders)
@@ -287,14 +296,15 @@ class Agent:
 
     @property
     def _timer(self) -> float:
-        """Time of the timer of the election."""
+        """The time at which `Election.timer` should next be called."""
         deadline = self._election.deadline
         return deadline if self._election.role is Role.LEADER else self._senders.timer(deadline)
 
     @property
     def _publish_time(self) -> float:
-        """Time of the next snapshot of a status that has changed."""
-        old, new = self._published, self._election
+        """The earliest time at which a changed status may be published."""
+        old = self._published
+        new = self._election
         if old is not None and (old.role, old.term, old.server_event) == (new.role, new.term, new.server.recorded):
             return self._published_at + HEARTBEAT_PUBLISH_INTERVAL
         return self._published_at + PUBLISH_INTERVAL
@@ -311,12 +321,12 @@ class Agent:
 
     def _post(self, input: Input) -> None:
         if self._token is None:
-            self._feed(input)  # `run` has not started yet and will handle it first
+            self._feed(input)  # `run` has not started yet, and will handle this input first
             return
         try:
             self._token.run_sync_soon(self._feed, input)
         except trio.RunFinishedError:
-            return  # the agent has ended
+            return  # the agent has stopped
 
     def _feed(self, input: Input) -> None:
         self._inputs.append(input)
@@ -338,7 +348,7 @@ class Agent:
                 if error.errno not in _TRANSIENT:
                     self._perform(self._election.socket_failed(f"error receiving: {error.strerror}", self._now()))
                 continue
-            # its time or a counter has changed, even if the election has nothing to do
+            # Every datagram changes a timestamp or a counter in the status, even if the election ignores it.
             self._status_changed = True
             message = self._checked(datagram, source[:2])
             if message is None:
@@ -349,7 +359,7 @@ class Agent:
                 self._perform(self._election.received(message, self._now()))
 
     def _checked(self, datagram: bytes, source: tuple[str, int]) -> Message | None:
-        """Return the message if it is of this volume and came from the address of its slot, else None (remedy W13)."""
+        """Parse a datagram.  Return None unless it is for this volume and came from its slot's address (remedy W13)."""
         try:
             message = Message.parse(datagram, self._volume.fsid)
         except MessageError:
@@ -420,7 +430,8 @@ class Agent:
                 lambda: update_block(self._volume, self._slot, event, self._rid, term, named=named, mark=mark)
             )
         except QuorumBlockError as error:
-            text, final = str(error), isinstance(error, UpdateRefused)
+            text = str(error)
+            final = isinstance(error, UpdateRefused)
             self._feed(lambda now: self._election.write_failed(text, now, final=final))
         else:
             self._has_begun |= event is Event.BEGIN
@@ -428,7 +439,8 @@ class Agent:
                 for to, message in self._keys.begun(cast("QuorumBlock", block)).items():
                     self._send(to, message, regular=False)
             if event is Event.TERM and self._senders.awaits_request(term):
-                # a candidate votes for a rival that asked first
+                # A rival's vote request is still being verified.  Wait for that, so that we vote for the rival, which
+                # asked first, instead of sending our own requests.
                 self._postponed.append(lambda now: self._election.wrote(now))
             else:
                 self._feed(lambda now: self._election.wrote(now))
@@ -439,13 +451,13 @@ class Agent:
         self._feed(lambda now: self._senders_checked(blocks, now))
 
     def _ignore_strangers(self, blocks: dict[int, QuorumBlock | None]) -> None:
-        """Clear the blocks of slots whose port belongs to another program: the member there was killed."""
+        """Replace a slot's block with an empty one if its member was killed and another program now has its port."""
         for slot, (address, port) in self._addresses.items():
             if slot != self._slot and self._peers.refusal_of_member(SlotAddress(address, port)):
                 blocks[slot] = QuorumBlock(self._volume.fsid, slot)
 
     def _senders_checked(self, blocks: Blocks, now: float) -> list[Action]:
-        """Pass the messages on that the blocks admit."""
+        """Pass to the election the waiting messages that the freshly read blocks confirm, and drop the bogus ones."""
         checked = self._senders.end_read(blocks, now)
         self._perform(self._election.senders_read(blocks, now))
         for message in checked.admitted:
@@ -468,7 +480,7 @@ class Agent:
         self._feed(lambda now: self._election.blocks_read(blocks, now))
 
     async def _read_blocks(self) -> Blocks:
-        """Read the slots and their blocks.  A change of the slots reaches the election before the blocks do."""
+        """Read the quorum configuration and blocks.  A new configuration reaches the election before the blocks."""
         read: dict[int, QuorumBlock | Exception] = {}
         config = self._config
 
@@ -484,7 +496,7 @@ class Agent:
         for slot, block in read.items():
             blocks[slot] = block if isinstance(block, QuorumBlock) else None
             error = "" if isinstance(block, QuorumBlock) else str(block)
-            # a leader reads every second: report a persistent error once
+            # A leader reads every second, so log a persistent error only once.
             if error and self._unreadable.get(slot) != error:
                 self._log(logging.ERROR, f"error reading quorum block of slot {slot}: {error}")
             self._unreadable[slot] = error
@@ -493,7 +505,7 @@ class Agent:
         return blocks
 
     async def _check_keys(self, blocks: Blocks) -> None:
-        """Leave, before the election sees the blocks, if they show a leader with which we share no key."""
+        """Leave the quorum if the blocks show a leader that shares no key with us, before the election sees them."""
         self._keys.learn(blocks)
         if self._key_refusal is None and has_foreign_leader(blocks, self._keys.ids):
             text = await self._run_sync(lambda: leader_refusal(self._volume, blocks, self._keys.ids))
@@ -506,7 +518,8 @@ class Agent:
         old = self._config
         if config.version <= old.version:
             return []
-        self._config, self._status_changed = config, True
+        self._config = config
+        self._status_changed = True
         self._wrong_sources.clear()
         if config.slots.get(self._slot) != old.slots.get(self._slot):
             return self._election.reconfigured((), now)

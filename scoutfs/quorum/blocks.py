@@ -1,4 +1,4 @@
-"""Updates of a slot's quorum block (spec 02 §5.2)."""
+"""Read-modify-write updates of a slot's quorum block (spec 02 §5.2)."""
 
 from __future__ import annotations
 
@@ -14,22 +14,23 @@ _U64_MAX = 2**64 - 1
 
 
 class QuorumBlockError(ScoutfsError):
-    """A quorum block could not be read, verified or written (EIO, or the errno of the device)."""
+    """A quorum block could not be read, verified or written (EIO, or the device's errno)."""
 
 
 class UpdateRefused(QuorumBlockError):
-    """The contents of a quorum block forbid an update, so repeating it cannot help (EIO)."""
+    """The quorum block's contents forbid the update, so retrying cannot help (EIO)."""
 
 
 def update_block(
     volume: Volume, slot: int, event: Event, rid: int, term: int, *, named: int = 0, mark: Mark | None = None
 ) -> QuorumBlock:
-    """Record `event` with `term` in the block of `slot`.  Blocks until the update is durable; returns the new block.
+    """Record `event` for `term` in the quorum block of `slot`, and return the new block once it is durable.
 
-    The record has the time of this host's monotonic clock.  Raises QuorumBlockError; UpdateRefused unless `may_record`.
+    The record is stamped with this host's monotonic clock.  Raises QuorumBlockError, or its subclass UpdateRefused if
+    `may_record` forbids the update.
 
-    rid: our mount
-    named: mount that the record names if not 0: an earlier leader of the slot
+    rid: our node's rid
+    named: if not 0, the rid to put in the record instead of ours; it is that of an earlier leader in this slot
     """
     update = f"quorum block {QUORUM_BLKNO + slot} of slot {slot} for event {event.name} of term {term}"
     try:
@@ -54,7 +55,10 @@ def update_block(
 
 
 def may_record(block: QuorumBlock, event: Event, rid: int, named: int) -> bool:
-    """Return True if the mount `rid` may update a block: it owns it, takes it, or stops its dead leader `named`."""
+    """Return True if node `rid` may update the block.
+
+    It must own the block, be claiming it with BEGIN, or be recording STOP for the block's dead leader `named`.
+    """
     stops_leader = event is Event.STOP and block.leader is not None and block.leader.rid == named
     return event is Event.BEGIN or stops_leader or block.event(Event.BEGIN).rid == rid
 

@@ -1,6 +1,6 @@
-"""A quorum member without a leader: from the missing heartbeat to its own election (spec 02 §4.3, §4.4).
+"""The behavior of a member that has no leader, from the first missed heartbeat until it is elected.
 
-Pure, like `scoutfs.quorum.election`, which explains the rules.
+See spec 02 §4.3 and §4.4.  Pure, like `scoutfs.quorum.election`, which explains the rules.
 """
 
 from __future__ import annotations
@@ -28,73 +28,84 @@ _NO_SIGNS = UnheardLeader()
 
 
 class Campaign:
-    """Steps of a member without heartbeats: show life, read the blocks, record a term, request and count votes.
+    """The part of the election that runs when heartbeats stop.
 
-    blocks: quorum blocks at the start
+    The member writes signs of life to its block, reads the other blocks, records a new term, and then requests and
+    counts votes.
+
+    blocks: the quorum blocks at startup
     """
 
     def __init__(
         self, blocks: Blocks, voter: Voter, leadership: Leadership, block: QuorumBlockUpdates, out: Outbox
     ) -> None:
         self._rules = voter.rules
-        self._voter, self._leadership, self._block, self._out = voter, leadership, block, out
+        self._voter = voter
+        self._leadership = leadership
+        self._block = block
+        self._out = out
 
         # before a candidacy
-        self.life_due = _FOREVER  # next write that shows a leader out of reach that we are alive
-        self.is_unled = False  # such writes have begun since the last heartbeat
-        self.unheard = _NO_SIGNS  # what the block of a leader without heartbeats shows
-        self._read_for = voter.timeout  # timeout when the blocks were requested; a newer one cancels the campaign
-        self._held_back_for = 0  # term of the last leader whose successor has had its time
+        self.life_due = _FOREVER  # time of the next block write that shows an unreachable leader we are alive
+        self.is_unled = False  # such writes have started since the last heartbeat
+        self.unheard = _NO_SIGNS  # on-disk activity of a leader whose heartbeats are not arriving
+        self._read_for = voter.timeout  # the timeout that triggered the read; if it changes, we do not campaign
+        self._held_back_for = 0  # term of the last leader whose named successor we have already waited for
 
         # requests
-        self._heard_since_request = False  # a candidate without any answer is probably isolated
+        self._heard_since_request = False  # if nothing has arrived since our vote request, we are probably isolated
         self._repeats = 0  # consecutive unanswered vote requests
-        self._isolated_at = -_FOREVER  # last time at which several requests in a row had no answer
+        self._isolated_at = -_FOREVER  # last time that several requests in a row went unanswered
 
         # votes
-        self._votes_to_win = voter.votes_needed  # of the roster, in the current candidacy
-        self._voters = 0  # bit mask of the slots of that roster
-        self._has_joined = False  # the cluster has had a leader since our start
-        self._start_stop = greatest_stop(blocks)  # a greater STOP shows that as well
-        self._takes_over = False  # the own vote is enough, once
+        self._votes_to_win = voter.votes_needed  # votes needed from members of the roster in this candidacy
+        self._voters = 0  # bit mask of the slots in that roster
+        self._has_joined = False  # the cluster has had a leader since we started
+        self._start_stop = greatest_stop(blocks)  # a STOP with a higher term also proves that it has had one
+        self._takes_over = False  # our own vote is enough to win the next election
 
-        # beside the kernel module
+        # alongside the kernel module
         self._challenges = Challenges()
-        self._challenged = NO_SLOT  # leader whose vote we need before we ask the others
+        self._challenged = NO_SLOT  # the leader whose vote we need before we ask the other members
 
     @property
     def disk_breaks_tie(self) -> bool:
-        """True if the own vote elects, so that only the blocks can show whether the leader lives."""
+        """True if our own vote is enough to win, so that only the quorum blocks can reveal a living leader."""
         return self._rules.break_ties_by_disk and (self._voter.votes_needed == 1 or self._takes_over)
 
     def expect_heartbeat(self, now: float) -> None:
-        """Begin to show life unless a heartbeat arrives within the lease."""
+        """Schedule a sign of life on disk, in case no heartbeat arrives within the next `LEASE` seconds."""
         if self._rules.show_life_without_leader:
             self.life_due = now + LEASE
 
     def has_leader(self, now: float) -> None:
-        """Note a heartbeat of any term that was received or sent."""
-        self._has_joined, self.is_unled, self._takes_over, self.unheard = True, False, False, _NO_SIGNS
+        """Record that a heartbeat was sent or received, in any term."""
+        self._has_joined = True
+        self.is_unled = False
+        self._takes_over = False
+        self.unheard = _NO_SIGNS
         self.expect_heartbeat(now)
 
     def heard(self, *, is_followed: bool) -> None:
-        """Note a message; `is_followed` if we have adopted its term, or follow its sender in ours."""
+        """Record that a message arrived.  `is_followed` is True if we adopted its term or now follow its sender."""
         self._heard_since_request = True
         if is_followed:
             self._repeats = 0
 
     def take_over(self, is_wanted: bool, now: float) -> None:
-        """Let our own vote elect us once, or withdraw that."""
-        self._takes_over, self.unheard = is_wanted, _NO_SIGNS
+        """Request or cancel a take-over, in which our own vote is enough to win one election."""
+        self._takes_over = is_wanted
+        self.unheard = _NO_SIGNS
         self._voter.end_candidacy()
         if is_wanted:
             self._voter.campaign_soon(now)
 
     def timer(self, now: float) -> None:
-        """Handle the deadline of a follower or candidate: `life_due`, or its timeout (§4.3 step 8)."""
+        """Handle a follower's or candidate's timer: write a sign of life, or start a campaign (§4.3 step 8)."""
         voter = self._voter
         if now <= voter.timeout:
-            self.life_due, self.is_unled = now + LIFE_INTERVAL, True
+            self.life_due = now + LIFE_INTERVAL
+            self.is_unled = True
             self._out.read(ReadPurpose.UNLED, now)
             return
         voter.note_heartbeat(False, now)
@@ -108,7 +119,7 @@ class Campaign:
             self._campaign(voter.term + 1, now)
 
     def blocks_read(self, reading: ReadPurpose, blocks: Blocks, now: float) -> None:
-        """Handle the blocks of any read, and continue if it was ours."""
+        """Handle freshly read quorum blocks, and continue the campaign step that requested them, if any."""
         voter = self._voter
         if voter.role is Role.CANDIDATE:
             self._count_voters(blocks)
@@ -122,8 +133,13 @@ class Campaign:
                 self._show_life(blocks, now)
 
     def prefer_ours(self, blocks: Blocks, now: float) -> None:
-        """Take the head start while a member of the kernel module runs, and challenge it if it leads (spec 07 §9)."""
-        voter, heard = self._voter, self._voter.leader.slot
+        """Apply the preference for our members over the kernel module's (spec 07 §9).
+
+        While any member runs the kernel module, our timeouts get a head start.  If such a member leads, we challenge
+        it.
+        """
+        voter = self._voter
+        heard = voter.leader.slot
         voter.head_start = HEAD_START if self._rules.campaign_before_module and module_members(blocks) else 0.0
         if not self._rules.challenge_module or voter.role is not Role.FOLLOWER:
             return
@@ -133,13 +149,14 @@ class Campaign:
         is_idle = self._leadership.server.is_gone and not (self._block.writes or self._out.reading or voter.is_leaving)
         if self._challenges.is_due(now) and is_idle and now < voter.leader.lease_until:
             self._out.report(logging.INFO, f"asking the kernel module in slot {heard} to step down")
-            self._challenges, self._challenged = self._challenges.made(now), heard
+            self._challenges = self._challenges.made(now)
+            self._challenged = heard
             self._count_voters(blocks)
             self._leadership.watch_anew(blocks, self._isolated_at + RETURN_TIME, now)
             self._campaign(max(voter.term, greatest_term(blocks)) + 1, now)
 
     def term_is_durable(self, now: float) -> None:
-        """Send the requests that waited for the TERM update."""
+        """Continue once the new term is on disk.  A candidate can now send its vote requests."""
         voter = self._voter
         if voter.role is Role.CANDIDATE:
             if self._rules.yield_before_requesting and self._rival_asked_first():
@@ -150,14 +167,14 @@ class Campaign:
                     self._request_votes(now)
                 self.lead_if_elected(now)
         elif voter.role is Role.FOLLOWER:
-            # the write may have taken longer than the timeout: the vote that follows must not become a campaign
+            # The write may have outlasted the timeout.  Extend it, or we would campaign instead of casting our vote.
             voter.wait_until(max(voter.timeout, voter.timeouts.election(now)))
 
     def lead_if_elected(self, now: float) -> None:
-        """Begin to lead if we are a candidate with the votes of a majority of the slots, or of the roster."""
+        """Become leader if we are a candidate with votes from a majority of the slots or of the roster."""
         voter = self._voter
         if self._challenged != NO_SLOT:
-            # a leader that does not hear us would be fenced
+            # Wait for the challenged leader's vote.  If it missed our request and we won anyway, it would be fenced.
             if not voter.ballot.has_vote_of(self._challenged):
                 return
             self._challenged = NO_SLOT
@@ -169,18 +186,21 @@ class Campaign:
             self.has_leader(now)
 
     def _show_life(self, blocks: Blocks, now: float) -> None:
-        """Write our block while no heartbeats arrive; the STOP of our leader replaces a RESIGNATION that was lost."""
+        """Write a sign of life while heartbeats are missing, unless the blocks show that the leader has stopped.
+
+        The leader's STOP record then stands in for a lost RESIGNATION message.
+        """
         voter = self._voter
         block = blocks.get(voter.leader.slot)
         has_stopped = block is not None and 0 < block.event(Event.STOP).term == block.greatest_term
         is_vacant = voter.role is Role.FOLLOWER and find_server(blocks) is None
         if is_vacant and self._rules.follow_changes and named_successor(blocks) == (voter.term, voter.slot):
-            voter.wait_until(now)  # without the delay after failures of our server: the others wait only briefly
+            voter.wait_until(now)  # skip any back-off: the others wait only briefly for the named successor
         elif is_vacant and has_stopped:
             voter.leader_has_stopped(now)
         elif not self._block.writes:
             if self._rules.doubt_silent_leader:
-                # without the jitter, so that all followers doubt at once
+                # Leave out the jitter, so that all followers record their doubts at the same time.
                 until_election = voter.leader.heard_at + voter.timeouts.heartbeat_timeout - voter.head_start - now
                 self._block.begin_doubt(due_doubt(blocks, until_election))
             voter.record(Event.TERM)
@@ -188,13 +208,15 @@ class Campaign:
     def _watch_unheard_leader(self, blocks: Blocks, now: float) -> None:
         known = self.unheard.living_slot
         self.unheard = self.unheard.read(blocks, self._voter.slot, now) if self.disk_breaks_tie else _NO_SIGNS
-        if (slot := self.unheard.living_slot) not in (known, NO_SLOT):
+        slot = self.unheard.living_slot
+        if slot not in (known, NO_SLOT):
             text = f"the leader in slot {slot} is alive, but its heartbeats are not arriving"
             self._out.report(logging.WARNING, f"{text}: waiting for it; check the network between the hosts")
             self._out.add(Publish())
 
     def _campaign_or_defer(self, blocks: Blocks, now: float) -> None:
-        voter, self._challenged = self._voter, NO_SLOT
+        voter = self._voter
+        self._challenged = NO_SLOT
         is_fresh = now - voter.leader.heard_at < voter.timeouts.heartbeat_timeout - voter.head_start
         if self._rules.defer_to_heard_leader and is_fresh and is_recorded_leader(blocks, voter.leader.slot, voter.slot):
             voter.defer()
@@ -218,7 +240,10 @@ class Campaign:
             self._campaign(term, now)
 
     def _leaves_election_to_another(self, blocks: Blocks, now: float) -> bool:
-        """Restart the timeout if a named successor may still campaign, or an unheard leader may live (spec 07)."""
+        """Return True, and restart the timeout, if we should not campaign yet (spec 07).
+
+        That is the case while the leader's named successor has priority, or a silent leader may still be alive.
+        """
         voter = self._voter
         named = named_successor(blocks) if self._rules.follow_changes else None
         if named is not None and named[1] != voter.slot and named[0] > self._held_back_for:
@@ -232,7 +257,7 @@ class Campaign:
         return False
 
     def _count_voters(self, blocks: Blocks) -> None:
-        """Take the members whose majority elects us from the blocks; a candidacy may last long if writes fail."""
+        """Recompute from the blocks who votes and how many votes we need.  Both can change during a long candidacy."""
         roster = Roster.of(blocks)
         counts_roster = self._has_joined and self._rules.count_remaining_members
         needed = roster.votes_needed if counts_roster else self._voter.votes_needed
@@ -254,7 +279,7 @@ class Campaign:
         voter.wait_until(voter.timeouts.repeated_election(self._repeats, now))
 
     def _rival_asked_first(self) -> bool:
-        """Return True if a rival requested our vote before we sent any request: voting for it avoids a split vote."""
+        """Return True if a rival asked for our vote before we sent our requests.  Yielding avoids a split vote."""
         return self._votes_to_win > 1 and any(
             message.type is MessageType.REQUEST_VOTE and message.term == self._voter.term
             for message in self._voter.held

@@ -1,16 +1,17 @@
-"""Votes of the current term, and the term in which a member requests votes (spec 02 §4.3).  Pure.
+"""Vote counting, and the choice of the term in which a member campaigns (spec 02 §4.3).  Pure.
 
-When the timeout of a follower or candidate expires, the member reads all quorum blocks.  They decide the next step:
+When a follower's or candidate's timeout expires, it reads all quorum blocks to decide what to do next:
 
 | recorded leader | a candidate's last request | next step |
 |---|---|---|
-| heard within the heartbeat timeout | any | defer: follow that leader, although its term is older |
+| heard within the heartbeat timeout | any | defer: follow that leader, even though its term is older |
 | silent | unanswered, and every other member can still vote in its term | repeat the request in the same term |
-| silent | anything else | campaign in a term above all recorded ones |
+| silent | anything else | campaign in a term above all recorded terms |
 
-A candidate without any answer is probably isolated.  If it raised its term each time, it would depose a healthy leader
-on its return.  Its pauses therefore double, also when the blocks force it into a greater term: several isolated members
-would otherwise outbid each other through the disk.
+A candidate that gets no response at all is probably isolated.  If it raised its term on every attempt, it would depose
+a healthy leader when it came back.  So it repeats the request, with exponential back-off.  The back-off continues even
+if the blocks force it into a higher term, or several isolated members would keep outbidding each other through the
+disk.
 """
 
 from __future__ import annotations
@@ -23,14 +24,14 @@ NO_SLOT = -1
 
 
 def votes_to_win(members: int) -> int:
-    """Return the votes that elect a leader, its own included; with one or two members its own is enough."""
+    """Return the votes needed to win, counting the candidate's own.  With one or two members, one is enough."""
     return 1 if members < 3 else members // 2 + 1
 
 
 class Ballot(NamedTuple):
-    """Votes that a member has given and received in its current term.  Immutable: methods return the new ballot.
+    """The votes that a member has cast and received in its current term.  Immutable: methods return a new ballot.
 
-    given_to: slot that has the member's vote, -1 for none; a candidate's vote for itself is in `received`
+    given_to: the slot that the member voted for, or -1; a candidate's vote for itself is counted in `received`
     received: bit mask of the slots that voted for the member
     """
 
@@ -39,7 +40,7 @@ class Ballot(NamedTuple):
 
     @classmethod
     def of_candidate(cls, slot: int) -> Ballot:
-        """Return the ballot of a candidate that has its own vote only."""
+        """Return the ballot of a new candidate, which has only its own vote."""
         return cls(received=1 << slot)
 
     @property
@@ -52,14 +53,14 @@ class Ballot(NamedTuple):
         return bool(self.received >> slot & 1)
 
     def with_vote_of(self, slot: int) -> Ballot:
-        """Add the vote of `slot`; a second vote of a slot changes nothing."""
+        """Return the ballot with a vote from `slot` added.  Duplicate votes count once."""
         return self._replace(received=self.received | 1 << slot)
 
 
 class Candidacy(NamedTuple):
-    """Term in which a member requests votes.
+    """The term in which a member requests votes, and its back-off.
 
-    repeats: consecutive requests without any answer; each one doubles the pause before the next
+    repeats: number of consecutive unanswered requests; each one doubles the pause before the next
     """
 
     term: int
@@ -67,10 +68,10 @@ class Candidacy(NamedTuple):
 
 
 def next_candidacy(blocks: Blocks, slot: int, last: Candidacy, *, unanswered: bool) -> Candidacy:
-    """Return the next candidacy of `slot`; an unchanged term means that the last request is repeated.
+    """Return the next candidacy for the member in `slot`.  If the term is unchanged, it repeats its request.
 
-    last: the current term and the repeats so far
-    unanswered: True for a candidate that received no message since its last request
+    last: the current term and repeat count
+    unanswered: True if the member is a candidate that has received nothing since its last request
     """
     recorded = greatest_term(blocks)
     if unanswered and recorded <= last.term and not may_have_started_in(blocks, last.term, slot):
@@ -80,6 +81,6 @@ def next_candidacy(blocks: Blocks, slot: int, last: Candidacy, *, unanswered: bo
 
 
 def is_recorded_leader(blocks: Blocks, heard_slot: int, own_slot: int) -> bool:
-    """Return True if the blocks name `heard_slot`, the sender of the last heartbeat, as the leader to defer to."""
+    """Return True if the blocks confirm that `heard_slot`, which sent the last heartbeat, is leader and is not us."""
     leader = find_server(blocks)
     return leader is not None and heard_slot == leader.slot != own_slot

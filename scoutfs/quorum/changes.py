@@ -1,7 +1,7 @@
-"""Decisions of a leader about live changes of the members (spec 07 §4).  Pure.
+"""The leader's decisions on requests to change the members of a running cluster (spec 07 §4).  Pure.
 
-Each decision is one step.  The sender of a request repeats it until the answer is DONE or REFUSED, so a server keeps no
-state about a change, and the next one can complete it.
+Each decision is a single step.  The requester repeats its request until the answer is DONE or REFUSED.  The server
+therefore keeps no state about a change, and after a failover the next server can complete it.
 """
 
 from __future__ import annotations
@@ -22,13 +22,17 @@ Slots: TypeAlias = Mapping[int, SlotAddress]
 
 
 class HandOver(NamedTuple):
-    """Stop the server, and let the member of `slot` lead."""
+    """A step that stops the server and hands leadership to the member in `slot`."""
 
     slot: int
 
 
 class Commit(NamedTuple):
-    """Confirm the death of the mounts `dead`, write empty blocks for the slots `added`, then commit `config`."""
+    """A step that commits the new `config`.
+
+    Before the commit, the nodes in `dead` are confirmed dead, and empty quorum blocks are written for the slots in
+    `added`.
+    """
 
     config: QuorumConfig
     added: tuple[int, ...]
@@ -39,13 +43,13 @@ Step: TypeAlias = MembersReply | HandOver | Commit
 
 
 class Situation(NamedTuple):
-    """Knowledge of the serving leader in `slot` of `term`.
+    """The state of the cluster as seen by the current leader, which holds `slot` in `term`.
 
-    blocks: those of all slots, also of unused ones, read for this decision
-    connected: mounts that are connected as members, renew their leases, and have not asked to leave
-    mounted: mounts that the volume records; the server fences those that stay absent
-    dead: mounts that this server has fenced, or whose death is confirmed
-    client_keys: address and key IDs of each mount that is connected with a shared key
+    blocks: freshly read quorum blocks of all slots, including unconfigured ones
+    connected: nodes that are connected as members, are renewing their leases, and have not asked to leave
+    mounted: nodes recorded on the volume; the server fences any that stay absent
+    dead: nodes that this server has fenced, or that are confirmed dead
+    client_keys: (address, key IDs) for each node that is connected with a shared key
     """
 
     config: QuorumConfig
@@ -65,24 +69,26 @@ class Situation(NamedTuple):
 
     @property
     def running(self) -> list[int]:
-        """Configured slots with a connected member, ascending."""
+        """The configured slots that have a connected member, in ascending order."""
         return [slot for slot in sorted(self.config.slots) if self.occupant(slot) in self.connected]
 
     def last_mount(self, slot: int) -> int:
-        """Return the mount that has recorded BEGIN and no END in a slot, 0 for none."""
+        """Return the rid that recorded BEGIN but not END in `slot`, or 0 if there is none."""
         block = self.blocks[slot]
         return block.event(Event.BEGIN).rid if block is not None and block.agent_may_run else 0
 
     def occupant(self, slot: int) -> int:
-        """Return the mount that may still write the block of a slot, 0 for none."""
-        rid, used = self.last_mount(slot), self.used_blocks
-        return 0 if rid in {*self.dead, *marked_as_fenced(used)} or was_fenced_while_serving(used, slot, rid) else rid
+        """Return the rid of the node that may still write the quorum block of `slot`, or 0 if there is none."""
+        rid = self.last_mount(slot)
+        used = self.used_blocks
+        is_gone = rid in {*self.dead, *marked_as_fenced(used)} or was_fenced_while_serving(used, slot, rid)
+        return 0 if is_gone else rid
 
 
 def next_step(situation: Situation, rid: int, request: MembersRequest) -> Step:
-    """Return the next step for the request of the mount `rid`."""
+    """Return the next step toward fulfilling a MEMBERS request from node `rid`."""
     own = situation.blocks[situation.slot]
-    # R2: with its FENCE on disk, this leader hides no earlier one by removing a slot
+    # R2: wait until our FENCE is on disk.  After that, removing a slot cannot hide an unfenced earlier leader.
     if own is None or own.event(Event.FENCE).term != situation.term or situation.is_recovering:
         text = "the server is recovering locks, and will fence failed nodes"
         return _again(f"{text}; 'scoutfs status' on its host shows whether a fence has failed")
@@ -101,18 +107,19 @@ def next_step(situation: Situation, rid: int, request: MembersRequest) -> Step:
 
 
 def without_moved(old: Slots, new: Slots) -> Slots:
-    """Return `old` without the slots that get another address: a slot is removed before it is added again."""
+    """Return `old` without the slots whose address changes.  Such a slot is first removed and then added again."""
     return {slot: address for slot, address in old.items() if new.get(slot, address) == address}
 
 
 def moves_only_slot(old: Slots, new: Slots) -> bool:
-    """Return True for a valid change of the address of the only slot, which no server can commit (R2)."""
+    """Return True if the change moves the only slot to another valid address, which cannot be done online (R2)."""
     return len(old) == 1 and old.keys() == new.keys() and old != new and _invalid(old, new) is None
 
 
 def change_in_progress(config: QuorumConfig, blocks: Blocks) -> str:
-    """Return what the blocks of the configured slots show of an unfinished change, empty if nothing."""
-    if (named := named_successor(blocks)) is not None:
+    """Describe the unfinished membership change that the quorum blocks show, or return "" if there is none."""
+    named = named_successor(blocks)
+    if named is not None:
         return f"leadership is being handed over to slot {named[1]}"
     unused = [slot for slot in sorted(config.slots) if (block := blocks.get(slot)) and not block.event(Event.BEGIN).rid]
     if config.version <= 1 or not unused:
@@ -121,7 +128,8 @@ def change_in_progress(config: QuorumConfig, blocks: Blocks) -> str:
 
 
 def _change(situation: Situation, wanted: QuorumConfig, *, force: bool) -> Step:
-    config, running = situation.config, situation.running
+    config = situation.config
+    running = situation.running
     if wanted.slots == config.slots:
         return _DONE
     if wanted.version != config.version:
@@ -130,7 +138,8 @@ def _change(situation: Situation, wanted: QuorumConfig, *, force: bool) -> Step:
     staying = [slot for slot in running if slot in kept]
     if not staying:
         return _refused("no running member would keep its slot: first add another slot, and mount it")
-    if objection := _invalid(config.slots, wanted.slots) or _foreign_member(situation, kept):
+    objection = _invalid(config.slots, wanted.slots) or _foreign_member(situation, kept)
+    if objection:
         return objection
     lacking = wanted.votes_needed - len(staying)
     if lacking > max(0, config.votes_needed - len(running)) and not force:
@@ -141,14 +150,15 @@ def _change(situation: Situation, wanted: QuorumConfig, *, force: bool) -> Step:
     for slot in sorted(wanted.slots.keys() - set(kept)):
         if objection := _still_in_use(situation, slot):
             return objection
-    if situation.slot not in kept:  # R2: the greatest FENCE stays in a configured block
+    if situation.slot not in kept:  # R2: the latest FENCE record must stay in a configured slot
         return _hand_over(situation, staying)
     rest = without_moved(config.slots, wanted.slots)
     slots = wanted.slots if rest == config.slots else rest
     removed = (slot for slot in sorted(config.slots) if slot not in slots and not situation.occupant(slot))
     dead = tuple(filter(None, map(situation.last_mount, removed)))
-    # R3: an added block may have the records of leaders of long ago
-    return Commit(QuorumConfig(config.version + 1, slots), tuple(sorted(slots.keys() - config.slots.keys())), dead)
+    # R3: the block of an added slot may hold records from old leaders, so it is emptied.
+    added = tuple(sorted(slots.keys() - config.slots.keys()))
+    return Commit(QuorumConfig(config.version + 1, slots), added, dead)
 
 
 def _lead(situation: Situation, slot: int) -> Step:
@@ -176,12 +186,17 @@ def _resign(situation: Situation, rid: int) -> Step:
 
 
 def _hand_over(situation: Situation, slots: Collection[int]) -> Step:
-    """Choose the first of `slots` that all connected mounts could reach; it would fence the others."""
+    """Choose as successor the first of `slots` that shares a key with every connected node.
+
+    A leader would fence the nodes that it shares no key with.
+    """
     if not Roster.of(situation.used_blocks).can_elect(situation.connected):
         return _again(_ABSENT)
     for slot in slots:
-        ids = block.key_ids if (block := situation.blocks[slot]) else ()
-        if not (lost := [address for address, theirs in situation.client_keys if not can_talk(ids, theirs)]):
+        block = situation.blocks[slot]
+        ids = block.key_ids if block else ()
+        lost = [address for address, theirs in situation.client_keys if not can_talk(ids, theirs)]
+        if not lost:
             return HandOver(slot)
     return _refused(f"the node at {lost[0]} has no key in common with slot {slot}: remount it with the new key first")
 
@@ -201,9 +216,11 @@ def _loopback_slots(slots: Slots) -> list[int]:
 
 
 def _foreign_member(situation: Situation, kept: Collection[int], among: Collection[int] = ()) -> MembersReply | None:
-    """Object to a member that would not notice a change.  An unreadable block may hide one, but can be removed.
+    """Return an objection if any member cannot follow an online change, else None.
 
-    among: the only slots whose members have to notice it; empty for all
+    An unreadable block might belong to such a member, so it causes an objection unless its slot is being removed.
+
+    among: the slots whose members must follow the change; empty means all
     """
     for slot, block in sorted(situation.used_blocks.items()):
         name = _listed(situation.config.slots, [slot])
@@ -218,7 +235,7 @@ def _foreign_member(situation: Situation, kept: Collection[int], among: Collecti
 
 
 def _still_in_use(situation: Situation, slot: int) -> MembersReply | None:
-    """Object to a slot for a new address while its last mount may write its block, and hide a later leader."""
+    """Return an objection to reusing `slot` if its last node might still overwrite a later leader's record."""
     if situation.blocks[slot] is None:
         return _again(f"the quorum block of slot {slot} cannot be read; if it is damaged, add another slot instead")
     rid = situation.occupant(slot)

@@ -1,4 +1,4 @@
-"""State machine of the election agent (spec 02 §4).  Pure: no I/O, no clock, no log.
+"""The election agent's state machine (spec 02 §4).  Pure: no I/O, no clock, no log.
 
 | event | follower | candidate | leader |
 |---|---|---|---|
@@ -11,35 +11,35 @@
 | message of an older term | ignore, unless it defers to the sender | ignore | ignore |
 | blocks show a later leader | campaign above its term | likewise | become follower, stop the server |
 | the kernel module leads | request its vote, then those of the others | | |
-| no heartbeat for a second | write the block twice a second, in time with a doubt | likewise | |
-| block update fails | repeat it until it is durable | likewise | stop the server, resign, repeat it |
+| no heartbeat for a second | write the block twice a second, later with a doubt | likewise | |
+| block update fails | retry it until it is durable | likewise | stop the server, resign, retry it |
 | server is down | record STOP | record STOP | resign, record STOP |
-| the slots change | take them, or leave without its slot | likewise, become follower | take those of its server |
+| the slots change | adopt them, or leave if its slot is gone | likewise, become follower | adopt its server's |
 | leave | stop the server, record END | likewise | stop the server, resign, record STOP and END |
 
-`scoutfs.quorum.actions.Rules` lists the exceptions.  Leaders, and followers that hear one, decline a REQUEST_VOTE of a
-greater term while their lease is valid.
+`scoutfs.quorum.actions.Rules` lists the exceptions.  A leader, and any follower that is receiving its heartbeats,
+declines a REQUEST_VOTE for a higher term while the leader's lease is valid.
 
-The caller passes each event with the current time and performs the returned actions in order.  Two rules apply:
+The caller passes in each event with the current time, and performs the returned actions in order.  Two rules apply:
 
-* Only `Leadership.settle` compares the role with the status of the server.  It runs at the end of every input.
-* While a TERM update is being written, the machine is *holding*: no message of a term may be sent before the term is
-  durable, so received messages are queued and timers are stopped.  All other block updates run in the background, so
-  that the heartbeats of a leader never wait for the disk.
+* Only `Leadership.settle` reconciles the role with the server's status.  It runs at the end of every input.
+* While a TERM update is being written, the machine is *holding*.  No message may be sent in a term until that term is
+  durable, so received messages are queued and timers are stopped.  All other block updates run in the background, so a
+  leader's heartbeats never wait for the disk.
 
-Duties of the caller: pass a datagram only if it is valid and came from the address of the slot that it names.  After
-`deadline`, pass everything that is queued in the socket before calling `timer`; otherwise a delayed agent takes its own
-delay for a dead leader.
+The caller must pass in a datagram only if it is valid and came from the address of the slot that it names.  When
+`deadline` passes, the caller must drain the socket before calling `timer`.  Otherwise an agent that was itself delayed
+would conclude that the leader is dead.
 
-`Election` takes the inputs, and keeps the life of the agent from BEGIN to END.  Its parts each change only their own
-state, and use only those above them:
+`Election` receives the inputs and manages the agent's lifecycle from BEGIN to END.  Each of its parts changes only its
+own state, and uses only the parts listed above it:
 
 | part | state |
 |---|---|
-| `Outbox`, `QuorumBlockUpdates` | actions of the current input and the read in progress; pending updates of our block |
-| `Voter` | role, term, votes, timeout, the leader that we hear, queued messages |
-| `Leadership` | our server, the polls of a leader, fenced members |
-| `Campaign` | signs of life without a leader, repeated requests, the majority that elects us |
+| `Outbox`, `QuorumBlockUpdates` | actions for the current input, the read in progress; pending updates of our block |
+| `Voter` | role, term, votes, timeout, the leader we follow, queued messages |
+| `Leadership` | our server, the leader's polls, fenced members |
+| `Campaign` | signs of life without a leader, repeated requests, the majority we need |
 """
 
 from __future__ import annotations
@@ -74,16 +74,16 @@ _FOREVER = float("inf")
 
 
 class Election:
-    """Election agent of one member, from its start to its end.
+    """The election state machine of one member, from startup until it leaves.
 
-    slot: number of our quorum slot
-    present: numbers of all present slots
-    rid: id of our mount
-    heartbeat_timeout: seconds
-    blocks: quorum blocks of the present slots at the start, None for an unreadable one
-    now: monotonic seconds, as in every later call
-    random: source of the timeouts
-    dead: earlier mounts of this host that have certainly ended
+    slot: our quorum slot number
+    present: the numbers of all configured slots
+    rid: our node's rid
+    heartbeat_timeout: in seconds
+    blocks: the configured slots' quorum blocks at startup, with None for an unreadable block
+    now: the current time in monotonic seconds, as in all later calls
+    random: the source of randomness for timeouts
+    dead: earlier nodes on this host that are known to be dead
     """
 
     def __init__(
@@ -99,32 +99,43 @@ class Election:
         rules: Rules = STRICT_RULES,
         dead: Collection[int] = (),
     ) -> None:
-        self.slot, self.rid, self.rules = slot, rid, rules
-        self._begun = False  # BEGIN is durable, the slot is ours
-        self._leave_by = _FOREVER  # failed updates are not repeated after this time
-        self._waits_for_stop = True  # END must follow the STOP of the server
+        self.slot = slot
+        self.rid = rid
+        self.rules = rules
+        self._begun = False  # BEGIN is durable, so the slot is ours
+        self._leave_by = _FOREVER  # failed updates are not retried after this time
+        self._waits_for_stop = True  # END must wait for the server's STOP
         self._ending = False  # END is being written
         self.finished = False  # the agent ignores all further input
 
-        jitter, back_off = rules.jitter_heartbeat_timeout, rules.back_off_after_failed_server
-        self._timeouts = Timeouts(heartbeat_timeout, random, jitter=jitter, back_off=back_off)
-        self._out, self._block = out, block = Outbox(slot), QuorumBlockUpdates()
+        self._timeouts = Timeouts(
+            heartbeat_timeout,
+            random,
+            jitter=rules.jitter_heartbeat_timeout,
+            back_off=rules.back_off_after_failed_server,
+        )
+        out = Outbox(slot)
+        block = QuorumBlockUpdates()
+        self._out = out
+        self._block = block
         self._voter = Voter(slot, present, greatest_term(blocks), now, rules, self._timeouts, block, out)
         self._leadership = Leadership(rid, blocks, self._voter, block, out)
         self._campaign = Campaign(blocks, self._voter, self._leadership, block, out)
 
         own = blocks.get(slot)
         self._own_block_was_read = own is not None
-        if (ended := dead_leader(blocks, slot, dead)) is not None:
+        ended = dead_leader(blocks, slot, dead)
+        if ended is not None:
             block.update(Event.STOP, ended.term, ended.rid)  # so that no server fences its host
             out.report(logging.INFO, f"leader {ended.rid:016x} of term {ended.term} is dead: recording its STOP")
         elif rules.remember_overwritten_leader and own is not None:
             block.inherit(own, rid)
         recorded = find_server(blocks)
         has_crashed = own is not None and own.agent_may_run and own.event(Event.BEGIN).rid in dead
+        # If our host crashed, the leader's host may have lost power too and still be booting.
         self._awaits_boot = has_crashed and recorded is not None and recorded.rid not in dead
         own_slot = slot if rules.campaign_after_own_death else None
-        self._expects_leader = expects_leader(blocks, own_slot)  # the first timeout is that of heartbeats
+        self._expects_leader = expects_leader(blocks, own_slot)  # if so, start with the heartbeat timeout
 
     # -- state -------------------------------------------------------------------------------------------------------
 
@@ -145,12 +156,12 @@ class Election:
 
     @property
     def watch(self) -> MemberWatch:
-        """Knowledge about the other members, from the polls of a leader."""
+        """The view of the other members that we build by polling their blocks while we lead."""
         return self._leadership.watch
 
     @property
     def deadline(self) -> float:
-        """Monotonic seconds; call `timer` when the time is strictly greater and the socket is empty."""
+        """The next timer deadline, in monotonic seconds.  Call `timer` once it has passed and the socket is empty."""
         voter = self._voter
         if self.finished or not self._begun:
             return _FOREVER
@@ -164,12 +175,15 @@ class Election:
 
     @property
     def mark(self) -> Mark | None:
-        """Mark to write with each update of our block."""
+        """The mark (our extension fields) to write with each update of our block, or None if it would be empty."""
         features = MemberFeature.HAND_OVER if self.rules.count_remaining_members else MemberFeature.NONE
         if self.rules.follow_changes:
             features |= MemberFeature.CHANGES
-        leads, is_unled = self.role is Role.LEADER and self.rules.break_ties_by_disk, self._campaign.is_unled
-        fenced, successor, terms = self._leadership.fenced, self._leadership.successor, self._leadership.lease_terms
+        leads = self.role is Role.LEADER and self.rules.break_ties_by_disk
+        is_unled = self._campaign.is_unled
+        fenced = self._leadership.fenced
+        successor = self._leadership.successor
+        terms = self._leadership.lease_terms
         mark = Mark(self.rid, features, fenced, is_unled, leads, successor, leases=terms, doubt=self._block.doubt)
         return mark if features or is_unled or leads or terms else None
 
@@ -195,11 +209,12 @@ class Election:
     # -- inputs ------------------------------------------------------------------------------------------------------
 
     def start(self, now: float, unreadable: str = "") -> list[Action]:
-        """Record BEGIN, which claims the slot, before any message is sent (§4.2).
+        """Claim the slot by recording BEGIN, before any message is sent (§4.2).
 
-        The own block tells in which terms the slot has voted or led.  If it is unreadable, the agent fails.
+        The agent fails if our own block was unreadable, because only that block shows the terms in which this slot has
+        already voted or led.
 
-        unreadable: reason why the own block could not be read
+        unreadable: the error from reading our own block, if any
         """
         self._voter.wait_until(now)
         if not self._own_block_was_read:
@@ -209,7 +224,7 @@ class Election:
         return self._take_actions()
 
     def received(self, message: Message, now: float) -> list[Action]:
-        """Handle a valid message that came from the address of its sender."""
+        """Handle a valid message whose source address has been verified."""
         if self.finished or self._ending:
             return []
         if message.sender == self.slot and self.rules.ignore_own_slot:
@@ -223,11 +238,11 @@ class Election:
         return self._finish_input(now)
 
     def sent(self, slot: int, message: Message, now: float) -> None:
-        """Note an attempt to send `message` to `slot`, successful or not, for the status."""
+        """Record, for the status, an attempt to send `message` to `slot`, whether or not it succeeded."""
         self._voter.exchanges.sent(slot, message, now)
 
     def timer(self, now: float) -> list[Action]:
-        """Handle the expiry of `deadline`; does nothing earlier."""
+        """Handle the expiry of `deadline`.  Does nothing if called early."""
         if now <= self.deadline:
             return []
         if self.role is Role.LEADER:
@@ -240,8 +255,9 @@ class Election:
         return self._finish_input(now)
 
     def wrote(self, now: float) -> list[Action]:
-        """Continue after the last WriteEvent, which is durable."""
-        write, had_failed = self._block.writes[0], self._block.has_failed
+        """Handle the successful completion of the last WriteEvent, which is now durable."""
+        write = self._block.writes[0]
+        had_failed = self._block.has_failed
         self._block.written(now)
         if self.finished:
             return []
@@ -269,9 +285,9 @@ class Election:
         return self._finish_input(now)
 
     def write_failed(self, error: str, now: float, *, final: bool = False) -> list[Action]:
-        """Handle the failure of the last WriteEvent: stop our server, and repeat the update until it is durable.
+        """Handle a failed WriteEvent by stopping our server and retrying the update until it is durable.
 
-        final: True if repeating cannot help.  The agent then ends (§4.6), as it does before BEGIN is durable.
+        final: True if retrying cannot help.  The agent then stops (§4.6), as it does on any failure to write BEGIN.
         """
         if self.finished:
             return []
@@ -311,28 +327,28 @@ class Election:
         return self._finish_input(now)
 
     def senders_read(self, blocks: Blocks, now: float) -> list[Action]:
-        """Handle the blocks that were read for `SenderFilter`, before the messages that have waited for them."""
+        """Handle the blocks that were read for `SenderFilter`.  Call this before passing in the waiting messages."""
         if self.finished or self._ending or not self._begun:
             return []
         self._campaign.prefer_ours(blocks, now)
         return self._take_actions()
 
     def server_changed(self, status: ServerStatus, now: float) -> list[Action]:
-        """Handle a new status of our server."""
+        """Handle a change in our server's status."""
         self._leadership.server_changed(status, now)
         if self.finished:
             return []
         return self._finish_input(now)
 
     def mount_fenced(self, rid: int, now: float) -> list[Action]:
-        """Record in our mark that our server has fenced a mount, if that was a member: it has no vote any more."""
+        """Handle our server's fencing of a node.  A fenced member loses its vote, so it is listed in our mark."""
         if self.finished or self._ending or self.mark is None:
             return []
         self._leadership.mount_fenced(rid)
         return self._take_actions()
 
     def keys_changed(self, now: float) -> list[Action]:
-        """Write our block again, for the key IDs in its mark."""
+        """Rewrite our block so that its mark lists the new key IDs."""
         if self.finished or self._voter.is_leaving:
             return []
         if self.role is not Role.LEADER:
@@ -342,7 +358,7 @@ class Election:
         return self._take_actions()
 
     def storage_blocked(self, seconds: float, now: float) -> list[Action]:
-        """Resign if I/O on the metadata device has not returned for too many `seconds`; polls may still work."""
+        """Resign if metadata I/O has been hung for too long (`seconds`), even if our polls still succeed."""
         if self.finished or self.role is not Role.LEADER or seconds <= self._timeouts.storage:
             return []
         text = "the metadata device is not responding: shutting down the server, another member will lead"
@@ -350,9 +366,9 @@ class Election:
         return self._finish_input(now)
 
     def report_unreachable_server(self, now: float) -> list[Action]:
-        """Write our block again because our mount cannot connect to the server of the leader.
+        """Signal to the leader, by rewriting our block, that our node cannot connect to its server.
 
-        The leader may be unable to receive messages, but it polls the blocks.  Call this at least twice per
+        The leader may be unable to receive messages, but it still polls the blocks.  Call this at least twice per
         POLL_INTERVAL while the server is unreachable.
         """
         led = self.role is Role.FOLLOWER and now < self._voter.leader.lease_until and self.rules.resign_if_unreachable
@@ -361,10 +377,10 @@ class Election:
         return self._take_actions()
 
     def reconfigured(self, present: Collection[int], now: float) -> list[Action]:
-        """Take the slots of a later configuration; leave if ours is not among them (spec 07 §4).
+        """Adopt the slots of a newer configuration, or leave if our slot is not among them (spec 07 §4).
 
-        Votes count only in the configuration in which they were requested.  Only the leader whose server has started
-        keeps its role: no other server can have made the change.
+        Votes count only in the configuration in which they were requested, so a candidate becomes a follower.  A leader
+        keeps its role only if its server has started, because then no other server can have made the change.
         """
         if self.finished or self._voter.is_leaving:
             return []
@@ -379,21 +395,21 @@ class Election:
         return self._finish_input(now)
 
     def hand_over(self, successor: int, now: float) -> list[Action]:
-        """Stop our server, and name the slot that campaigns first; does nothing unless the server is up."""
+        """Stop our server and name the slot that should campaign first.  Does nothing unless the server is up."""
         if self.finished or not self._leadership.leads_its_server or self.server.is_waiting:
             return []
         self._leadership.hand_over(successor)
         return self._finish_input(now)
 
     def take_over(self, is_wanted: bool, now: float) -> list[Action]:
-        """Let our own vote elect us once, as with two slots, or withdraw that.  A heartbeat withdraws it too."""
+        """Request or cancel a take-over, in which our own vote wins one election.  Any heartbeat cancels it too."""
         if self.finished or self._voter.is_leaving or self.role is Role.LEADER:
             return []
         self._campaign.take_over(is_wanted, now)
         return self._finish_input(now)
 
     def set_heartbeat_timeout(self, seconds: float, now: float) -> list[Action]:
-        """Change the heartbeat timeout; it applies from the next time the timeout is started (§1.2)."""
+        """Change the heartbeat timeout, effective the next time the timer is started (§1.2)."""
         self._timeouts.heartbeat_timeout = seconds
         return []
 
@@ -409,7 +425,7 @@ class Election:
         return self._finish_input(now)
 
     def abandon(self, now: float) -> list[Action]:
-        """End the agent for a forced unmount: stop the server, send and write nothing (I16)."""
+        """Stop the agent and its server for a forced unmount, without sending or writing anything (I16)."""
         if self.finished:
             return []
         self.finished = True
@@ -419,7 +435,7 @@ class Election:
         return self._take_actions()
 
     def socket_failed(self, error: str, now: float) -> list[Action]:
-        """End the agent because its socket failed (§4.6)."""
+        """Stop the agent because its socket has failed (§4.6)."""
         if self.finished:
             return []
         return self._fail(error)
@@ -436,8 +452,9 @@ class Election:
             self._campaign.expect_heartbeat(now)
 
     def _receive(self, message: Message, now: float) -> None:
-        """Run steps 4 to 16 of §4.3 for a message."""
-        voter, term = self._voter, self._voter.term
+        """Process one message in our current role (steps 4 to 16 of §4.3)."""
+        voter = self._voter
+        term = voter.term
         self._leadership.heard_from(message.sender)
         beat = voter.receive(message, now)
         self._campaign.heard(is_followed=voter.term > term or (beat and voter.role is not Role.LEADER))
@@ -449,9 +466,10 @@ class Election:
         voter.note_heartbeat(beat, now)
 
     def _withdraw_doubt(self, now: float, *, writes: bool) -> None:
-        """Let the leader extend its leases again, sooner than by its answer.
+        """Withdraw our doubt after a heartbeat, so that the leader can extend leases without first answering it.
 
-        writes: False for a heartbeat of another term: a greater one is recorded anyway, an older one causes no action
+        writes: True to write the block now.  False for a heartbeat from another term: a higher term is about to be
+            recorded anyway, and an older one must cause no action.
         """
         if self._block.doubt is not None:
             self._block.end_doubt(now)
@@ -463,7 +481,7 @@ class Election:
             self._receive(message, now)
 
     def _finish_input(self, now: float) -> list[Action]:
-        """Bring server, block and role into agreement, proceed with leaving, and return the actions."""
+        """Reconcile the server, block and role, continue leaving if requested, and return the resulting actions."""
         if not self.finished:
             self._leadership.settle(now)
             if self._voter.is_leaving and self._begun and not self._ending:
@@ -471,9 +489,11 @@ class Election:
         return self._take_actions()
 
     def _take_actions(self) -> list[Action]:
-        """Return the collected actions; the next block update comes last, and only if no other is in progress."""
-        if not self.finished and (write := self._block.begin()) is not None:
-            self._out.add(write)
+        """Return the collected actions, followed by the next block update unless one is already in progress."""
+        if not self.finished:
+            write = self._block.begin()
+            if write is not None:
+                self._out.add(write)
         return self._out.take()
 
     def _end_if_possible(self) -> None:
@@ -483,7 +503,7 @@ class Election:
         self._voter.record(Event.END)
 
     def _fail(self, error: str) -> list[Action]:
-        """End the agent after a fatal error; stop its server first: no heartbeat covers it any more (remedy W6)."""
+        """Stop the agent after a fatal error.  Its server stops too, since heartbeats now cease (remedy W6)."""
         self.finished = True
         if self.rules.stop_server_on_fatal_error:
             self._leadership.stop_server()

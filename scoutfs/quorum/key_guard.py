@@ -1,4 +1,4 @@
-"""Part of an agent that concerns shared keys: its mark, and the tags of its datagrams (spec 07 §7.2, §7.4)."""
+"""The agent's use of shared keys: key IDs in its mark, and authenticated datagrams (spec 07 §7.2, §7.4)."""
 
 from __future__ import annotations
 
@@ -17,14 +17,18 @@ from scoutfs.quorum.preference import module_members
 
 
 class KeyGuard:
-    """Keys of the agent of `slot`.  Without keys, marks and datagrams pass unchanged."""
+    """Datagram authentication for the agent in `slot`.  Without keys, marks and datagrams pass through unchanged."""
 
     def __init__(self, keys: CurrentKeys, slot: int, rid: int, log: Log, counters: Counters) -> None:
-        self._keys, self._slot, self._rid, self._log, self._counters = keys, slot, rid, log, counters
+        self._keys = keys
+        self._slot = slot
+        self._rid = rid
+        self._log = log
+        self._counters = counters
         self._sealer = Sealer()
         self._blocks: Blocks = {}
-        self._logged: set[int] = set()
-        self._strays: frozenset[int] = frozenset()
+        self._logged: set[int] = set()  # slots for which an authentication failure has been logged
+        self._strays: frozenset[int] = frozenset()  # slots that run the kernel module, which cannot use our key
 
     @property
     def ids(self) -> tuple[int, ...]:
@@ -32,11 +36,11 @@ class KeyGuard:
         return self._keys.ring.ids
 
     def marked(self, mark: Mark | None) -> Mark | None:
-        """Return the mark of the election with our key IDs."""
+        """Return the election's mark with our key IDs added."""
         return replace(mark or Mark(self._rid), key_ids=self.ids) if self.ids else mark
 
     def learn(self, blocks: Blocks) -> None:
-        """Note the blocks of a read: datagrams name the run of their receiver."""
+        """Learn each member's current run from freshly read blocks.  A datagram must name its receiver's run."""
         self._blocks = blocks
         self._sealer.runs |= {slot: MemberRun.of(block) for slot, block in blocks.items() if block is not None}
         strays = module_members(blocks) if self.ids else frozenset()
@@ -47,9 +51,9 @@ class KeyGuard:
         self._strays = strays
 
     def begun(self, own: QuorumBlock) -> dict[int, Message]:
-        """Note our block with its BEGIN.  Return messages by slot that tell the other members about this run.
+        """Learn our own run from our BEGIN record, and return {slot: message} to announce it to the other members.
 
-        Without them, we would not hear a leader until its next read of the blocks.
+        Without the announcement, we would reject the leader's heartbeats as stale until it next read the blocks.
         """
         self._sealer.own = MemberRun.of(own)
         return {
@@ -59,19 +63,20 @@ class KeyGuard:
         }
 
     def sealed(self, to: int, message: bytes) -> bytes:
-        """Return the datagram for an encoded message to the slot `to`."""
+        """Return the datagram, authenticated if we have keys, that carries an encoded message to slot `to`."""
         return self._sealer.seal(self._keys.ring, to, message) if self.ids else message
 
     def admits(self, message: Message, datagram: bytes) -> bool:
-        """Return True if the election may see the message of a datagram.
+        """Return True if the datagram is authentic and fresh, so that its message may be passed to the election.
 
-        The caller checks the source address first: otherwise a copy from elsewhere would use up the original.
+        The caller must check the source address first.  Otherwise a copy sent from elsewhere could arrive first, and
+        the real datagram would be rejected as a replay.
         """
         if not self.ids:
             return True
         verdict = self._sealer.check(self._keys.ring, message.sender, datagram)
         if verdict is DatagramVerdict.FRESH:
-            return message.term > 0  # the messages of `begun` have term 0
+            return message.term > 0  # announcements from `begun` have term 0
         self._counters.add("quorum_recv_invalid")
         if verdict is DatagramVerdict.FORGED and message.sender not in self._logged:
             self._logged.add(message.sender)

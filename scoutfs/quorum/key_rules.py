@@ -1,6 +1,7 @@
-"""Rules that keep mounts apart which share no key, by the marks in the quorum blocks (spec 07 §7.5).  Blocks.
+"""Checks that keep nodes with no key in common from using a volume together (spec 07 §7.5).
 
-Such mounts do not hear each other, so each would take the other for dead, and have it fenced.
+Such nodes cannot communicate, so each would consider the other dead and have it fenced.  The checks use the key IDs in
+the quorum block marks, and may block on device I/O.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ from scoutfs.storage.volume import Volume
 
 
 def has_foreign_leader(blocks: Blocks, ids: Collection[int]) -> bool:
-    """Return True if the blocks show a leader that a mount with the keys `ids` cannot talk to.  Does not block."""
+    """Return True if the blocks show a leader that a node with key IDs `ids` cannot talk to.  Does not block."""
     block = _block_of_leader(blocks)
     return block is not None and not can_talk(ids, block.key_ids)
 
 
 def leader_refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
-    """Return the line about such a leader; empty if it is known to be dead."""
+    """Return the error message about a leader with no key in common, or "" if that leader is known to be dead."""
     block = _block_of_leader(blocks)
     if block is None or _is_dead(volume, _rid(block)):
         return ""
@@ -37,7 +38,7 @@ def leader_refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
 
 
 def refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
-    """Return the reason why a mount cannot have the keys `ids` beside the other mounts; empty if it can.
+    """Return the reason why a node with key IDs `ids` cannot join the other nodes, or "" if it can.
 
     Raises ScoutfsError or FormatError if the volume cannot be read.
     """
@@ -57,26 +58,29 @@ def refusal(volume: Volume, blocks: Blocks, ids: Collection[int]) -> str:
     if leader is not None and leader in members:
         if ids and leader.is_of_module:
             return _module_leads(leader)
-        # a member that the leader does not understand, as one of the original, is no part of the cluster
+        # A member that cannot talk to the leader, such as one running the kernel module, is not part of the cluster.
         members = [block for block in members if can_talk(leader.key_ids, block.key_ids)]
     elif ids:
-        # it may only have waited for a server with a key; if it had a server, the volume records it
+        # Ignore members that run the kernel module.  They may only have been waiting for a server that has a key; if
+        # they ever had a server, the volume has a record of them.
         members = [block for block in members if not block.is_of_module]
-    if others := [block for block in members if not can_talk(ids, block.key_ids)]:
+    others = [block for block in members if not can_talk(ids, block.key_ids)]
+    if others:
         text = mismatch_text(f"the member in slot {others[0].slot} has", others[0].key_ids, ids)
         return f"{text}; {_if_crashed([_rid(block) for block in others])}"
-    # without a member, clients may wait that the last leader has served
+    # Even with no member running, clients of the last leader may still be waiting for a server.
     last = max(readable, key=lambda block: block.event(Event.FENCE).term)
     if members or not last.event(Event.FENCE).term or can_talk(ids, last.key_ids):
         return ""
     recorded = mount_addresses(tree_of(volume, volume.read_super().raw.mounted_clients))
-    if clients := [rid for rid in recorded if not _is_dead(volume, rid)]:
+    clients = [rid for rid in recorded if not _is_dead(volume, rid)]
+    if clients:
         return f"{mismatch_text('the volume is still mounted with', last.key_ids, ids)}; {_if_crashed(clients)}"
     return ""
 
 
 def mismatch_text(start: str, theirs: Collection[int], ours: Collection[int]) -> str:
-    """Return a line about mounts that share no key, with the remedy.  `start` ends in front of the keys `theirs`."""
+    """Return an error message, with advice, about having no key in common.  `start` introduces the IDs `theirs`."""
     if not theirs:
         remedy = "unmount the volume on all hosts before the first mount with a key, or mount without key_file"
     else:
@@ -99,7 +103,7 @@ def _rid(block: QuorumBlock) -> int:
 
 
 def _is_dead(volume: Volume, rid: int) -> bool:
-    """Return True if this host has proof or a confirmation that a mount is dead."""
+    """Return True if this host has proof or a confirmation that a node is dead."""
     if LocalFencer(fsid=volume.fsid, own_rid=0).look(rid).dead:
         return True
     try:

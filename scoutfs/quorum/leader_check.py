@@ -1,4 +1,4 @@
-"""Check of the quorum blocks on which each lease rests: the server is still the latest leader."""
+"""The check on which every lease depends: that the quorum blocks show no leader later than this server."""
 
 from __future__ import annotations
 
@@ -13,20 +13,25 @@ from scoutfs.storage.volume import Volume
 
 
 class LeaderCheck:
-    """Repeated check of the quorum blocks of the present `slots` for a later leader.
+    """A repeatable check of the configured slots' quorum blocks for a later leader.
 
-    A damaged block hides no leader, since ELECT is written with a whole block.  But a block that is being written may
-    look damaged, so a block counts as damaged only if the previous check has found the same damage.
+    A damaged block cannot hide a leader, because recording ELECT rewrites the whole block.  But a block may merely look
+    damaged while it is being written, so it counts as damaged only if the previous check saw the same damage.
     """
 
     def __init__(self, volume: Volume, slots: Callable[[], Iterable[int]]) -> None:
-        self._volume, self._slots = volume, slots
+        self._volume = volume
+        self._slots = slots
         self._damage: set[str] = set()
 
     def __call__(self, term: int) -> Blocks:
-        """Return the blocks.  Raises ScoutfsError for a leader after `term` (ESTALE), or if they may hide one (EIO)."""
+        """Read and return the quorum blocks.
+
+        Raises ScoutfsError: ESTALE if they show a leader after `term`, EIO if an unreadable block might hide one.
+        """
         found = self._volume.read_quorum_blocks(self._slots())
-        known, self._damage = self._damage, {str(block) for block in found.values() if isinstance(block, BlockError)}
+        known = self._damage
+        self._damage = {str(block) for block in found.values() if isinstance(block, BlockError)}
         blocks = {slot: block for slot, block in found.items() if isinstance(block, QuorumBlock)}
         if (later := later_leader(blocks, term)) is not None:
             text = f"slot {later.slot} has recorded a leader of term {later.term}, this one has {term}"

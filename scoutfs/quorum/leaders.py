@@ -1,7 +1,7 @@
-"""Leaders recorded in the quorum blocks of a volume (spec 02 §4.2, §5.3 to §5.5).  Pure.
+"""Queries about the leaders recorded in a volume's quorum blocks (spec 02 §4.2, §5.3 to §5.5).  Pure.
 
-Every function takes the blocks of the present slots by slot number; None stands for an unreadable block.  Only terms
-are compared, never rids, times or the order of writes.
+The functions take {slot: block} for the configured slots, with None for an unreadable block.  Leaders are ordered only
+by term, never by rid, time or write order.
 """
 
 from __future__ import annotations
@@ -16,17 +16,20 @@ from scoutfs.quorum.status import Exchange
 Blocks = Mapping[int, QuorumBlock | None]
 
 TIME_TO_NOTICE = 1.5
-"""Seconds in which a live leader finds its successor in the blocks, which it reads once a second, and records that."""
+"""Seconds that a live leader, polling once a second, needs to notice its successor and record that it has."""
 
-KNOCKS, KNOCK_TIMEOUT = 2, 0.3
-"""Connections to the host of a `silent_predecessor`, and the seconds for each; without an answer it is lost."""
+KNOCKS = 2
+"""Number of connection attempts to the host of a `silent_predecessor` before it is considered down."""
+
+KNOCK_TIMEOUT = 0.3
+"""Seconds allowed for each connection attempt to the host of a `silent_predecessor`."""
 
 TIME_TO_STOP = 5.0
-"""Seconds in which a leader that has noticed its successor completes its last commit and records STOP."""
+"""Seconds that a leader is given, once it has noticed its successor, to finish its last commit and record STOP."""
 
 
 class Leader(NamedTuple):
-    """An elected mount: its slot, term and rid."""
+    """A node that won an election, identified by its slot, term and rid."""
 
     slot: int
     term: int
@@ -34,36 +37,39 @@ class Leader(NamedTuple):
 
 
 def greatest_term(blocks: Blocks) -> int:
-    """Return the greatest recorded term, 0 on a new volume; unreadable blocks are skipped (§4.2)."""
+    """Return the highest term in any readable block, or 0 on a new volume (§4.2)."""
     return max((block.greatest_term for block in blocks.values() if block is not None), default=0)
 
 
 def greatest_fence(blocks: Blocks) -> int:
-    """Return the greatest FENCE term: every leader of a smaller term is already fenced (§5.3)."""
+    """Return the highest term with a FENCE record.  All leaders of lower terms have been fenced (§5.3)."""
     return max((block.event(Event.FENCE).term for block in blocks.values() if block is not None), default=0)
 
 
 def greatest_stop(blocks: Blocks) -> int:
-    """Return the term of the last leader that has stopped."""
+    """Return the highest term with a STOP record, or 0."""
     return max((block.event(Event.STOP).term for block in blocks.values() if block is not None), default=0)
 
 
 def was_fenced_while_serving(blocks: Blocks, slot: int, rid: int) -> bool:
-    """Return True if a later server has started although that of the mount `rid` had not recorded STOP.
+    """Return True if node `rid` ran a server that never recorded STOP, and a later server has since started.
 
-    Blocks are read one after the other, so the block of `slot` must not have been written during the read.
+    Blocks are read one at a time, so the result is valid only if the block of `slot` was not written during the read.
     """
     block = blocks.get(slot)
-    if block is None or (fence := block.event(Event.FENCE)).rid != rid:
+    if block is None:
+        return False
+    fence = block.event(Event.FENCE)
+    if fence.rid != rid:
         return False
     return block.event(Event.STOP).term < fence.term < greatest_fence(blocks)
 
 
 def find_server(blocks: Blocks) -> Leader | None:
-    """Return the leader whose server may run: the greatest ELECT that is neither stopped nor fenced (§5.4).
+    """Return the leader whose server may be running: the highest ELECT that is neither stopped nor fenced (§5.4).
 
-    Of equal terms the one with FENCE wins, or else the lowest slot.  A leader below the greatest FENCE term was fenced,
-    but its record stays on disk; the original takes such a record for a server at every cold start.
+    Ties go to the leader with a FENCE record, then to the lowest slot.  A leader below the highest FENCE term has been
+    fenced, but its record stays on disk; the kernel module mistakes such a record for a server at every cold start.
     """
     fenced_below = greatest_fence(blocks)
     found: Leader | None = None
@@ -76,10 +82,10 @@ def find_server(blocks: Blocks) -> Leader | None:
 
 
 def expects_leader(blocks: Blocks, own_slot: int | None) -> bool:
-    """Return True if an agent should wait for the heartbeats of a recorded leader at its start (§4.2).
+    """Return True if a starting agent should wait for heartbeats from a recorded leader (§4.2).
 
-    The previous mount of `own_slot` is never expected.  If `own_slot` is None, every leader without STOP is expected,
-    as in the original: also one of our slot, and fenced ones.
+    A leader recorded in `own_slot` is never expected.  If `own_slot` is None, the kernel module's rule applies: any
+    leader without STOP is expected, even if it is in our slot or has been fenced.
     """
     if own_slot is None:
         return any(block is not None and block.leader is not None for block in blocks.values())
@@ -88,7 +94,7 @@ def expects_leader(blocks: Blocks, own_slot: int | None) -> bool:
 
 
 def may_have_started_in(blocks: Blocks, term: int, own_slot: int) -> bool:
-    """Return True if another running member may have started in `term` or later; it gives no vote up to that term."""
+    """Return True if another running member started in `term` or later, and so will not vote in `term`."""
     return any(
         block is not None and slot != own_slot and block.agent_may_run and block.event(Event.BEGIN).term >= term
         for slot, block in blocks.items()
@@ -96,7 +102,7 @@ def may_have_started_in(blocks: Blocks, term: int, own_slot: int) -> bool:
 
 
 def fenced_rids(blocks: Blocks) -> set[int]:
-    """Return the mounts that led, never stopped, and were fenced by a later leader; they must not connect again."""
+    """Return the former leaders that never stopped and were fenced by a later leader.  They must not reconnect."""
     fenced_below = greatest_fence(blocks)
     return {
         record.rid
@@ -108,9 +114,9 @@ def fenced_rids(blocks: Blocks) -> set[int]:
 
 
 def previous_leaders(blocks: Blocks, rid: int, term: int) -> list[Leader]:
-    """Return the leaders that must be fenced before the server of `term` of the mount `rid` reads the volume (§5.5).
+    """Return the leaders that node `rid` must fence before its server for `term` reads the volume (§5.5).
 
-    They are in slot order, without duplicate rids.  The caller must reject unreadable blocks: they may hide a leader.
+    The list is in slot order, with each rid once.  The caller must reject unreadable blocks, which might hide a leader.
     """
     fenced_below = greatest_fence(blocks)
     records: list[tuple[int, EventRecord]] = []
@@ -126,10 +132,11 @@ def previous_leaders(blocks: Blocks, rid: int, term: int) -> list[Leader]:
 
 
 def time_to_stop(blocks: Blocks, leader: Leader) -> float:
-    """Return the seconds from the start of a server until it requests the fencing of a previous leader.
+    """Return the seconds that a new server gives a previous leader to stop before it requests a fence.
 
-    A leader records TERM after its ELECT when it has learnt that it leads no more, unless its mark says otherwise.  A
-    leader whose slot has another mount cannot record anything.
+    The leader gets longer if it has noticed that it was deposed, which it shows by recording TERM after its ELECT with
+    a mark that no longer claims leadership.  It gets no time if another node has taken its slot, because it can no
+    longer record anything.
     """
     block = blocks[leader.slot]
     if block is None or block.event(Event.BEGIN).rid != leader.rid:
@@ -139,13 +146,13 @@ def time_to_stop(blocks: Blocks, leader: Leader) -> float:
 
 
 def has_stepped_down(leader: Leader, last_received: Mapping[int, Exchange]) -> bool:
-    """Return True if the last datagram from the slot of a leader shows that it lives, and leads no more."""
+    """Return True if the last datagram from a leader's slot shows that it is alive but no longer leading."""
     last = last_received.get(leader.slot)
     return last is not None and (last.term > leader.term or last[:2] == (leader.term, MessageType.RESIGNATION))
 
 
 def silent_predecessor(blocks: Blocks, term: int, last_received: Mapping[int, Exchange]) -> Leader | None:
-    """Return the last leader before `term`, unless it has stepped down: its heartbeats have timed out."""
+    """Return the last leader before `term` if its heartbeats timed out; None if it stepped down or was never heard."""
     elected = {slot: block.event(Event.ELECT) for slot, block in blocks.items() if block is not None}
     earlier = (Leader(slot, event.term, event.rid) for slot, event in elected.items() if 0 < event.term < term)
     last = max(earlier, key=lambda leader: leader.term, default=None)
@@ -155,9 +162,10 @@ def silent_predecessor(blocks: Blocks, term: int, last_received: Mapping[int, Ex
 
 
 def dead_leader(blocks: Blocks, slot: int, dead: Collection[int]) -> Leader | None:
-    """Return the leader of `slot` if a new mount of the slot may record its STOP, because it is one of the `dead`.
+    """Return the leader recorded in `slot` if it is in `dead` and the slot's new node may record its STOP.
 
-    STOP also hides an earlier leader that only the FENCE record names, so that one must be dead or fenced.
+    That STOP would also hide an earlier leader named only by the FENCE record, so any such leader must be dead or
+    fenced too.
     """
     block = blocks.get(slot)
     if block is None or (elect := block.leader) is None or elect.rid not in dead:
@@ -169,9 +177,10 @@ def dead_leader(blocks: Blocks, slot: int, dead: Collection[int]) -> Leader | No
 
 
 def later_leader(blocks: Blocks, term: int) -> Leader | None:
-    """Return a leader of a greater term whose server may run, None if there is none; ours must stop then (remedy W2).
+    """Return a leader with a term above `term`, or None.  If there is one, our server must stop (remedy W2).
 
-    A FENCE record of a greater term counts even after STOP: that server has changed the volume since we read it.
+    A leader that has stopped still counts if it recorded FENCE, because its server has changed the volume since we read
+    it.
     """
     found: Leader | None = None
     for slot, block in sorted(blocks.items()):
@@ -184,24 +193,28 @@ def later_leader(blocks: Blocks, term: int) -> Leader | None:
 
 
 def rival(blocks: Blocks, slot: int, term: int) -> int | None:
-    """Return another slot that was elected in `term` too; the server of `slot` must not start then (spec 07 §5).
+    """Return another slot that was also elected in `term`, or None.  If there is one, our server must not start.
 
-    Each of the two writes ELECT before it reads, so at least one finds the other, and neither has to be fenced.
+    Both rivals write ELECT before they read, so at least one sees the other and neither needs to be fenced (spec 07
+    §5).
     """
     others = (block for block in blocks.values() if block is not None and block.slot != slot)
     return next((block.slot for block in others if block.event(Event.ELECT).term == term), None)
 
 
 def named_successor(blocks: Blocks) -> tuple[int, int] | None:
-    """Return the term of the last leader and the slot to which it hands over, None if it does not (spec 07 §4)."""
+    """Return (the last leader's term, its successor's slot) if it is handing over, else None (spec 07 §4)."""
     last = max(filter(None, blocks.values()), key=lambda block: block.event(Event.ELECT).term, default=None)
-    if last is None or (successor := last.own_mark.successor) is None or successor not in blocks:
+    if last is None:
+        return None
+    successor = last.own_mark.successor
+    if successor is None or successor not in blocks:
         return None
     return last.event(Event.ELECT).term, successor
 
 
 def may_name(blocks: Blocks, rid: int) -> bool:
-    """Return True if a block is unreadable, or names a mount as a running member or as a leader without STOP."""
+    """Return True if any block names `rid` as a running member or an unstopped leader, or is unreadable."""
     return any(
         block is None
         or (block.agent_may_run and block.event(Event.BEGIN).rid == rid)
@@ -211,9 +224,9 @@ def may_name(blocks: Blocks, rid: int) -> bool:
 
 
 def with_mounts_ended(block: QuorumBlock) -> QuorumBlock:
-    """Return the block with the STOP and END records that its mounts have not written; they must be known to be dead.
+    """Return the block with the STOP and END records added that its nodes never wrote.
 
-    No later leader fences them then.
+    This keeps later leaders from fencing those nodes, so they must be known to be dead.
     """
     if (leader := block.leader) is not None:
         block = block.updated(Event.STOP, leader.rid, leader.term, leader.ts)
@@ -224,8 +237,10 @@ def with_mounts_ended(block: QuorumBlock) -> QuorumBlock:
 
 
 def _unstopped_records(block: QuorumBlock) -> list[EventRecord]:
-    """Return the slot's latest leader if it did not stop, and an earlier leader that wrote FENCE but never STOP."""
-    elect, fence, stop = block.event(Event.ELECT), block.event(Event.FENCE), block.event(Event.STOP)
+    """Return the block's records of leaders that never recorded STOP: its latest ELECT, and any older FENCE."""
+    elect = block.event(Event.ELECT)
+    fence = block.event(Event.FENCE)
+    stop = block.event(Event.STOP)
     records = []
     if elect.term > stop.term:
         records.append(elect)

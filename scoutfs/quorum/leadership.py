@@ -1,6 +1,6 @@
-"""Leadership of a quorum member: heartbeats, polls of the blocks, and its server from ELECT to STOP (spec 02 §4.3, §7).
+"""The leader's duties: sending heartbeats, polling the blocks, and running the server from ELECT to STOP.
 
-Pure, like `scoutfs.quorum.election`, which explains the rules.
+See spec 02 §4.3 and §7.  Pure, like `scoutfs.quorum.election`, which explains the rules.
 """
 
 from __future__ import annotations
@@ -27,28 +27,31 @@ _FOREVER = float("inf")
 
 
 class Leadership:
-    """Server of a member, and what it knows as a leader about the other members.  Times are monotonic seconds.
+    """The part of the election that runs our server and monitors the other members.  Times are monotonic seconds.
 
-    rid: id of our mount
-    blocks: quorum blocks at the start
+    rid: our node's rid
+    blocks: the quorum blocks at startup
     """
 
     def __init__(self, rid: int, blocks: Blocks, voter: Voter, block: QuorumBlockUpdates, out: Outbox) -> None:
-        self._rid, self._rules = rid, voter.rules
-        self._voter, self._block, self._out = voter, block, out
+        self._rid = rid
+        self._rules = voter.rules
+        self._voter = voter
+        self._block = block
+        self._out = out
         self.server = LedServer()  # the server that we run while leading
-        self.watch = MemberWatch()  # what the polls show
+        self.watch = MemberWatch()  # the other members, as seen by our polls
         self.fenced = marked_as_fenced(blocks) & running_rids(blocks)  # fenced members, for our mark
-        self._poll_due = _FOREVER  # next poll, which detects a later leader
+        self._poll_due = _FOREVER  # time of the next poll for a later leader
         self._unreachable = UnreachableMembers()  # members that cannot connect to our server
-        self._hand_over: tuple[int, int] | None = None  # our term as a leader, and the slot of our successor
-        self.lease_terms: LeaseTerms | None = None  # of our last leadership, for our mark
-        self._earlier_leases_end = _FOREVER  # time by which the leases of all earlier servers have ended
-        self._answer_by = _FOREVER  # time at which we answer doubts, however many there are
+        self._hand_over: tuple[int, int] | None = None  # (the term that we led, our successor's slot)
+        self.lease_terms: LeaseTerms | None = None  # lease terms from our last leadership, for our mark
+        self._earlier_leases_end = _FOREVER  # time by which all earlier servers' leases have expired
+        self._answer_by = _FOREVER  # deadline for answering doubts, no matter how many members doubt us
 
     @property
     def poll_deadline(self) -> float:
-        """Time of the next poll, or the time at which the read in progress has taken too long."""
+        """Time of the next poll or, while a read is in progress, the time at which that read times out."""
         if self._out.reading is None:
             return self._poll_due
         return self._out.read_since + self._voter.timeouts.storage
@@ -60,14 +63,14 @@ class Leadership:
 
     @property
     def leads_its_server(self) -> bool:
-        """True if the server is that of the term that we lead, and should run."""
+        """True if our server should be running: we still lead the term it was started for, and are not leaving."""
         voter = self._voter
         return voter.role is Role.LEADER and voter.term == self.server.start_term and not voter.is_leaving
 
     # -- leading -----------------------------------------------------------------------------------------------------
 
     def begin(self, now: float, *, by_take_over: bool) -> None:
-        """Lead the current term, and record ELECT."""
+        """Become leader of the current term, and record ELECT."""
         self._voter.become_leader(now)
         if by_take_over:
             self.watch = self.watch._replace(given_up=self.watch.roster.rids - {self._rid})
@@ -76,13 +79,14 @@ class Leadership:
         self._unreachable = UnreachableMembers()
         if self._rules.doubt_silent_leader:
             self.lease_terms = first_terms(self._voter.term, self._voter.timeouts.heartbeat_timeout)
-            self._earlier_leases_end = self._answer_by = _FOREVER
+            self._earlier_leases_end = _FOREVER
+            self._answer_by = _FOREVER
         self._out.add(Publish())
         self.server = self.server.elected()
         self._block.elected(self._voter.term)
 
     def timer(self, now: float) -> bool:
-        """Send a heartbeat, poll the blocks, or give up on what hangs; return True if a heartbeat was sent."""
+        """Send a heartbeat and poll the blocks when due, or resign if I/O hangs.  Return True if we sent one."""
         voter = self._voter
         if self._rules.watch_blocks_while_leading and voter.timeouts.is_stuck(self.server.is_waiting, now):
             problem = "the server did not stop" if self.server.is_stopping else "the server did not start"
@@ -104,7 +108,7 @@ class Leadership:
         return beats
 
     def polled(self, blocks: Blocks, now: float) -> None:
-        """Renew the lease of a leader with the blocks of a poll, or step down if they show a later leader."""
+        """Handle the result of a poll: renew our lease as leader, or step down if there is a later leader."""
         voter = self._voter
         if voter.role is not Role.LEADER:
             return
@@ -120,15 +124,15 @@ class Leadership:
             return
         text = f"slot {later.slot} recorded a leader of term {later.term}, ours is {voter.term}: no longer leader, "
         self._step_down(logging.WARNING, f"{text}shutting down the server", now)
-        voter.record(Event.TERM)  # the successor then waits for our STOP, see `time_to_stop`
+        voter.record(Event.TERM)  # this makes the successor wait for our STOP; see `time_to_stop`
 
     def resign(self, text: str, now: float) -> None:
-        """Step down without waiting for our server, which may hang; a successor fences it unless it records STOP."""
+        """Step down without waiting for our server, which may be hung.  It is fenced unless it records STOP."""
         self._send_resignation(self._voter.term)
         self._step_down(logging.ERROR, text, now)
 
     def hand_over(self, successor: int) -> None:
-        """Name the slot that campaigns first, and stop our server."""
+        """Name the slot that should campaign first, and stop our server."""
         self._out.report(logging.INFO, f"handing over leadership to slot {successor}")
         self._hand_over = self._voter.term, successor
         self._voter.record(Event.TERM)
@@ -137,33 +141,33 @@ class Leadership:
     # -- other members -----------------------------------------------------------------------------------------------
 
     def watch_anew(self, blocks: Blocks, wary_until: float, now: float) -> None:
-        """Begin to watch the members, with the blocks that a candidate has read; see `MemberWatch`."""
+        """Start monitoring the members afresh from the blocks that we read as a candidate; see `MemberWatch`."""
         self.watch = MemberWatch(wary_until).polled(blocks, now)
 
     def heard_from(self, slot: int) -> None:
-        """Note a message of the member in `slot`."""
+        """Record that a message arrived from the member in `slot`."""
         self.watch = self.watch.heard_from(slot)
 
     def learn_fenced(self, rids: frozenset[int], blocks: Blocks) -> None:
-        """Take the members that the marks of others name as fenced; drop those whose blocks show their end."""
+        """Add the fenced members listed in other marks to ours, and drop any whose blocks no longer show them."""
         if None not in blocks.values():
             self.fenced = (self.fenced | rids) & running_rids(blocks)
 
     def mount_fenced(self, rid: int) -> None:
-        """Record in our mark that our server has fenced a mount, if that was a member."""
+        """List a node that our server has fenced in our mark, if it was a member."""
         if rid in self.watch.roster.rids - self.fenced:
             self.fenced = self.fenced & running_rids(self.watch.blocks) | {rid}
             self.rewrite_mark()
 
     def rewrite_mark(self) -> None:
-        """Write our block again if our server is up.  A leader whose server starts records FENCE anyway."""
+        """Rewrite our block if our server is up.  If it is still starting, its FENCE record will carry the mark."""
         if self.leads_its_server and self.server.status is ServerStatus.UP:
             self._voter.record(Event.FENCE)
 
     # -- server ------------------------------------------------------------------------------------------------------
 
     def elect_is_durable(self, write: WriteEvent, now: float) -> None:
-        """Start or continue the server, unless a greater term has arrived since; `settle` then records STOP."""
+        """Start or resume the server now that ELECT is on disk.  If we no longer lead, `settle` records STOP."""
         if self.server.elect_is_due:
             self.server = self.server.elect_is_durable(write.term)
             doubt = self._block.end_doubt(now)
@@ -175,17 +179,17 @@ class Leadership:
             self._out.add(ContinueServer())
 
     def fence_is_durable(self) -> None:
-        """Note that FENCE is recorded."""
+        """Note that our FENCE record has reached the disk."""
         self.server = self.server.fence_is_durable()
 
     def write_failed(self, write: WriteEvent) -> None:
-        """Stop the server.  A failed ELECT may have reached the disk, so its STOP must follow."""
+        """Stop the server after a failed block update.  A failed ELECT may be on disk, so it still needs a STOP."""
         if write.event is Event.ELECT and self.server.elect_is_due:
             self.server = self.server.elect_is_durable(write.term)
         self.stop_server()
 
     def server_changed(self, status: ServerStatus, now: float) -> None:
-        """Take a new status of the server."""
+        """Handle a change in our server's status."""
         if status is ServerStatus.DOWN:
             self._voter.timeouts.server_ended(now, failed=not self.server.stop_requested)
         self.server = self.server.became(status)
@@ -195,13 +199,13 @@ class Leadership:
                 self._voter.record(Event.ELECT)
 
     def stop_server(self) -> None:
-        """Ask a running server to stop, once."""
+        """Ask the server to stop, unless it is not running or has already been asked."""
         if self.server.is_running and not self.server.stop_requested:
             self.server = self.server.stop_sent()
             self._out.add(StopServer())
 
     def settle(self, now: float) -> None:
-        """Bring server, block and role into agreement (steps 11 to 13 of §4.3)."""
+        """Reconcile the server and our block with our current role (steps 11 to 13 of §4.3)."""
         if not self.leads_its_server:
             self.stop_server()
         elif self.server.lacks_fence and not self._block.waits_for(Event.FENCE):
@@ -210,9 +214,10 @@ class Leadership:
             self._server_ended(now)
 
     def _server_ended(self, now: float) -> None:
-        """Resign if we still lead, and record STOP: our server is down."""
+        """Handle the exit of our server: resign if we still lead, and record STOP."""
         voter = self._voter
-        term, self.server = self.server.start_term, self.server.stop_is_recorded()
+        term = self.server.start_term
+        self.server = self.server.stop_is_recorded()
         if voter.role is Role.LEADER:
             self._out.count("quorum_server_shutdown")
             voter.step_down(may_vote=not self._rules.keep_vote_after_resigning)
@@ -232,27 +237,35 @@ class Leadership:
         self._voter.wait_for_heartbeat(now)
 
     def _revise_lease_terms(self, blocks: Blocks, now: float) -> bool:
-        """Answer doubts, and note when only our leases remain; return True if our block has to be written for that.
+        """Update our lease terms after a poll.  Return True if they changed, so that our block must be rewritten.
 
-        Members that can elect a leader get their time for it: an answer would only make them wait for longer leases.
+        This answers doubts, and shortens the longest announced lease once earlier servers' leases have expired.  If the
+        doubters are numerous enough to elect a new leader, the answer is delayed to give them time.  Answering would
+        only make the new leader wait longer for our leases to expire.
         """
-        before = terms = self.lease_terms
+        before = self.lease_terms
+        terms = before
         if terms is None or self.server.recorded != Event.FENCE:
             return False
         self._earlier_leases_end = min(self._earlier_leases_end, now + outlasted(LENGTH))
         if now >= self._earlier_leases_end:
             terms = terms._replace(longest_ms=terms.length_ms)
         count = doubters(blocks, terms.term, terms.answers)
-        self._answer_by = min(self._answer_by, now + terms.longest_ms / 1000 + LIFE_INTERVAL) if count else _FOREVER
-        if count and (now >= self._answer_by or not 2 <= self.watch.roster.votes_needed <= count):
-            terms, self._answer_by = terms._replace(answers=terms.answers + 1), _FOREVER
+        if not count:
+            self._answer_by = _FOREVER
+        else:
+            self._answer_by = min(self._answer_by, now + terms.longest_ms / 1000 + LIFE_INTERVAL)
+            doubters_can_elect = 2 <= self.watch.roster.votes_needed <= count
+            if now >= self._answer_by or not doubters_can_elect:
+                terms = terms._replace(answers=terms.answers + 1)
+                self._answer_by = _FOREVER
         self.lease_terms = terms
         return terms != before
 
     def _resign_if_unreachable(self, blocks: Blocks) -> None:
-        """Stop the server if a majority of members is alive but cannot connect to it.
+        """Stop the server if a majority of the members are alive but cannot connect to it.
 
-        Otherwise our heartbeats would keep those members from campaigning while we have them fenced one by one.
+        Otherwise our heartbeats would keep those members from campaigning while our server fenced them one by one.
         """
         serves = self.server.status is ServerStatus.UP and not self.server.stop_requested
         if not serves or not self._rules.resign_if_unreachable:

@@ -1,4 +1,4 @@
-"""State of our own server, as the election agent tracks it (spec 02 §7).  Pure."""
+"""The election agent's view of the state of its own server (spec 02 §7).  Pure."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from scoutfs.format.quorum import Event
 
 
 class ServerStatus(IntEnum):
-    """Life cycle of the server (spec 02 §7).
+    """The stages of the server's lifecycle (spec 02 §7).
 
-    FENCED is not in the original: every earlier leader is fenced, and the start waits until our block names our mount.
+    The kernel module has no FENCED stage.  It means that all earlier leaders are fenced, and startup is paused until
+    our quorum block names our own node.
     """
 
     DOWN = 0
@@ -22,12 +23,12 @@ class ServerStatus(IntEnum):
 
 
 class LedServer(NamedTuple):
-    """The server of one leadership, from the election to the STOP record.  Immutable: methods return the new state.
+    """The state of our server from our election until its STOP record.  Immutable: methods return the new state.
 
-    start_term: term of the server; 0 before its ELECT is durable and after its end
-    recorded: latest event in our block for this server: 0 (none), ELECT or FENCE
-    elect_is_due: ELECT is not durable yet
-    stop_requested: StopServer was sent
+    start_term: the server's term; 0 before its ELECT is durable and after it has exited
+    recorded: the latest event in our block for this server: 0 (none), ELECT or FENCE
+    elect_is_due: True while ELECT is not yet durable
+    stop_requested: True once StopServer has been issued
     """
 
     status: ServerStatus = ServerStatus.DOWN
@@ -38,17 +39,17 @@ class LedServer(NamedTuple):
 
     @property
     def is_running(self) -> bool:
-        """True if the server can be stopped."""
+        """True if the server has been started and is not yet stopping."""
         return self.status not in (ServerStatus.STOPPING, ServerStatus.DOWN)
 
     @property
     def is_stopping(self) -> bool:
-        """True from the stop request, or from a failure, until the server is down."""
+        """True from the time the server fails or is asked to stop until it is down."""
         return self.status is ServerStatus.STOPPING or (self.stop_requested and self.status is not ServerStatus.DOWN)
 
     @property
     def is_waiting(self) -> bool:
-        """True while the server waits for its ELECT record or for its end."""
+        """True while we are waiting for ELECT to reach the disk or for the server to stop."""
         return self.elect_is_due or self.is_stopping
 
     @property
@@ -67,29 +68,29 @@ class LedServer(NamedTuple):
         return self.status is ServerStatus.UP and self.recorded == Event.ELECT
 
     def elected(self) -> LedServer:
-        """Note that our member leads and ELECT is being written."""
+        """Return the state after winning an election, while ELECT is being written."""
         return self._replace(recorded=0, elect_is_due=True)
 
     def elect_is_durable(self, term: int) -> LedServer:
-        """Note that our block names `term`: STOP must follow, even if the server never starts."""
+        """Return the state once ELECT for `term` is on disk.  STOP must follow, even if the server never starts."""
         return self._replace(start_term=term, recorded=int(Event.ELECT), elect_is_due=False)
 
     def fence_is_durable(self) -> LedServer:
-        """Note that FENCE is recorded: every earlier leader is fenced."""
+        """Return the state once FENCE is on disk, which declares that all earlier leaders are fenced."""
         return self._replace(recorded=int(Event.FENCE))
 
     def started(self) -> LedServer:
-        """Note that StartServer was sent."""
+        """Return the state after StartServer has been issued."""
         return self._replace(status=ServerStatus.STARTING, stop_requested=False)
 
     def stop_sent(self) -> LedServer:
-        """Note that StopServer was sent; it is sent once."""
+        """Return the state after StopServer has been issued, which happens only once per run."""
         return self._replace(stop_requested=True)
 
     def became(self, status: ServerStatus) -> LedServer:
-        """Take the status that the server reports."""
+        """Return the state after the server reports a new status."""
         return self._replace(status=status, stop_requested=self.stop_requested and status is not ServerStatus.DOWN)
 
     def stop_is_recorded(self) -> LedServer:
-        """Note that STOP is being written, or must not be written."""
+        """Return the state once STOP has been queued for writing, or deliberately skipped."""
         return self._replace(start_term=0)

@@ -1,4 +1,4 @@
-"""Liveness of other members: lease of the leader, members out of reach.  Pure."""
+"""Liveness tracking: the current leader's lease, and the members that cannot reach our server.  Pure."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _LONG_AGO = -float("inf")
 
 
 class LeaderLease(NamedTuple):
-    """Last heartbeat received, and the lease during which vote requests of greater terms are declined.
+    """The last heartbeat received, and the lease during which we decline vote requests for higher terms.
 
-    Immutable: methods return the new state.  Times are monotonic seconds.
+    Immutable: methods return the new state.  Times are in monotonic seconds.
 
-    slot: sender of the last heartbeat, -1 for none
-    heard_at: time of that heartbeat
-    deferring_to: leader of an older term that we follow because its server runs and we hear it, -1 for none
+    slot: the sender of the last heartbeat, or -1
+    heard_at: the time of that heartbeat
+    deferring_to: a leader from an older term that we follow because it is still serving and reachable, or -1
     """
 
     lease_until: float
@@ -29,48 +29,47 @@ class LeaderLease(NamedTuple):
     deferring_to: int = NO_SLOT
 
     def heartbeat_from(self, slot: int, now: float) -> LeaderLease:
-        """Note a heartbeat of any term."""
+        """Record a heartbeat from `slot`, in any term."""
         return self._replace(slot=slot, heard_at=now)
 
     def resignation_of(self, slot: int) -> LeaderLease:
-        """End the lease if the last known leader resigns."""
+        """End the lease if the resigning `slot` is the last known leader."""
         return self._replace(slot=NO_SLOT, lease_until=_LONG_AGO) if slot == self.slot else self
 
     def leased(self, since: float, seconds: float = LEASE) -> LeaderLease:
-        """Renew the lease: a leader existed at `since`; other members should not campaign for `seconds` after that."""
+        """Renew the lease: a leader was alive at `since`, so no member should campaign for `seconds` after that."""
         return self._replace(lease_until=since + seconds)
 
     def deferring(self) -> LeaderLease:
-        """Follow the sender of the last heartbeat, although its term is older than ours."""
+        """Follow the sender of the last heartbeat, even though its term is older than ours."""
         return self._replace(deferring_to=self.slot).leased(self.heard_at)
 
     def not_deferring(self) -> LeaderLease:
-        """Stop following a leader of an older term."""
+        """Stop following a leader from an older term."""
         return self._replace(deferring_to=NO_SLOT)
 
     def expired(self) -> LeaderLease:
-        """End the lease; the last heartbeat is kept."""
+        """End the lease, but remember the last heartbeat."""
         return self._replace(deferring_to=NO_SLOT, lease_until=_LONG_AGO)
 
 
 POLLS = 5
-"""Consecutive polls that must find a new write of a block: elections and mounts write a few as well."""
+"""Consecutive polls that must see a block change to mark its member unreachable.  Elections cause a few writes too."""
 
 
 class UnreachableMembers(NamedTuple):
-    """Members that cannot connect to our server, which they signal by writing their block again and again.
+    """Detector for members that cannot connect to our server, which they signal by rewriting their blocks.
 
-    Members without heartbeats do that too, but they can campaign by themselves, so they do not count.
+    Members that receive no heartbeats also keep rewriting their blocks.  They are not counted, because they can
+    campaign on their own.  Immutable: `polled` returns the new state.
 
-    Immutable: `polled` returns the new state.
-
-    seen: by slot, the `write_nr` of the last poll and the number of consecutive polls that found a greater one
+    seen: by slot, the `write_nr` at the last poll and the number of consecutive polls that saw it increase
     """
 
     seen: Mapping[int, tuple[int, int]] = MappingProxyType({})
 
     def polled(self, blocks: Blocks, slots: Iterable[int]) -> UnreachableMembers:
-        """Add the result of a poll of `slots`."""
+        """Return the state after a poll that read `blocks`, considering only `slots`."""
         seen: dict[int, tuple[int, int]] = {}
         for slot in slots:
             block = blocks.get(slot)
@@ -86,7 +85,7 @@ class UnreachableMembers(NamedTuple):
 
     @property
     def text(self) -> str:
-        """Log line that explains the resignation."""
+        """The log message that explains why we are resigning."""
         return (
             f"the members in slots {', '.join(map(str, self.slots))} are alive but cannot connect to this server: "
             "resigning, another member will lead. Does a firewall block incoming packets on this host?"

@@ -1,4 +1,4 @@
-"""Actions that the parts of an election agent request during one input.  Pure."""
+"""The collector for the actions that the parts of the election request while handling one input.  Pure."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from scoutfs.quorum.actions import Action, Count, LogLine, ReadBlocks, ReadPurpo
 
 
 class Outbox:
-    """Actions of the current input, and the read of the quorum blocks that has no result yet.
+    """The actions requested for the current input, and the state of any outstanding read of the quorum blocks.
 
-    slot: our quorum slot, the sender of all messages
-    reading: purpose of the read in progress, None if there is none
-    read_since: start of that read, in monotonic seconds
+    slot: our quorum slot, which is the sender of all messages
+    reading: the purpose of the read in progress, or None
+    read_since: the start time of that read, in monotonic seconds
     """
 
     def __init__(self, slot: int) -> None:
@@ -23,7 +23,7 @@ class Outbox:
         self.read_since = 0.0
 
     def add(self, *actions: Action) -> None:
-        """Append actions."""
+        """Queue actions for the caller to perform."""
         self._actions += actions
 
     def send(self, slots: Iterable[int], kind: MessageType, term: int) -> None:
@@ -40,16 +40,18 @@ class Outbox:
         self._actions.append(LogLine(level, text))
 
     def read(self, reading: ReadPurpose, now: float) -> None:
-        """Read all quorum blocks."""
-        self.reading, self.read_since = reading, now
+        """Request a read of all quorum blocks, for the purpose `reading`."""
+        assert self.reading is None, "only one read may be in progress"
+        self.reading = reading
+        self.read_since = now
         self._actions.append(ReadBlocks())
 
     def end_read(self) -> ReadPurpose | None:
-        """Note the result of the read in progress, and return its purpose."""
+        """Mark the read in progress as finished, and return its purpose."""
         reading, self.reading = self.reading, None
         return reading
 
     def take(self) -> list[Action]:
-        """Return the actions in their order, and forget them."""
+        """Remove and return the queued actions, in order."""
         actions, self._actions = self._actions, []
         return actions

@@ -1,6 +1,6 @@
-"""Quorum of a volume as recorded on its metadata device: slots, mounts, the leader, problems (spec 02 §5.3).  Pure.
+"""A summary of the quorum as recorded on the metadata device: slots, nodes, leader, problems (spec 02 §5.3).  Pure.
 
-The records can be out of date: a member that lost power looks like a running one.
+The records may be out of date: a member that has lost power looks as if it were still running.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ _NO_RID = 0
 
 
 class SlotState(StrEnum):
-    """State of a slot's latest mount; the first state that applies is used."""
+    """The state of the last node to use a slot.  If several states apply, the first one listed is used."""
 
     UNREADABLE = "unreadable"
     UNUSED = "unused"
     SERVER = "server"
-    """Elected without STOP: clients try to connect to it."""
+    """The node was elected and has not recorded STOP, so clients try to connect to it."""
     MEMBER = "member"
     """A member that may be running and is not the server."""
     FENCED = "fenced"
-    """A leader that never stopped and was fenced by a later one."""
+    """The node led, never recorded STOP, and was fenced by a later leader."""
     LEFT = "left"
-    """Unmounted."""
+    """The node has unmounted."""
 
 
 @dataclass(frozen=True, slots=True)
 class SlotView:
-    """A slot and its block; `error` is the reason for a missing block."""
+    """A slot and its quorum block.  If `block` is None, `error` explains why it could not be read."""
 
     slot: int
     address: SlotAddress
@@ -49,7 +49,7 @@ class SlotView:
 
     @property
     def rid(self) -> int:
-        """Mount that last wrote BEGIN in the slot, 0 if there is none."""
+        """The rid of the last node to record BEGIN in this slot, or 0."""
         return self.block.event(Event.BEGIN).rid if self.block else 0
 
     @property
@@ -59,7 +59,7 @@ class SlotView:
 
     @property
     def text(self) -> str:
-        """Description of the slot for people."""
+        """A human-readable description of the slot's state."""
         if self.block is None:
             return f"unreadable: {self.error}"
         if self.state is SlotState.UNUSED:
@@ -83,14 +83,14 @@ class SlotView:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """Quorum of a volume as recorded on its metadata device.
+    """The quorum of a volume, as recorded on its metadata device.
 
-    to_fence: earlier leaders that have not stopped and are not fenced yet; `server` is not among them
-    problems: lines of text for people
-    roster: members that have neither left nor been fenced
-    change: text of a change of the members that is in progress
-    unfinished: by slot, mounts that have not recorded their end in a slot that was removed
-    doubtful: slots in whose blocks a member may be running, and those whose blocks cannot be read
+    to_fence: earlier leaders, other than `server`, that have neither stopped nor been fenced
+    problems: human-readable descriptions of any problems
+    roster: the members that have neither left nor been fenced
+    change: a description of the membership change in progress, if any
+    unfinished: {slot: rid} for nodes that never recorded END in a slot that has since been removed
+    doubtful: slots whose blocks are unreadable or show a member that may be running
     """
 
     fsid: int
@@ -110,7 +110,7 @@ class Overview:
 
     @property
     def unreadable(self) -> int:
-        """Number of present slots without a valid block."""
+        """The number of configured slots that have no valid block."""
         return sum(slot.state is SlotState.UNREADABLE for slot in self.slots)
 
     @property
@@ -120,9 +120,9 @@ class Overview:
 
 
 def overview(super_block: SuperBlock, blocks: Mapping[int, QuorumBlock | str]) -> Overview:
-    """Return the overview of a volume.
+    """Build the quorum overview from a volume's superblock and quorum blocks.
 
-    blocks: the block of every slot 0..14, or the reason why it cannot be read
+    blocks: for every slot from 0 to 14, its block or the error message from reading it
     """
     config = super_block.quorum_config
     readable = {
@@ -191,7 +191,7 @@ def _problems(config: QuorumConfig, slots: tuple[SlotView, ...], blocks: Mapping
                 f"slot {view.slot}: its block was written {view.block.write_nr} times, but its last event is {greatest}"
             )
     for block in _removed_but_running(config, blocks):
-        # our members leave a removed slot by themselves
+        # Members that support online changes leave a removed slot on their own.
         if not block.has(MemberFeature.CHANGES):
             problems.append(f"slot {block.slot} is not configured, but a member may still be running in it")
     return problems

@@ -1,8 +1,8 @@
-"""Pending updates of our own quorum block, and the earlier leader that the block must keep naming (spec 02 §5).  Pure.
+"""Pending updates to our own quorum block, and the earlier leader that it must keep naming (spec 02 §5).  Pure.
 
-A block has room for one leader.  If an earlier mount of our slot led, never recorded STOP and is not known to be
-fenced, it may still be serving.  Our ELECT then names that mount, with our term, until our server has fenced it.  If
-we die before that, the next leader still finds the mount that must be fenced.
+A block can name only one leader.  If an earlier node in our slot led, never recorded STOP and is not known to be
+fenced, it may still be serving.  Our ELECT therefore names that node, with our term, until our server has fenced it.
+If we die first, the next leader can still find the node that must be fenced.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from scoutfs.quorum.suspicion import DurableDoubt
 
 @dataclass
 class QuorumBlockUpdates:
-    """Queue of block updates.
+    """The queue of updates to our quorum block.
 
-    earlier: leader of an earlier mount of the slot that may still be serving
-    writes: pending updates
-    writing: True while the first of them is being written
-    retry_at: monotonic seconds at which to read the blocks before the first one is repeated; None unless it has failed
-    has_failed: True from a failure until an update is durable
-    doubt: our doubt of the leader, which every update writes
-    doubted_at: monotonic seconds at which the first of these updates was durable
+    earlier: an earlier node in our slot that led and may still be serving
+    writes: the pending updates, oldest first
+    writing: True while the oldest update is being written
+    retry_at: after a failure, the monotonic time at which to reread the blocks and retry; otherwise None
+    has_failed: True from a failure until the next successful update
+    doubt: our current doubt about the leader, which every update includes
+    doubted_at: the monotonic time at which that doubt first became durable
     """
 
     earlier: Leader | None = None
@@ -38,18 +38,19 @@ class QuorumBlockUpdates:
     doubted_at: float = math.inf
 
     def inherit(self, block: QuorumBlock, rid: int) -> None:
-        """Keep the leader that a mount before ours, `rid`, has left in `block`."""
-        if (left := block.leader) is not None and left.rid != rid:
+        """Remember the unstopped leader in `block` as `earlier`, unless it is our own node `rid`."""
+        left = block.leader
+        if left is not None and left.rid != rid:
             self.earlier = Leader(block.slot, left.term, left.rid)
 
     @property
     def in_progress(self) -> WriteEvent | None:
-        """Update that is being written."""
+        """The update that is currently being written, or None."""
         return self.writes[0] if self.writing else None
 
     @property
     def warning(self) -> str:
-        """Log line for the end of our server while an earlier leader is not fenced."""
+        """The warning to log if our server exits before the earlier leader has been fenced."""
         assert self.earlier is not None
         return (
             f"earlier node {self.earlier.rid:016x} of slot {self.earlier.slot} may still be leading and is not fenced:"
@@ -57,70 +58,76 @@ class QuorumBlockUpdates:
         )
 
     def waits_for(self, event: Event) -> bool:
-        """Return True if an update of `event` is not durable yet."""
+        """Return True if an update that records `event` is still pending."""
         return any(write.event is event for write in self.writes)
 
     def begin(self) -> WriteEvent | None:
-        """Return the update to write now, if one is due; at most one is in progress."""
+        """Start the next update and return it.  Return None if none is due or one is already in progress."""
         if not self.writes or self.writing or self.retry_at is not None:
             return None
         self.writing = True
         return self.writes[0]
 
     def written(self, now: float) -> None:
-        """Remove the update in progress, which is durable."""
-        self.writes, self.writing, self.has_failed = self.writes[1:], False, False
+        """Remove the current update from the queue, now that it is durable."""
+        self.writes = self.writes[1:]
+        self.writing = False
+        self.has_failed = False
         if self.doubt is not None:
             self.doubted_at = min(self.doubted_at, now)
 
     def begin_doubt(self, doubt: Doubt | None) -> None:
-        """Write a doubt from the next update on, unless we have one.  No update may be in progress."""
+        """Include `doubt` in all future updates, unless we already have one.  No update may be in progress."""
         assert not self.writing
         self.doubt = self.doubt or doubt
 
     def end_doubt(self, now: float) -> DurableDoubt | None:
-        """Write our doubt no more; return it if it is durable."""
-        doubt, age = self.doubt, now - self.doubted_at
-        self.doubt, self.doubted_at = None, math.inf
+        """Stop including our doubt in updates.  Return it, with its age, if it had reached the disk."""
+        doubt = self.doubt
+        age = now - self.doubted_at
+        self.doubt = None
+        self.doubted_at = math.inf
         return DurableDoubt(doubt, age) if doubt is not None and age >= 0 else None
 
     def failed(self, retry_at: float) -> None:
-        """Suspend all updates after a failure.
+        """Suspend all updates after a failed write.
 
-        A failed ELECT is not repeated: by then it would name a leader that has resigned.  It may have reached the
-        disk, so its STOP follows as usual.
+        A failed ELECT is not retried, because we will have resigned by then.  It may have reached the disk, though, so
+        its STOP follows as usual.
         """
         if self.writing and self.writes[0].event is Event.ELECT:
             self.writes = self.writes[1:]
-        self.writing, self.retry_at, self.has_failed = False, retry_at, True
+        self.writing = False
+        self.retry_at = retry_at
+        self.has_failed = True
 
     def resume(self) -> None:
-        """Make the first update due again."""
+        """Resume updates after a failure, starting with the oldest."""
         self.retry_at = None
 
     @property
     def delays_campaign(self) -> bool:
-        """True while updates fail, or one is pending that does not merely repeat our term."""
+        """True if we must not campaign yet, because updates are failing or one other than TERM is pending."""
         return self.retry_at is not None or any(write.event is not Event.TERM for write in self.writes)
 
     def update(self, event: Event, term: int, rid: int = 0) -> None:
-        """Append an update of `event`."""
+        """Queue an update that records `event` for `term`."""
         self.writes += (WriteEvent(event, term, rid),)
 
     def elected(self, term: int) -> None:
-        """Append the ELECT of `term`; it names the earlier leader if there is one."""
+        """Queue the ELECT record for `term`, naming the earlier leader if there is one."""
         self.update(Event.ELECT, term, 0 if self.earlier is None else self.earlier.rid)
 
     def all_are_fenced_before(self, term: int) -> None:
-        """Drop the earlier leader if its term is smaller than `term`, the greatest FENCE of all blocks."""
+        """Forget the earlier leader if its term is below `term`, the highest FENCE term in any block."""
         if self.earlier is not None and self.earlier.term < term:
             self.earlier = None
 
     def earlier_is_fenced(self) -> None:
-        """Drop the earlier leader, which our own server has fenced."""
+        """Forget the earlier leader, now that our own server has fenced it."""
         self.earlier = None
 
     def stopped(self, term: int) -> None:
-        """Append the STOP of `term`, unless it would hide the earlier leader that the block names."""
+        """Queue the STOP record for `term`, unless that would hide an earlier leader that the block still names."""
         if self.earlier is None:
             self.update(Event.STOP, term)

@@ -1,6 +1,7 @@
-"""Preference for our members as leaders over those of the kernel module, which serve no extension (spec 07 §9).  Pure.
+"""The preference for leaders that run this implementation rather than the kernel module (spec 07 §9).  Pure.
 
-Our timeouts have a head start, so that ours usually win an election.  If the module wins, one of ours challenges it.
+A kernel module server supports none of our extensions.  So our members' timeouts get a head start, and they usually win
+elections.  If the kernel module wins anyway, one of our members challenges it.
 """
 
 from __future__ import annotations
@@ -13,33 +14,36 @@ from scoutfs.quorum.roster import Roster
 from scoutfs.quorum.senders import REFRESH
 
 HEAD_START = 0.2
-"""Seconds by which our members campaign earlier: more than the random part of a timeout, less than an election."""
+"""Seconds by which our members campaign early: more than a timeout's jitter, but less than an election timeout."""
 
 CHALLENGE_PAUSE = 5.0
-"""Seconds after the first challenge of a member until it may make another one; doubled after each."""
+"""Seconds that a member waits after its first challenge before making another.  The pause doubles each time."""
 
 
 def module_members(blocks: Blocks) -> frozenset[int]:
-    """Return the slots in which a member of the kernel module may run."""
+    """Return the slots whose members run the kernel module and may still be alive."""
     return frozenset(block.slot for block in _running(blocks) if block.is_of_module)
 
 
 def our_members(blocks: Blocks) -> list[int]:
-    """Return the slots in which a member of this implementation may run, ascending."""
+    """Return the slots, in ascending order, whose members run this implementation and may still be alive."""
     return sorted(block.slot for block in _running(blocks) if not block.is_of_module)
 
 
 def has_yielded(block: QuorumBlock | None) -> bool:
-    """Return True for a member of the module that has recorded a term after its election: it sends no RESIGNATION."""
+    """Return True if the block shows that a kernel module leader has stepped down.
+
+    The kernel module sends no RESIGNATION then; the only sign is a TERM record with a higher term than its ELECT.
+    """
     return block is not None and block.is_of_module and block.event(Event.TERM).term > block.event(Event.ELECT).term
 
 
 class Challenges(NamedTuple):
-    """Attempts of a member to replace leaders of the module.  Immutable; times are monotonic seconds.
+    """The schedule on which a member challenges kernel module leaders.  Immutable; times are monotonic seconds.
 
-    term: term of the serving leader of the module, 0 for none
-    due: time from which we may challenge it
-    not_before, pause: limit for a member that cannot lead, since each change of the leader pauses all mounts
+    term: the term of the current kernel module leader, or 0 if there is none
+    due: the time at which it is our turn to challenge that leader
+    not_before, pause: back-off for a member that keeps failing to lead, since every change of leader stalls all nodes
     """
 
     term: int = 0
@@ -48,18 +52,20 @@ class Challenges(NamedTuple):
     pause: float = CHALLENGE_PAUSE
 
     def read(self, blocks: Blocks, own_slot: int, heard_slot: int, now: float) -> Challenges:
-        """Add the result of a read; `heard_slot` has sent the last heartbeat.
+        """Return the schedule after a read of the blocks.  `heard_slot` is the sender of the last heartbeat.
 
-        Our members take turns in the order of their slots, one for each read, so that they do not split the votes.
+        Our members take turns in slot order, one per read interval, so that they do not split the vote.
         """
-        leader, block, ours = find_server(blocks), blocks.get(heard_slot), our_members(blocks)
+        leader = find_server(blocks)
+        block = blocks.get(heard_slot)
+        ours = our_members(blocks)
         if (
             leader is None
             or block is None
             or leader.slot != heard_slot
             or not block.is_of_module
             or has_yielded(block)
-            or block.event(Event.FENCE).term != leader.term  # a server that still fences does not stop in time
+            or block.event(Event.FENCE).term != leader.term  # a server that is still fencing would not stop in time
             or own_slot not in ours
         ):
             return self._replace(term=0, due=float("inf"))
@@ -68,11 +74,11 @@ class Challenges(NamedTuple):
         return self._replace(term=leader.term, due=now + REFRESH * ours.index(own_slot))
 
     def is_due(self, now: float) -> bool:
-        """Return True if it is our turn."""
+        """Return True if it is our turn to challenge the leader."""
         return now >= max(self.due, self.not_before)
 
     def made(self, now: float) -> Challenges:
-        """Note a challenge."""
+        """Return the schedule after we have made a challenge, with the back-off doubled."""
         return self._replace(not_before=now + self.pause, pause=2 * self.pause)
 
 

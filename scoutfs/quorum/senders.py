@@ -1,11 +1,12 @@
-"""Check of datagrams against the quorum block of their sender (remedy W13).  Pure.
+"""Verification of datagrams against their sender's quorum block (remedy W13).  Pure.
 
-Datagrams have no authentication.  A process without privileges can bind the port of a slot that is not mounted, and
-send messages in its name.  But only mounts can write quorum blocks, and a member records a term before it sends a
-message of this term (I3).  So a message counts only if the block of its sender shows a running member and its term.
+Without a shared key, datagrams are not authenticated.  An unprivileged process can bind the port of a slot that is not
+in use and send messages in its name.  But only real nodes can write quorum blocks, and a member records a term before
+it sends any message in that term (I3).  So a message is accepted only if the sender's block shows a running member that
+has recorded the message's term.
 
-A member of the original records a term shortly after its REQUEST_VOTE.  Therefore a message without a record is kept,
-and the blocks are read again, for a second.
+The kernel module records its term shortly after sending REQUEST_VOTE, not before.  So a message without a matching
+record is kept for a second while the blocks are reread.
 """
 
 from __future__ import annotations
@@ -17,33 +18,34 @@ from scoutfs.format.quorum import Event
 from scoutfs.quorum.leaders import Blocks
 
 TRUST = 10.0
-"""Seconds for which a block that was read admits messages; also the time that a new leader has to record ELECT."""
+"""Seconds for which a block is trusted after it was read.  Also the time that a new leader has to record ELECT."""
 
 VOTE_TRUST = 1.0
-"""The same for requests and votes.  They are rare, and a member that has just left must not appear to vote."""
+"""The shorter `TRUST` for votes and vote requests.  They are rare, and a departed member must not appear to vote."""
 
 REFRESH = 5.0
-"""Age in seconds from which a block is read again, without delaying messages."""
+"""Age, in seconds, at which a cached block is refreshed in the background, without delaying messages."""
 
 RECORD_TIMEOUT = 1.0
-"""Seconds for which a message waits for the record of its term."""
+"""Seconds that a message waits for its term to appear in the sender's block."""
 
-RETRY_MIN, RETRY_MAX = 0.01, 1.0
-"""Seconds between two reads for a slot whose block does not admit its messages; doubled after each read."""
+RETRY_MIN = 0.01
+RETRY_MAX = 1.0
+"""Bounds, in seconds, of the exponential back-off between reads for a slot whose messages cannot be verified."""
 
 HINT_INTERVAL = 0.2
-"""Seconds between two reads for messages that suggest a change of the slots."""
+"""Minimum seconds between reads triggered by messages that suggest the slots have changed."""
 
 _FOREVER = float("inf")
 
 
 class _Record(NamedTuple):
-    """State of a sender according to its block.
+    """The state of a sender according to its quorum block.
 
-    term: greatest recorded term, -1 if no member is running
-    elected: term of the last election
-    since: time at which `term` was first seen
-    read_at: time of the read
+    term: the highest recorded term, or -1 if no member is running
+    elected: the last term in which it was elected
+    since: the time at which `term` was first seen
+    read_at: the time at which the block was read
     """
 
     term: float = -1
@@ -58,10 +60,10 @@ class _Waiting(NamedTuple):
 
 
 class CheckedMessages(NamedTuple):
-    """Result of a read.
+    """The waiting messages that a read of the blocks has settled.
 
-    admitted: messages that count, the oldest first
-    refused: messages that their senders have not recorded in time; another program has probably sent them
+    admitted: verified messages, oldest first
+    refused: messages whose term was not recorded in time; they probably came from another program
     """
 
     admitted: list[Message]
@@ -69,23 +71,24 @@ class CheckedMessages(NamedTuple):
 
 
 class SenderFilter:
-    """Filter for the messages of other slots.  Times are monotonic seconds.
+    """A filter that passes only messages backed by the sender's quorum block.  Times are monotonic seconds.
 
-    The caller passes each message to `admits`.  After `deadline` it reads all blocks, between `begin_read` and
-    `end_read`.
+    The caller passes each message to `admits`.  When `deadline` passes, it calls `begin_read`, reads all blocks, and
+    calls `end_read`.
 
-    blocks: quorum blocks of the present slots at the start
+    blocks: the configured slots' quorum blocks at startup
     """
 
     def __init__(self, blocks: Blocks, now: float) -> None:
         self._records: dict[int, _Record] = {}
-        self._waiting: dict[tuple[int, MessageType], _Waiting] = {}
-        self._pauses: dict[int, float] = {}  # pause after the last read that did not admit a message of the slot
-        self._not_before: dict[int, float] = {}
-        self._due = _FOREVER
-        self._read_since: float | None = None
-        self._expired = -_FOREVER
-        self._is_hinted, self._hinted = False, -_FOREVER
+        self._waiting: dict[tuple[int, MessageType], _Waiting] = {}  # the latest unverified message by (slot, type)
+        self._pauses: dict[int, float] = {}  # by slot, the current back-off after failed verifications
+        self._not_before: dict[int, float] = {}  # by slot, the end of that back-off
+        self._due = _FOREVER  # time of the next read
+        self._read_since: float | None = None  # start of the read in progress
+        self._expired = -_FOREVER  # the election deadline that has already waited for one read
+        self._is_hinted = False  # `read_soon` has been called since the last read began
+        self._hinted = -_FOREVER  # start of the last read that `read_soon` asked for
         self._learn(blocks, now)
 
     @property
@@ -94,14 +97,14 @@ class SenderFilter:
         return self._due if self._read_since is None else _FOREVER
 
     def admits(self, message: Message, now: float) -> bool:
-        """Return True if the message counts; otherwise `end_read` may return it later."""
+        """Return True if the message is verified.  Otherwise keep it, so that `end_read` may return it later."""
         slot = message.sender
         record = self._records.get(slot, _Record())
         if self._read_since is None and now > record.read_at + REFRESH:
             self._due = min(self._due, max(now, self._not_before.get(slot, now)))
         if self._is_recorded(message, now):
             if message.type is MessageType.RESIGNATION:
-                # the member may be leaving: its port is free then
+                # The member may be leaving, which frees its port for impostors.  Stop trusting its block.
                 self._records[slot] = record._replace(read_at=-_FOREVER)
             return True
         self._waiting[slot, message.type] = _Waiting(message, now)
@@ -109,41 +112,44 @@ class SenderFilter:
         return False
 
     def read_soon(self, now: float) -> None:
-        """Ask for a read because the slots may have changed; strangers can cause this, so its rate is limited."""
+        """Schedule a read because the slots may have changed.  Rate-limited, since any sender can trigger it."""
         self._due = min(self._due, max(now, self._hinted + HINT_INTERVAL))
         self._is_hinted = True
 
     def awaits_request(self, term: int) -> bool:
-        """Return True if the read in progress decides about a REQUEST_VOTE of `term`."""
+        """Return True if a REQUEST_VOTE for `term` is waiting for the read in progress."""
         return self._read_since is not None and any(
             waiting.message.type is MessageType.REQUEST_VOTE and waiting.message.term == term
             for waiting in self._waiting.values()
         )
 
     def timer(self, deadline: float) -> float:
-        """Return the time of an election timer that expires at `deadline`, for a member that does not lead.
+        """Return the time at which a follower's or candidate's election timer, due at `deadline`, should fire.
 
-        Infinity while a read decides about a message that may extend the timer: after a pause of this host, heartbeats
-        are waiting.  A timer waits for one read only, so that forged messages cannot stop it.
+        The result is infinity while a read is verifying messages that might reset the timer, such as heartbeats that
+        queued up while this host was paused.  A timer waits for only one read, so forged messages cannot suppress it.
         """
         waits = self._read_since is not None and bool(self._waiting) and deadline != self._expired
         return _FOREVER if waits else deadline
 
     def timer_waited(self, deadline: float, now: float) -> None:
-        """Let the timer expire if it has waited for the read whose messages were just handled."""
+        """Keep an overdue timer from waiting again.  Call this after handling the messages from `end_read`."""
         if now > deadline:
             self._expired = deadline
 
     def begin_read(self, now: float) -> None:
-        """Note the start of a read."""
-        self._read_since, self._due = now, _FOREVER
+        """Record that the caller has started reading the blocks."""
+        self._read_since = now
+        self._due = _FOREVER
         if self._is_hinted:
-            self._is_hinted, self._hinted = False, now
+            self._is_hinted = False
+            self._hinted = now
 
     def end_read(self, blocks: Blocks, now: float) -> CheckedMessages:
-        """Check the waiting messages against the blocks."""
+        """Check the waiting messages against the freshly read blocks, and return those that are now settled."""
         assert self._read_since is not None
-        began, self._read_since = self._read_since, None
+        began = self._read_since
+        self._read_since = None
         self._learn(blocks, now)
         checked = CheckedMessages([], [])
         for key, (message, since) in sorted(self._waiting.items(), key=lambda item: item[1].since):
@@ -153,12 +159,13 @@ class SenderFilter:
                 self._pauses.pop(slot, None)
                 self._not_before.pop(slot, None)
             elif since > began:
-                continue  # the block may have been read before the record
+                continue  # it arrived during the read, which may have missed its record
             else:
                 if now >= self._not_before.get(slot, -_FOREVER):
                     pause = min(max(RETRY_MIN, 2 * self._pauses.get(slot, 0.0)), RETRY_MAX)
-                    self._pauses[slot], self._not_before[slot] = pause, now + pause
-                # a running member has recorded BEGIN before its first message
+                    self._pauses[slot] = pause
+                    self._not_before[slot] = now + pause
+                # Keep waiting only if a member is running: a real one records BEGIN before it sends anything.
                 if self._records.get(slot, _Record()).term >= 0 and now < since + RECORD_TIMEOUT:
                     continue
                 checked.refused.append(message)
@@ -169,7 +176,7 @@ class SenderFilter:
     def _is_recorded(self, message: Message, now: float) -> bool:
         record = self._records.get(message.sender, _Record())
         trust = VOTE_TRUST if message.type in (MessageType.REQUEST_VOTE, MessageType.VOTE) else TRUST
-        # a read that hangs must not silence a leader
+        # Keep trusting an old block during a read, so that a hung read cannot silence the leader.
         if message.term > record.term or (now > record.read_at + trust and self._read_since is None):
             return False
         return message.type is not MessageType.HEARTBEAT or message.term <= record.elected or now < record.since + TRUST
@@ -177,8 +184,9 @@ class SenderFilter:
     def _learn(self, blocks: Blocks, now: float) -> None:
         for slot, block in blocks.items():
             if block is None:
-                # senders cannot damage blocks: an unreadable one admits everything
-                term = elected = _FOREVER
+                # An impostor cannot damage a block, so an unreadable block admits every message.
+                term = _FOREVER
+                elected = _FOREVER
             else:
                 term = block.greatest_term if block.agent_may_run else -1
                 elected = block.event(Event.ELECT).term

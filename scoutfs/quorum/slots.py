@@ -26,18 +26,18 @@ _UNUSABLE = tuple(
         ("::ffff:0:0/96", "is an IPv4 address in IPv6 form: use the IPv4 address"),
     )
 )
-"""Networks and their faults; the first that has an address counts."""
+"""Networks that slots cannot use, each with the reason.  The first match wins; an empty reason means usable."""
 
 
 class InvalidSlots(ScoutfsError):
-    """Quorum slots in which members cannot run; the error number is EINVAL."""
+    """The quorum slot configuration is unusable (EINVAL)."""
 
 
 def check_slots(slots: Mapping[int, SlotAddress], *, port_max: int = PORT_MAX) -> None:
-    """Raise InvalidSlots unless a member can run in each slot, and there is at least one.
+    """Raise InvalidSlots unless there is at least one slot and every slot is usable.
 
-    Slots are checked in order: number, usable address, port from 1 to `port_max`, no later slot with the same address
-    and port.  Then all must have one address family.
+    Each slot is checked in order for a valid number, a usable address, a port from 1 to `port_max`, and no duplicate
+    address and port.  Finally, all slots must use the same address family.
     """
     ordered = sorted(slots.items())
     for nr, address in ordered:
@@ -64,7 +64,7 @@ def check_slots(slots: Mapping[int, SlotAddress], *, port_max: int = PORT_MAX) -
 
 
 def address_fault(address: str) -> str:
-    """Return why no slot can have an address, as the rest of a sentence about it; empty if a slot can."""
+    """Return why a slot cannot use `address`, as a phrase such as "is not an IP address", or "" if it can."""
     try:
         ip = ipaddress.ip_address(address)
     except ValueError:
@@ -76,7 +76,7 @@ def address_fault(address: str) -> str:
 
 
 def verify_slots(config: QuorumConfig, slot: int) -> SlotAddress:
-    """Return the address of `slot` if the slots pass `check_slots` and it is one of them; raises InvalidSlots."""
+    """Return the address of `slot`.  Raises InvalidSlots if it is not configured or `check_slots` fails."""
     check_slots(config.slots)
     if slot not in config.slots:
         raise InvalidSlots(f"quorum_slot_nr={slot} is not a slot of this volume, usable slots: {usable_slots(config)}")
@@ -84,5 +84,5 @@ def verify_slots(config: QuorumConfig, slot: int) -> SlotAddress:
 
 
 def usable_slots(config: QuorumConfig) -> str:
-    """Return the numbers of the present slots, separated by commas without spaces."""
+    """Return the configured slot numbers as a comma-separated string."""
     return ",".join(str(nr) for nr in sorted(config.slots))

@@ -1,4 +1,4 @@
-"""Status of an election agent: a snapshot and its text in `quorum/status` (spec 02 §9.2)."""
+"""The election agent's status: a snapshot, and its text form in `quorum/status` (spec 02 §9.2)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Role(IntEnum):
 
 
 class Exchange(NamedTuple):
-    """Last message sent to or received from a slot; `time` is monotonic seconds."""
+    """The last message sent to or received from a slot.  `time` is in monotonic seconds."""
 
     term: int
     type: int
@@ -31,7 +31,7 @@ class Exchange(NamedTuple):
 
 
 class Delay(NamedTuple):
-    """Number of heartbeats that were late by the same whole seconds; `time` of the last one is monotonic seconds."""
+    """One bucket of the heartbeat delay histogram: the count, and the monotonic time of the latest occurrence."""
 
     occurrences: int
     time: float
@@ -39,15 +39,15 @@ class Delay(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class QuorumStatus:
-    """Immutable snapshot of one agent; times are monotonic seconds.
+    """An immutable snapshot of an agent's state.  Times are in monotonic seconds.
 
-    vote_for: slot that has our vote, or -1
+    vote_for: the slot that we voted for, or -1
     votes: bit mask of the slots that voted for us
     server_event: 0, 2 (ELECT) or 3 (FENCE)
-    delays: late heartbeats by whole seconds
-    unheard_leader: slot of a leader that writes its block, but whose heartbeats do not arrive, or -1
-    version: version of the quorum configuration, 0 if it is unknown
-    change: text of a change of the members that is in progress
+    delays: histogram of late heartbeats, keyed by the delay in whole seconds
+    unheard_leader: the slot of a leader that is writing its block but whose heartbeats are not arriving, or -1
+    version: the quorum configuration version, or 0 if unknown
+    change: a description of the membership change in progress, if any
     """
 
     slot: int
@@ -67,7 +67,7 @@ class QuorumStatus:
 
     @property
     def is_leader(self) -> bool:
-        """Value of `quorum/is_leader`."""
+        """True if this member is the leader, as shown in `quorum/is_leader`."""
         return self.role is Role.LEADER
 
     def shifted(self, seconds: float) -> QuorumStatus:
@@ -101,7 +101,7 @@ class QuorumStatus:
 
     @classmethod
     def from_dict(cls, fields: Mapping[str, Any]) -> QuorumStatus:
-        """Return the snapshot of `to_dict`; raises KeyError, TypeError or ValueError for invalid fields."""
+        """Rebuild a snapshot from `to_dict` output.  Raises KeyError, TypeError or ValueError for invalid fields."""
         return cls(
             slot=int(fields["slot"]),
             term=int(fields["term"]),
@@ -121,9 +121,9 @@ class QuorumStatus:
 
 
 def format_status(status: QuorumStatus, now: float) -> str:
-    """Return the text of `quorum/status` with times relative to `now`, at most 4096 bytes (spec 02 §9.2).
+    """Return the text of `quorum/status`, at most 4096 bytes, with times relative to `now` (spec 02 §9.2).
 
-    Lines that do not fit are omitted as a whole.
+    The text is truncated at a line boundary if necessary.
     """
     lines = [
         f"quorum_slot_nr {status.slot}",
@@ -159,7 +159,7 @@ def format_status(status: QuorumStatus, now: float) -> str:
 
 
 def _seconds(interval: float) -> str:
-    """Format seconds, rounded down, and positive nanoseconds: -0.4 s is -1.600000000."""
+    """Format an interval as floored seconds plus non-negative nanoseconds, so that -0.4 s is "-1.600000000"."""
     whole, nanoseconds = divmod(round(interval * _NANOSECONDS), _NANOSECONDS)
     return f"{whole}.{nanoseconds:09d}"
 
@@ -167,7 +167,7 @@ def _seconds(interval: float) -> str:
 BUCKETS = 60
 
 LOGGED_DELAY = 3
-"""Minimum delay in seconds for which a new maximum is logged."""
+"""Shortest heartbeat delay, in seconds, that is logged when it sets a new maximum."""
 
 
 class HeartbeatDelays:
@@ -178,11 +178,12 @@ class HeartbeatDelays:
         self._previous: float | None = None
 
     def iteration(self, beat: bool, now: float) -> int | None:
-        """Count one iteration of the agent; returns the delay in seconds if it is a new maximum to be logged.
+        """Record one iteration of the agent.  Return the delay in seconds if it is a new maximum worth logging.
 
-        beat: True if the iteration sent or received a heartbeat; only two such iterations in a row are measured
+        beat: True if a heartbeat was sent or received; a delay is measured only between two consecutive such iterations
         """
-        previous, self._previous = self._previous, now if beat else None
+        previous = self._previous
+        self._previous = now if beat else None
         if not beat or previous is None:
             return None
         late = int((now - previous) * 1000) // 1000
@@ -199,12 +200,12 @@ class HeartbeatDelays:
         self._previous = None
 
     def snapshot(self) -> Mapping[int, Delay]:
-        """Return a copy, by seconds."""
+        """Return a copy of the histogram, keyed by the delay in whole seconds."""
         return dict(self._delays)
 
 
 class Exchanges:
-    """Last message to and from each slot, and the delays of heartbeats; shown in the status only."""
+    """The last message to and from each slot, and the heartbeat delays, as shown in the status."""
 
     def __init__(self) -> None:
         self.last_send: dict[int, Exchange] = {}
@@ -212,11 +213,11 @@ class Exchanges:
         self.delays = HeartbeatDelays()
 
     def sent(self, slot: int, message: Message, now: float) -> None:
-        """Note that `message` was sent to `slot`, or should have been."""
+        """Record an attempt to send `message` to `slot`."""
         if message.term:
             self.last_send[slot] = Exchange(message.term, message.type, now)
 
     def received(self, message: Message, now: float) -> None:
-        """Note a message received from its sender."""
+        """Record `message` as the latest one received from its sender."""
         if message.term:
             self.last_recv[message.sender] = Exchange(message.term, message.type, now)

@@ -1,4 +1,4 @@
-"""Parser of the text of `quorum/status`, written by this program or by a kernel mount (spec 02 §9.2)."""
+"""Parser for `quorum/status` as written by this implementation or the kernel module (spec 02 §9.2)."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ _DELAY = re.compile(rf" *{_NUMBER} +{_NUMBER}  {_SECONDS}", re.ASCII)
 
 
 class StatusError(ScoutfsError):
-    """Text that is not a valid quorum status."""
+    """The text could not be parsed as a quorum status (EPROTO)."""
 
     def __init__(self, text: str) -> None:
         super().__init__(f"not the text of a quorum status: {text}", errno.EPROTO)
 
 
 def parse_status(text: str, now: float) -> QuorumStatus:
-    """Return the snapshot of a text that was read at `now`, the inverse of `format_status`.  Raises StatusError.
+    """Parse status text that was read at time `now`; the inverse of `format_status`.  Raises StatusError.
 
-    An incomplete last line of a full page is ignored.
+    If the text fills a whole page, a truncated last line is ignored.
     """
     head = _HEAD.match(text)
     if head is None:
@@ -85,11 +85,11 @@ def parse_status(text: str, now: float) -> QuorumStatus:
 def _lines(text: str, start: int) -> list[str]:
     *lines, rest = text[start:].split("\n")
     if rest and len(text) < PAGE_SIZE - 1:
-        # the kernel reserves one byte of the page for the end of its string
+        # The kernel reserves one byte of the page for the terminating NUL.
         raise StatusError(f"line {rest!r} has no end")
     return lines
 
 
 def _seconds(whole: str, nanoseconds: str) -> float:
-    """Return the seconds of a formatted time; nanoseconds are added to whole seconds: -1.600000000 is -0.4 s."""
+    """Convert a formatted time to seconds.  Nanoseconds are always added, so "-1.600000000" is -0.4 s."""
     return int(whole) + int(nanoseconds) / 1_000_000_000

@@ -1,8 +1,9 @@
-"""Doubts: how the leases of a lost leader run out while its heartbeats time out.  Pure.
+"""Doubts, which let a lost leader's leases expire during the heartbeat timeout instead of after it.  Pure.
 
-A member without heartbeats records a doubt in its block.  The server of the leader extends no lease while it finds one,
-until the leader has answered in its own block.  So if the winner of the next election finds its doubt unanswered, no
-lease was extended since it has recorded that.  docs/design.md#doubts has the proof.
+A member that receives no heartbeats records a doubt in its quorum block.  The leader's server extends no leases while
+it sees a doubt that the leader has not answered in its own block.  So if the winner of the next election finds its
+doubt still unanswered, it knows that no lease has been extended since the doubt was recorded.  The proof is in
+docs/design.md#doubts.
 """
 
 from __future__ import annotations
@@ -18,25 +19,28 @@ LONGEST_MS = round(LENGTH * 1000)
 
 
 class DurableDoubt(NamedTuple):
-    """Doubt that has been in every version of our block for `age` seconds, and stays there until our ELECT."""
+    """A doubt that has been continuously on disk in our block for `age` seconds, and stays there until our ELECT."""
 
     doubt: Doubt
     age: float
 
 
 def first_terms(term: int, heartbeat_timeout: float) -> LeaseTerms:
-    """Return the terms of a new leader.  Leases of earlier servers may still run, and have any length."""
+    """Return a new leader's initial lease terms.  They assume that earlier servers granted maximum-length leases."""
     return LeaseTerms(term, min(round(heartbeat_timeout * 1000), LONGEST_MS), LONGEST_MS)
 
 
 def lease_length(block: QuorumBlock | None, term: int) -> float:
-    """Return the seconds of the leases of the server of `term`, as its block announces them."""
+    """Return the lease length, in seconds, that `block` announces for the server of `term`; by default `LENGTH`."""
     terms = None if block is None else block.own_mark.leases
     return LENGTH if terms is None or terms.term != term else _seconds(terms.length_ms)
 
 
 def last_terms(blocks: Blocks) -> LeaseTerms | None:
-    """Return the terms of the last leader, if it has any and has recorded FENCE: no earlier server extends a lease."""
+    """Return the lease terms that the last leader announced, or None if they are missing or cannot be relied on.
+
+    They can be relied on only once that leader has recorded FENCE, after which no earlier server extends a lease.
+    """
     readable = [block for block in blocks.values() if block is not None]
     term = max((block.event(Event.ELECT).term for block in readable), default=0)
     last = [block for block in readable if block.event(Event.ELECT).term == term]
@@ -47,9 +51,9 @@ def last_terms(blocks: Blocks) -> LeaseTerms | None:
 
 
 def due_doubt(blocks: Blocks, until_election: float) -> Doubt | None:
-    """Return the doubt of a member whose heartbeat timeout ends in `until_election` seconds.
+    """Return the doubt to record now, if any, when our heartbeat timeout expires in `until_election` seconds.
 
-    It comes no earlier than the leases need it, so a short loss of heartbeats costs nothing.
+    The doubt is recorded as late as the lease length allows, so that a brief loss of heartbeats costs nothing.
     """
     terms = last_terms(blocks)
     if terms is None or until_election > _seconds(terms.longest_ms):
@@ -58,16 +62,18 @@ def due_doubt(blocks: Blocks, until_election: float) -> Doubt | None:
 
 
 def doubters(blocks: Blocks, term: int, answers: int) -> int:
-    """Return the number of members whose doubts the leader of `term` has not answered with its first `answers`."""
+    """Count the members with an unanswered doubt about the leader of `term`, which has given `answers` answers."""
     doubts = (block.own_mark.doubt for block in blocks.values() if block is not None)
     return sum(doubt is not None and doubt.term == term and doubt.answers >= answers for doubt in doubts)
 
 
 def earlier_leases_end(blocks: Blocks, own_slot: int, elected: float, held: DurableDoubt | None, now: float) -> float:
-    """Return the time by which the leases of all earlier servers have ended.
+    """Return the time by which all leases from earlier servers will have expired.
 
-    blocks: result of a read that began after `elected`, a time at which our ELECT was on the device
-    now: a time at which `held` had its age, or later
+    blocks: the result of a read that started after `elected`
+    elected: a time by which our ELECT record was on disk
+    held: our doubt about the previous leader, if any
+    now: a time no earlier than the one at which `held.age` was measured
     """
     terms = last_terms({slot: block for slot, block in blocks.items() if slot != own_slot})
     if held is None or terms is None or terms.term != held.doubt.term:
@@ -77,24 +83,27 @@ def earlier_leases_end(blocks: Blocks, own_slot: int, elected: float, held: Dura
 
 
 class DoubtCheck:
-    """Check of a server for doubts, in each of its reads of the blocks."""
+    """The check for unanswered doubts that a server applies to every read of the quorum blocks."""
 
     def __init__(self, slot: int, term: int) -> None:
-        self._slot, self._term = slot, term
+        self._slot = slot
+        self._term = term
         self._answers = 0
 
     def passes(self, blocks: Blocks) -> bool:
-        """Return True if a read may extend the leases.
+        """Return True if this read of the blocks allows the server to extend leases.
 
-        Only answers that an earlier read has shown count: blocks are read one by one, so this read may have missed an
-        ELECT, and then found an answer that came too late for that successor.
+        An answer counts only if an earlier read already showed it.  Blocks are read one at a time, so this read might
+        pass a successor's block just before its ELECT is written, and then find an answer that was written too late for
+        the successor to see.
         """
-        answers, own = self._answers, blocks.get(self._slot)
+        answers = self._answers
+        own = blocks.get(self._slot)
         if own is not None and (terms := own.own_mark.leases) is not None and terms.term == self._term:
             self._answers = terms.answers
         return not doubters(blocks, self._term, answers)
 
 
 def _seconds(milliseconds: int) -> float:
-    """Return a length of a mark; one that no member writes stands for the longest."""
+    """Convert a lease length from a mark to seconds, treating an out-of-range value as the maximum."""
     return milliseconds / 1000 if 0 < milliseconds < LONGEST_MS else LENGTH

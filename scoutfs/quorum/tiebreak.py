@@ -1,7 +1,7 @@
-"""Tiebreak by the disk, for a member whose own vote elects it (spec 07 §5).  Pure.
+"""The on-disk tiebreak for a member that could win an election with its own vote alone (spec 07 §5).  Pure.
 
-A member without heartbeats writes its block twice a second, and a leader answers each such write with one of its own.
-So the leader is silent only if its block stays unchanged while that of the member changes.
+A member that receives no heartbeats writes its block twice a second, and the leader answers each such write with one of
+its own.  So the leader counts as silent only if its block stays unchanged while the member's own writes succeed.
 """
 
 from __future__ import annotations
@@ -18,18 +18,19 @@ from scoutfs.quorum.timeouts import LEASE
 
 
 def is_asked_for_life(before: Blocks, blocks: Blocks, own_slot: int) -> bool:
-    """Return True if another member without heartbeats has written its block since the poll `before`."""
+    """Return True if another member that is missing heartbeats has written its block since the poll `before`."""
     others = (block for slot, block in blocks.items() if block is not None and slot != own_slot)
     return any(block.own_mark.is_unled and block != before.get(block.slot) for block in others)
 
 
 class UnheardLeader(NamedTuple):
-    """Recorded leader whose heartbeats do not arrive.  Immutable; times are monotonic seconds.
+    """The on-disk activity of a leader whose heartbeats are not arriving.  Immutable; times are monotonic seconds.
 
-    block: its block at the last read
-    since, last: first and last read that found this block, with a new write of our own before the last one
-    own_write: number of that write
-    has_answered: True if the block has changed since the first read
+    block: the leader's block as last read
+    since: the time of the first read that saw this version of the block
+    last: the time of the latest read that saw it unchanged after a new write of our own
+    own_write: the `write_nr` of that write
+    has_answered: True if the leader's block has changed since we started watching it
     """
 
     leader: Leader | None = None
@@ -41,16 +42,17 @@ class UnheardLeader(NamedTuple):
 
     @property
     def living_slot(self) -> int:
-        """Slot of the leader while it answers, else -1."""
+        """The leader's slot while it is still answering through its block; otherwise -1."""
         lives = self.leader is not None and self.has_answered and self.last - self.since < QUIET_TIME
         return self.leader.slot if self.leader is not None and lives else NO_SLOT
 
     def read(self, blocks: Blocks, own_slot: int, now: float) -> UnheardLeader:
-        """Add the result of a read.  Time in which our own writes did not arrive does not count."""
+        """Return the state after a read of the blocks.  Time during which our own writes failed does not count."""
         is_recent = now - self.last <= QUIET_TIME
         if self.leader is not None and is_recent and blocks.get(self.leader.slot, self.block) is None:
             return self  # a block that is being written may look damaged
-        leader, own = find_server(blocks), blocks.get(own_slot)
+        leader = find_server(blocks)
+        own = blocks.get(own_slot)
         block = None if leader is None or leader.slot == own_slot else blocks[leader.slot]
         if block is None or not block.agent_may_run or not block.own_mark.leads:
             return UnheardLeader()
@@ -61,7 +63,7 @@ class UnheardLeader(NamedTuple):
         return self if own_write == self.own_write else self._replace(last=now, own_write=own_write)
 
     def may_live(self, heartbeat_timeout: float, last_received: Mapping[int, Exchange]) -> bool:
-        """Return True until the leader has resigned, or has been silent on the disk for as long as on the network."""
+        """Return True unless the leader has resigned, or its block has been idle for about a heartbeat timeout."""
         if self.leader is None or has_stepped_down(self.leader, last_received):
             return False
         return self.last - self.since < max(heartbeat_timeout - 2 * LEASE, QUIET_TIME)

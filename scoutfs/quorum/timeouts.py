@@ -12,46 +12,46 @@ HEARTBEAT_JITTER_MS = 150
 POLL_INTERVAL = 1.0
 """Interval at which a leader polls the blocks of the other slots."""
 LEASE = 1.0
-"""Time after a heartbeat during which leaders and their followers decline vote requests of greater terms."""
+"""Time after a heartbeat during which the leader and its followers decline vote requests for higher terms."""
 REPEAT_DELAY_MAX = 5.0
-"""Maximum pause between two vote requests of an isolated candidate."""
+"""Maximum pause between an isolated candidate's vote requests."""
 
 RETRY_INTERVAL = 0.1
-"""Pause before a failed block update is repeated; a successor waits only briefly for the STOP of a leader."""
+"""Pause before retrying a failed block update.  It is short because a successor waits only briefly for our STOP."""
 
 LEAVE_TIMEOUT = 5.0
-"""Time for which a member that leaves repeats a failed block update."""
+"""Time for which a departing member keeps retrying a failed block update."""
 
 LIFE_INTERVAL = 0.5
-"""Interval at which a member without heartbeats writes its block, so that every poll of a leader finds a write."""
+"""Interval at which a member that is missing heartbeats writes its block, so that each leader poll sees a change."""
 
 RETURN_TIME = 15.0
-"""Time after its own isolation in which a new leader waits for members that are alive, but still out of reach."""
+"""Time that a new leader waits, after being isolated itself, for members that are alive but still unreachable."""
 
 HAND_OVER_TIME = 1.5
-"""Time for which the other members leave the election to the successor that a leader has named."""
+"""Time for which the other members hold off, so that the leader's named successor can win the election."""
 
 STOP_TIMEOUT = 10.0
-"""Limit for stopping the server and for recording ELECT; after that a device probably hangs: the leader steps down."""
+"""Time limit for stopping the server or recording ELECT.  After it, the leader assumes a hung device and resigns."""
 
 RESIGNATION_BACK_OFF = 5.0
-"""Extra time before a leader campaigns again that resigned because a majority could not reach it."""
+"""Extra delay before campaigning again after resigning because a majority could not reach our server."""
 
 QUICK_FAILURE = 5.0
-"""A server that fails within this time of its start doubles the delay of our next campaign."""
+"""Minimum healthy server run time.  Each failure sooner than this doubles the delay before our next campaign."""
 
 BOOT_TIMEOUTS = 3
-"""Heartbeat timeouts that a member waits after a crash for the recorded leader, whose host may be booting too."""
+"""Number of heartbeat timeouts that a member waits for the leader after a crash, in case its host is rebooting too."""
 
 _DOUBLINGS_MAX = 8
 
 
 class Timeouts:
-    """Random timeouts of one agent.
+    """The randomized timeouts of one agent.
 
-    heartbeat_timeout: may be changed at any time; applies from the next timeout
-    back_off: after a failure of our server, wait longer before the next campaign: half a second, doubled after each
-        quick one, at most REPEAT_DELAY_MAX
+    heartbeat_timeout: may be changed at any time; takes effect the next time the timer is started
+    back_off: True to delay the next campaign after our server fails.  The delay starts at half a second and doubles
+        with each quick failure, up to REPEAT_DELAY_MAX.
     """
 
     def __init__(self, heartbeat_timeout: float, random: Random, *, jitter: bool, back_off: bool) -> None:
@@ -59,39 +59,43 @@ class Timeouts:
         self._random = random
         self._jitter = jitter
         self._back_off = back_off
-        self._failures = 0
-        self._started = 0.0
-        self._waiting_since = float("inf")
+        self._failures = 0  # consecutive server failures, which set the back-off
+        self._started = 0.0  # time at which our server last started
+        self._waiting_since = float("inf")  # time at which `is_stuck` first saw the current wait
 
     @property
     def storage(self) -> float:
-        """Time for which I/O of a leader may hang: enough for a path failover, even with a short heartbeat timeout."""
+        """Time for which a leader's I/O may hang.  It covers a path failover even if the heartbeat timeout is short."""
         return max(STOP_TIMEOUT, self.heartbeat_timeout)
 
     def elected(self) -> None:
-        """Note the election; ELECT is not recorded yet."""
+        """Reset the `is_stuck` timer after winning an election, before ELECT is recorded."""
         self._waiting_since = float("inf")
 
     def server_started(self, now: float) -> None:
-        """Note the start of our server."""
-        self._started, self._waiting_since = now, float("inf")
+        """Record the time at which our server started, and reset the `is_stuck` timer."""
+        self._started = now
+        self._waiting_since = float("inf")
 
     def server_ended(self, now: float, *, failed: bool) -> None:
-        """Note that our server is down; `failed` is False if it was asked to stop."""
+        """Update the back-off after our server has gone down.  `failed` is False if it was asked to stop."""
         quickly = failed and now - self._started < QUICK_FAILURE
         self._failures = self._failures + 1 if quickly else int(failed)
 
     def is_stuck(self, waits: bool, now: float) -> bool:
-        """Return True if our server `waits` for its start or end for too long; call this regularly while leading."""
+        """Return True if `waits` has been true for more than STOP_TIMEOUT.  Call this regularly while leading.
+
+        waits: True while we are waiting for ELECT to be written or for our server to stop
+        """
         self._waiting_since = min(self._waiting_since, now) if waits else float("inf")
         return now > self._waiting_since + STOP_TIMEOUT
 
     def election(self, now: float) -> float:
-        """Return the expiry of a new random election timeout: 250 to 349 ms after `now`, later after failures."""
+        """Return a new random election deadline: 250 to 349 ms after `now`, plus any back-off."""
         return now + (self._draw() + self._back_off_delay())
 
     def heartbeat(self, now: float) -> float:
-        """Return the expiry of the heartbeat timeout, with jitter so that followers do not expire together (W14)."""
+        """Return a new heartbeat deadline, with jitter so that followers do not all time out together (W14)."""
         jitter = self._random.randrange(HEARTBEAT_JITTER_MS) / 1000 if self._jitter else 0.0
         return now + (self.heartbeat_timeout + jitter + self._back_off_delay())
 

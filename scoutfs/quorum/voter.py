@@ -1,4 +1,4 @@
-"""Role, term, vote and timeout of a quorum member, and the messages that change them (spec 02 §4.3).
+"""A quorum member's role, term, vote and timeout, and the handling of messages that change them (spec 02 §4.3).
 
 Pure, like `scoutfs.quorum.election`, which explains the rules.
 """
@@ -20,16 +20,16 @@ from scoutfs.quorum.status import Exchanges, Role
 from scoutfs.quorum.timeouts import HEARTBEAT_INTERVAL, LEASE, POLL_INTERVAL, Timeouts
 
 ABSURD_TERM_STEP = 1 << 32
-"""A message whose term is greater than ours by more than this is refused."""
+"""Largest plausible jump in term.  A message whose term exceeds ours by more than this is refused."""
 
 _HELD_MESSAGES_MAX = 64
 
 
 class Voter:
-    """State that a member has in every role.  Times are monotonic seconds.
+    """The election state that a member has in every role.  Times are in monotonic seconds.
 
-    present: numbers of all present slots
-    term: greatest term in the quorum blocks at the start
+    present: the numbers of all configured slots
+    term: the highest term in the quorum blocks at startup
     """
 
     def __init__(
@@ -43,12 +43,15 @@ class Voter:
         block: QuorumBlockUpdates,
         out: Outbox,
     ) -> None:
-        self.slot, self.rules, self.timeouts = slot, rules, timeouts
-        self._block, self._out = block, out
+        self.slot = slot
+        self.rules = rules
+        self.timeouts = timeouts
+        self._block = block
+        self._out = out
         self.set_slots(present)
         self.role = Role.FOLLOWER
         self.term = term
-        self._start_term = term  # an earlier mount of the slot may have voted up to this term
+        self._start_term = term  # an earlier node in this slot may have voted in any term up to this one
         self.ballot = Ballot()  # votes of the current term
         self.timeout = now  # next campaign, or next heartbeat of a leader
         self.leader = LeaderLease(lease_until=now)  # last heartbeat received, and the lease of that leader
@@ -59,18 +62,18 @@ class Voter:
         self.exchanges = Exchanges()  # last messages, for the status only
 
     def set_slots(self, present: Iterable[int]) -> None:
-        """Take the numbers of all present slots."""
+        """Set the configured slots, and recompute the number of votes needed."""
         self.others = tuple(sorted(nr for nr in present if nr != self.slot))
         self.votes_needed = votes_to_win(len(self.others) + 1)
 
     def record(self, event: Event) -> None:
-        """Write `event` of the current term to our block."""
+        """Queue an update that records `event` for the current term in our block."""
         self._block.update(event, self.term)
 
     # -- roles -------------------------------------------------------------------------------------------------------
 
     def become_follower(self, *, may_vote: bool = False) -> None:
-        """Become a follower in the current term, whose vote stays ours unless `may_vote`."""
+        """Become a follower in the current term.  Our vote counts as already cast, unless `may_vote` is set."""
         self.role = Role.FOLLOWER
         self.ballot = Ballot(given_to=NO_SLOT if may_vote else self.slot)
         self.leader = self.leader.expired()
@@ -81,14 +84,15 @@ class Voter:
             self.become_follower()
 
     def become_candidate(self, term: int) -> None:
-        """Vote for ourselves in a new term, and hold until it is durable."""
-        self.role, self.term = Role.CANDIDATE, term
+        """Vote for ourselves in a new term, and hold back all messages until that term is durable."""
+        self.role = Role.CANDIDATE
+        self.term = term
         self.ballot = Ballot.of_candidate(self.slot)
         self.leader = self.leader.not_deferring()
         self._hold()
 
     def become_leader(self, now: float) -> None:
-        """Lead the current term, and send the first heartbeat."""
+        """Become leader of the current term, and send the first heartbeat."""
         self.role = Role.LEADER
         self._out.count("quorum_elected")
         self.send_heartbeat(now)
@@ -102,21 +106,21 @@ class Voter:
         self.become_follower(may_vote=may_vote)
 
     def leave(self) -> None:
-        """Note a clean unmount: the member neither campaigns nor serves any more."""
+        """Start a clean unmount, after which the member neither campaigns nor serves."""
         self.is_leaving = True
 
     def fail(self) -> None:
-        """Give up the role after a fatal error; the status keeps showing the votes."""
+        """Drop back to follower after a fatal error, keeping the votes so that the status still shows them."""
         self.role = Role.FOLLOWER
 
     def term_is_durable(self) -> None:
-        """Stop holding, unless another TERM update is pending."""
+        """Stop holding back messages, unless another TERM update is still pending."""
         self.is_holding = self._block.waits_for(Event.TERM)
 
     # -- timeout and lease -------------------------------------------------------------------------------------------
 
     def wait_until(self, time: float) -> None:
-        """Set the timeout."""
+        """Set the timer to expire at `time`."""
         self.timeout = time
 
     def wait_for_heartbeat(self, since: float) -> None:
@@ -128,7 +132,7 @@ class Voter:
         self.timeout = self.timeouts.election(since)
 
     def campaign_soon(self, now: float) -> None:
-        """Shorten the timeout to an election timeout."""
+        """Bring the timer forward, so that it expires within one election timeout."""
         self.timeout = min(self.timeout, self.timeouts.election(now))
 
     def send_heartbeat(self, now: float) -> None:
@@ -137,27 +141,27 @@ class Voter:
         self.timeout = now + HEARTBEAT_INTERVAL
 
     def renew_own_lease(self, now: float) -> None:
-        """Decline vote requests until after the next poll, as a leader that has found no later one."""
+        """Decline vote requests until after the next poll.  A leader calls this when it finds no later leader."""
         self.leader = self.leader.leased(now, LEASE + POLL_INTERVAL)
 
     def defer(self) -> None:
-        """Follow the sender of the last heartbeat, although its term is older than ours."""
+        """Follow the sender of the last heartbeat, even though its term is older than ours."""
         heard = self.leader
         self.end_candidacy()
         self.leader = heard.deferring()
         self.wait_for_heartbeat(heard.heard_at)
 
     def leader_has_stopped(self, now: float) -> None:
-        """Take the STOP of the sender of the last heartbeat for a RESIGNATION that was lost."""
+        """Treat the leader's STOP record as a RESIGNATION message that we missed."""
         self.leader = self.leader.resignation_of(self.leader.slot).not_deferring()
         self.campaign_soon(now)
 
     def end_lease(self) -> None:
-        """Stop declining vote requests: the leader has stepped down."""
+        """Stop declining vote requests, because the leader has stepped down."""
         self.leader = self.leader.expired()
 
     def note_heartbeat(self, beat: bool, now: float) -> None:
-        """Count the delay since the previous heartbeat (step 16)."""
+        """Record the delay since the previous heartbeat, and log a new maximum (step 16)."""
         late = self.exchanges.delays.iteration(beat, now)
         if late is not None:
             way = "send" if self.role is Role.LEADER else "recv"
@@ -166,21 +170,25 @@ class Voter:
     # -- messages ----------------------------------------------------------------------------------------------------
 
     def queue(self, message: Message) -> None:
-        """Keep a message until it may be answered."""
+        """Queue a message until we are allowed to respond to it."""
         self.held.append(message)
 
     def dequeue(self) -> Message | None:
-        """Return the oldest queued message; None if there is none, or while holding."""
+        """Remove and return the oldest queued message, or None if there is none or we are still holding."""
         return self.held.popleft() if self.held and not self.is_holding else None
 
     def receive(self, message: Message, now: float) -> bool:
-        """Run steps 4 to 15 of §4.3 for a message; return True if it is a heartbeat that counts in step 16."""
-        kind, followed = message.type, self.leader.deferring_to
+        """Apply a message to our role, term and vote (steps 4 to 15 of §4.3).
+
+        Returns True if it is a heartbeat whose delay should be measured (step 16).
+        """
+        kind = message.type
+        followed = self.leader.deferring_to
         if kind is MessageType.HEARTBEAT:
             self.leader = self.leader.heartbeat_from(message.sender, now)
         elif kind is MessageType.RESIGNATION:
             if self.rules.defer_to_heard_leader and followed == NO_SLOT:
-                followed = self.leader.slot  # deferring begins only after a heartbeat timeout
+                followed = self.leader.slot  # accept it from an older term even if we have not started deferring yet
             self.leader = self.leader.resignation_of(message.sender)
         if message.term < self.term:
             self._receive_stale(message, followed, now)
@@ -198,7 +206,7 @@ class Voter:
         return False
 
     def _receive_stale(self, message: Message, followed: int, now: float) -> None:
-        """Ignore a message of an older term, unless its sender is `followed`, the slot of the leader that we follow."""
+        """Ignore a message from an older term, unless it comes from `followed`, the leader that we are following."""
         if message.sender != followed or self.role is not Role.FOLLOWER:
             return
         if message.type is MessageType.HEARTBEAT:
@@ -209,7 +217,7 @@ class Voter:
             self.wait_for_election(now - self.head_start)
 
     def _declines(self, message: Message, now: float) -> bool:
-        """Return True if a message of a greater term is ignored."""
+        """Return True if a message with a higher term should be ignored."""
         if self.rules.refuse_absurd_terms and message.term > self.term + ABSURD_TERM_STEP:
             text = f"refused term {message.term} of slot {message.sender}: ours is {self.term}"
             self._out.report(logging.WARNING, text)
