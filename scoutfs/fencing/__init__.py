@@ -1,10 +1,11 @@
-"""Fencing of mounts: proof that a mount is dead, requests to fence one that may be alive, and the rule of leases.
+"""Fencing: proof that a node is dead, requests to fence one that may be alive, and the rules for leases.
 
-A server gives the locks and blocks of a lost mount to others only when that mount can do no more I/O (spec 02 §6):
+The server gives a lost node's locks and blocks to other nodes only once it can do no more I/O (spec 02 §6).  There are
+two ways to be sure of that:
 
-* Its host proves that its processes have ended (`registration`).  Nothing else is needed then.
-* Otherwise it is fenced (`requests`), by the devices (`reservation_rules`) or by the fence daemon, and its lease has
-  run out (`leases`).  The lease stops reads and new writes.  The fence stops a write that was already on its way.
+* The node's host proves that its processes have exited (`registration`).  Nothing else is needed.
+* The node is fenced (`requests`), either through the devices (`reservation_rules`) or by the fence daemon, and its
+  lease has expired (`leases`).  The lease stops reads and new writes; the fence stops writes already in flight.
 
-`scoutfs.server.fencing` decides which mounts to fence.  docs/guarantees.md has the assumptions.
+`scoutfs.server.fencing` decides which nodes to fence.  The assumptions are listed in docs/guarantees.md.
 """

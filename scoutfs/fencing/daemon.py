@@ -1,6 +1,6 @@
-"""Presence of the fence daemon: it holds the lock of a file in the run directory of its host while it runs.
+"""Detection of the fence daemon, which holds a lock on a file in its host's run directory while it runs.
 
-Without this, mounts could not warn that a failover will wait: a daemon that does not run leaves no other trace.
+Nothing else reveals that the daemon is missing, and nodes need to know so they can warn that a failover would stall.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ _NAME = "fenced.lock"
 
 
 def announce(directory: Path | None = None) -> int:
-    """Lock the file for the rest of the process, and return its descriptor.  Raises OSError."""
+    """Lock the daemon's file for the rest of this process's life, and return the descriptor.  Raises OSError."""
     directory = directory or run_directory()
     directory.mkdir(mode=0o755, parents=True, exist_ok=True)
-    # not readable by other users: a lock of theirs would look like a daemon
+    # Other users must not be able to open the file, or they could lock it and pose as the daemon.
     fd = os.open(directory / _NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-    fcntl.flock(fd, fcntl.LOCK_SH)  # waits at most for the end of `is_running` in a mount
+    fcntl.flock(fd, fcntl.LOCK_SH)  # at worst, this waits for a node's `is_running` check to finish
     return fd
 
 
 def is_running(directory: Path | None = None) -> bool:
-    """Return False if no fence daemon runs on this host; users who cannot know it get True."""
+    """Return True if a fence daemon is running on this host, or if this user has no way to check."""
     try:
         fd = os.open((directory or run_directory()) / _NAME, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     except OSError as error:
@@ -43,14 +43,11 @@ def is_running(directory: Path | None = None) -> bool:
 
 
 def is_needed(own: str, members: Iterable[str]) -> bool:
-    """Return True if one of the members is on another host than the member with the address `own`.
-
-    False if `own` belongs to another host itself, because that member cannot run here.
-    """
+    """Return True if this host needs a fence daemon: the address `own` is local and some of `members` are not."""
     return is_local(own) and not all(map(is_local, members))
 
 
 def address_file(request: Path) -> Path:
-    """Return the file with the address in the directory of a fence request; it has one of two names (spec 07 §6.2)."""
+    """Return the path of the address file in a fence request's directory.  It has two possible names (spec 07 §6.2)."""
     file = request / "inet_addr"
     return file if os.path.exists(file) else request / "ipv4_addr"

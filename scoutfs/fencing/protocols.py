@@ -1,4 +1,4 @@
-"""Terms and tools of SCSI and of NVMe, for messages about persistent reservations."""
+"""SCSI and NVMe terms and command lines, for use in messages about persistent reservations."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Vocabulary:
-    """Words of one storage protocol.
+    """The terms and commands of one storage protocol.
 
-    identity: term for the name by which a device tells hosts apart
-    identity_file: file in which a host has that name
-    abort: name of the command that fences a host
-    persistence: name of the feature that keeps keys across a restart
-    show: quoted command that shows the keys and the reservation
-    clear: quoted commands that remove all keys and the reservation
+    identity: the term for the name by which a device identifies a host
+    identity_file: the file that holds that name on a host
+    abort: the name of the command that fences a host
+    persistence: the name of the feature that preserves keys across a restart
+    show: the quoted command line that shows the keys and the reservation
+    clear: the quoted command lines that remove all keys and the reservation
     """
 
     identity: str

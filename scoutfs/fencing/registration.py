@@ -1,9 +1,9 @@
-"""Registration of the mounts of this host: a locked file for each, which proves the death of a mount.
+"""Per-node lock files, through which a host can prove that one of its nodes is dead.
 
-Every mount keeps a file in `paths.mounts_directory()`.  All of its processes hold the lock of the file through one
-inherited descriptor.  The kernel releases the lock when the last process has ended, and not before its last write has
-returned.  A server that must fence a mount checks the file first: a free lock proves that the mount is dead, a held
-lock means that the recorded processes must be killed.  A mount without a file is left to the fence daemon.
+Every node keeps a file in `paths.mounts_directory()`, and all its processes hold a lock on that file through one
+inherited descriptor.  The kernel releases the lock only when the last process has exited and its last write has
+returned.  A server that needs to fence a node checks the file first.  A free lock proves that the node is dead; if the
+lock is held, the recorded processes must be killed.  A node without a file is left to the fence daemon.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ from scoutfs.host.addresses import is_local
 from scoutfs.host.paths import mounts_directory, sync_directory
 
 KILL_DEADLINE = 10.0
-"""Seconds that a fencer waits for the lock after killing the processes."""
+"""Seconds that a fencer waits for the lock to be released after killing a node's processes."""
 
 _RECORD_SIZE = 4096
 _POLL = 0.02
 _UNRECORDED_TIMEOUT = 1.0
 
 _PF_EXITING = 0x4
-"""Flag of a thread that is ending, see proc_pid_stat(5)."""
+"""The kernel's flag for a thread that is exiting; see proc_pid_stat(5)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """Identity of one boot of a machine and of the namespaces of a process.
+    """The identity of a machine, its current boot, and a process's namespaces.
 
-    hardware_id: UUID from the firmware, which differs between clones of a virtual machine; empty if it is unknown
+    hardware_id: the firmware UUID, which differs between clones of a virtual machine; empty if unknown
     """
 
     boot_id: str
@@ -55,7 +55,7 @@ class Host:
 
     @classmethod
     def current(cls) -> Host:
-        """Return the identity for this process; an unreadable machine id is empty."""
+        """Return the identity of the host this process runs on.  An ID that cannot be read is left empty."""
         return cls(
             Path("/proc/sys/kernel/random/boot_id").read_text().strip(),
             _optional_text("/etc/machine-id"),
@@ -65,32 +65,32 @@ class Host:
         )
 
     def is_same_machine(self, other: Host) -> bool:
-        """Return True unless an ID tells the machines apart."""
+        """Return True if the machine IDs match, and so do the hardware IDs if both are known."""
         return self.machine_id == other.machine_id and len({self.hardware_id, other.hardware_id} - {""}) <= 1
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """Process, identified by pid and start time in clock ticks since boot, since pids are reused."""
+    """A process, identified by its pid and, since pids are reused, its start time in clock ticks since boot."""
 
     pid: int
     start: int
 
     @classmethod
     def of(cls, pid: int) -> Process | None:
-        """Return the running process `pid`, None if there is none."""
+        """Return the process that currently has `pid`, or None if there is none."""
         try:
             text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
         except OSError:
             return None
-        # the second field, the command in parentheses, may contain spaces: count from its end
+        # The second field, the command in parentheses, may contain spaces, so count fields from its end.
         return cls(pid, int(text.rpartition(")")[2].split()[19]))
 
     @property
     def is_ending(self) -> bool:
-        """True if the process has ended or was killed.  A last write may still be in flight: only the lock tells."""
+        """True if the process has exited or been killed.  Only the lock shows whether a write is still in flight."""
         try:
-            # in this order: a process that takes its SIGKILL from the pending signals in between is ending in `stat`
+            # Read `status` first.  If the process dequeues its SIGKILL between the two reads, `stat` shows it exiting.
             status = Path(f"/proc/{self.pid}/status").read_text(errors="replace")
             fields = Path(f"/proc/{self.pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
         except (FileNotFoundError, ProcessLookupError):
@@ -99,12 +99,15 @@ class Process:
             return False
         pending = int(status.partition("\nSigPnd:")[2].split(maxsplit=1)[0], 16)
         is_killed = bool(pending >> (signal.SIGKILL - 1) & 1)
-        return int(fields[19]) != self.start or fields[0] in "ZX" or bool(int(fields[6]) & _PF_EXITING) or is_killed
+        is_pid_reused = int(fields[19]) != self.start
+        is_zombie = fields[0] in "ZX"
+        is_exiting = bool(int(fields[6]) & _PF_EXITING)
+        return is_pid_reused or is_zombie or is_exiting or is_killed
 
     def send_signal(self, number: int, condition: Callable[[], bool] = lambda: True) -> bool:
-        """Send a signal if the process still runs and `condition` is true; return True if it was sent.
+        """Send a signal if the process is still running and `condition` holds.  Return True if it was sent.
 
-        The process cannot end between the check and the signal and leave its pid to another one.
+        A pidfd is used, so the signal cannot hit another process that reuses the pid after the check.
         """
         try:
             handle = linux.pidfd_open(self.pid)
@@ -123,11 +126,11 @@ class Process:
 
 @dataclass(frozen=True, slots=True)
 class MountRecord:
-    """Content of the file of a mount; `slot` is -1 for a mount that is not a quorum member.
+    """The contents of a node's lock file.  `slot` is -1 if the node is not a quorum member.
 
-    places: `Device.place` of the metadata and of the data
-    address: IP address that servers know the mount by, empty if it is unknown
-    file: device and inode number of the file, which a copy of it does not have; empty if they are unknown
+    places: the `Device.place` of the metadata and data devices
+    address: the IP address by which servers know the node; empty if unknown
+    file: the lock file's own device and inode numbers, which distinguish it from a copy; empty if unknown
     """
 
     fsid: int
@@ -161,7 +164,7 @@ class MountRecord:
         }
         data = json.dumps(fields).encode()
         if len(data) >= _RECORD_SIZE:
-            # the paths are informational: drop them if they are too long
+            # The paths are only informational, so drop them if they do not fit.
             fields.update(mount_point="", devices=[])
             data = json.dumps(fields).encode()
         return data.ljust(_RECORD_SIZE - 1) + b"\n"
@@ -195,7 +198,7 @@ class MountRecord:
 
 
 class Registration:
-    """File of this mount and its lock.  Child processes that inherit the descriptor share the lock."""
+    """This node's lock file and the lock on it.  Child processes that inherit the descriptor share the lock."""
 
     def __init__(self, path: Path, fd: int, record: MountRecord) -> None:
         self.path = path
@@ -217,9 +220,9 @@ class Registration:
         directory: Path | None = None,
         host: Host | None = None,
     ) -> Registration:
-        """Register the calling process as the mount `rid`; raises ScoutfsError if the file cannot be created.
+        """Register the calling process as node `rid`.  Raises ScoutfsError if the file cannot be created.
 
-        The file appears complete and locked, or not at all.
+        The file appears atomically, already complete and locked.
         """
         directory = directory or mounts_directory()
         process = Process.of(os.getpid())
@@ -231,7 +234,7 @@ class Registration:
         unfinished = directory / f".{path.name}.new"
         try:
             directory.mkdir(mode=0o755, parents=True, exist_ok=True)
-            # not readable by other users: a lock of theirs would make a dead mount look alive
+            # Other users must not be able to open the file, or they could lock it and make a dead node look alive.
             fd = os.open(unfinished, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
             try:
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -256,10 +259,12 @@ class Registration:
         return self._fd
 
     def cover_aio(self) -> None:
-        """Keep the lock until the asynchronous writes of this process have ended too.  Raises ScoutfsError.
+        """Make the lock outlast this process's asynchronous writes.  Raises ScoutfsError.
 
-        The kernel waits for them when it frees the address space, before it removes the mappings.  That is after the
-        descriptors are closed if another process, such as ps(1), is looking at this one.  So a mapping holds the lock.
+        On exit, the kernel waits for AIO when it frees the address space.  If another process, such as ps(1), is
+        inspecting this one, that happens after the descriptors are closed, so the lock would be released with writes
+        still in flight.  Mappings are removed only after the wait, so a mapping of the file keeps the lock long enough.
+
         Call this after the last fork.
         """
         try:
@@ -268,27 +273,27 @@ class Registration:
             raise ScoutfsError(f"cannot map {self.path}: {error.strerror}", error.errno or errno.EIO) from error
 
     def set_children(self, *pids: int) -> None:
-        """Record the other processes of this mount, which have inherited the descriptor.  Raises OSError."""
+        """Record the other processes of this node, which have inherited the descriptor.  Raises OSError."""
         children = filter(None, map(Process.of, pids))
         self.record = replace(self.record, processes=(*self.record.processes[:1], *children))
         os.pwrite(self._fd, self.record.build(), 0)
 
     def set_slot(self, slot: int, address: str = "") -> None:
-        """Record another quorum slot, -1 for none, and its address.  Raises OSError."""
+        """Record the node's new quorum slot (-1 for none) and, if given, its new address.  Raises OSError."""
         self.record = replace(self.record, slot=slot, address=address or self.record.address)
         os.pwrite(self._fd, self.record.build(), 0)
 
     def disown(self) -> None:
-        """Record that no process belongs to this rid any more: the mount continues with another one."""
+        """Record that no process belongs to this rid any longer, because the mount is rejoining under a new rid."""
         self.record = replace(self.record, processes=())
         with contextlib.suppress(OSError):
             os.pwrite(self._fd, self.record.build(), 0)
 
     def release(self, *, clean: bool) -> None:
-        """Close the descriptor.
+        """Close the descriptor, giving up this process's hold on the lock.
 
-        clean: True removes the file: no leader will fence a mount that has left.  Otherwise the file stays, and
-            its free lock proves that the mount is dead.
+        clean: True to remove the file too, since no leader will fence a node that left cleanly.  Otherwise the file
+            stays, and its free lock proves that the node is dead.
         """
         if self._fd < 0:
             return
@@ -302,7 +307,7 @@ class Registration:
 
 
 class FenceOutcome(Enum):
-    """Result of a local fencer."""
+    """The conclusion that a `LocalFencer` reaches about a node."""
 
     DEAD = "dead"
     UNKNOWN = "unknown"
@@ -310,9 +315,9 @@ class FenceOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Result of a fencer, with the proof of death or the reason for the uncertainty as text.
+    """A fencer's conclusion.  `text` gives the proof of death, or the reason why there is none.
 
-    is_first_hand: the mount has ended in this boot, so the proof does not rest on the IDs and the address of the host
+    is_first_hand: True if the node exited during this boot, so the proof does not rely on the host's IDs and address
     """
 
     outcome: FenceOutcome
@@ -321,12 +326,12 @@ class Verdict:
 
     @property
     def dead(self) -> bool:
-        """True if the mount can certainly not write any more."""
+        """True if the node is certain to be unable to write."""
         return self.outcome is FenceOutcome.DEAD
 
 
 class LocalFencer:
-    """Fencer of the mounts of this host, based on their registrations.  It never fences the mount `own_rid`."""
+    """A fencer for the nodes on this host, based on their lock files.  It never fences the node `own_rid`."""
 
     def __init__(
         self,
@@ -339,26 +344,29 @@ class LocalFencer:
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        self._fsid, self._own_rid = fsid, own_rid
+        self._fsid = fsid
+        self._own_rid = own_rid
         self._directory = directory or mounts_directory()
         self._host = host
-        self._deadline, self._clock, self._sleep = deadline, clock, sleep
+        self._deadline = deadline
+        self._clock = clock
+        self._sleep = sleep
 
     def fence(self, rid: int, given_up: Callable[[], bool] = lambda: False) -> Verdict:
-        """Make sure that the mount `rid` is dead, if it belongs to this host.  Blocks up to the deadline.
+        """Make sure that node `rid` is dead, if it belongs to this host.  Blocks until the deadline at most.
 
-        Live processes are killed with SIGKILL, but only those that the file names and that have it open.
+        Processes are killed with SIGKILL, but only if the lock file names them and they have it open.
 
-        given_up: nothing is killed once it returns True, because the request was withdrawn
+        given_up: returns True if the request has been withdrawn, after which nothing more is killed
         """
         return self._examine(rid, given_up)
 
     def look(self, rid: int) -> Verdict:
-        """Return the state of the mount `rid` without killing anything."""
+        """Check whether node `rid` is dead, without killing anything."""
         return self._examine(rid, lambda: True)
 
     def dead_mounts(self) -> frozenset[int]:
-        """Return the rids of all mounts of the volume for which this host has proof that they are dead."""
+        """Return the rids of all of this volume's nodes that this host can prove are dead."""
         try:
             names = os.listdir(self._directory)
         except OSError:
@@ -368,9 +376,9 @@ class LocalFencer:
         return frozenset(rid for rid in rids if self.look(rid).dead)
 
     def forget(self, rid: int, places: tuple[str, ...]) -> None:
-        """Remove the record of a dead mount that the volume in `places` does not name any more.
+        """Remove the lock file of a dead node that the volume on the devices `places` no longer refers to.
 
-        The record of a mount of other devices stays: they may have another copy of the volume, which needs it.
+        If the node used other devices, the file is kept: they may hold a copy of the volume that still needs the proof.
         """
         path = self._directory / _file_name(self._fsid, rid)
         with contextlib.suppress(OSError, ValueError):
@@ -416,7 +424,7 @@ class LocalFencer:
         while not _lock_is_free(fd):
             if given_up():
                 return _unknown("the request was withdrawn")
-            # read the record each time: a process that was just forked may have been added
+            # Reread the record each time, because a newly forked process may have been added.
             for process in self._read(fd).processes:
                 if process.pid not in killed and _kill_holder(process, info):
                     killed.append(process.pid)
@@ -431,7 +439,7 @@ class LocalFencer:
         return _dead(f"killed {_pids(killed)}")
 
     def _read(self, fd: int) -> MountRecord:
-        """Read the record; retries a read that raced with a replacement."""
+        """Read the record, retrying if the read raced with an update."""
         for _ in range(5):
             try:
                 return MountRecord.parse(os.pread(fd, _RECORD_SIZE, 0))
@@ -441,7 +449,7 @@ class LocalFencer:
 
 
 def live_mounts(directory: Path, boot_id: str) -> Iterator[MountRecord]:
-    """Yield the records of live mounts of this host since its boot, as far as this user may read them."""
+    """Yield the records, readable by this user, of the live nodes that were started during boot `boot_id`."""
     with contextlib.suppress(OSError):
         for path in sorted(directory.iterdir()):
             if not path.name.startswith("."):
@@ -451,7 +459,7 @@ def live_mounts(directory: Path, boot_id: str) -> Iterator[MountRecord]:
 
 
 def _read_live(path: Path) -> MountRecord | None:
-    """Return the record at `path` if its lock is held."""
+    """Return the record in the file at `path` if its lock is held, else None."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     except OSError:
@@ -469,7 +477,7 @@ def _read_live(path: Path) -> MountRecord | None:
 
 
 def _verdict_of_free_lock(record: MountRecord, host: Host, file: tuple[int, int]) -> Verdict:
-    """Judge a record whose lock is free.  That of a copy is free too: in a cloned machine or container."""
+    """Decide whether a free lock proves death.  It does not if the file is a copy in a cloned machine or container."""
     same_boot = record.host.boot_id == host.boot_id
     if same_boot and record.file in ((), file):
         return _dead("no process holds its lock")
@@ -477,12 +485,12 @@ def _verdict_of_free_lock(record: MountRecord, host: Host, file: tuple[int, int]
         return _unknown("its record is a copy")
     if not same_boot and not record.host.is_same_machine(host):
         return _unknown("its record was written by another host")
-    # a clone may have all IDs of its original, but it cannot run beside it with the same address
+    # A clone may have all the same IDs as its source, but the two cannot run at once with the same address.
     if record.address and not is_local(record.address):
         return _unknown(f"this host does not have its address {record.address}")
-    return (
-        _dead("no process holds its lock") if same_boot else Verdict(FenceOutcome.DEAD, "this host has rebooted since")
-    )
+    if same_boot:
+        return _dead("no process holds its lock")
+    return Verdict(FenceOutcome.DEAD, "this host has rebooted since")
 
 
 def _optional_text(path: str) -> str:
@@ -496,7 +504,7 @@ def _file_name(fsid: int, rid: int) -> str:
 
 
 def _is_locked(path: str) -> bool:
-    """Return True if the lock of a file is held, which is cheaper to find out than a verdict."""
+    """Return True if the file is locked.  This is cheaper than getting a full verdict."""
     with contextlib.suppress(OSError):
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
         try:
@@ -520,7 +528,7 @@ def _lock_is_free(fd: int) -> bool:
 
 
 def _kill_holder(process: Process, file: os.stat_result) -> bool:
-    """Kill the process if it is the recorded one and has `file` open; returns True if it was killed."""
+    """Kill the process if it is still the recorded one and has `file` open.  Return True if it was killed."""
     if process.pid in (0, 1, os.getpid()):
         return False
     return process.send_signal(signal.SIGKILL, lambda: _has_open(process.pid, file))

@@ -1,7 +1,7 @@
-"""Fence requests of a running server: mounts that must be dead before shared metadata is accessed (spec 02 §6).
+"""A server's requests to fence nodes before it touches the metadata that they may be writing (spec 02 §6).
 
-The host of the server handles a request first, if the mount was one of its own (`LocalFencer`).  All other requests are
-shown in the `fence/` directory of the mount, where the fence daemon handles them.
+If the node is on the server's own host, `LocalFencer` handles the request.  Other requests are published in the
+`fence/` control directory, where the fence daemon picks them up.
 """
 
 from __future__ import annotations
@@ -39,18 +39,18 @@ REQUEST_TIMEOUT = 30.0
 """Seconds after which an unanswered request fails."""
 
 LEADERS_TIMEOUT = 15.0
-"""Seconds that a new server waits until previous leaders are fenced."""
+"""Seconds that a new server waits for previous leaders to be fenced."""
 
 _KEY_RETRY_INTERVAL = 0.5
 
 CONFIRMATION_INTERVAL = 1.0
-"""Seconds between two looks for a confirmation while a request is open."""
+"""Seconds between checks for an on-disk confirmation of death while a request is open."""
 
 Answer = Literal["fenced", "error"]
 
 
 class FenceReason(StrEnum):
-    """Reason for fencing a mount; the text of the file `reason` (spec 02 §6.1)."""
+    """The reason for fencing a node, as shown in the request's `reason` file (spec 02 §6.1)."""
 
     QUORUM_BLOCK_LEADER = "quorum_block_leader"
     CLIENT_RECOVERY = "client_recovery"
@@ -59,14 +59,14 @@ class FenceReason(StrEnum):
 
 
 class FenceError(ScoutfsError):
-    """A mount could not be fenced (EIO)."""
+    """A node could not be fenced (EIO)."""
 
     def __init__(self, rid: int) -> None:
         super().__init__(f"node {rid:016x} could not be fenced", errno.EIO)
 
 
 class FenceTimeout(ScoutfsError):
-    """A mount was not fenced in time (ETIMEDOUT)."""
+    """A node was not fenced in time (ETIMEDOUT)."""
 
     def __init__(self, rid: int, seconds: float) -> None:
         super().__init__(f"node {rid:016x} was not fenced within {seconds:.0f} s", errno.ETIMEDOUT)
@@ -74,12 +74,12 @@ class FenceTimeout(ScoutfsError):
 
 @dataclass(frozen=True, slots=True)
 class FenceView:
-    """Content of the directory of a request (spec 02 §6.3).
+    """A snapshot of a fence request, as shown in its directory (spec 02 §6.3).
 
-    started: monotonic seconds
-    fenced: the mount cannot write any more; unless it is also `dead`, it may still read
-    dead: the host of the mount has proved that it has ended; only the server knows this
-    confirmed: its death is confirmed on the device; only the server knows this
+    started: the time of the request, in monotonic seconds
+    fenced: the node can no longer write; unless it is also `dead`, it may still read
+    dead: the node's host has proved that it exited; not shown in the directory
+    confirmed: the node's death is confirmed on the device; not shown in the directory
     """
 
     rid: int
@@ -92,17 +92,25 @@ class FenceView:
     confirmed: bool = False
 
     def age(self, now: float) -> int:
-        """Return the whole seconds since creation, the value of `elapsed_secs`."""
+        """Return the request's age in whole seconds, as shown in `elapsed_secs`."""
         return max(0, int(now - self.started))
 
 
 class _Request:
+    """A fence request in progress.  The fields that it shares with `FenceView` are described there."""
+
     def __init__(self, rid: int, address: str, reason: FenceReason, started: float) -> None:
-        self.rid, self.address, self.reason, self.started = rid, address, reason, started
-        self.fenced = self.error = self.dead = self.confirmed = False
-        self.shown = False
-        self.scope = trio.CancelScope()
-        self.is_settled = False
+        self.rid = rid
+        self.address = address
+        self.reason = reason
+        self.started = started
+        self.fenced = False
+        self.error = False
+        self.dead = False
+        self.confirmed = False
+        self.shown = False  # published in the `fence/` directory
+        self.scope = trio.CancelScope()  # of the task that services the request
+        self.is_settled = False  # no further fencing is needed or wanted
 
     def give_up(self) -> None:
         self.is_settled = True
@@ -117,16 +125,16 @@ class _Request:
 
 
 class FenceRequests:
-    """Fence requests of one server, in order of creation.
+    """The fence requests of one server, in creation order.
 
-    All methods must be called in the event loop of the server, except `answer` and `snapshot`, which are thread-safe.
+    All methods must be called in the server's event loop, except `answer` and `snapshot`, which are thread-safe.
 
-    nursery: runs the tasks of the requests; they end with it, or with `clear`
-    fencer: None leaves every request to the fence daemon
-    fence_by_device: returns when the devices refuse the writes of a rid at an address for good; blocks, and raises
+    nursery: runs each request's tasks, which stop when it is cancelled or on `clear`
+    fencer: fences nodes on this host; None disables local fencing
+    fence_by_device: given a rid and its address, blocks until the devices permanently reject its writes; raises
         ScoutfsError
-    is_confirmed: returns True if the death of a rid is confirmed on the device; blocks
-    daemon_runs: returns False if no fence daemon runs on this host; must not block
+    is_confirmed: returns True if a rid's death is confirmed on the device; blocks
+    daemon_runs: returns False if no fence daemon is running on this host; must not block
     on_change: called in the event loop with each new `snapshot`
     """
 
@@ -141,8 +149,11 @@ class FenceRequests:
         daemon_runs: Callable[[], bool] = lambda: True,
         on_change: Callable[[tuple[FenceView, ...]], None] | None = None,
     ) -> None:
-        self._nursery, self._log = nursery, log
-        self._fencer, self._on_change, self._daemon_runs = fencer, on_change, daemon_runs
+        self._nursery = nursery
+        self._log = log
+        self._fencer = fencer
+        self._on_change = on_change
+        self._daemon_runs = daemon_runs
         self._fence_by_device = fence_by_device
         self._is_confirmed = is_confirmed
         self._requests: dict[int, _Request] = {}
@@ -151,9 +162,9 @@ class FenceRequests:
         self._token = trio.lowlevel.current_trio_token()
 
     def start(self, rid: int, address: str, reason: FenceReason) -> None:
-        """Request the fencing of `rid`; does nothing if such a request exists.
+        """Request that node `rid` be fenced, unless a request already exists.
 
-        address: IP address from which the mount was last connected
+        address: the IP address from which the node last connected
         """
         if rid in self._requests:
             return
@@ -165,35 +176,37 @@ class FenceRequests:
         self._publish()
 
     async def is_dead(self, rid: int) -> bool:
-        """Return True if this host has proof or a confirmation that the mount `rid` is dead, without a request."""
+        """Return True if node `rid` is proved or confirmed dead.  This does not create a fence request."""
         fencer = self._fencer
         if fencer is not None and (await offload(fencer.look, rid)).dead:
             return True
         return await self._has_confirmation(rid)
 
     def can_fence(self, address: str) -> bool:
-        """Return False if the mounts at an address are of another host, and nothing here would fence them."""
+        """Return True if this host can fence nodes at `address`: locally, through the devices or through the daemon."""
         return self._fence_by_device is not None or is_local(address) or self._daemon_runs()
 
     def mark_fenced(self, rid: int) -> None:
-        """Note that `rid` can certainly not write any more; an unknown rid is ignored."""
+        """Mark the request for `rid` as fenced, meaning that the node cannot write.  An unknown rid is ignored."""
         request = self._requests.get(rid)
         if request is not None and not request.fenced:
             request.fenced = True
             self._publish()
 
     def mark_dead(self, rid: int, proof: str) -> None:
-        """Finish the request for a mount that has ended, whatever its fencing does.  An unknown rid is ignored."""
+        """Complete the request for a node that is proved dead, even if fencing failed.  An unknown rid is ignored."""
         request = self._requests.get(rid)
         if request is not None and not request.dead:
             self._log(logging.INFO, f"fenced rid {rid:016x}: {proof}")
-            request.shown = request.fenced = request.dead = True
+            request.shown = True
+            request.fenced = True
+            request.dead = True
             request.error = False
             request.give_up()
             self._publish()
 
     def mark_error(self, rid: int) -> None:
-        """Note that `rid` cannot be fenced, which overrides `mark_fenced`.  Ignored if that is needed no more."""
+        """Mark the request for `rid` as failed, overriding `mark_fenced`.  Ignored if it is already settled."""
         request = self._requests.get(rid)
         if request is not None and not request.error and not request.is_settled:
             request.error = True
@@ -201,19 +214,19 @@ class FenceRequests:
             self._publish()
 
     def answer(self, rid: int, answer: Answer) -> None:
-        """Note the answer of a fence daemon; thread-safe."""
+        """Record the fence daemon's answer to a request.  Thread-safe."""
         mark = self.mark_fenced if answer == "fenced" else self.mark_error
         try:
             self._token.run_sync_soon(mark, rid)
         except trio.RunFinishedError:
-            return  # the server has ended, and its requests with it
+            return  # the server has exited, and its requests are gone
 
     async def changed(self) -> None:
-        """Wait until a request is added, removed, fenced or failed after this call."""
+        """Wait until the next time a request is added or removed, succeeds or fails."""
         await self._changed.wait()
 
     def remove(self, rid: int) -> None:
-        """Remove the request of a mount that was reclaimed."""
+        """Remove the request for a node that has been reclaimed or no longer needs fencing."""
         request = self._requests.pop(rid, None)
         if request is not None:
             request.give_up()
@@ -227,7 +240,7 @@ class FenceRequests:
         self._publish()
 
     def snapshot(self) -> tuple[FenceView, ...]:
-        """Return the requests that `fence/` shows: all except those that this host is still handling itself."""
+        """Return the requests published in `fence/`, which excludes those that this host is still handling itself."""
         return self._views
 
     def pending(self) -> tuple[FenceView, ...]:
@@ -245,7 +258,7 @@ class FenceRequests:
 
     async def _service(self, request: _Request) -> None:
         with request.scope:
-            await trio.lowlevel.checkpoint_if_cancelled()  # a proof may have come with the request
+            await trio.lowlevel.checkpoint_if_cancelled()  # the node may already have been proved dead
             with trio.move_on_at(request.started + REQUEST_TIMEOUT):
                 await self._fence_locally(request)
                 await self._until_fenced(request)
@@ -282,7 +295,7 @@ class FenceRequests:
         self._publish()
 
     async def _remove_key(self, request: _Request, fence: Callable[[int, str], None]) -> None:
-        """Fence by the devices.  After a failure, the fence daemon may answer while this is repeated."""
+        """Fence a node by removing its reservation key.  After a failure, keep retrying and let the daemon try too."""
         while not request.fenced:
             try:
                 await offload(fence, request.rid, request.address)
@@ -304,11 +317,14 @@ class FenceRequests:
             await self._take_confirmation(request)
 
     async def _take_confirmation(self, request: _Request) -> bool:
-        """Finish a request if its mount is confirmed dead.  That is no proof, so it counts only as fenced."""
+        """Complete a request if the node is confirmed dead.  That is not proof, so it only counts as fenced."""
         confirmed = await self._has_confirmation(request.rid)
         if confirmed and not (request.fenced or request.is_settled):
             self._log(logging.INFO, f"fenced rid {request.rid:016x}: it is confirmed dead on the metadata device")
-            request.shown, request.fenced, request.confirmed, request.error = True, True, True, False
+            request.shown = True
+            request.fenced = True
+            request.confirmed = True
+            request.error = False
             request.give_up()
             self._publish()
         return confirmed

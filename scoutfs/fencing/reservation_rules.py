@@ -3,19 +3,20 @@
 The module is pure: it reads no clock, writes no log, and reaches devices only through the `Unit` and `Records` objects
 that it is given.
 
-The devices are reserved as "write exclusive, all registrants", and each mount registers its rid as its key.  A device
-lets any host register, also a fenced one.  So a fence lasts only because of this order:
+The devices are reserved as "write exclusive, all registrants", and each node registers its rid as its key.  A device
+lets any host register, even a fenced one.  So a fence lasts only because both sides keep to this order:
 
     fencer:  record the key on the volume,  then remove it from the devices
-    mount:   stop all writes,  register,  then read the records,  then write again
+    node:    stop all writes,  register,  read the records,  then resume writing
 
-Either the mount finds its key in the records, or the removal comes after its registration.
+Either the node finds its key in the records, or the removal comes after its registration.
 
-A key admits every write on its path, and a device does not tell which paths are those of one host.  So a fence also
-*sweeps*: it removes every key that is not known to be of another host.  A healthy mount that this hits registers again.
+A key admits every write on its path, and a device does not reveal which paths belong to the same host.  So a fence also
+*sweeps*: it removes every key not known to belong to another host.  A healthy node that loses its key this way simply
+registers again.
 
-The reservation ends with the last key, and a write of a fenced mount can wait in its host for any time.  So the last
-key is replaced by `PLACEHOLDER`, and not removed, until all fenced mounts are proved dead.
+The reservation ends when the last key is removed, yet a fenced node's write can linger in its host indefinitely.  So
+until all fenced nodes are proved dead, the last key is replaced by `PLACEHOLDER` instead of being removed.
 """
 
 from __future__ import annotations
@@ -31,45 +32,45 @@ from scoutfs.errors import ScoutfsError
 from scoutfs.fencing.protocols import Vocabulary
 
 PLACEHOLDER = int.from_bytes(b"SCFENCED")
-"""Key that keeps a device reserved after the last mount or tool has left."""
+"""Key that keeps a device reserved after the last node or tool has left."""
 
 SWEEPING = (1 << 64) - 1
-"""Epoch while a fence removes unknown keys.  A key that is missing in it says nothing about its mount."""
+"""The epoch value during a sweep.  While it is set, a missing key does not mean that its node was fenced."""
 
 _STANDING, _EPOCH = range(2)
-"""Indexes of the shared numbers of a mount: its `_Standing`, and the last epoch in which it has seen its key."""
+"""Indexes into a node's shared numbers: its `_Standing`, and the last epoch in which it saw its key registered."""
 
 _NOBODY = int.from_bytes(b"SCNOBODY")
-"""Key that no host registers."""
+"""A key that no host ever registers, used to test the preempt command."""
 
 _PREEMPT_ATTEMPTS = 3
 _JOIN_ATTEMPTS = 5
 
 
 class ReservationError(ScoutfsError):
-    """A device has refused a command, or did not get it (EIO).  A later attempt may succeed."""
+    """A device rejected a command or never received it (EIO).  A retry may succeed."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EIO)
 
 
 class ReservationConflict(ReservationError):
-    """The keys or the reservation of a device have forbidden a command, which has changed nothing."""
+    """A device rejected a command because of its keys or reservation.  Nothing was changed."""
 
 
 class NotSupported(ReservationError):
-    """A device lacks a command, which has changed nothing."""
+    """A device does not support a command.  Nothing was changed."""
 
 
 class KeyRemoved(ScoutfsError):
-    """The mount was fenced, and must never write or register again (EBADE)."""
+    """The node was fenced, and must never write or register again (EBADE)."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EBADE)
 
 
 class Reserved(Enum):
-    """Reservation of a device."""
+    """The kind of reservation that a device currently has."""
 
     NOT = "none"
     FOR_REGISTRANTS = "write exclusive, all registrants"
@@ -78,7 +79,7 @@ class Reserved(Enum):
 
 @dataclass(frozen=True, slots=True)
 class UnitState:
-    """Reservation of a device, and its registered keys: one for each SCSI path, or for each NVMe host."""
+    """A device's reservation and its registered keys, of which there is one per SCSI path or per NVMe host."""
 
     reserved: Reserved
     keys: tuple[int, ...]
@@ -90,10 +91,11 @@ class UnitState:
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """Contents of the fence records.
+    """The contents of the volume's fence records.
 
-    epoch: number that changes before each new reservation and after each sweep, or `SWEEPING`
-    dead: keys whose hosts have proved that no write of the mount is left
+    fenced: the keys of fenced nodes
+    epoch: a number that changes before each new reservation and after each sweep, or `SWEEPING`
+    dead: the keys of nodes whose hosts have proved that none of their writes are still in flight
     """
 
     fenced: frozenset[int]
@@ -102,35 +104,35 @@ class Recorded:
 
     @property
     def needs_reservation(self) -> bool:
-        """True if a write of a fenced mount may still be on its way."""
+        """True if a fenced node may still have a write in flight."""
         return not self.fenced <= self.dead
 
 
 class Unit(Protocol):
-    """Logical unit or namespace, as this host reaches it.  All methods block, and raise ReservationError."""
+    """A SCSI logical unit or NVMe namespace, as seen from this host.  All methods block and raise ReservationError."""
 
     name: str
 
     def paths(self) -> frozenset[str]:
-        """Return the names of the paths that work at present."""
+        """Return the names of the paths that currently work."""
 
     def vocabulary(self) -> Vocabulary:
-        """Return the words of the protocol of the device."""
+        """Return the terms of the device's protocol, for use in messages."""
 
     def initiators(self) -> frozenset[str]:
-        """Return the iSCSI initiator names or NVMe host IDs of the paths; there are none for other transports."""
+        """Return the paths' iSCSI initiator names or NVMe host IDs.  Other transports have none."""
 
     def read(self) -> UnitState:
-        """Return the present state."""
+        """Read the device's current reservation and keys."""
 
     def register(self, path: str, key: int, *, replace: bool) -> None:
-        """Register `key` for a path; if that has a key already, this fails without `replace`."""
+        """Register `key` on a path.  Fails if the path already has a key, unless `replace` is set."""
 
     def change(self, path: str, key: int, new: int) -> None:
-        """Give another key to a path, which must have `key`."""
+        """Change a path's key from `key` to `new`."""
 
     def unregister(self, path: str, key: int) -> None:
-        """Remove the registration of a path, which must have `key`.  The reservation ends with the last key."""
+        """Remove a path's registration, which must be `key`.  Removing the last key ends the reservation."""
 
     def reserve(self, key: int) -> None:
         """Reserve the unit for all registrants, through any path that has `key`."""
@@ -140,36 +142,39 @@ class Unit(Protocol):
 
 
 class Records(Protocol):
-    """Fence records of a volume.  All methods block; they raise ScoutfsError, KeyRemoved if the volume is gone."""
+    """The fence records on a volume.  All methods block and raise ScoutfsError, or KeyRemoved if the volume is gone."""
 
     def read(self) -> Recorded:
-        """Return the present contents."""
+        """Read the current fence records."""
 
     def begin_epoch(self, epoch: int | None = None) -> None:
-        """Write this epoch durably, or a new one."""
+        """Durably record `epoch`, or a fresh epoch if it is None."""
 
     def add_dead(self, key: int) -> None:
-        """Record that the mount of a key is dead."""
+        """Record that the node with this key is dead."""
 
 
 class Registrant:
-    """Key of a mount on its devices.  The methods raise the errors of units and records.
+    """A node's key registration on its devices.  Methods propagate errors from the units and records.
 
-    units: in the same order on all hosts, so that the first one decides between two mounts that fence each other
-    shared: two numbers of 64 bits that all processes of the mount share, 0 at first
+    units: in the same order on all hosts, so that the first unit decides between two nodes that fence each other
+    shared: two 64-bit numbers, initially 0, in memory shared by all of the node's processes
     """
 
     def __init__(self, key: int, units: Sequence[Unit], records: Records, shared: MutableSequence[int]) -> None:
-        self._key, self._units, self._records, self._shared = key, units, records, shared
+        self._key = key
+        self._units = units
+        self._records = records
+        self._shared = shared
         self._registered: list[set[str]] = [set() for _ in units]
 
     @property
     def may_write(self) -> bool:
-        """False from the start of a registration until the records were read again, and for a fenced mount."""
+        """True if the node has checked the fence records since it last registered, and has not been fenced."""
         return self._shared[_STANDING] == _Standing.VERIFIED
 
     def take_free_paths(self) -> set[int]:
-        """Register on the paths without a key, and return the keys of the others, which `join` would replace."""
+        """Register on the paths that have no key.  Return the keys on the other paths, which `join` would replace."""
         found: set[int] = set()
         for unit in self._units:
             for path in sorted(unit.paths()):
@@ -180,12 +185,13 @@ class Registrant:
         return found - {self._key}
 
     def join(self, dead: frozenset[int]) -> None:
-        """Register for the first time, in place of the key of this host; no earlier mount of the host may be alive.
+        """Register for the first time, replacing this host's existing key.  Its earlier nodes must all be dead.
 
-        dead: keys of such mounts.  They are removed, also from paths that are down or renamed, and recorded as dead:
-            also those that a leader has not fenced yet.
+        dead: the keys of those earlier nodes.  They are removed, even from paths that are down or renamed, and
+            recorded as dead, even if no leader has fenced them yet.
         """
-        # No leader knows this mount yet, so each fence removes its key.  And see `register_paths` for each removal.
+        # Several attempts may be needed.  No leader knows this node yet, so any concurrent fence sweeps its key away.
+        # And removing a dead key can lock this host out until it registers again (see `register_paths`).
         for attempt in range(_JOIN_ATTEMPTS - 1 + len(dead) * len(self._units)):
             try:
                 return self._join(dead, from_scratch=attempt > 0)
@@ -204,13 +210,13 @@ class Registrant:
             self._records.add_dead(key)
 
     def is_in_order(self) -> bool:
-        """Return False if `mend` is needed; changes nothing on the devices."""
+        """Return True if the registration is intact, or False if `mend` is needed.  Changes nothing on the devices."""
         return self._is_admitted() and all(unit.paths() <= known for unit, known in zip(self._units, self._registered))
 
     def mend(self, *, from_scratch: bool = False) -> None:
-        """Register on all paths that work, and reserve.  Raises KeyRemoved if the mount was fenced.
+        """Register on all working paths, and reserve the devices.  Raises KeyRemoved if the node has been fenced.
 
-        No write of the mount may be in flight or begin meanwhile.
+        The node must have no writes in flight, and must not start any until this returns.
 
         from_scratch: see `register_paths`
         """
@@ -226,7 +232,7 @@ class Registrant:
             raise
         for unit in self._units:
             if unit.read().reserved is Reserved.NOT:
-                # this tells mounts which look later that their keys were lost, and not removed
+                # A new epoch shows other nodes that their keys were lost with the reservation, not removed by a fence.
                 self._records.begin_epoch()
                 reserve(unit, self._key)
         self._shared[_STANDING] = _Standing.VERIFIED
@@ -234,25 +240,26 @@ class Registrant:
             raise ReservationError(f"{self._units[0].name}: the device did not keep this node's key or reservation")
 
     def fence(self, victim: int, record: Callable[[int], None]) -> None:
-        """Return when `victim` has no key on any device, and cannot register again.  `sweep` has to follow.
+        """Remove the key `victim` from all devices and bar it from registering again.  Call `sweep` afterward.
 
-        record: adds a key to the fence records durably
+        record: durably adds a key to the fence records
         """
         record(victim)
         for unit in self._units:
             remove_key(unit, self._key, victim)
 
     def sweep(self, spared: Collection[int], begin_epoch: Callable[[int | None], None]) -> set[int]:
-        """Remove all keys that could admit a write of a fenced host, and return them.  One call may run at a time.
+        """Remove and return all keys that could admit a write from a fenced host.  Calls must not overlap.
 
-        spared: rids of mounts that are known to be on other hosts
-        begin_epoch: that of `Records`
+        spared: rids of nodes that are known to be on other hosts
+        begin_epoch: see `Records.begin_epoch`
         """
         recorded = self._records.read()
         known = set(spared) - recorded.fenced - recorded.dead | {self._key}
         swept: set[int] = set()
         for unit in self._units:
-            # Once is enough for a key: what registers it again is alive, and so not an earlier user of that host.
+            # Remove each key only once.  If it comes back, its node is alive and so is not a leftover on the fenced
+            # host.
             removed: set[int] = set()
             while unknown := set(unit.read().keys) - known - removed:
                 if not swept:
@@ -266,13 +273,13 @@ class Registrant:
         return swept
 
     def leave(self) -> None:
-        """Remove the key from all paths for good, as far as the devices answer."""
+        """Permanently remove this node's key from all paths, on a best-effort basis."""
         self._shared[_STANDING] = _Standing.FENCED
         for unit in self._units:
             withdraw_key(unit, self._key, self._needs_placeholder)
 
     def _needs_placeholder(self, others: set[int]) -> bool:
-        """Return True if the reservation is still needed, and none of the other keys will keep it."""
+        """Return True if the reservation is still needed and no unfenced key among `others` would keep it alive."""
         try:
             recorded = self._records.read()
         except KeyRemoved:
@@ -290,7 +297,7 @@ class Registrant:
         return True
 
     def _check_not_removed(self) -> None:
-        """Raise KeyRemoved if the key is recorded, or is missing without a lost reservation or a sweep."""
+        """Raise KeyRemoved if our key is recorded as fenced, or is missing and no sweep or reset explains why."""
         states = [unit.read() for unit in self._units]
         epoch = self._read_unfenced().epoch
         for unit, state in zip(self._units, states):
@@ -308,18 +315,21 @@ class Registrant:
 
 
 class Visitor:
-    """Key of a tool that writes to a device, on a host without a mount.  The methods raise ReservationError.
+    """A temporary registration for a tool that writes to a device from a host with no mounted node.
 
-    stays_reserved: `leave` keeps the reservation, with `PLACEHOLDER`
+    The methods raise ReservationError.
+
+    stays_reserved: if True, `leave` keeps the device reserved by leaving `PLACEHOLDER` behind
     """
 
     def __init__(self, key: int, unit: Unit) -> None:
-        self.key, self.unit = key, unit
+        self.key = key
+        self.unit = unit
         self.stays_reserved = False
         self._is_registered = False
 
     def enter(self) -> None:
-        """Register if crashed mounts have left a reservation.  A key that this host has already is kept."""
+        """Register if crashed nodes have left the device reserved.  Any key that this host already has is kept."""
         if self.unit.read().reserved is Reserved.FOR_REGISTRANTS:
             self._is_registered = True
             for path in sorted(self.unit.paths()):
@@ -327,9 +337,10 @@ class Visitor:
                     self.unit.register(path, self.key, replace=False)
 
     def exclude_others(self, record: Callable[[int], None] = lambda key: None) -> None:
-        """Reserve the device until `leave`, and fence all other keys; `record` is that of `Registrant.fence`."""
+        """Reserve the device until `leave`, and fence all other keys.  For `record`, see `Registrant.fence`."""
         self._is_registered = True
-        if refused := self.unit.paths() - register_paths(self.unit, self.key, from_scratch=True):
+        refused = self.unit.paths() - register_paths(self.unit, self.key, from_scratch=True)
+        if refused:
             raise ReservationError(f"{self.unit.name}: the path {min(refused)} refuses a key")
         reserve(self.unit, self.key)
         for key in set(self.unit.read().keys) - {self.key}:
@@ -341,23 +352,26 @@ class Visitor:
             raise ReservationError(f"{self.unit.name}: the device accepts a reservation, but does not keep it")
 
     def leave(self) -> None:
-        """Remove the key, as far as the device answers."""
+        """Remove the tool's key, on a best-effort basis."""
         if self._is_registered:
             self._is_registered = False
             withdraw_key(self.unit, self.key, lambda others: self.stays_reserved)
 
 
 def register_paths(unit: Unit, key: int, *, from_scratch: bool) -> set[str]:
-    """Register `key` in place of any other; return the paths that have it.  Raises ReservationError if there is none.
+    """Register `key` on every path, replacing any other key, and return the paths that accepted it.
 
-    from_scratch: unregister each path first.  When Linux's SCSI target removes the key of an earlier login, it refuses
-        all sessions of that initiator until one registers anew.
+    Raises ReservationError if none did.
+
+    from_scratch: unregister each path first.  When the Linux SCSI target removes a key left by an earlier login, it
+        rejects all of that initiator's sessions until one of them registers afresh.
     """
-    registered, failure = set(), ReservationError(f"{unit.name}: no path works")
+    registered: set[str] = set()
+    failure = ReservationError(f"{unit.name}: no path works")
     for path in sorted(unit.paths()):
         try:
             unit.register(path, key, replace=True)
-            # never the last key: the reservation would end
+            # Never unregister the last key, because that would end the reservation.
             if from_scratch and len(unit.read().keys) > 1:
                 unit.unregister(path, key)
                 unit.register(path, key, replace=True)
@@ -370,9 +384,10 @@ def register_paths(unit: Unit, key: int, *, from_scratch: bool) -> set[str]:
 
 
 def reserve(unit: Unit, key: int) -> None:
-    """Reserve the unit for all registrants, of which `key` is one; raises ReservationError.
+    """Reserve the unit for all registrants, using our registered `key`.  Raises ReservationError.
 
-    A refusal is a success if the unit then admits the key.  Linux's NVMe target refuses every registrant but the first.
+    A rejection is ignored if the unit admits the key anyway, because the Linux NVMe target rejects this command from
+    every registrant but the first.
     """
     try:
         unit.reserve(key)
@@ -382,23 +397,23 @@ def reserve(unit: Unit, key: int) -> None:
 
 
 def try_fence(unit: Unit, key: int) -> None:
-    """Send the command that fences a host, against a key that nobody has; this host must have `key`.
+    """Test whether the unit supports fencing, by preempting a key that no host has.  `key` must be registered.
 
-    Raises NotSupported if the unit lacks that command, and ReservationError if its answer does not show that it has it.
+    Raises NotSupported if the unit lacks the command, and ReservationError if the result is inconclusive.
     """
     try:
         _preempt(unit, key, _NOBODY)
     except ReservationConflict:
-        # the answer to a victim without a key, but also to a caller without one
+        # A conflict is expected, as the victim has no key.  But it proves nothing if our own key is missing too.
         if key not in unit.read().keys:
             raise
 
 
 def remove_key(unit: Unit, key: int, victim: int) -> None:
-    """Return when the unit is seen to admit `key` and not `victim`; raises ReservationError.
+    """Preempt the key `victim`, and verify that it is gone while `key` is still admitted.  Raises ReservationError.
 
-    The state decides, not the result of the command: that is the same conflict if the victim has no key, and if the
-    caller has none.
+    Success is judged by reading the unit's state, because the command reports the same conflict whether it is the
+    victim or the caller that has no key.
     """
     reason = "it keeps re-registering"
     for attempt in range(_PREEMPT_ATTEMPTS + 1):
@@ -421,11 +436,11 @@ def remove_key(unit: Unit, key: int, victim: int) -> None:
 def withdraw_key(
     unit: Unit, key: int, needs_placeholder: Callable[[set[int]], bool], placeholder: int = PLACEHOLDER
 ) -> None:
-    """Remove the own `key` from all paths, as far as the devices answer.
+    """Remove our own `key` from all paths, on a best-effort basis.
 
-    needs_placeholder: gets the other keys.  They are read after the own one was replaced, so that two hosts which leave
-        at once do not both count on the other.
-    placeholder: key that replaces the own one meanwhile
+    needs_placeholder: given the other keys, returns True to leave the placeholder registered.  The keys are read after
+        ours has been replaced, so two hosts that leave at the same time cannot each rely on the other.
+    placeholder: the key that stands in for ours in the meantime
     """
     with contextlib.suppress(ScoutfsError):
         if key not in unit.read().keys:
@@ -433,7 +448,7 @@ def withdraw_key(
         changed = [path for path in sorted(unit.paths()) if _replace_key(unit, path, key, placeholder)]
         keys = set(unit.read().keys)
         if key in keys:
-            # the only way to reach the paths that are down
+            # Preempting is the only way to remove the key from paths that are down.
             with contextlib.suppress(ReservationError):
                 unit.preempt(placeholder, key)
         if needs_placeholder(keys - {key, placeholder}):
@@ -444,7 +459,7 @@ def withdraw_key(
 
 
 def reserved_otherwise(unit: Unit) -> str:
-    """Return the message for a device with a reservation that is not of ScoutFS."""
+    """Return the error message for a device that another program has reserved."""
     words = unit.vocabulary()
     text = f"another program has reserved the device, such as a fence agent: see {words.show}"
     remedy = f"only if no host uses the device any longer, remove the reservation with {words.clear}"
@@ -460,9 +475,10 @@ def _preempt(unit: Unit, key: int, victim: int) -> None:
 
 
 def _replace_key(unit: Unit, path: str, key: int, new: int) -> bool:
-    """Give a path the key `new` if it has `key`, and return True if that has happened.
+    """Change a path's key from `key` to `new`, and return True if it was changed.
 
-    The state decides: if Linux's SCSI target cannot save its keys, it changes one and then reports an error.
+    After an error the unit's state is checked, because a Linux SCSI target that cannot save its keys makes the change
+    and then reports an error.
     """
     registrations = unit.read().keys.count(key)
     try:
@@ -475,7 +491,10 @@ def _replace_key(unit: Unit, path: str, key: int, new: int) -> bool:
 
 
 def _key_of(unit: Unit, path: str) -> list[int]:
-    """Return the key of a path, if it has one.  A device does not tell it, but lets the path change only that key."""
+    """Return a path's key as a list of one, or [] if it has none.
+
+    A device does not report which path has which key.  But it lets a path change only its own, so each key is tried.
+    """
     for key in set(unit.read().keys):
         with contextlib.suppress(ReservationError):
             unit.change(path, key, key)
@@ -484,6 +503,8 @@ def _key_of(unit: Unit, path: str) -> list[int]:
 
 
 class _Standing(IntEnum):
-    UNVERIFIED = 0
-    VERIFIED = 1
-    FENCED = 2
+    """A node's permission to write, shared among its processes."""
+
+    UNVERIFIED = 0  # the fence records have not been checked since the last registration
+    VERIFIED = 1  # the node may write
+    FENCED = 2  # the node was fenced or has left, and must never register again

@@ -1,7 +1,7 @@
-"""Trial of persistent reservations by two hosts, for `scoutfs check-fencing`.
+"""A two-host test of persistent reservations, for `scoutfs check-fencing`.
 
-Both hosts run the same steps, and each fences the other once.  They need no network: the key of a host tells the step
-that it has reached.  The module is pure, like `reservation_rules`.
+Both hosts run the same steps, and each fences the other once.  They need no network, because each host encodes its
+current step in its key.  The module is pure, like `reservation_rules`.
 """
 
 from __future__ import annotations
@@ -27,48 +27,51 @@ from scoutfs.fencing.reservation_rules import (
 )
 
 _MAGIC = int.from_bytes(b"SCT")
-"""First three bytes of the keys.  One byte for the step and four for the host follow."""
+"""The first three bytes of every trial key.  They are followed by one byte for the step and four for the host."""
 
 
 class TrialUnit(Unit, Protocol):
-    """Unit with the commands that only a trial needs."""
+    """A `Unit` with the extra commands that the trial needs."""
 
     def takes_write(self, path: str) -> bool:
-        """Write an unused block with its own contents through a path; return False for a reservation conflict."""
+        """Rewrite an unused block, unchanged, through `path`.  Return False on a reservation conflict."""
 
     def promises_to_keep_keys(self) -> bool:
-        """Return True if the device says that its present keys survive a loss of power."""
+        """Return True if the device reports that its current keys survive a power loss."""
 
 
 class Undecided(ScoutfsError):
-    """The trial has not shown whether the devices can fence (EAGAIN)."""
+    """The trial was inconclusive: it did not show whether the devices can fence (EAGAIN)."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EAGAIN)
 
 
 def is_trial_key(key: int) -> bool:
-    """Return True for the key of a host that runs a trial."""
+    """Return True if `key` belongs to a host that is running a trial."""
     return key >> 40 == _MAGIC
 
 
 class Trial:
-    """Part of one host.  The methods raise ReservationError if the devices cannot fence, and Undecided.
+    """One host's side of the trial.  Methods raise ReservationError if the devices cannot fence, or Undecided.
 
-    number: random number of 32 bits that stands for this host
-    pause: called while the other host is awaited; returns False when that has taken too long
-    passed: gets the description of each step that has worked
+    number: a random 32-bit number that identifies this host
+    pause: called while waiting for the other host; returns False on timeout
+    passed: called with a description of each step that succeeds
     """
 
     def __init__(
         self, units: Sequence[TrialUnit], number: int, pause: Callable[[], bool], passed: Callable[[str], None]
     ) -> None:
-        self._units, self._number, self._pause, self._passed = units, number, pause, passed
+        self._units = units
+        self._number = number
+        self._pause = pause
+        self._passed = passed
         self._paths = [(unit, path) for unit in units for path in sorted(unit.paths())]
         self._step = _Step.ARRIVED
 
     def run(self) -> None:
-        """Run all steps together with the other host.  Afterwards only this one may have a key; `leave` must follow."""
+        """Run all steps together with the other host.  Call `leave` afterward, as our key is still registered."""
         self._register()
         for unit in self._units:
             self._try_fence(unit)
@@ -81,30 +84,33 @@ class Trial:
         self._meet(_Step.RESERVED)
         self._check_writes(True, "although it has a key")
         self._passed("both hosts have reserved the devices, and each path accepts a write")
-        first, second = (self._fence, self._be_fenced)[:: 1 if self._number < other else -1]
-        first(_Step.FIRST_FENCE, other)
-        second(_Step.SECOND_FENCE, other)
+        if self._number < other:
+            self._fence(_Step.FIRST_FENCE, other)
+            self._be_fenced(_Step.SECOND_FENCE, other)
+        else:
+            self._be_fenced(_Step.FIRST_FENCE, other)
+            self._fence(_Step.SECOND_FENCE, other)
         self._meet(_Step.PASSED)
         self._advance(_Step.LEAVING)
-        # the other host removes its key only after it has seen this step
+        # The other host removes its key only after it has seen us reach this step.
         self._wait(_STOPPED, lambda: self._has_reached(_Step.LEAVING) or not any(map(self._others, self._read())))
 
     def is_reserved(self) -> bool:
-        """Return True if all devices still have the key of this host, and the reservation."""
+        """Return True if all devices are still reserved and still have this host's key."""
         return all(state.admits(self._key) for state in self._read())
 
     def leave(self) -> None:
-        """Remove the key, as far as the devices answer.  After a failure, the other host is told first."""
+        """Remove our key, on a best-effort basis.  If the trial failed, signal that to the other host first."""
         try:
             self._announce_failure()
         finally:
             for unit in self._units:
-                # an interruption may have left paths at different steps
+                # An interruption may have left different paths with the keys of different steps.
                 for step in _Step:
                     withdraw_key(unit, _key_of(self._number, step), lambda others: False, _key_of(self._number, _GONE))
 
     def _announce_failure(self) -> None:
-        """Tell the other host if the trial has not passed here, and wait until it has noticed; raises nothing."""
+        """Signal failure to the other host unless the trial passed, and wait for it to notice.  Never raises."""
         with contextlib.suppress(ScoutfsError):
             if self._step is not _Step.LEAVING and any(map(self._others, self._read())):
                 self._step = _Step.FAILED
@@ -115,7 +121,7 @@ class Trial:
                     pass
 
     def _try_fence(self, unit: TrialUnit) -> None:
-        """Check alone whether the unit can fence at all, and name everything that it lacks."""
+        """Check, without the other host, that the unit supports fencing.  The error lists every missing feature."""
         try:
             try_fence(unit, self._key)
         except NotSupported as error:
@@ -161,12 +167,13 @@ class Trial:
         return _key_of(self._number, self._step)
 
     def _advance(self, step: _Step) -> None:
-        old, self._step = self._key, step
+        old = self._key
+        self._step = step
         for unit, path in self._paths:
             try:
                 unit.change(path, old, self._key)
             except ReservationConflict:
-                # on NVMe, the first path has changed the key for all others
+                # On NVMe, changing the key through the first path changes it for all paths.
                 if old in unit.read().keys:
                     raise
 
@@ -193,7 +200,7 @@ class Trial:
                 raise Undecided(timeout_text)
 
     def _has_reached(self, step: int) -> bool:
-        """Return True if all keys of the other host show that step or a later one."""
+        """Return True if all of the other host's keys show that it has reached `step`."""
         steps = [set(map(_step_of, self._others(state))) for state in self._read()]
         return all(found and min(found) >= step and _Step.FAILED not in found for found in steps)
 
@@ -224,7 +231,7 @@ class _Step(IntEnum):
 
 
 _GONE = 254
-"""Step in the key of a host while it removes that key.  A host that arrives then must not take it for a foreign one."""
+"""The step number in a host's key while it is withdrawing, so that a newly arrived host still recognizes the key."""
 
 
 def _twins(unit: Unit) -> str:
