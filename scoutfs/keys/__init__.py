@@ -1,1 +1,1 @@
-"""Shared keys of a cluster: key files, TLS for connections, tags for datagrams."""
+"""A cluster's shared keys: key files, TLS for connections, and authentication tags for datagrams."""

@@ -1,4 +1,4 @@
-"""Current keys of a mount, in each of its processes."""
+"""A node's current shared keys, as seen by each of its processes."""
 
 from __future__ import annotations
 
@@ -8,16 +8,17 @@ from scoutfs.keys.ring import TEXT_MAX, KeyRefused, KeyRing, can_talk, ids_text
 
 
 class CurrentKeys:
-    """Keys of a mount.  A mount with keys always has some, and one without never gets any.
+    """A node's shared keys.  They can be rotated, but a node never switches between having keys and having none.
 
-    ring: may be replaced at any time, and read from any thread
-    clients: address and key IDs of each client that is connected to the server of this process
+    ring: the current keys; may be replaced at any time and read from any thread
+    clients: (address, key IDs) for each client that is connected to this process's server
     """
 
     def __init__(self, ring: KeyRing | None = None) -> None:
         self.ring = ring or KeyRing()
         self.clients: dict[object, tuple[str, tuple[int, ...]]] = {}
-        # The supervisor forks each member process from the state at the start of the mount; this memory is shared.
+        # The supervisor forks each member process from its state at mount time, so rotated keys have to be passed
+        # through shared memory.
         self._shared = mmap.mmap(-1, 2 * TEXT_MAX) if self.ring.keys else None
         self.share(self.ring)
 
@@ -28,7 +29,10 @@ class CurrentKeys:
             self._shared[:] = ring.text.encode().ljust(len(self._shared))
 
     def take(self, text: str) -> str:
-        """Use the keys of a key file in this process, unless a client has none of them; return the reason then."""
+        """Load keys from key file text into this process.  Return "" on success, or the reason for refusing them.
+
+        They are refused if the text is invalid or a connected client has none of them.
+        """
         try:
             ring = KeyRing.parse(text)
         except KeyRefused as error:
@@ -41,6 +45,6 @@ class CurrentKeys:
         return ""
 
     def inherit(self) -> None:
-        """Use the keys that the mount process has shared last.  Raises KeyRefused."""
+        """Load the keys that the mount process shared most recently.  Raises KeyRefused."""
         if self._shared is not None:
             self.ring = KeyRing.parse(self._shared[:].decode())

@@ -1,4 +1,4 @@
-"""Key files: reading with a check of their permissions, writing in one step, new keys (spec 07 §7.1).  Blocks."""
+"""Key generation, and blocking I/O on key files: permission-checked reads and atomic writes (spec 07 §7.1)."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from scoutfs.keys.ring import TEXT_MAX, KeyRefused, KeyRing, SharedKey
 
 
 def read_key_file(path: str) -> KeyRing:
-    """Return the keys of a file that only root or this user can read and change.  Raises KeyRefused."""
+    """Read a key file, which must be accessible only to root or this user.  Raises KeyRefused."""
     try:
-        # the open of a FIFO must not wait
+        # O_NONBLOCK keeps the open from hanging if the path is a FIFO.
         with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
             _check_access(path, os.fstat(file.fileno()))
             return KeyRing.parse(file.read(TEXT_MAX).decode("ascii", "replace"))
@@ -28,9 +28,9 @@ def read_key_file(path: str) -> KeyRing:
 
 
 def write_key_file(path: str, ring: KeyRing, *, replace: bool) -> None:
-    """Write a key file with mode 0600, durably and in one step.  Raises ScoutfsError.
+    """Write a key file atomically and durably, with mode 0600.  Raises ScoutfsError.
 
-    replace: True to replace the file, whose owner stays; False to refuse if it exists
+    replace: True to replace an existing file and keep its owner; False to fail if the file exists
     """
     target = os.path.realpath(path)
     directory = os.path.dirname(target)
@@ -42,7 +42,10 @@ def write_key_file(path: str, ring: KeyRing, *, replace: bool) -> None:
                 file.write(ring.text)
                 file.flush()
                 os.fsync(file.fileno())
-            (os.replace if replace else os.link)(f"{private}/key", target)
+            if replace:
+                os.replace(f"{private}/key", target)
+            else:
+                os.link(f"{private}/key", target)  # fails if the target exists
         sync_directory(directory)
     except FileExistsError as error:
         text = f"{path} exists: choose another name, or rotate its key with 'scoutfs key add FILE'"
@@ -60,9 +63,10 @@ def new_key() -> SharedKey:
     except ImportError as error:
         text = f"creating keys requires the cryptography package: run `{sys.executable} -m pip install cryptography`"
         raise ScoutfsError(text, errno.ENOPKG) from error
-    key, serial = Ed25519PrivateKey.generate(), x509.random_serial_number()
+    key = Ed25519PrivateKey.generate()
+    serial = x509.random_serial_number()
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "scoutfs")])
-    # valid at any time, so that the clocks of the hosts do not matter
+    # Make the certificate valid at all times, so that the hosts' clocks do not matter.
     times = datetime.datetime(1950, 1, 1), datetime.datetime(9999, 12, 31)
     certificate = x509.CertificateBuilder(name, name, key.public_key(), serial, *times).sign(key, None)
     private = key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())

@@ -1,4 +1,4 @@
-"""Shared keys, and the text of a key file (spec 07 §7.1)."""
+"""Shared keys and the key file format (spec 07 §7.1)."""
 
 from __future__ import annotations
 
@@ -20,13 +20,14 @@ from scoutfs.host import linux
 TEXT_MAX = 16384
 """Maximum size of a key file in bytes."""
 
-_PRIVATE, _CERTIFICATE = "PRIVATE KEY", "CERTIFICATE"
+_PRIVATE = "PRIVATE KEY"
+_CERTIFICATE = "CERTIFICATE"
 _BLOCK = r"-----BEGIN {0}-----([A-Za-z0-9+/=\s]+)-----END {0}-----\s*"
 _KEY = re.compile(_BLOCK.format(_PRIVATE) + _BLOCK.format(_CERTIFICATE), re.ASCII)
 
 
 class KeyRefused(ScoutfsError):
-    """A key file cannot be used, or its keys are not those of the cluster (EKEYREJECTED)."""
+    """A key file is unusable, or its keys do not match the cluster's (EKEYREJECTED)."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, errno.EKEYREJECTED)
@@ -34,48 +35,48 @@ class KeyRefused(ScoutfsError):
 
 @dataclass(frozen=True)
 class SharedKey:
-    """One key: a private key (PKCS #8) and its self-signed certificate, both in DER."""
+    """A shared key: a private key (PKCS #8) and its self-signed certificate, both DER-encoded."""
 
     private: bytes = field(repr=False)
     certificate: bytes = field(repr=False)
 
     @cached_property
     def id(self) -> int:
-        """Public number of 64 bits that names the key; never 0."""
+        """The key's public 64-bit identifier, which is never 0."""
         return int.from_bytes(self._derived(b"scoutfs key id" + self.certificate)[:8], "little") or 1
 
     @cached_property
     def datagram_secret(self) -> bytes:
-        """Key of the HMAC of datagrams."""
+        """The HMAC key for authenticating datagrams."""
         return self._derived(b"scoutfs datagrams")
 
     @cached_property
     def client_context(self) -> ssl.SSLContext:
-        """TLS settings of a client.  Raises OSError, which includes SSLError."""
+        """The TLS context for the client side.  Raises OSError, which includes SSLError."""
         return self._context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
 
     @cached_property
     def server_context(self) -> ssl.SSLContext:
-        """TLS settings of a server.  Raises OSError, which includes SSLError."""
+        """The TLS context for the server side.  Raises OSError, which includes SSLError."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.num_tickets = 0
         return self._context(context)
 
     @property
     def text(self) -> str:
-        """The key in a key file."""
+        """The key's text as it appears in a key file."""
         return f"# ScoutFS key {self.id:016x}\n{_pem(_PRIVATE, self.private)}{_pem(_CERTIFICATE, self.certificate)}"
 
     def _derived(self, purpose: bytes) -> bytes:
         return hmac.digest(self.private, purpose, "sha256")
 
     def _context(self, context: ssl.SSLContext) -> ssl.SSLContext:
-        """Make `context` present our certificate, require it of the peer, and trust nothing else."""
+        """Configure `context` to present our certificate, require the same one from the peer, and trust no other."""
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cadata=self.certificate)
-        # the module reads private keys only from files
+        # The ssl module can load private keys only from files.
         with open(linux.memfd_create("scoutfs-key"), "w", encoding="ascii") as file:
             file.write(self.text)
             file.flush()
@@ -85,7 +86,7 @@ class SharedKey:
 
 @dataclass(frozen=True)
 class KeyRing:
-    """Keys of a mount, the newest first; none for a mount without `key_file`."""
+    """A node's shared keys, newest first.  The ring is empty if the `key_file` mount option is not set."""
 
     keys: tuple[SharedKey, ...] = ()
 
@@ -96,16 +97,16 @@ class KeyRing:
 
     @property
     def text(self) -> str:
-        """Contents of a key file."""
+        """The ring's keys as the text of a key file."""
         return "".join(key.text for key in self.keys)
 
     def first_of(self, ids: Collection[int]) -> SharedKey | None:
-        """Return the newest of our keys among `ids`, None if there is none."""
+        """Return our newest key whose ID is in `ids`, or None."""
         return next((key for key in self.keys if key.id in ids), None)
 
     @classmethod
     def parse(cls, text: str) -> KeyRing:
-        """Return the keys of a key file.  Raises KeyRefused."""
+        """Parse the text of a key file.  Raises KeyRefused."""
         body = re.sub(r"(?m)^#.*$", "", text).strip()
         found = _KEY.findall(body)
         if not found or _KEY.sub("", body):
@@ -126,14 +127,16 @@ class KeyRing:
 
 
 def can_talk(ours: Collection[int], theirs: Collection[int]) -> bool:
-    """Return True if mounts with these key IDs understand each other: they share a key, or neither has one."""
+    """Return True if nodes with these key IDs can communicate: they share a key, or neither has one."""
     return any(id in theirs for id in ours) or not (ours or theirs)
 
 
 def ids_text(ids: Iterable[int]) -> str:
-    """Return key IDs for a message: "no key", "key ID", or "keys ID and ID"."""
+    """Format key IDs for a message as "no key", "key ID" or "keys ID and ID"."""
     names = [f"{id:016x}" for id in ids]
-    return f"key{'s' if len(names) > 1 else ''} {' and '.join(names)}" if names else "no key"
+    if not names:
+        return "no key"
+    return f"key{'s' if len(names) > 1 else ''} {' and '.join(names)}"
 
 
 def _pem(label: str, data: bytes) -> str:

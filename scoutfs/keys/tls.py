@@ -1,4 +1,4 @@
-"""TCP connections of mounts with keys: the key IDs of the client, then TLS 1.3 (spec 07 §7.3)."""
+"""Encrypted TCP connections: the client sends its key IDs, and then TLS 1.3 starts (spec 07 §7.3)."""
 
 from __future__ import annotations
 
@@ -14,31 +14,36 @@ from scoutfs.keys.ring import SharedKey, ids_text
 
 _OPENING = struct.Struct(f"<8s{KEYS_MAX}Q")
 _MAGIC = b"scoutkey"
-_CHUNK, _RECORD_MAX = 65536, 16384
+_CHUNK = 65536
+_RECORD_MAX = 16384
 
 
 class Unauthenticated(trio.BrokenResourceError):
-    """The peer does not have our key, or data was changed on the way; the text says which."""
+    """The peer does not have our key, or data was altered in transit.  The message says which."""
 
 
 class KeyedStream(trio.abc.HalfCloseableStream):
-    """Encrypted stream to a holder of one of our keys.  It breaks when that key is removed from `keys`.
+    """An encrypted stream to a peer that holds one of our keys.  It breaks if that key is removed from `keys`.
 
-    The first `receive_some` does the handshake, and `send_all` waits for it.  Errors are those of trio's streams.
+    The first `receive_some` performs the handshake, and `send_all` waits for it.  Errors are raised as for any trio
+    stream.
 
-    key: the key that a client has chosen; None for a server
+    key: on a client, the key to use; None on a server
     """
 
     def __init__(self, transport: trio.SocketStream, keys: CurrentKeys, key: SharedKey | None = None) -> None:
         self.socket = transport.socket
-        self._transport, self._keys, self._chosen = transport, keys, key
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._transport = transport
+        self._keys = keys
+        self._chosen = key
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._is_ready = trio.Event()
         self._key_id = 0
         self._tls: ssl.SSLObject
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """Return the next bytes that the peer has sent, none at the end of the stream."""
+        """Return the next decrypted bytes from the peer, or b"" at the end of the stream."""
         try:
             if not self._is_ready.is_set():
                 await self._shake_hands()
@@ -48,14 +53,14 @@ class KeyedStream(trio.abc.HalfCloseableStream):
                 if self._incoming.pending or self._tls.pending():
                     with contextlib.suppress(ssl.SSLWantReadError):
                         return self._tls.read(min(max_bytes or _RECORD_MAX, _RECORD_MAX))
-                # The stream may end anywhere: the receiver ignores an incomplete message.
+                # Truncation is harmless, because the receiver ignores an incomplete message.
                 if not await self._fill():
                     return b""
         except ssl.SSLError as error:
             raise _failure(error) from error
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Send all of `data`."""
+        """Encrypt and send all of `data`, once the handshake has completed."""
         if not self._is_ready.is_set():
             await self._is_ready.wait()
         try:
@@ -65,11 +70,11 @@ class KeyedStream(trio.abc.HalfCloseableStream):
         await self._flush()
 
     async def wait_send_all_might_not_block(self) -> None:
-        """Wait until the socket has room."""
+        """Wait until the socket's send buffer has room."""
         await self._transport.wait_send_all_might_not_block()
 
     async def send_eof(self) -> None:
-        """End our direction of the stream."""
+        """Shut down the sending side of the stream."""
         await self._transport.send_eof()
 
     async def aclose(self) -> None:
@@ -78,7 +83,8 @@ class KeyedStream(trio.abc.HalfCloseableStream):
         await self._transport.aclose()
 
     async def _shake_hands(self) -> None:
-        key, ids = self._chosen, self._keys.ring.ids
+        key = self._chosen
+        ids = self._keys.ring.ids
         if key is not None:
             others = [id for id in ids if id != key.id] + [0] * KEYS_MAX
             self._outgoing.write(_OPENING.pack(_MAGIC, key.id, *others[: KEYS_MAX - 1]))
@@ -107,7 +113,8 @@ class KeyedStream(trio.abc.HalfCloseableStream):
         magic, *ids = _OPENING.unpack(self._incoming.read(_OPENING.size))
         if magic != _MAGIC:
             raise Unauthenticated("it uses no key")
-        if (key := self._keys.ring.first_of(ids[:1])) is None:
+        key = self._keys.ring.first_of(ids[:1])
+        if key is None:
             raise Unauthenticated(f"it uses the unknown {ids_text(ids[:1])}")
         return key, tuple(filter(None, ids))
 

@@ -1,1 +1,1 @@
-"""TCP messages between clients and servers: framing and resending without I/O, connections and the listener."""
+"""TCP messaging between clients and the server: pure framing and resend logic, connections, and the listener."""

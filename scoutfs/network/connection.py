@@ -1,7 +1,7 @@
-"""TCP connection between a client and a server: socket options, connecting, reading and writing (spec 03 §1.5).
+"""A TCP connection between a client and the server: socket options, connecting, reading and writing (spec 03 §1.5).
 
-This module only moves bytes: `framing` decodes messages, `session` queues and resends them.  The memory of a connection
-is bounded: a chunk of input, one incomplete message, one batch of output.
+This module only moves bytes; `framing` decodes messages, and `session` queues and resends them.  A connection's memory
+use is bounded by one chunk of input, one incomplete message and one batch of output.
 """
 
 from __future__ import annotations
@@ -34,28 +34,28 @@ KEEPALIVE_DEFAULT_MS = 24_000
 _IP_BIND_ADDRESS_NO_PORT = 24
 
 LINGER = 1.0
-"""Seconds to deliver the last messages of a connection that is being closed."""
+"""Seconds allowed for delivering the final messages on a connection that is closing."""
 
 RESEND_INTERVAL = 1.0
-"""Maximum seconds between two TCP retransmissions, where the kernel can limit it (Linux 6.15).
+"""Maximum seconds between TCP retransmissions, on kernels that support such a limit (Linux 6.15 and later).
 
-By default the kernel doubles the interval after each attempt.  After a network outage of ten seconds, locks would be
-blocked for up to twelve more.
+By default the kernel doubles the interval after each attempt, so after a ten-second network outage locks could stay
+blocked for up to twelve seconds more.
 """
 
 _CHUNK = 65536
 _TCP_RTO_MAX_MS = 44
-"""Option from linux/tcp.h; the module `socket` does not define it."""
+"""A socket option from linux/tcp.h that the `socket` module does not define."""
 
 _KEEPALIVE_PROBES = 3
 _KEEPALIVE_INTERVAL = 1
 
 OnFrame = Callable[[Frame], Awaitable[None] | None]
-"""Handler of a message.  If it returns an awaitable, no further message is read until that has completed."""
+"""A message handler.  If it returns an awaitable, no further message is read until that completes."""
 
 
 def configure(sock: trio.socket.SocketType, keepalive_ms: int) -> None:
-    """Set the options of a connected socket: it fails when the peer is silent for `keepalive_ms`.  Raises OSError."""
+    """Set a connected socket's options, so that it fails after `keepalive_ms` of silence.  Raises OSError."""
     idle = max(1, keepalive_ms // 1000 - _KEEPALIVE_PROBES * _KEEPALIVE_INTERVAL)
     sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_KEEPCNT, _KEEPALIVE_PROBES)
     sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_KEEPIDLE, idle)
@@ -68,7 +68,7 @@ def configure(sock: trio.socket.SocketType, keepalive_ms: int) -> None:
 
 
 class Connected(NamedTuple):
-    """Connected socket with its own address and that of the peer."""
+    """A connected stream with its local and peer addresses."""
 
     stream: trio.abc.HalfCloseableStream
     local: SlotAddress
@@ -80,7 +80,7 @@ async def connect(
 ) -> Connected:
     """Connect to a server within `timeout` seconds.  Raises OSError.
 
-    source: address of this host that the server shall see, if the host still has it
+    source: the local address to connect from; ignored if this host no longer has it
     """
     sock = trio.socket.from_stdlib_socket(socket_for(address.address, _socket.SOCK_STREAM))
     try:
@@ -93,7 +93,8 @@ async def connect(
         if scope.cancelled_caught:
             raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
         if sock.getsockname()[0].startswith("fe80:"):
-            # while the other addresses are tentative; a fence command would not know the host by this one
+            # This happens while the host's other addresses are still tentative.  A fence command could not identify the
+            # host by its link-local address.
             raise OSError(errno.EADDRNOTAVAIL, "this host has only a link-local address")
         configure(sock, keepalive_ms)
         return Connected(trio.SocketStream(sock), *endpoints(sock))
@@ -103,26 +104,26 @@ async def connect(
 
 
 async def host_answers(address: SlotAddress) -> bool:
-    """Return False if a host does not react to a TCP connection.  Its kernel does, also if no program listens."""
+    """Return True if the host responds to a TCP connection attempt.  A refusal counts, since its kernel is up."""
     try:
         connected = await connect(address, KEEPALIVE_DEFAULT_MS)
     except OSError as error:
-        # other errors are the host's refusal, or a fault of this host
+        # Any other error is either a refusal by that host or a fault on this one.
         return error.errno not in (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.EHOSTDOWN)
     await trio.aclose_forcefully(connected.stream)
     return True
 
 
 def endpoints(sock: trio.socket.SocketType) -> tuple[SlotAddress, SlotAddress]:
-    """Return our address and that of the peer.  Raises OSError if the peer has already disconnected."""
+    """Return (local address, peer address).  Raises OSError if the peer has already disconnected."""
     return SlotAddress(*sock.getsockname()[:2]), SlotAddress(*sock.getpeername()[:2])
 
 
 class Connection:
-    """One connected socket.
+    """One TCP connection.
 
-    `run` passes every received message to `on_frame`, including the greeting.  `attach` connects a session, whose
-    messages are sent from then on.  `reason` is the cause of the end.
+    `run` passes every received message, including the greeting, to `on_frame`.  After `attach`, the connection also
+    sends that session's messages.  `reason` describes why the connection was closed.
     """
 
     def __init__(
@@ -133,7 +134,8 @@ class Connection:
         local: SlotAddress,
         peer: SlotAddress,
     ) -> None:
-        self.local, self.peer = local, peer
+        self.local = local
+        self.peer = peer
         self.session: Session | None = None
         self.reason = ""
         self._stream = stream
@@ -149,20 +151,20 @@ class Connection:
 
     @property
     def closed(self) -> bool:
-        """True after `close` or the end of the socket; messages received after that are ignored."""
+        """True once `close` has been called or the socket has shut down.  Any further messages are ignored."""
         return self._scope.cancel_called
 
     @property
     def is_unacknowledged(self) -> bool:
-        """True if the host of the peer has not acknowledged all bytes that the socket has taken."""
+        """True if the socket holds sent data that the peer's host has not acknowledged."""
         if self.closed or not isinstance(self._stream, trio.SocketStream | KeyedStream):
             return False
         return fcntl.ioctl(self._stream.socket.fileno(), termios.TIOCOUTQ, bytes(4)) != bytes(4)
 
     async def run(self, on_frame: OnFrame, *, greeting_timeout: float = math.inf) -> None:
-        """Read and write until the connection ends; the socket is closed on return.
+        """Read and write until the connection ends, then close the socket.
 
-        greeting_timeout: seconds after which a connection without a greeting is closed
+        greeting_timeout: seconds after which the connection is closed if no greeting has arrived
         """
         self._scope.deadline = trio.current_time() + greeting_timeout
         try:
@@ -182,7 +184,7 @@ class Connection:
         self.wake()
 
     def greeted(self) -> None:
-        """Disable the greeting timeout: the peer has sent its greeting."""
+        """Cancel the greeting timeout, because the peer's greeting has arrived."""
         self._scope.deadline = math.inf
 
     def attach(self, session: Session) -> None:
@@ -196,7 +198,8 @@ class Connection:
         session = self.session
         if session is None:
             raise SessionError(f"{frame.header.command.name} before the greeting was accepted")
-        duplicates, unmatched = session.duplicates, session.unmatched
+        duplicates = session.duplicates
+        unmatched = session.unmatched
         received = session.receive(frame)
         if session.duplicates > duplicates:
             self._counters.add("net_recv_dropped_duplicate")
@@ -210,12 +213,12 @@ class Connection:
             self._work.set()
 
     def close(self, reason: str) -> None:
-        """End the connection immediately."""
+        """Close the connection immediately, without sending queued messages."""
         self.reason = self.reason or reason
         self._scope.cancel()
 
     def finish(self, reason: str) -> None:
-        """Send the queued messages, then end the connection, within `LINGER` seconds.  Further input is ignored."""
+        """Send the queued messages and then close, taking at most `LINGER` seconds.  Further input is ignored."""
         if self._finishing or self.closed:
             return
         self.reason = self.reason or reason
@@ -232,7 +235,8 @@ class Connection:
                 self._decoder.feed(bytes(data))
                 while not self.closed and not self._finishing and (frame := self._decoder.next_frame()) is not None:
                     self._counters.add("net_recv_messages")
-                    if (handling := on_frame(frame)) is not None:
+                    handling = on_frame(frame)
+                    if handling is not None:
                         await handling
             self.reason = self.reason or "closed by the peer"
         except FormatError as error:
@@ -259,7 +263,10 @@ class Connection:
             self.close(_reason(error))
 
     def _next(self) -> Transmission:
-        """Return the next batch to send, the greeting first; empty once closed: the session may have a new socket."""
+        """Return the next batch to send, starting with the greeting.
+
+        A closed connection takes nothing from the session, which may already be attached to a new socket.
+        """
         if self._greeting:
             greeting, self._greeting = self._greeting, b""
             return Transmission(greeting, 1)

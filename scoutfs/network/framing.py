@@ -1,6 +1,6 @@
-"""Decoder of the messages of one socket (spec 03 §1).  Pure: bytes in, messages out.
+"""The decoder that splits a socket's byte stream into messages (spec 03 §1).  Pure: bytes in, messages out.
 
-A header is checked as soon as its 32 bytes have arrived.  The payload of an invalid header is never buffered.
+A header is validated as soon as its 32 bytes arrive, so the payload of an invalid header is never buffered.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ class Frame:
     payload: bytes
 
     def build(self) -> bytes:
-        """Encode the message: a header of 32 bytes and the payload."""
+        """Encode the message as a 32-byte header followed by the payload."""
         return self.header.build() + self.payload
 
 
 class FrameDecoder:
-    """Decoder of the bytes that one socket receives.
+    """A decoder for the bytes received on one socket.
 
-    The first message must be the only greeting: a request at the server, a response at the client (spec 03 §1.4).
-    After an error, every later call raises the same error.
+    The first message, and only the first, must be a greeting: a request on the server, a response on the client (spec
+    03 §1.4).  After an error, every later call raises the same error.
     """
 
     def __init__(self, side: Side) -> None:
@@ -49,14 +49,15 @@ class FrameDecoder:
         self._buffer += data
 
     def next_frame(self) -> Frame | None:
-        """Return the next message, None if it is incomplete.  Raises NetHeaderError: close the connection."""
+        """Return the next message, or None if it is incomplete.  On NetHeaderError, close the connection."""
         if self._error is not None:
             raise self._error
         if self._header is None:
             if len(self._buffer) < HEADER_SIZE:
                 return None
             self._header = self._checked_header()
-        header, end = self._header, HEADER_SIZE + self._header.data_len
+        header = self._header
+        end = HEADER_SIZE + header.data_len
         if len(self._buffer) < end:
             return None
         payload = bytes(self._buffer[HEADER_SIZE:end])
@@ -66,7 +67,7 @@ class FrameDecoder:
 
     @property
     def buffered(self) -> int:
-        """Number of bytes of messages that were not returned yet."""
+        """The number of received bytes that have not yet been returned in a message."""
         return len(self._buffer)
 
     def _checked_header(self) -> Header:
@@ -92,6 +93,6 @@ class FrameDecoder:
 
 
 def greeting_response(greeting: Header, payload: bytes, error: NetError = NetError.NONE) -> bytes:
-    """Encode the response to a greeting, message 1 of its socket (spec 03 §3.3).  An error has no payload."""
+    """Encode the response to a greeting, which is always message 1 (spec 03 §3.3).  Errors carry no payload."""
     payload = b"" if error else payload
     return Frame(Header(1, 0, greeting.id, len(payload), Command.GREETING, True, error), payload).build()

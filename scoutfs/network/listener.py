@@ -1,8 +1,8 @@
-"""Listening socket of the server (spec 03 §1.5).
+"""The server's listening socket (spec 03 §1.5).
 
-If the mount has keys, only their holders can greet.  Otherwise any host can, and on this host the processes of users
-who can write the volume's devices.  A connection without a greeting is dropped after a few seconds.  If too many are
-open, those of strangers are dropped first, so that they cannot keep clients out.
+If the node has shared keys, only peers that hold one can send a greeting.  Otherwise any remote host can, and so can
+local processes whose user may write the volume's devices.  A connection that sends no greeting is dropped after a few
+seconds.  If too many are open, those from unknown hosts are dropped first, so that they cannot lock clients out.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from scoutfs.network.socket_owners import PeerCheck
 BACKLOG = 255
 
 GREETING_TIMEOUT = 5.0
-"""Seconds from accepting a connection to its greeting; a client sends the greeting immediately."""
+"""Seconds that an accepted connection has to send its greeting.  A real client sends it immediately."""
 
 UNGREETED_MAX = 64
 """Maximum number of open connections without a greeting."""
@@ -43,7 +43,7 @@ Handle = Callable[[Connection], Awaitable[None]]
 
 
 def listen(address: SlotAddress) -> trio.socket.SocketType:
-    """Bind and listen; clients can connect from now on, and wait to be accepted.  Raises OSError."""
+    """Bind and listen.  Clients can then connect, and queue until they are accepted.  Raises OSError."""
     sock = socket_for(address.address, _socket.SOCK_STREAM)
     try:
         sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_REUSEADDR, 1)
@@ -56,11 +56,11 @@ def listen(address: SlotAddress) -> trio.socket.SocketType:
 
 
 class Listener:
-    """Listener that runs each accepted connection in a task of its own.
+    """A listener that runs each accepted connection in its own task.
 
-    keepalive_ms: called for each socket, since the option may change
-    peers: check of the processes that connect without a key
-    known_hosts: returns the IP addresses of the mounts that the server knows
+    keepalive_ms: returns the keepalive option; called for each socket, since the option can change
+    peers: checks local processes that connect without a key
+    known_hosts: returns the IP addresses of the nodes that the server knows
     """
 
     def __init__(
@@ -78,14 +78,15 @@ class Listener:
         self._log = log
         self._keepalive_ms = keepalive_ms
         self._peers = peers
-        self._keys, self._known_hosts = keys or CurrentKeys(), known_hosts
+        self._keys = keys or CurrentKeys()
+        self._known_hosts = known_hosts
         self._ungreeted: dict[Connection, None] = {}
         self._logged_levels: set[int] = set()
 
     async def serve(self, handle: Handle) -> None:
-        """Accept connections until `close`, then return when all have ended; raises OSError if the socket fails.
+        """Accept connections until `close`, then wait for them all to finish.  Raises OSError if the socket fails.
 
-        handle: runs a connection; calls `greeted` once the greeting is accepted
+        handle: runs one connection; it must call `greeted` once the greeting is accepted
         """
         async with trio.open_nursery() as nursery:
             failure = await self._accept_all(nursery, handle)
@@ -95,13 +96,13 @@ class Listener:
             raise failure
 
     def close(self) -> None:
-        """Stop listening and drop all connections without a greeting; clients stay connected."""
+        """Stop listening and drop the connections that have not sent a greeting.  Clients stay connected."""
         self._sock.close()
         for connection in self._ungreeted:
             connection.close("the server is stopping")
 
     def greeted(self, connection: Connection) -> None:
-        """Note that the greeting of a connection was accepted."""
+        """Record that a connection's greeting was accepted, which exempts it from `UNGREETED_MAX`."""
         self._ungreeted.pop(connection, None)
 
     async def _accept_all(self, nursery: trio.Nursery, handle: Handle) -> OSError | None:
@@ -119,10 +120,12 @@ class Listener:
 
     async def _run(self, handle: Handle, connection: Connection) -> None:
         try:
-            # a key proves more than this check, and a stranger must not get the thread that it takes
-            is_checked = not self._keys.ring.keys
-            if is_checked and (refusal := await self._peers.refusal_of_client(connection.peer, connection.local)):
-                connection.close(refusal)
+            # Skip the owner check if we have keys.  A key is stronger proof, and the check would let an unauthenticated
+            # peer tie up a worker thread.
+            if not self._keys.ring.keys:
+                refusal = await self._peers.refusal_of_client(connection.peer, connection.local)
+                if refusal:
+                    connection.close(refusal)
             await handle(connection)
         finally:
             if connection in self._ungreeted:
@@ -150,20 +153,21 @@ class Listener:
             return None
 
     def _limit_ungreeted(self) -> None:
-        """Drop a connection without a greeting if too many are open.
+        """Drop one connection if too many are still without a greeting.
 
-        It is the oldest one of the host that has the most; hosts with a mount come last.
+        The victim is the oldest connection from the host that has the most.  Hosts with a known node are chosen last.
         """
-        # a closed connection is removed only when its task ends
+        # A closed connection stays listed until its task exits.
         still_open = [connection for connection in self._ungreeted if not connection.closed]
         if len(still_open) > UNGREETED_MAX:
-            counts, known = Counter(connection.peer.address for connection in still_open), self._known_hosts()
+            counts = Counter(connection.peer.address for connection in still_open)
+            known = self._known_hosts()
             host = max(counts, key=lambda address: (address not in known, counts[address]))
             oldest = next(connection for connection in still_open if connection.peer.address == host)
             oldest.close("too many connections without a greeting")
 
     def _log_once(self, level: int, text: str) -> None:
-        """Log the first line of each level only: the number of invalid connections is unlimited."""
+        """Log only the first message at each level, because a peer can open any number of invalid connections."""
         if level not in self._logged_levels:
             self._logged_levels.add(level)
             self._log(level, f"{text} (further ones are not logged)")

@@ -1,11 +1,11 @@
-"""Session between a client and a server across several sockets (spec 03 §2, §3.2 to §3.5).  Pure.
+"""A client-server session, which outlives individual sockets (spec 03 §2, §3.2 to §3.5).  Pure.
 
-A session numbers messages, keeps requests until they are answered and responses until they are acknowledged, drops
-duplicates, and resends everything pending on the next socket.  A `ClientSession` lives as long as the mount and
-continues with the next server after a failover.  A server keeps one `ServerSession` for each client and term; sockets
-are attached to it and detached from it.
+A session numbers its messages, keeps requests until they are answered and responses until they are acknowledged, drops
+duplicates, and resends everything pending on the next socket.  A `ClientSession` lasts as long as the node, and moves
+on to the next server after a failover.  A server keeps one `ServerSession` per client and term, to which sockets are
+attached and detached.
 
-Queueing never fails and never blocks.  While a socket is attached, the caller transmits the results of `take`.
+Queueing never fails or blocks.  While a socket is attached, the caller transmits whatever `take` returns.
 """
 
 from __future__ import annotations
@@ -19,30 +19,30 @@ from scoutfs.format.net import EXTENSIONS, MAX_DATA_LEN, Command, Greeting, Gree
 from scoutfs.network.framing import Frame
 
 BATCH = 16
-"""Maximum number of messages of one `take`."""
+"""Maximum number of messages returned by one call of `take`."""
 
 UNACKNOWLEDGED_MAX = 4096
-"""Maximum number of unacknowledged responses, more than a correct peer can cause.
+"""Maximum number of unacknowledged responses.  A well-behaved peer never reaches it.
 
-Lock responses have the limit `UNANSWERED_LOCKS_MAX` instead, since all of them may be granted at the same time.
+Lock responses are limited by `UNANSWERED_LOCKS_MAX` instead, since all waiting locks may be granted at once.
 """
 
 UNANSWERED_MAX = 1024
-"""Maximum number of unanswered requests of a peer, without lock requests."""
+"""Maximum number of unanswered requests from a peer, not counting lock requests."""
 
 UNANSWERED_LOCKS_MAX = 1 << 17
-"""Maximum number of unanswered lock requests: a mount may release all of its locks after a failover (spec 05 §2.7)."""
+"""Maximum number of unanswered lock requests.  A node may release all its locks after a failover (spec 05 §2.7)."""
 
 _SEQ_MAX = 1 << 63
 
 
 class SessionError(FormatError):
-    """Message that a correct peer does not send: close the connection."""
+    """A protocol violation by the peer.  The connection must be closed."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerRequest:
-    """Request of the peer; answer it with `Session.respond`.  `epoch` identifies the server that sent it."""
+    """A request from the peer, to be answered with `Session.respond`.  `epoch` identifies the server that sent it."""
 
     command: Command
     id: int
@@ -76,32 +76,34 @@ class _Queued(NamedTuple):
 
 
 class Session:
-    """Part of a session that client and server have in common.
+    """The session logic that is common to client and server.
 
-    duplicates: number of messages received again and dropped
-    unmatched: number of responses without a request
+    duplicates: number of duplicate messages dropped
+    unmatched: number of responses that matched no request
     """
 
     def __init__(self, next_seq: int) -> None:
-        self.recv_seq = 0
-        self.attached = False
-        self.epoch = 0
+        self.recv_seq = 0  # highest sequence number received
+        self.attached = False  # a socket is attached
+        self.epoch = 0  # on a client, incremented for each new server
         self.duplicates = 0
         self.unmatched = 0
         self._next_seq = next_seq
         self._next_id = 1
-        self._open: dict[int, _Queued] = {}
-        self._requests: dict[int, int] = {}
-        self._responses: deque[int] = deque()
-        self._unsent: deque[int] = deque()
-        self._unanswered = Counter[bool]()
-        self._unacknowledged = Counter[bool]()
+        self._open: dict[int, _Queued] = {}  # by seq, all messages that may have to be sent or resent
+        self._requests: dict[int, int] = {}  # by id, the seq of each of our unanswered requests
+        self._responses: deque[int] = deque()  # seqs of our unacknowledged responses, oldest first
+        self._unsent: deque[int] = deque()  # seqs not yet sent on the current socket
+        # Both counters are indexed by whether the command is LOCK.
+        self._unanswered = Counter[bool]()  # the peer's requests that we have not answered
+        self._unacknowledged = Counter[bool]()  # our responses that the peer has not acknowledged
 
     # -- sending -------------------------------------------------------------------------------------------------
 
     def request(self, command: Command, payload: bytes = b"") -> int:
         """Queue a request and return its id; it is kept until `receive` returns its response, or until `forget`."""
-        id, self._next_id = self._next_id, self._next_id + 1
+        id = self._next_id
+        self._next_id += 1
         self._requests[id] = self._queue(_Queued(command, id, payload, False, NetError.NONE))
         return id
 
@@ -154,7 +156,7 @@ class Session:
 
     @property
     def waiting(self) -> tuple[int, ...]:
-        """Ids of our unanswered requests, the oldest first."""
+        """The ids of our unanswered requests, oldest first."""
         return tuple(self._requests)
 
     @property
@@ -165,7 +167,8 @@ class Session:
     def _queue(self, queued: _Queued) -> int:
         if len(queued.payload) > MAX_DATA_LEN:
             raise FormatError(f"payload has {len(queued.payload)} bytes, the maximum is {MAX_DATA_LEN}")
-        seq, self._next_seq = self._next_seq, self._next_seq + 1
+        seq = self._next_seq
+        self._next_seq += 1
         self._open[seq] = queued
         if self.attached:
             self._unsent.append(seq)
@@ -174,9 +177,10 @@ class Session:
     # -- receiving -----------------------------------------------------------------------------------------------
 
     def receive(self, frame: Frame) -> PeerRequest | Response | None:
-        """Process a message other than a greeting; returns None if the caller has nothing to do.  Raises SessionError.
+        """Process any message except a greeting.  Return None if the caller has nothing to do.  Raises SessionError.
 
-        Each request, and each response to a request of ours, is returned exactly once, even if it is resent.
+        Each request from the peer, and each response to one of our requests, is returned exactly once, even if it is
+        resent.
         """
         header = frame.header
         if header.seq <= self.recv_seq:
@@ -229,24 +233,25 @@ class Session:
 
 
 class ServerSession(Session):
-    """Session of a server with one client, for one term.
+    """A server's session with one client, for one term.
 
-    greeting_id: id of the greeting that attached the newest socket; an older socket cannot claim the session
-    received: greatest sequence number that the client received in an earlier session of the same term; new messages
-        must have greater ones
+    greeting_id: the id of the greeting on the newest socket, so that an older socket cannot claim the session
+    received: the highest sequence number that the client received in an earlier session of this term; new messages
+        must be numbered above it
     """
 
     def __init__(self, greeting_id: int, received: int = 0) -> None:
-        # the greeting response was 1; the limit keeps an invalid number of the client from overflowing ours
+        # The greeting response took number 1.  The cap keeps a bogus number from the client from overflowing our
+        # counter.
         super().__init__(next_seq=max(1, min(received, _SEQ_MAX)) + 1)
         self.greeting_id = greeting_id
 
 
 class ClientSession(Session):
-    """Session of a client, for the life of the mount.
+    """A client's session, which lasts as long as the node.
 
-    server_term: term of the last server that accepted a greeting, 0 before the first
-    extensions: those that this server shares with the client
+    server_term: the term of the last server that accepted our greeting; 0 before the first
+    extensions: the protocol extensions that both we and that server support
     """
 
     def __init__(self) -> None:
@@ -256,19 +261,21 @@ class ClientSession(Session):
         self._greeting_id = 0
 
     def greet(self, greeting: Greeting) -> bytes:
-        """Encode the greeting for a new socket; its numbers come from the counters of all requests.
+        """Encode the greeting for a new socket, using the next sequence number and request id.
 
-        `greeting.server_term` should be `server_term`.
+        `greeting.server_term` should equal `self.server_term`.
         """
-        seq, self._next_seq = self._next_seq, self._next_seq + 1
-        self._greeting_id, self._next_id = self._next_id, self._next_id + 1
+        seq = self._next_seq
+        self._next_seq += 1
+        self._greeting_id = self._next_id
+        self._next_id += 1
         payload = greeting.build()
         return Frame(Header(seq, self.recv_seq, self._greeting_id, len(payload), Command.GREETING), payload).build()
 
     def answer_in(self, frame: Frame, greeting: Greeting) -> Greeting:
-        """Return the server's answer to `greeting`, and change nothing.
+        """Validate and return the server's response to `greeting`, without changing the session.
 
-        Raises SessionError if the server refuses the greeting, or has another volume or format.
+        Raises SessionError if the server refused the greeting, or has a different volume or format version.
         """
         header = frame.header
         if header.id != self._greeting_id:
@@ -285,10 +292,10 @@ class ClientSession(Session):
         return answer
 
     def greeted(self, frame: Frame, greeting: Greeting) -> bool:
-        """Accept the response to `greeting` and attach the socket; returns True if the server is not the previous one.
+        """Accept the response to `greeting` and attach the socket.  Return True if this is a new server.
 
-        A new server gets our pending requests.  Our pending responses belonged to the old one and are dropped.  Raises
-        SessionError as `answer_in` does.
+        Pending requests are resent to a new server, but pending responses were meant for the old one and are dropped.
+        Raises SessionError as `answer_in` does.
         """
         answer = self.answer_in(frame, greeting)
         self.extensions = answer.flags & greeting.flags & EXTENSIONS
@@ -303,7 +310,7 @@ class ClientSession(Session):
         return is_new
 
     def abandon(self) -> list[int]:
-        """Drop everything; returns the ids of the requests that will never be answered."""
+        """Detach and drop all pending messages.  Return the ids of the requests that will never be answered."""
         ids = list(self.waiting)
         self.detach()
         self._open.clear()

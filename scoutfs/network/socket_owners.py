@@ -1,7 +1,8 @@
-"""Users of the sockets that peers on this host connect with.
+"""Access checks for peers on this host, based on the user that owns the peer's socket.
 
-The protocols have no authentication, but the kernel knows the owner of each socket of this host.  A process whose user
-cannot write the volume's devices must not speak for a mount or for a server.  Sockets of other hosts are not checked.
+Without a shared key the protocols have no authentication, but the kernel knows the owner of every local socket.  A
+process whose user cannot write the volume's devices must not be able to pose as a node or a server.  Peers on other
+hosts are not checked.
 """
 
 from __future__ import annotations
@@ -23,33 +24,37 @@ from scoutfs.host.linux import SHORTAGES, network_namespace_of
 from scoutfs.host.workers import offload
 
 _REQUEST = struct.Struct("=IHHII BBBBI 2s2s16s16sIII")
-"""nlmsghdr and inet_diag_req_v2 of linux/inet_diag.h; zeros follow an IPv4 address."""
+"""Layout of nlmsghdr plus inet_diag_req_v2 (linux/inet_diag.h).  An IPv4 address is padded with zeros."""
 _ANSWER = struct.Struct("=IHHII BBxx 2s2s16s16s12x 12x II")
-"""nlmsghdr and inet_diag_msg."""
-_SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _NETLINK_SOCK_DIAG = 20, 1, 4
-_NO_COOKIE, _ALL_STATES, _LISTEN = 0xFFFFFFFF, 0xFFFFFFFF, 10
+"""Layout of nlmsghdr plus inet_diag_msg (linux/inet_diag.h)."""
+_SOCK_DIAG_BY_FAMILY = 20
+_NLM_F_REQUEST = 1
+_NETLINK_SOCK_DIAG = 4
+_NO_COOKIE = 0xFFFFFFFF
+_ALL_STATES = 0xFFFFFFFF
+_LISTEN = 10
 _NOBODY = SlotAddress("0.0.0.0", 0)
 _OVERFLOW_UID = 65534
 
 
 class SocketOwner(NamedTuple):
-    """Owner of a socket; `inode` is 0 if no process has the socket, and `uid` is meaningless then."""
+    """The owner of a socket.  If no process has the socket open, `inode` is 0 and `uid` is meaningless."""
 
     uid: int
     inode: int
 
 
 class PeerCheck:
-    """Check of the sockets that peers on this host use.
+    """A check that a peer on this host belongs to a trusted user.
 
-    device: path of the metadata device; its writers may mount the volume, besides root and the user of this process
+    device: path of the metadata device; root, this process's user and any user who can write the device are trusted
     """
 
     def __init__(self, device: str) -> None:
         self._device = device
 
     async def refusal_of_client(self, peer: SlotAddress, own: SlotAddress) -> str:
-        """Return the reason for refusing a connected client, empty if it is trusted or on another host."""
+        """Return the reason to refuse a connected client, or "" if it is trusted or on another host."""
         try:
             owner = owner_of(peer, own)
             if owner is None:
@@ -59,20 +64,20 @@ class PeerCheck:
             return f"its owner cannot be checked: {error.strerror}"
 
     def refusal_of_server(self, peer: SlotAddress, own: SlotAddress) -> str:
-        """Return the reason for refusing a server, empty if it is trusted or on another host."""
+        """Return the reason to refuse a server, or "" if it is trusted or on another host."""
         try:
             owner = owner_of(peer, own)
             if owner is not None and not owner.inode:
-                # the server has not accepted the connection yet
+                # The server has not accepted the connection yet, so check its listening socket.
                 owner = owner_of(peer, _NOBODY)
             return "" if owner is None else self._refusal(owner)
         except OSError as error:
             return f"its owner cannot be checked: {error.strerror}"
 
     def refusal_of_member(self, address: SlotAddress) -> str:
-        """Return the reason for refusing datagrams from an address, empty if it is trusted or on another host.
+        """Return the reason to refuse datagrams from `address`, or "" if it is trusted or on another host.
 
-        Reads /proc: use a worker thread.
+        This reads /proc, so call it in a worker thread.
         """
         try:
             if not _is_local(address):
@@ -80,7 +85,9 @@ class PeerCheck:
             owners = list(_owners_of_port(address))
         except OSError:
             return ""
-        return next(filter(None, map(self._refusal, owners)), "") if owners else "no process uses the address"
+        if not owners:
+            return "no process uses the address"
+        return next(filter(None, map(self._refusal, owners)), "")
 
     def _refusal(self, owner: SocketOwner) -> str:
         if not owner.inode:
@@ -108,11 +115,12 @@ class PeerCheck:
 
 
 def owner_of(address: SlotAddress, peer: SlotAddress) -> SocketOwner | None:
-    """Return the owner of a TCP socket in this network namespace, None if there is none.
+    """Return the owner of a TCP socket in this network namespace, or None if there is no such socket.
 
-    address: the address of the socket
-    peer: the address that it is connected to; port 0 finds a listening socket
-    Raises OSError during a shortage of descriptors or memory.
+    address: the socket's own address
+    peer: the address that it is connected to; use port 0 to find a listening socket
+
+    Raises OSError if descriptors or memory run out.
     """
     request = _REQUEST.pack(
         _REQUEST.size,
@@ -138,12 +146,12 @@ def owner_of(address: SlotAddress, peer: SlotAddress) -> SocketOwner | None:
             diag.send(request)
             answer = diag.recv(4096)
     except OSError:
-        # a kernel without sock_diag
+        # Fall back to /proc if the kernel has no sock_diag.
         return _owner_in_table("thread-self", address, peer)
     if len(answer) < _ANSWER.size:
         return None
     _, kind, _, _, _, _, state, port, _, _, _, uid, inode = _ANSWER.unpack_from(answer)
-    # a listening socket may be found instead of a connected one
+    # The kernel may return a listening socket when we asked for a connected one.
     is_other = port != address.port.to_bytes(2, "big") or (state == _LISTEN) != (peer.port == 0)
     return None if kind != _SOCK_DIAG_BY_FAMILY or is_other else SocketOwner(uid, inode)
 
@@ -155,10 +163,11 @@ def _owner_in_container(address: SlotAddress, peer: SlotAddress) -> SocketOwner 
 
 
 def _owner_in_namespace(pid: str, address: SlotAddress, peer: SlotAddress) -> SocketOwner | None:
-    """Return the owner of a connected TCP socket in the network namespace of a process.
+    """Return the owner of a connected TCP socket in the network namespace of process `pid`.
 
-    To print a table, the kernel walks over the sockets of all namespaces.  With many containers that takes seconds, in
-    which the server hears nothing from the client.  So the table is only for a server without the right to enter.
+    Entering the namespace is preferred to reading its /proc table.  To print that table, the kernel walks the sockets
+    of all namespaces.  With many containers this takes seconds, during which the server ignores the client.  So the
+    table is used only if we are not allowed to enter.
     """
     try:
         with network_namespace_of(pid):
@@ -170,13 +179,13 @@ def _owner_in_namespace(pid: str, address: SlotAddress, peer: SlotAddress) -> So
 
 
 def _owner_in_table(pid: str, address: SlotAddress, peer: SlotAddress) -> SocketOwner | None:
-    """Return the owner of a connected TCP socket in the network namespace of a process."""
+    """Look up the owner of a connected TCP socket in the /proc/net tables of process `pid`."""
     for name in ("tcp", "tcp6"):
         row = f" {_in_table(name, address)} {_in_table(name, peer)} "
         try:
             _, found, rest = Path(f"/proc/{pid}/net/{name}").read_text().partition(row)
         except OSError as error:
-            # a peer that is not found counts as one of another host, and is trusted
+            # Do not hide a shortage: a peer that is not found is assumed to be remote, and is trusted.
             if error.errno in SHORTAGES:
                 raise
             continue
@@ -199,7 +208,7 @@ def _owners_of_port(address: SlotAddress) -> Iterator[SocketOwner]:
 
 
 def _is_local(address: SlotAddress) -> bool:
-    """Return True if an address belongs to this host: packets to it have it as their source, too."""
+    """Return True if the address belongs to this host, in which case packets to it also use it as their source."""
     if address.address.startswith("127."):
         return True
     with socket_for(address.address, socket.SOCK_DGRAM) as probe:
@@ -212,14 +221,14 @@ def _packed(address: str) -> bytes:
 
 
 def _in_table(name: str, end: SlotAddress) -> str:
-    """Return an address as a table in /proc/net shows it: in words of 32 bits, and IPv4 mapped in a table of IPv6."""
+    """Format an address as in the /proc/net table `name`: 32-bit words, with IPv4 mapped in IPv6 tables."""
     is_mapped = name.endswith("6") and family_of(end.address) == socket.AF_INET
     words = struct.iter_unpack("=I", _packed(f"::ffff:{end.address}" if is_mapped else end.address))
     return "".join(f"{word:08X}" for (word,) in words) + f":{end.port:04X}"
 
 
 def _network_namespaces() -> Iterator[str]:
-    """Yield a process of each other network namespace that this process can see."""
+    """Yield one pid from each other network namespace that this process can see."""
     seen = {os.readlink("/proc/self/ns/net")}
     for entry in os.listdir("/proc"):
         if entry.isdigit():
