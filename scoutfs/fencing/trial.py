@@ -141,8 +141,8 @@ class Trial:
     def _be_fenced(self, step: _Step, other: int) -> None:
         self._advance(step)
         self._wait(_STOPPED, lambda: not any(self._key in state.keys for state in self._read()), has_key=False)
-        twins = _twins(self._units[0])
-        self._check_writes(False, f"although its key was removed: {twins}, or the device is faulty")
+        duplicates = _duplicate_hosts_text(self._units[0])
+        self._check_writes(False, f"although its key was removed: {duplicates}, or the device is faulty")
         self._passed("the other host fences this one, and each path refuses a write")
         self._step = _Step(step + 1)
         self._register()
@@ -154,7 +154,7 @@ class Trial:
             try:
                 unit.register(path, self._key, replace=False)
             except ReservationConflict as error:
-                cause = f"this host has a key already: {_twins(unit)}, or a check was killed"
+                cause = f"this host has a key already: {_duplicate_hosts_text(unit)}, or a check was killed"
                 raise ReservationConflict(f"{error}, so {cause}") from error
 
     def _check_writes(self, expected: bool, although: str) -> None:
@@ -191,7 +191,9 @@ class Trial:
                 if foreign or len({key & 0xFFFFFFFF for key in others}) > 1:
                     raise Undecided(f"{unit.name}: a third host has a key: run the check on two hosts at a time")
                 if has_key and self._key not in state.keys:
-                    raise ReservationError(f"{unit.name}: the key of this host is gone: perhaps {_twins(unit)}")
+                    raise ReservationError(
+                        f"{unit.name}: the key of this host is gone: perhaps {_duplicate_hosts_text(unit)}"
+                    )
                 if self._step > _Step.MET and state.reserved is not Reserved.FOR_REGISTRANTS:
                     raise ReservationError(f"{unit.name}: the device accepts a reservation, but does not keep it")
             if condition():
@@ -234,7 +236,7 @@ _GONE = 254
 """The step number in a host's key while it is withdrawing, so that a newly arrived host still recognizes the key."""
 
 
-def _twins(unit: Unit) -> str:
+def _duplicate_hosts_text(unit: Unit) -> str:
     words = unit.vocabulary()
     return f"two hosts have the same {words.identity} ({words.identity_file})"
 

@@ -447,10 +447,10 @@ class Agent:
 
     async def _check_senders(self) -> None:
         blocks = dict(await self._read_blocks())
-        await self._run_sync(lambda: self._ignore_strangers(blocks))
+        await self._run_sync(lambda: self._ignore_impostors(blocks))
         self._feed(lambda now: self._senders_checked(blocks, now))
 
-    def _ignore_strangers(self, blocks: dict[int, QuorumBlock | None]) -> None:
+    def _ignore_impostors(self, blocks: dict[int, QuorumBlock | None]) -> None:
         """Replace a slot's block with an empty one if its member was killed and another program now has its port."""
         for slot, (address, port) in self._addresses.items():
             if slot != self._slot and self._peers.refusal_of_member(SlotAddress(address, port)):

@@ -67,13 +67,13 @@ class SlotView:
         parts = []
         elect = self.block.leader
         if elect is not None:
-            mount = "" if elect.rid == self.rid else f"earlier node {elect.rid:016x} "
+            prefix = "" if elect.rid == self.rid else f"earlier node {elect.rid:016x} "
             if self.state is SlotState.SERVER:
-                parts.append(f"{mount}leads term {elect.term}")
+                parts.append(f"{prefix}leads term {elect.term}")
             elif elect.term < self.fenced_below:
-                parts.append(f"{mount}led term {elect.term}, did not stop, was fenced")
+                parts.append(f"{prefix}led term {elect.term}, did not stop, was fenced")
             else:
-                parts.append(f"{mount}led term {elect.term}, did not stop, is not fenced")
+                parts.append(f"{prefix}led term {elect.term}, did not stop, is not fenced")
         if not self.block.agent_may_run:
             parts.append("has left")
         elif self.agent_may_run and (elect is None or elect.rid != self.rid or self.state is not SlotState.SERVER):

@@ -163,8 +163,8 @@ class Clients:
         if greeting.rid in self.clients or greeting.rid in self.refused:
             return None
         flags = greeting.flags
-        mount = RecordedMount(greeting.rid, GreetingFlag.QUORUM in flags, peer, GreetingFlag.PROGRESS in flags)
-        return Newcomer(mount, greeting.server_term == 0)
+        node = RecordedMount(greeting.rid, GreetingFlag.QUORUM in flags, peer, GreetingFlag.PROGRESS in flags)
+        return Newcomer(node, greeting.server_term == 0)
 
     def greet(self, header: Header, payload: bytes, peer: SlotAddress, *, recorded: bool = True) -> Welcome:
         """Decide whether to accept a greeting from `peer`, and set up its session if so (spec 03 §3.3, §3.4).
@@ -447,7 +447,7 @@ class Clients:
             and not self.has_kernel_hosts()
             and now >= self._last_since + seconds
             and all(GreetingFlag.HAND_OVER in client.extensions for client in self.clients.values())
-            and all(mount.reports for mount in self.recorded.values())
+            and all(node.reports for node in self.recorded.values())
         )
 
     def _may_come_back(self, now: float) -> bool:
@@ -459,9 +459,9 @@ class Clients:
 
     def _counts(self) -> tuple[int, int]:
         """Return the number of recorded clients as (members, other nodes)."""
-        mounts = [self._is_member(client) for client in self.clients.values() if client.recorded]
-        members = sum(mounts)
-        return members, len(mounts) - members
+        nodes = [self._is_member(client) for client in self.clients.values() if client.recorded]
+        members = sum(nodes)
+        return members, len(nodes) - members
 
 
 def _drop(rid: int, text: str) -> Welcome:

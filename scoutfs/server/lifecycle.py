@@ -389,7 +389,7 @@ class ServerRun:
         self._check_version(transactions.stable.quorum_config)
         transactions.reader.report_damage = DamageLog(server.log)
         recorded = await self._step("read the volume's records", offload(_read_recorded, transactions))
-        if recorded and all(mount.rid != own.rid for mount in recorded):
+        if recorded and all(node.rid != own.rid for node in recorded):
             # Our node is new, so its data device could be a recent snapshot.  The running nodes compare generations
             # when they connect, which happens before our node joins.  Without this step they would see no mismatch and
             # keep running alongside the snapshot.
@@ -408,7 +408,7 @@ class ServerRun:
             trio.current_time(),
             expected={rid: slot for rid, slot in running.items() if rid not in refused},
             refused=refused,
-            recorded={mount.rid: mount for mount in recorded},
+            recorded={node.rid: node for node in recorded},
             own_rid=own.rid,
             roster=lambda: server.members().roster,
             has_kernel_hosts=lambda: transactions.stable.has_kernel_hosts,
@@ -575,7 +575,7 @@ def _read_recorded(transactions: OpenTransactions) -> list[RecordedMount]:
 
 def _hosts_of(clients: Clients) -> set[str]:
     """Return the IP addresses of all nodes that have sent a greeting or are recorded on the volume."""
-    recorded = {mount.address.address for mount in clients.recorded.values()}
+    recorded = {node.address.address for node in clients.recorded.values()}
     return recorded | {client.address.address for client in clients.clients.values()}
 
 

@@ -282,20 +282,20 @@ class Service:
             if connection.closed:
                 self._disconnected(connection)  # it closed before this task ran; start the reconnect timeout
 
-    async def _record(self, mount: RecordedMount, connection: Connection) -> None:
+    async def _record(self, node: RecordedMount, connection: Connection) -> None:
         """Record a new node on the volume.
 
         If the connection closes before the node can be answered, the record is removed again.  The node holds nothing
         yet, so it does not need to be fenced.
         """
-        rid = mount.rid
+        rid = node.rid
         self._recording.append(rid)
         try:
             # Writing the record advances the generation, which involves the data device.  Test first, so that a hung
             # device blocks only this node and not every commit.
             with suppress(ScoutfsError):
                 await self._test_storage()
-            await self._requests.record(mount)
+            await self._requests.record(node)
         finally:
             self._recording.remove(rid)
         if connection.closed and rid not in (*self._recording, *self.clients.clients, *self.clients.recorded):
@@ -368,23 +368,23 @@ class Service:
             session.respond(request, error=NetError.EINVAL)
             return
         self.clients.refused.add(dead)
-        mount = self.clients.clients.get(dead) or self.clients.recorded.get(dead)
-        if mount is not None:
-            self._fences.start(dead, mount.address.address, FenceReason.CLIENT_RECONNECT)
+        node = self.clients.clients.get(dead) or self.clients.recorded.get(dead)
+        if node is not None:
+            self._fences.start(dead, node.address.address, FenceReason.CLIENT_RECONNECT)
         self._fences.mark_dead(dead, f"node {rid:016x} on the same host has proved it dead")
         session.respond(request)
 
     def _health(self, rid: int, session: ServerSession, request: PeerRequest) -> None:
         """Handle GET_HEALTH.  A node is reported absent if it is disconnected, or its lease lapsed unexpectedly."""
         clients = self.clients
-        mounts: list[ClientRecord | RecordedMount] = [*clients.recorded.values(), *clients.clients.values()]
+        nodes: list[ClientRecord | RecordedMount] = [*clients.recorded.values(), *clients.clients.values()]
         leaving = clients.held_back(trio.current_time())
         absent = [
-            mount.rid
-            for mount in sorted(mounts, key=lambda mount: not mount.member)
-            if not self.connected(mount.rid) or (self._authority.has_lapsed(mount.rid) and mount.rid not in leaving)
+            node.rid
+            for node in sorted(nodes, key=lambda node: not node.member)
+            if not self.connected(node.rid) or (self._authority.has_lapsed(node.rid) and node.rid not in leaving)
         ]
-        can_fence = all(map(self._fences.can_fence, {mount.address.address for mount in mounts}))
+        can_fence = all(map(self._fences.can_fence, {node.address.address for node in nodes}))
         rids = absent[:HEALTH_ABSENT_MAX]
         rids += [0] * (HEALTH_ABSENT_MAX - len(rids))
         session.respond(request, NetHealth.build({"lacks_fencing": int(not can_fence), "absent": rids}))
@@ -489,9 +489,9 @@ class Service:
                 with trio.move_on_after(min([RECLAIM_INTERVAL, *waits.values()])):
                     await self._fences.changed()
                 continue
-            mount = self.clients.clients.get(rid) or self.clients.recorded.get(rid)
+            node = self.clients.clients.get(rid) or self.clients.recorded.get(rid)
             request = next(view for view in fenced if view.rid == rid)
-            self._history.fenced(request, trio.current_time(), is_member=mount is None or mount.member)
+            self._history.fenced(request, trio.current_time(), is_member=node is None or node.member)
             if await self._reclaim(rid):
                 self._log(logging.INFO, f"successfully reclaimed resources for fenced rid {rid:016x}")
             self.clients.fenced(rid)

@@ -77,13 +77,13 @@ class Surroundings:
 
 
 @dataclass(slots=True)
-class _Signs:
+class _SignsOfLife:
     """The signs of life seen from one node, from which its `Observation` is built.
 
     heard: time of the last sign of life from the node or its host
     has_answered: False until the first sign of life; until then `heard` is the time at which monitoring began
     progress: latest time at which the node's I/O is known to have worked
-    knocked: start time of the last probe of its host
+    probed: start time of the last probe of its host
     asked: time of the last PROGRESS request
     question: the session on which that request is outstanding; None once it has been answered
     is_blocked: True if that request or its response is not getting through
@@ -92,7 +92,7 @@ class _Signs:
     heard: float
     has_answered: bool = False
     progress: float = -math.inf
-    knocked: float = -math.inf
+    probed: float = -math.inf
     asked: float = -math.inf
     question: ServerSession | None = None
     is_blocked: bool = False
@@ -136,7 +136,7 @@ class ClientRecovery:
         self._log = log
         self._repeats = RepeatFilter(log)
         self._eviction = Eviction(own_rid, clients.started)
-        self._signs: dict[int, _Signs] = {}
+        self._signs: dict[int, _SignsOfLife] = {}
         self._timers_due = trio.Event()  # wakes `watch_timeouts`
         self._step_due = trio.Event()  # wakes `evict`
         self._next_step = -math.inf  # time of the next eviction decision
@@ -258,25 +258,25 @@ class ClientRecovery:
 
     def _step(self, nursery: trio.Nursery, now: float) -> str:
         """Make one eviction decision and act on it.  Return the reason to step down, or "" to keep leading."""
-        mounts = self._states(now)
+        nodes = self._observations(now)
         surroundings = self._surroundings
         pace = surroundings.limits().pace
-        may_fence = surroundings.may_fence(self._heard_mounts(now))
-        decision = self._eviction.step(now, mounts, surroundings.limits(), may_fence=may_fence)
+        may_fence = surroundings.may_fence(self._nodes_in_contact(now))
+        decision = self._eviction.step(now, nodes, surroundings.limits(), may_fence=may_fence)
         self._next_step = min(now + STEP_INTERVAL, decision.deadline)
         if decision.tests_storage and now >= self._next_test:
             self._next_test = math.inf
             nursery.start_soon(self._test_storage)
         # Query all nodes, because their responses show whether messages are being lost at our end or the other.
-        asks_all = any(mount.is_blocked or (mount.waits and decision.tests_storage) for mount in mounts.values())
-        for rid in filter(self._reports, mounts):
+        asks_all = any(node.is_blocked or (node.waits and decision.tests_storage) for node in nodes.values())
+        for rid in filter(self._reports, nodes):
             signs = self._signs[rid]
             is_quiet = rid in self._clients.recorded or now >= signs.heard + QUIET_TIME * pace
             if asks_all or is_quiet:
                 self._ask_for_progress(rid, signs, now)
-            if is_quiet and now >= signs.knocked + QUESTION_INTERVAL * pace:
-                signs.knocked = now
-                nursery.start_soon(self._knock, rid, self._address(rid))
+            if is_quiet and now >= signs.probed + QUESTION_INTERVAL * pace:
+                signs.probed = now
+                nursery.start_soon(self._probe_host, rid, self._address(rid))
         self._fence(decision, now)
         others = (client for client in self._clients.clients.values() if client.rid != self._own_rid)
         if decision.step_down and any(client.member and _is_connected(client) for client in others):
@@ -285,7 +285,7 @@ class ClientRecovery:
 
     # -- the state of the nodes -------------------------------------------------------------------------------------
 
-    def _states(self, now: float) -> dict[int, Observation]:
+    def _observations(self, now: float) -> dict[int, Observation]:
         """Return {rid: observation} for every node that could be evicted, as input for `Eviction.step`."""
         clients = self._clients
         recovering = self._locks.locks.recovering
@@ -296,7 +296,7 @@ class ClientRecovery:
         fenced = {view.rid for view in self._fences.pending() if view.fenced and not view.error}
         exempt = fenced | (set(self._greeting) - clients.refused)
         rids = [rid for rid in (*clients.recorded, *clients.clients) if rid not in exempt]
-        self._signs = {rid: self._signs.get(rid) or _Signs(now) for rid in rids}
+        self._signs = {rid: self._signs.get(rid) or _SignsOfLife(now) for rid in rids}
         self._given_up = {rid: reason for rid, reason in self._given_up.items() if rid in self._signs}
         states = {}
         for rid, signs in self._signs.items():
@@ -322,7 +322,7 @@ class ClientRecovery:
                 states[rid] = Observation(absence)
         return states
 
-    def _is_blocked(self, client: ClientRecord, signs: _Signs, now: float) -> bool | None:
+    def _is_blocked(self, client: ClientRecord, signs: _SignsOfLife, now: float) -> bool | None:
         """Compute `Observation.is_blocked` for a client.
 
         If the node's process is merely stopped, its host still acknowledges TCP data.  Unacknowledged data therefore
@@ -336,7 +336,7 @@ class ClientRecovery:
             return None
         return signs.is_blocked
 
-    def _heard_mounts(self, now: float) -> set[int]:
+    def _nodes_in_contact(self, now: float) -> set[int]:
         """Return the connected nodes, except those that are overdue for a sign of life."""
         since = now - HEARD_TIME * self._surroundings.limits().pace
         silent = {rid for rid, signs in self._signs.items() if self._reports(rid) and signs.heard < since}
@@ -354,7 +354,7 @@ class ClientRecovery:
     def _address(self, rid: int) -> SlotAddress:
         return (self._clients.clients.get(rid) or self._clients.recorded[rid]).address
 
-    def _ask_for_progress(self, rid: int, signs: _Signs, now: float) -> None:
+    def _ask_for_progress(self, rid: int, signs: _SignsOfLife, now: float) -> None:
         client = self._clients.clients.get(rid)
         session = None if client is None else client.session
         if session is not None and signs.question is not session and now >= signs.asked + QUESTION_INTERVAL:
@@ -364,7 +364,7 @@ class ClientRecovery:
                 session.request(Command.PROGRESS, bytes(MAX_DATA_LEN))
             self._changed()
 
-    async def _knock(self, rid: int, address: SlotAddress) -> None:
+    async def _probe_host(self, rid: int, address: SlotAddress) -> None:
         if await self._surroundings.host_answers(address.address):
             self.heard(rid)
 

@@ -155,7 +155,7 @@ class Eviction:
         timeout = limits.evict_timeout / STORAGE_TIMEOUT_SHARE
         if self._failing_since is None and self._test_began is not None and now - self._test_began >= timeout:
             self._failing_since = self._test_began
-        blocked = [mount.is_blocked for mount in mounts.values() if mount.is_blocked is not None]
+        blocked = [node.is_blocked for node in mounts.values() if node.is_blocked is not None]
         is_cut = len(blocked) > 1 and all(blocked)  # several other nodes, all unreachable: the fault is ours
         if not is_cut:
             self._reaching = now
@@ -168,8 +168,8 @@ class Eviction:
         # After a storage failure, keep testing: only a successful test clears it.
         decision = Decision(tests_storage=self._failing_since is not None, step_down=now - self._reaching >= timeout)
         is_sick = self._failing_since is not None and now - self._failing_since >= timeout
-        for rid, mount in mounts.items():
-            for rule, (start, length) in self._timeouts(rid, mount, limits).items():
+        for rid, node in mounts.items():
+            for rule, (start, length) in self._timeouts(rid, node, limits).items():
                 deadline = max(start, self._doubted) + length
                 if now >= start + min(length, SUSPICION):
                     decision.tests_storage = True
@@ -182,15 +182,15 @@ class Eviction:
                     decision.fence.setdefault(rid, rule)
         return decision
 
-    def _timeouts(self, rid: int, mount: Observation, limits: Limits) -> dict[EvictionRule, tuple[float, float]]:
+    def _timeouts(self, rid: int, node: Observation, limits: Limits) -> dict[EvictionRule, tuple[float, float]]:
         """Return {rule: (start, length)} for the timeouts that currently apply to a node."""
         timeouts: dict[EvictionRule, tuple[float, float]] = {}
-        if mount.absence is not None:
-            timeouts[EvictionRule.ABSENT] = mount.absence
-        if mount.waits:
+        if node.absence is not None:
+            timeouts[EvictionRule.ABSENT] = node.absence
+        if node.waits:
             silence = limits.heartbeat_timeout + SILENCE_MARGIN
             if rid != self._own_rid:
-                timeouts[EvictionRule.SILENT] = mount.heard, PREDECESSOR_SILENCE if mount.is_predecessor else silence
-            awaited = min(self._waits[rid, wait] for wait in mount.waits)
-            timeouts[EvictionRule.STALLED] = max(awaited, mount.progress), limits.evict_timeout
+                timeouts[EvictionRule.SILENT] = node.heard, PREDECESSOR_SILENCE if node.is_predecessor else silence
+            awaited = min(self._waits[rid, wait] for wait in node.waits)
+            timeouts[EvictionRule.STALLED] = max(awaited, node.progress), limits.evict_timeout
         return timeouts

@@ -53,7 +53,7 @@ class OpenInoMaps:
 
     def __init__(self, command: Command) -> None:
         self._command = command
-        self._mounts: dict[int, None] = {}
+        self._nodes: dict[int, None] = {}
         self._queries: dict[int, _Query] = {}
         self._deferred: list[_Query] = []
         self._last_id = 0
@@ -64,7 +64,7 @@ class OpenInoMaps:
 
     def greeted(self, rid: int) -> list[Send]:
         """Add a node after its first greeting.  Return the queries that it still has to answer, to be sent again."""
-        self._mounts[rid] = None
+        self._nodes[rid] = None
         return [AskMap(rid, query.payload(id)) for id, query in self._queries.items() if rid in query.waiting]
 
     def request(self, rid: int, id: int, payload: bytes, *, defer: bool) -> list[Send]:
@@ -99,7 +99,7 @@ class OpenInoMaps:
 
     def leave(self, rid: int) -> list[Send]:
         """Remove a departed node, and finish its pending queries as if it had no inodes open."""
-        self._mounts.pop(rid, None)
+        self._nodes.pop(rid, None)
         self._deferred = [query for query in self._deferred if query.rid != rid]
         sends: list[Send] = []
         for id, query in list(self._queries.items()):
@@ -113,9 +113,9 @@ class OpenInoMaps:
     def _ask(self, query: _Query) -> list[Send]:
         self._last_id += 1
         id = self._last_id
-        query.waiting = set(self._mounts) - {query.rid}
+        query.waiting = set(self._nodes) - {query.rid}
         self._queries[id] = query
-        asks: list[Send] = [AskMap(rid, query.payload(id)) for rid in self._mounts if rid != query.rid]
+        asks: list[Send] = [AskMap(rid, query.payload(id)) for rid in self._nodes if rid != query.rid]
         return asks + self._finished(id, query)
 
     def _finished(self, id: int, query: _Query) -> list[Send]:

@@ -57,14 +57,14 @@ def forget(volume: ServerVolume, rid: int) -> None:
 
 def recorded_mounts(volume: ServerVolume) -> list[RecordedMount]:
     """Return all nodes recorded on the volume.  Raises DamagedBlock."""
-    mounts = []
+    nodes = []
     for item in volume.mounted_clients.items():
         client = parsed(MountedClient, item, volume)
         address = address_from_struct(client.addr) or _NO_ADDRESS
         member = bool(client.flags & MountedClientFlag.QUORUM)
         reports = bool(client.flags & MountedClientFlag.PROGRESS)
-        mounts.append(RecordedMount(Key.from_sort_bytes(item.key).first, member, address, reports))
-    return mounts
+        nodes.append(RecordedMount(Key.from_sort_bytes(item.key).first, member, address, reports))
+    return nodes
 
 
 _NO_ADDRESS = SlotAddress("0.0.0.0", 0)
